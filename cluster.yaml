@@ -4,7 +4,7 @@
 #   quorate --role node --id 2 --config cluster.yaml --check     only validates the configuration
 #
 # Only `cluster` and `nodes` are required. Commented-out settings show the defaults, except for the
-# examples of `bind`, security, `tables` and `arbiters`.
+# examples of `bind`, security, `tables` and `threads`.
 
 # The cluster name. Nodes with a different name are rejected. It also seeds key placement.
 cluster: quorate
@@ -19,7 +19,7 @@ nodes:
 # The listen address, if it differs from the node's host. 0.0.0.0 listens on all interfaces.
 # bind: 0.0.0.0
 
-# Who may come in (docs/security.md). Without these settings there is no authentication, and a node
+# Authentication (docs/security.md). Without these settings there is no authentication, and a node
 # listens on loopback only. A secret is { file: PATH }, { env: NAME }, or plain text, which logs a
 # warning. A password may also be { sha256: "HASH" }, or a list. Rules use the syntax of Redis's
 # ACL SETUSER. The `default` user is disabled unless it is listed.
@@ -89,7 +89,7 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 #                           # lag briefly; older entries are read from disk
 
 # Worker threads per node. The default is the number of cores minus one, and at least one.
-# arbiters: 1
+# threads: 1
 
 # Resource limits. Sizes are in bytes (65536, 64KiB), and times in milliseconds (5000, 5s).
 # limits:
@@ -108,7 +108,7 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 #   backup: 1GiB          # memory per node for data that changes during a backup; a backup that
 #                         # needs more fails with an error
 #   idle: 0               # idle time before a connection is closed; 0 disables the timeout
-#   unread: 300s          # time that a client may leave replies unread before it is disconnected
+#   output_timeout: 300s  # time that a client may leave replies unread before it is disconnected
 #   lock_wait: 5s         # maximum wait for a key that a transaction has locked
 #   failover_wait: 5s     # maximum wait for a partition to elect a leader; 0 fails immediately
 #   script_memory: 256MiB # Lua memory per script

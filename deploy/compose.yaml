@@ -5,7 +5,7 @@ x-node: &node
   restart: on-failure
   read_only: true
   cap_drop: [ALL]
-  group_add: ["${KEYS_GROUP:?the number of the group that may read certs and admin.pass}"]
+  group_add: ["${KEYS_GROUP:?set to the id of the group that can read certs and admin.pass}"]
   ulimits: { nofile: 65536, core: 0 }
 
 services:

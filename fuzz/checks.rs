@@ -71,7 +71,10 @@ fn parse_requests(pieces: &[&[u8]]) -> ParsedRequests {
                 Err(error) => return (parsed, Some(error.reply_text())),
             }
         }
-        assert!(requests.required_len(buffer.len()) > buffer.len(), "it waits for what it has");
+        assert!(
+            requests.required_len(buffer.len()) > buffer.len(),
+            "the parser waits for input that it already has"
+        );
         let done = requests.consumed();
         buffer.drain(..done);
         requests.discard(done);
@@ -96,7 +99,7 @@ pub fn replies(data: &[u8]) {
         if let Ok(parsed) = Value::parse(&data[at..]) {
             assert_eq!(parsed.map(|(_, length)| length), Some(length));
         }
-        assert!(length > 0, "a reply has bytes");
+        assert!(length > 0, "a reply consumes at least one byte");
         at += length;
         lengths.push(length);
     }
@@ -131,9 +134,9 @@ pub fn frames(data: &[u8]) {
     // // Every decoded packet must survive a round trip.
     for packet in whole {
         let mut again = Vec::new();
-        frame::push(&packet, &mut again).expect("a packet that came fits a frame");
+        frame::push(&packet, &mut again).expect("a decoded packet fits in a frame");
         let mut packets = Vec::new();
-        frame::take(&mut again, &mut packets).expect("our own frame");
+        frame::take(&mut again, &mut packets).expect("an encoded frame decodes");
         assert_eq!(packets, [packet]);
     }
 }
@@ -154,16 +157,16 @@ fn decode_entry(data: &[u8]) -> Result<(), Damaged> {
     while let Some(section) = entry.next_section()? {
         let runs = match section {
             Section::Runs(runs) => runs,
-            Section::Share(share) => {
-                share.participants().for_each(drop);
-                share.locks.iter().for_each(drop);
-                share.ops
+            Section::Share(part) => {
+                part.participants().for_each(drop);
+                part.locks.iter().for_each(drop);
+                part.ops
             }
             _ => continue,
         };
-        let laid = runs.decode(&mut layout)?;
-        assert_eq!(laid.len(), runs.len());
-        for op in laid.iter() {
+        let batch_ref = runs.decode(&mut layout)?;
+        assert_eq!(batch_ref.len(), runs.len());
+        for op in batch_ref.iter() {
             assert_eq!(op.args.iter().map(<[u8]>::len).sum::<usize>(), op.args.bytes().len());
         }
     }
@@ -188,14 +191,14 @@ pub fn entries(data: &[u8]) {
         for _ in 0..2 {
             let applied = replica.apply_entry(data, leads, &mut answers);
             if decoded.is_err() {
-                assert!(applied.is_err(), "what cannot be walked is not applied");
+                assert!(applied.is_err(), "a malformed entry is not applied");
             }
             if applied.is_err() {
                 return None;
             }
         }
         commit_all(&mut replica);
-        assert!(replica.intents().is_empty(), "what has prepared is not over");
+        assert!(replica.intents().is_empty(), "a prepared transaction is still pending");
         Some(replica.digest())
     });
     // // The resulting state must not depend on whether clients wait for replies.
@@ -217,17 +220,17 @@ pub fn packed(data: &[u8]) {
         assert_eq!(forward, backward);
         let mut edit = PackedMut::new(&mut built);
         for element in &forward {
-            edit.push_back(Element::new(element)).expect("as many fit as there were");
+            edit.push_back(Element::new(element)).expect("the original elements fit");
         }
-        assert_eq!(built, data, "equal elements are equal bytes");
+        assert_eq!(built, data, "equal elements have equal encodings");
     }
     built.clear();
     if packed::check_scores(data).is_ok() && !read.is_empty() {
         let mut edit = PackedMut::new(&mut built);
         for (member, score) in read.scores().rev() {
-            edit.set_score(member, score).expect("as many fit as there were");
+            edit.set_score(member, score).expect("the original elements fit");
         }
-        assert_eq!(built, data, "members and scores have one order");
+        assert_eq!(built, data, "members and scores have the same order");
     }
     let integers: Vec<i64> = IntSet::new(data).iter().collect();
     if intset::check(data).is_ok() {
@@ -242,7 +245,7 @@ pub fn payloads(data: &[u8]) {
     let mut tables = Tables::new(*HASHER);
     let mut run = |name: &str, args: &[&[u8]]| {
         let spec = spec::lookup(name.as_bytes()).expect("a command");
-        let code = spec.operation().expect("a command on data").code;
+        let code = spec.operation().expect("a data command").code;
         let (table, hash) = (TableIndex::default(), HASHER.hash(args[0]));
         let mut batch = Batch::new();
         batch.push(
@@ -269,7 +272,10 @@ pub fn payloads(data: &[u8]) {
     assert_eq!(run("restore", &[b"other", b"0", &payload]), b"+OK\r\n");
     let [one, other] = [b"one".as_slice(), b"other"].map(|key| {
         let (held, mut described) = (tables.key_state(TableIndex::default(), key).held, Vec::new());
-        held.expect("it was dumped").value.borrow().describe(*HASHER, &mut described);
+        held.expect("a dumped value can be restored")
+            .value
+            .borrow()
+            .describe(*HASHER, &mut described);
         described
     });
     // // Native payloads (type 0xf0 and above) record details of a string that Redis's format
@@ -290,7 +296,11 @@ fn restore(pieces: &[&[u8]]) -> Result<Replica<Redis>, Damaged> {
     let mut restorer = Restorer::new(PARTITION, *HASHER, length);
     for piece in pieces {
         if let Err(damaged) = restorer.push(piece) {
-            assert_eq!(restorer.push(b"more"), Err(damaged.clone()), "it stays refused");
+            assert_eq!(
+                restorer.push(b"more"),
+                Err(damaged.clone()),
+                "a rejected snapshot stays rejected"
+            );
             return Err(damaged);
         }
     }
@@ -299,7 +309,7 @@ fn restore(pieces: &[&[u8]]) -> Result<Replica<Redis>, Damaged> {
 
 /// Parses a backup file and returns its item count.
 fn read_image(stream: &[u8]) -> Result<u64, String> {
-    let cut = || "cut short".to_string();
+    let cut = || "truncated input".to_string();
     let (prefix, mut rest) = stream.split_first_chunk::<IMAGE_PREFIX_BYTES>().ok_or_else(cut)?;
     let (mut reader, mut items) = (ImageReader::read(*prefix)?, 0);
     while let Some((head, behind)) = rest.split_first_chunk::<IMAGE_BLOCK_BYTES>() {
@@ -309,7 +319,7 @@ fn read_image(stream: &[u8]) -> Result<u64, String> {
         rest = behind;
     }
     let reported = reader.finish()?;
-    assert_eq!(reported, items, "it passes on as many items as it counts");
+    assert_eq!(reported, items, "the reader yields as many items as it counts");
     Ok(reported)
 }
 
@@ -468,7 +478,7 @@ pub const HEADER_BYTES: usize = 4096;
 /// A valid header for the log's first segment.
 static HEADER: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let disk = MemoryDisk::default();
-    disk.log().expect("a log in memory");
+    disk.log().expect("an in-memory log");
     disk.segment()[..HEADER_BYTES].to_vec()
 });
 
@@ -509,10 +519,10 @@ fn recover(segment: &[u8]) {
     let Ok((log, recovered)) = disk.log() else { return };
     for (group, found) in &recovered.groups {
         let (from, to) = (found.covered + 1, log.next_index(*group));
-        let entries = log.read_entries(*group, from, to, usize::MAX).expect("what was recovered");
-        assert_eq!(entries, found.entries, "an entry is where it was found");
+        let entries = log.read_entries(*group, from, to, usize::MAX).expect("the recovered state");
+        assert_eq!(entries, found.entries, "a recovered entry is readable");
     }
-    let (_, again) = disk.log().expect("a log that was read can be read again");
+    let (_, again) = disk.log().expect("a recovered log can be reopened");
     assert_eq!(again.groups, recovered.groups);
 }
 
@@ -556,7 +566,7 @@ pub fn handshakes(data: &[u8]) {
         let ((mut challenge, mut sent), mut rest) =
             (Challenge::begin(&secret, side, NodeId(1), [7; 32]), data);
         while let Some(received) =
-            rest.split_off(..challenge.bytes_needed().expect("it is not proven"))
+            rest.split_off(..challenge.bytes_needed().expect("the peer is not authenticated"))
             && let Ok(answer) = challenge.receive(received)
         {
             sent.extend(answer);

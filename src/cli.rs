@@ -36,43 +36,43 @@ struct Role {
 const ROLES: [Role; 7] = [
     Role {
         name: "local",
-        about: "a whole cluster in this process, on loopback (the default)",
+        about: "Run a whole cluster in this process, on loopback (the default)",
         command: local::command,
         run: local::run,
     },
     Role {
         name: "node",
-        about: "one node of the cluster that a cluster.yaml describes",
+        about: "Run one node of the cluster described by cluster.yaml",
         command: node::command,
         run: node::run,
     },
     Role {
         name: "client",
-        about: "a shell that prints what redis-cli would print",
+        about: "Open an interactive shell, like redis-cli",
         command: client::command,
         run: client::run,
     },
     Role {
         name: "admin",
-        about: "how a cluster is; moving leaders, backups",
+        about: "Show cluster status, move leaders, back up and restore",
         command: admin::command,
-        run: |matches| admin::run(matches, recover::go_on_alone),
+        run: |matches| admin::run(matches, recover::force_recovery),
     },
     Role {
         name: "bench",
-        about: "a load on a server that speaks the Redis protocol",
+        about: "Benchmark a server that speaks the Redis protocol",
         command: bench::command,
         run: bench::run,
     },
     Role {
         name: "chat",
-        about: "a chat server on a cluster, and its client for the terminal",
+        about: "Run the chat server or its terminal client",
         command: chat::command,
         run: chat::run,
     },
     Role {
         name: "certs",
-        about: "an authority and certificates, for a cluster that has none",
+        about: "Generate a certificate authority and TLS certificates",
         command: certs::command,
         run: certs::run,
     },
@@ -90,7 +90,10 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
     let wanted = name.as_deref().unwrap_or("local");
     let Some(role) = ROLES.iter().find(|role| role.name == wanted) else {
         let known: Vec<&str> = ROLES.iter().map(|role| role.name).collect();
-        output::print_error(&format!("no role '{wanted}': the roles are {}", known.join(", ")));
+        output::print_error(&format!(
+            "unknown role '{wanted}': the roles are {}",
+            known.join(", ")
+        ));
         return ExitCode::from(USAGE);
     };
     let mut command = (role.command)();
@@ -113,7 +116,7 @@ pub fn run(args: Vec<OsString>) -> ExitCode {
 }
 
 fn roles() -> String {
-    let mut text = String::from("Roles (quorate --role ROLE --help tells a role's options):\n");
+    let mut text = String::from("Roles (for a role's options, run quorate --role ROLE --help):\n");
     for role in &ROLES {
         text += &format!("  {:6} {}\n", role.name, role.about);
     }
@@ -142,7 +145,7 @@ fn take_role(args: Vec<OsString>) -> Result<(Option<String>, Vec<OsString>), Str
         };
         first = false;
         match chosen {
-            Some(_) if role.is_some() => return Err("one role at a time".into()),
+            Some(_) if role.is_some() => return Err("only one role may be given".into()),
             Some(name) => role = Some(name),
             None => rest.push(arg),
         }

@@ -150,7 +150,7 @@ pub struct Snapshot {
     /// Clients rejected at the connection limit.
     pub refused: u64,
     /// Connections to the peer port that failed to authenticate as a node.
-    pub strangers: u64,
+    pub peers_rejected: u64,
     /// Batches executed by this node's Buckets.
     pub batches: u64,
     /// Operations executed by this node's Buckets, including operations forwarded by other nodes.
@@ -168,7 +168,7 @@ pub struct Snapshot {
     /// Keys that anti-entropy found missing or stale on remote replicas.
     pub repairs: u64,
     /// Keys queued for delivery to remote replicas of eventual tables.
-    pub owed: u64,
+    pub queued_keys: u64,
     /// The largest replication lag of any remote replica of an eventual table, in milliseconds.
     pub behind_ms: u64,
     /// Pub/sub messages published, delivered and lost, in that order.
@@ -186,9 +186,9 @@ pub struct Snapshot {
     /// Transaction attempts aborted by a wound from an older transaction.
     pub wounds: u64,
     /// Transactions committed as part of a group commit.
-    pub bundled: u64,
+    pub group_committed: u64,
     /// Intents and transaction outcomes that are not yet resolved.
-    pub unsettled: u64,
+    pub unresolved: u64,
     /// WAL syncs.
     pub log_syncs: u64,
     /// Record batches written to the WAL. Records that arrive together form one batch.
@@ -282,111 +282,131 @@ pub(crate) fn prometheus(snapshot: &Snapshot) -> String {
         ("{kind=\"transaction\"}", counters.transactions),
         ("{kind=\"other\"}", counters.others),
     ];
-    metric("commands_total", "counter", "Commands of clients of this node.", &commands);
+    metric("commands_total", "counter", "Client commands received by this node.", &commands);
     let one = |value| [("", value)];
     metric("errors_total", "counter", "Requests answered with an error.", &one(counters.errors));
     let denied = [
-        ("{what=\"login\"}", counters.logins_failed),
-        ("{what=\"command\"}", counters.denied),
-        ("{what=\"peer\"}", snapshot.strangers),
+        ("{kind=\"login\"}", counters.logins_failed),
+        ("{kind=\"command\"}", counters.denied),
+        ("{kind=\"peer\"}", snapshot.peers_rejected),
     ];
-    metric("denied_total", "counter", "Logins, commands and nodes that were not let in.", &denied);
+    metric("denied_total", "counter", "Rejected logins, commands and peer connections.", &denied);
     metric(
         "operations_total",
         "counter",
         "Operations executed by partitions of this node.",
         &one(snapshot.operations),
     );
-    metric("batches_total", "counter", "Batches of operations.", &one(snapshot.batches));
+    metric("batches_total", "counter", "Batches of operations executed.", &one(snapshot.batches));
     metric(
         "expired_total",
         "counter",
-        "Keys removed because their time had come.",
+        "Keys removed because they expired.",
         &one(snapshot.expired),
     );
-    let looks = [("{found=\"yes\"}", snapshot.hits), ("{found=\"no\"}", snapshot.misses)];
-    metric("key_reads_total", "counter", "Keys that reads looked for.", &looks);
+    let lookups = [("{found=\"yes\"}", snapshot.hits), ("{found=\"no\"}", snapshot.misses)];
+    metric("key_reads_total", "counter", "Key lookups by read commands.", &lookups);
     metric(
         "lock_waits_total",
         "counter",
         "Operations that waited for a contended key.",
         &one(snapshot.waits),
     );
-    metric("lock_waiting", "gauge", "Requests that wait for a key.", &one(snapshot.waiting));
+    metric("lock_waiting", "gauge", "Requests waiting for a key lock.", &one(snapshot.waiting));
     metric(
         "eventual_conflicts_total",
         "counter",
-        "Writes of eventual tables that met others made at the same time.",
+        "Writes to eventual tables that conflicted with a concurrent write.",
         &one(snapshot.conflicts),
     );
     metric(
         "eventual_repairs_total",
         "counter",
-        "Keys that copies on other nodes lacked when they were compared.",
+        "Keys that anti-entropy found missing or stale on remote replicas.",
         &one(snapshot.repairs),
     );
     metric(
         "eventual_keys_owed",
         "gauge",
-        "Keys that copies on other nodes have to be told.",
-        &one(snapshot.owed),
+        "Keys queued for delivery to remote replicas.",
+        &one(snapshot.queued_keys),
     );
     metric(
         "eventual_behind_ms",
         "gauge",
-        "For how long the copy that is furthest behind has lacked something.",
+        "Largest replication lag of a remote replica, in milliseconds.",
         &one(snapshot.behind_ms),
     );
     let messages = [
-        ("{end=\"published\"}", snapshot.messages.0),
-        ("{end=\"delivered\"}", snapshot.messages.1),
-        ("{end=\"lost\"}", snapshot.messages.2),
+        ("{outcome=\"published\"}", snapshot.messages.0),
+        ("{outcome=\"delivered\"}", snapshot.messages.1),
+        ("{outcome=\"lost\"}", snapshot.messages.2),
     ];
-    metric("messages_total", "counter", "Messages between clients.", &messages);
+    metric("messages_total", "counter", "Pub/sub messages, by outcome.", &messages);
     metric(
         "message_topics",
         "gauge",
         "Channels and patterns of the cluster that have subscribers.",
         &one(snapshot.topics),
     );
-    metric("transactions_active", "gauge", "Transactions under way.", &one(snapshot.active));
+    metric("transactions_active", "gauge", "Transactions in progress.", &one(snapshot.active));
     let ended = [
-        ("{end=\"commit\"}", snapshot.commits),
-        ("{end=\"abort\"}", snapshot.aborts),
-        ("{end=\"wound\"}", snapshot.wounds),
+        ("{outcome=\"commit\"}", snapshot.commits),
+        ("{outcome=\"abort\"}", snapshot.aborts),
+        ("{outcome=\"wound\"}", snapshot.wounds),
     ];
-    metric("transaction_attempts_total", "counter", "Attempts by their end.", &ended);
+    metric("transaction_attempts_total", "counter", "Transaction attempts, by outcome.", &ended);
     metric(
         "transactions_bundled_total",
         "counter",
-        "Transactions committed together with others.",
-        &one(snapshot.bundled),
+        "Transactions committed in a group commit.",
+        &one(snapshot.group_committed),
     );
     metric(
         "transactions_unsettled",
         "gauge",
-        "Intents and outcomes that are not confirmed everywhere.",
-        &one(snapshot.unsettled),
+        "Unresolved intents and transaction outcomes.",
+        &one(snapshot.unresolved),
     );
     metric("clients_connected", "gauge", "Clients connected.", &one(snapshot.connected));
     metric(
         "clients_total",
         "counter",
-        "Clients that ever connected.",
+        "Client connections accepted.",
         &one(counters.connections_opened),
     );
-    metric("received_bytes_total", "counter", "Bytes from clients.", &one(counters.bytes_in));
-    metric("sent_bytes_total", "counter", "Bytes to clients.", &one(counters.bytes_out));
-    metric("log_syncs_total", "counter", "Syncs of the log.", &one(snapshot.log_syncs));
-    metric("log_batches_total", "counter", "Writes to the log.", &one(snapshot.log_batches));
-    metric("log_bytes_total", "counter", "Bytes written to the log.", &one(snapshot.log_bytes));
+    metric(
+        "received_bytes_total",
+        "counter",
+        "Bytes received from clients.",
+        &one(counters.bytes_in),
+    );
+    metric("sent_bytes_total", "counter", "Bytes sent to clients.", &one(counters.bytes_out));
+    metric("log_syncs_total", "counter", "Syncs of the write-ahead log.", &one(snapshot.log_syncs));
+    metric(
+        "log_batches_total",
+        "counter",
+        "Batches written to the write-ahead log.",
+        &one(snapshot.log_batches),
+    );
+    metric(
+        "log_bytes_total",
+        "counter",
+        "Bytes written to the write-ahead log.",
+        &one(snapshot.log_bytes),
+    );
     metric(
         "log_lines_dropped_total",
         "counter",
-        "Lines on standard error that could not be written.",
+        "Log lines that could not be written to standard error.",
         &one(snapshot.lines_dropped),
     );
-    metric("table_bytes", "gauge", "Bytes of the tables.", &one(snapshot.table_bytes));
+    metric(
+        "table_bytes",
+        "gauge",
+        "Memory used by the tables, in bytes.",
+        &one(snapshot.table_bytes),
+    );
     let tables: Vec<(String, u64)> = (0..)
         .zip(&snapshot.tables)
         .filter(|(_, (items, _))| *items > 0)
@@ -394,7 +414,7 @@ pub(crate) fn prometheus(snapshot: &Snapshot) -> String {
         .collect();
     let tables: Vec<(&str, u64)> =
         tables.iter().map(|(labels, items)| (labels.as_str(), *items)).collect();
-    metric("items", "gauge", "Items held by this node.", &tables);
+    metric("items", "gauge", "Keys stored on this node, by table.", &tables);
     text
 }
 

@@ -50,7 +50,7 @@ const SHRINK_ATTEMPTS_MAX: usize = 300;
 
 fn env_number(name: &str, default: usize) -> usize {
     match std::env::var(name) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text} is no number")),
+        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")),
         Err(_) => default,
     }
 }
@@ -79,8 +79,8 @@ fn two_redis_servers_agree() {
     }
     let mut sides = Sides::start_two_redis();
     compare(&mut sides, env_number("QUORATE_DIFFERENTIAL", COMMANDS));
-    let has_many_errors = |(asked, refused): &(usize, usize)| {
-        *asked >= REQUESTS_MIN && refused * 100 > asked * ERRORS_MAX
+    let has_many_errors = |(sent, refused): &(usize, usize)| {
+        *sent >= REQUESTS_MIN && refused * 100 > sent * ERRORS_MAX
     };
     let of_types = |name: &str| {
         let families = rows::FAMILIES[rows::DATA_TYPE_FAMILIES].iter();
@@ -89,9 +89,9 @@ fn two_redis_servers_agree() {
     let mostly: Vec<_> = sides
         .counts
         .iter()
-        .filter(|(name, tally)| of_types(name) && has_many_errors(tally))
+        .filter(|(name, counts)| of_types(name) && has_many_errors(counts))
         .collect();
-    assert!(mostly.is_empty(), "mostly errors (asked, refused): {mostly:?}");
+    assert!(mostly.is_empty(), "mostly errors (sent, rejected): {mostly:?}");
 }
 
 /// Sends at least `commands` random commands to both sides, and panics on a mismatch.

@@ -30,7 +30,8 @@ use std::path::Path;
 fn corpus(target: &str) -> Vec<Vec<u8>> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target);
     let files = fs::read_dir(&directory).expect("the target's corpus");
-    let inputs = files.map(|file| fs::read(file.expect("a file").path()).expect("an input"));
+    let inputs =
+        files.map(|file| fs::read(file.expect("a file").path()).expect("the child's stdin"));
     let inputs: Vec<Vec<u8>> = inputs.collect();
     assert!(!inputs.is_empty(), "{} is empty", directory.display());
     inputs
@@ -111,7 +112,7 @@ fn batch(commands: &str) -> Batch {
     for command in commands.lines() {
         let words: Vec<&[u8]> = command.split_whitespace().map(str::as_bytes).collect();
         let spec = spec::lookup(words[0]).expect("a command");
-        let code = spec.operation().expect("a command on data").code;
+        let code = spec.operation().expect("a data command").code;
         let key = spec.keys.positions(words.len()).next().and_then(|at| words.get(at));
         let hash = key.map_or(0, |key| HASHER.hash(key));
         let table = TableIndex::default();
@@ -148,11 +149,11 @@ fn prepare(writer: &mut EntryWriter, sequence: u64, key: &str, work: Prepared) {
         is_direct: false,
         is_group: false,
     };
-    let granule = LockKey::Key(TableIndex::default(), key.into());
-    writer.prepare(&prepare, &[LockRequest { key: granule, access: Access::Write }]);
+    let lock_key = LockKey::Key(TableIndex::default(), key.into());
+    writer.prepare(&prepare, &[LockRequest { key: lock_key, access: Access::Write }]);
 }
 
-fn share(commands: &str) -> Prepared {
+fn txn_part(commands: &str) -> Prepared {
     Prepared::Share(TxnPart { batch: batch(commands), ..TxnPart::default() })
 }
 
@@ -166,7 +167,7 @@ fn sections() -> Vec<u8> {
     let mut writer = EntryWriter::new();
     batch("set a 1").iter().for_each(|op| writer.run(&op));
     writer.expire(TableIndex::default(), b"old");
-    prepare(&mut writer, 4, "b", share("append b x\nget b"));
+    prepare(&mut writer, 4, "b", txn_part("append b x\nget b"));
     prepare(&mut writer, 5, "c", Prepared::Images(vec![image("c")]));
     writer.decide(txn(4), Decision::Commit);
     writer.decide(txn(5), Decision::Abort);
@@ -174,7 +175,7 @@ fn sections() -> Vec<u8> {
     writer.new_incarnation(NodeId(3), Incarnation(8));
     let mark = OutcomeMarker {
         txn: txn(3),
-        verdict: Decision::Commit,
+        decision: Decision::Commit,
         synced: false,
         confirm_to: Default::default(),
     };
@@ -184,9 +185,9 @@ fn sections() -> Vec<u8> {
 /// Encodes a log entry that leaves unresolved intents and a recorded transaction outcome.
 fn entry_with_open_intents() -> Vec<u8> {
     let mut writer = EntryWriter::new();
-    prepare(&mut writer, 4, "a", share("set a 2"));
+    prepare(&mut writer, 4, "a", txn_part("set a 2"));
     writer.decide(txn(4), Decision::Commit);
-    prepare(&mut writer, 5, "b", share("incr b\nstrlen b"));
+    prepare(&mut writer, 5, "b", txn_part("incr b\nstrlen b"));
     prepare(&mut writer, 6, "c", Prepared::Images(vec![image("c")]));
     prepare(&mut writer, 7, "d", Prepared::Whole(batch("flushdb"), vec![image("d")]));
     writer.take(Millis(2_000)).to_vec()
@@ -196,7 +197,9 @@ fn entry_with_open_intents() -> Vec<u8> {
 fn replica(entries: &[Vec<u8>]) -> Replica<Redis> {
     let mut replica = Replica::new(PARTITION, *HASHER);
     for entry in entries {
-        replica.apply_entry(entry, false, &mut ApplyResults::default()).expect("our own entry");
+        replica
+            .apply_entry(entry, false, &mut ApplyResults::default())
+            .expect("an encoded entry decodes");
     }
     replica
 }
@@ -213,9 +216,9 @@ fn image_of(replica: &mut Replica<Redis>) -> Vec<u8> {
 /// Writes each set of records as one batch, and returns the segment's contents after its header.
 fn batches(all: &[Records]) -> Vec<u8> {
     let disk = MemoryDisk::default();
-    let (mut log, _) = disk.log().expect("a log in memory");
+    let (mut log, _) = disk.log().expect("an in-memory log");
     for records in all {
-        log.write(records).expect("room in memory");
+        log.write(records).expect("the in-memory append succeeds");
         log.sync().expect("memory");
     }
     let mut batches = disk.segment().split_off(HEADER_BYTES);
@@ -240,7 +243,9 @@ fn sample_records() -> [Records; 3] {
 /// Encodes each packet in its own frame, as a peer would.
 fn frames(packets: &[Packet]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    packets.iter().for_each(|packet| frame::push(packet, &mut bytes).expect("it fits a frame"));
+    packets
+        .iter()
+        .for_each(|packet| frame::push(packet, &mut bytes).expect("the packet fits in a frame"));
     bytes
 }
 
@@ -268,7 +273,7 @@ fn samples() -> Vec<Sample> {
     let integers = |integers: &[i64]| {
         let mut bytes = Vec::new();
         let mut set = IntSetMut::new(&mut bytes);
-        assert!(integers.iter().all(|integer| set.insert(*integer)), "each is new");
+        assert!(integers.iter().all(|integer| set.insert(*integer)), "each name is unique");
         bytes
     };
     let torn = |mut bytes: Vec<u8>| {
@@ -283,7 +288,7 @@ fn samples() -> Vec<Sample> {
     unknown[9] = 99;
     let header = {
         let disk = MemoryDisk::default();
-        disk.log().expect("a log in memory");
+        disk.log().expect("an in-memory log");
         disk.segment()[..44].to_vec()
     };
     let shorter = |mut bytes: Vec<u8>| {
@@ -332,9 +337,12 @@ fn corpus_samples_match_current_formats() {
     for (target, name, bytes) in samples() {
         let path = corpus.join(target).join(name);
         if std::env::var_os("QUORATE_WRITE_CORPUS").is_some() {
-            fs::create_dir_all(corpus.join(target)).expect("a folder");
+            fs::create_dir_all(corpus.join(target)).expect("a directory");
             fs::write(&path, &bytes).expect("a file");
         }
-        assert!(fs::read(&path).is_ok_and(|found| found == bytes), "{target}/{name} is another");
+        assert!(
+            fs::read(&path).is_ok_and(|found| found == bytes),
+            "{target}/{name} differs from the generated input"
+        );
     }
 }

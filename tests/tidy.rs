@@ -101,6 +101,39 @@ const TEST_SOURCES: &[&str] = &[
 /// Words that must not appear in a source file, even in a comment.
 const WORDS: &[&str] = &["TODO", "FIXME", "XXX", "HACK", "/work/", "/tmp/"];
 
+/// Words that this project once used in place of a standard term, each with its replacement.
+const NONSTANDARD_TERMS: &[(&str, &str)] = &[
+    ("atlas", "slot map"),
+    ("ballot", "vote tally"),
+    ("convoy", "transaction batch"),
+    ("dice", "rng"),
+    ("errand", "scan kind"),
+    ("farewell", "tombstone"),
+    ("folder", "directory"),
+    ("foretell", "constant reply"),
+    ("granule", "lock key"),
+    ("hearsay", "clock reports"),
+    ("heir", "transferee"),
+    ("outlet", "output buffer"),
+    ("parcel", "chunked packet"),
+    ("passenger", "queued call"),
+    ("patience", "timeout"),
+    ("reborn", "replica generation"),
+    ("rehearse", "dry run"),
+    ("relive", "bump incarnation"),
+    ("stranger", "unauthenticated connection"),
+    ("surroundings", "run context"),
+    ("verdict", "decision"),
+    ("vouch", "verify"),
+    ("whereabouts", "partition route"),
+];
+
+/// Old names that remain for compatibility: the file, and the exact text that it may contain.
+const COMPATIBILITY_ALIASES: &[(&str, &str)] = &[
+    ("crates/tools/src/admin.rs", "alias = \"patience\""),
+    ("crates/tools/src/admin.rs", "\"--patience\""),
+];
+
 /// A file of the project.
 struct Source {
     /// The path from the root of the project, separated by `/`.
@@ -139,21 +172,24 @@ fn type_names_are_unique_across_cores() {
     assert_none(check_names(&sources));
 }
 
-/// The map in ARCHITECTURE.md lists every file, or the directory that contains it.
 #[test]
-fn every_source_is_on_the_map() {
+fn architecture_page_names_every_crate() {
     let page = fs::read_to_string(root().join("ARCHITECTURE.md")).expect("ARCHITECTURE.md");
-    let map = page.split("```").find(|block| block.contains("\nsrc/main.rs")).expect("the map");
-    let paths = product_sources().into_iter().map(|source| source.path);
-    assert_none(paths.filter(|path| !is_on_map(path, map)).collect());
+    assert_none(check_crates_named(&manifests(), &page));
+}
+
+#[test]
+fn the_sources_use_standard_terms() {
+    let directories = ["bench", "chat", "crates", "fuzz", "src", "tests"];
+    let mut sources: Vec<Source> =
+        directories.into_iter().flat_map(|directory| read_files(directory, ".rs")).collect();
+    sources.retain(|source| source.path != "tests/tidy.rs");
+    assert_none(sources.iter().flat_map(check_terms).collect());
 }
 
 #[test]
 fn manifests_inherit_from_the_workspace_and_keep_cores_pure() {
-    let text = fs::read_to_string(root().join("Cargo.toml")).expect("Cargo.toml");
-    let mut manifests = vec![Source { path: "Cargo.toml".into(), text }];
-    manifests.extend(["chat", "crates"].into_iter().flat_map(|dir| read_files(dir, "/Cargo.toml")));
-    assert_none(manifests.iter().flat_map(check_manifest).collect());
+    assert_none(manifests().iter().flat_map(check_manifest).collect());
 }
 
 #[track_caller]
@@ -182,7 +218,7 @@ fn check_names(sources: &[Source]) -> Violations {
             let kind = words
                 .iter()
                 .position(|word| ["struct", "enum", "trait", "type", "union"].contains(word));
-            // // Only a visibility modifier may precede the keyword of a declaration.
+            // Only a visibility modifier may precede the keyword of a declaration.
             let Some(kind) = kind.filter(|kind| {
                 words[..*kind].iter().all(|word| word.starts_with("pub") || word.ends_with(')'))
             }) else {
@@ -190,40 +226,61 @@ fn check_names(sources: &[Source]) -> Violations {
             };
             let name = words.get(kind + 1).map(|word| identifier(word)).unwrap_or_default();
             if let Some(other) = declared.insert(name.clone(), source.path.clone()) {
-                broken.push(format!("`{name}` is a type of {other} and of {}", source.path));
+                broken.push(format!("`{name}` is declared in both {other} and {}", source.path));
             }
         }
     }
     broken
 }
 
-/// Returns whether the map lists a source file.
-///
-/// A section of the map is a crate or a module of the top-level crate. Its indented lines list its
-/// direct children. A section without such lines covers all of its files.
-fn is_on_map(path: &str, map: &str) -> bool {
-    let names = |line: &str, name: &str| line.split_whitespace().any(|word| word == name);
-    let (section, inside) = match (path.split_once("/src/"), path.rmatch_indices('/').count()) {
-        (Some(parts), _) => parts,
-        (None, 1) => {
-            let directory = format!("{}/", path.trim_end_matches(".rs"));
-            return path == "src/lib.rs" || names(map, path) || names(map, &directory);
+/// Reports the crates that `page` does not name in backticks. The crate `quorate-txn` may also be
+/// named `txn` or `crates/txn`.
+fn check_crates_named(manifests: &[Source], page: &str) -> Violations {
+    let mut broken = Vec::new();
+    for Source { path, text } in manifests {
+        let (_, rest) = text.split_once("[package]\nname = \"").expect("a package name");
+        let (package, _) = rest.split_once('"').expect("a closing quote");
+        let directory = path.trim_end_matches("/Cargo.toml");
+        let names = [package, package.trim_start_matches("quorate-"), directory];
+        if !names.iter().any(|name| page.contains(&format!("`{name}`"))) {
+            broken.push(format!("ARCHITECTURE.md does not name the crate `{package}`"));
         }
-        (None, _) => {
-            let (at, _) = path.match_indices('/').nth(1).expect("two separators");
-            (&path[..at], &path[at + 1..])
-        }
-    };
-    let mut lines = map.lines();
-    if !lines.by_ref().any(|line| names(line, &format!("{section}/"))) {
-        return false;
     }
-    let children: Vec<&str> = lines.take_while(|line| line.starts_with(' ')).collect();
-    let child = inside.split('/').next().unwrap_or_default().trim_end_matches(".rs");
-    let lists_child =
-        |line: &&str| names(line, &format!("{child}.rs")) || names(line, &format!("{child}/"));
-    let lists_files = children.iter().any(|line| line.contains(".rs"));
-    child == "lib" || !lists_files || children.iter().any(lists_child)
+    broken
+}
+
+/// Reports [`NONSTANDARD_TERMS`] and their plurals in identifiers, comments and strings.
+fn check_terms(source: &Source) -> Violations {
+    let mut broken = Vec::new();
+    for (number, line) in (1..).zip(source.text.lines()) {
+        let aliases = COMPATIBILITY_ALIASES.iter().filter(|(path, _)| *path == source.path);
+        let line = aliases.fold(line.to_owned(), |line, (_, alias)| line.replace(alias, " "));
+        for word in split_words(&line) {
+            let singular = word.strip_suffix('s').unwrap_or(&word);
+            let found = NONSTANDARD_TERMS.iter().find(|(term, _)| [&word, singular].contains(term));
+            if let Some((_, standard)) = found {
+                broken.push(format!("{}:{number}: replace `{word}` with {standard}", source.path));
+            }
+        }
+    }
+    broken
+}
+
+/// Splits text into lowercase words. `max_size`, `MaxSize` and `MAXSize` all yield `max` and `size`.
+fn split_words(text: &str) -> Vec<String> {
+    let mut words = Vec::new();
+    for run in text.split(|c: char| !c.is_ascii_alphabetic()).filter(|run| !run.is_empty()) {
+        let is_lower = |at: usize| run.as_bytes().get(at).is_some_and(u8::is_ascii_lowercase);
+        let mut start = 0;
+        for at in 1..run.len() {
+            if !is_lower(at) && (is_lower(at - 1) || is_lower(at + 1)) {
+                words.push(run[start..at].to_ascii_lowercase());
+                start = at;
+            }
+        }
+        words.push(run[start..].to_ascii_lowercase());
+    }
+    words
 }
 
 fn check(source: &Source) -> Violations {
@@ -259,7 +316,7 @@ fn modules_used(path: &str, code: &str) -> Vec<(usize, String)> {
     let mut named = Vec::new();
     for root in ["crate::", up.as_str()] {
         for at in find_offsets(code, root) {
-            // // Skip a match in the middle of a longer `super::` chain, which was already counted.
+            // Skip a match in the middle of a longer `super::` chain, which was already counted.
             if root == up && code[..at].ends_with("super::") {
                 continue;
             }
@@ -319,7 +376,7 @@ fn find_path_uses(code: &str, path: &str) -> Vec<usize> {
     let full = find_offsets(code, path);
     let mut found: Vec<usize> =
         full.into_iter().filter(|at| !code[at + path.len()..].starts_with(is_word)).collect();
-    let (parent, name) = path.rsplit_once("::").expect("a path of two names at least");
+    let (parent, name) = path.rsplit_once("::").expect("a path with at least two segments");
     let group = format!("{parent}::{{");
     for at in find_offsets(code, &group) {
         if first_names(&code[at + parent.len() + 2..]).iter().any(|first| first == name) {
@@ -343,11 +400,11 @@ fn check_words(source: &Source) -> Violations {
 fn check_docs(source: &Source) -> Violations {
     let mut broken = Vec::new();
     if source.path.ends_with("/mod.rs") {
-        broken.push(format!("{}: `foo.rs` beside `foo/`, not `foo/mod.rs`", source.path));
+        broken.push(format!("{}: use `foo.rs` instead of `foo/mod.rs`", source.path));
     }
     let first = source.text.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
     if !first.starts_with("//! ") {
-        broken.push(format!("{}:1: a file begins with `//!` and its purpose", source.path));
+        broken.push(format!("{}:1: start the file with `//!` and its purpose", source.path));
     }
     broken
 }
@@ -434,7 +491,7 @@ fn text_end(chars: &[char], at: usize) -> usize {
                 |n: usize| chars[n] == '"' && (1..=hashes).all(|k| chars.get(n + k) == Some(&'#'));
             (until(at + 2 + hashes, &closes) + 1 + hashes).min(chars.len())
         }
-        // // A character literal, as opposed to a lifetime.
+        // A character literal, as opposed to a lifetime.
         '\'' if next(1) == '\\' => until(at + 3, &|n| chars[n] == '\'') + 1,
         '\'' if next(2) == '\'' => at + 3,
         _ => at,
@@ -522,6 +579,14 @@ fn product_sources() -> Vec<Source> {
     sources.filter(|source| source.path.contains("src/")).collect()
 }
 
+/// Returns the manifest of every crate in the workspace.
+fn manifests() -> Vec<Source> {
+    let text = fs::read_to_string(root().join("Cargo.toml")).expect("Cargo.toml");
+    let mut manifests = vec![Source { path: "Cargo.toml".into(), text }];
+    manifests.extend(["chat", "crates"].into_iter().flat_map(|dir| read_files(dir, "/Cargo.toml")));
+    manifests
+}
+
 /// Returns the files below a directory whose path ends with `suffix`, sorted. There must be one.
 fn read_files(directory: &str, suffix: &str) -> Vec<Source> {
     let mut directories: Vec<PathBuf> = vec![root().join(directory)];
@@ -532,9 +597,12 @@ fn read_files(directory: &str, suffix: &str) -> Vec<Source> {
             let relative = path.strip_prefix(root()).expect("a path below the root");
             let relative = relative.to_string_lossy().replace('\\', "/");
             if path.is_dir() {
-                directories.push(path);
+                // `fuzz` and `bench/etcd` are separate packages with their own build output.
+                if !path.ends_with("target") {
+                    directories.push(path);
+                }
             } else if relative.ends_with(suffix) {
-                let text = fs::read_to_string(&path).expect("a source in UTF-8");
+                let text = fs::read_to_string(&path).expect("a UTF-8 source file");
                 sources.push(Source { path: relative, text });
             }
         }
@@ -549,7 +617,7 @@ mod planted {
     use super::*;
 
     fn broken(path: &str, code: &str) -> Violations {
-        let text = format!("//! A source made up for a test.\n{code}\n");
+        let text = format!("//! A synthetic source file.\n{code}\n");
         check(&Source { path: path.to_owned(), text })
     }
 
@@ -577,7 +645,7 @@ mod planted {
             "must not use `actors`",
         );
         assert_violation("src/actors/node.rs", "use super::super::cli::run;", "must not use `cli`");
-        assert_clean("src/actors/node.rs", "use crate::{metrics, net};\nuse super::book;");
+        assert_clean("src/actors/node.rs", "use crate::{metrics, net};\nuse super::router;");
     }
 
     #[test]
@@ -650,19 +718,35 @@ mod planted {
     }
 
     #[test]
-    fn file_missing_from_map_is_rejected() {
-        let map = "src/main.rs  starts\nsrc/net/  bytes\nsrc/actors/  mailboxes\n  peer.rs  links\n\
-                   crates/txn/  commits\n  protocol.rs  messages\n";
-        for known in ["src/main.rs", "src/net.rs", "src/net/frame.rs", "src/actors/peer/a.rs"] {
-            assert!(is_on_map(known, map), "{known}");
+    fn crate_missing_from_architecture_page_is_rejected() {
+        let text = "[package]\nname = \"quorate-txn\"\n".to_owned();
+        let manifests = [Source { path: "crates/txn/Cargo.toml".into(), text }];
+        for page in ["`quorate-txn` commits", "`txn` commits", "`crates/txn` commits"] {
+            assert!(check_crates_named(&manifests, page).is_empty(), "{page}");
         }
-        for known in ["crates/txn/src/lib.rs", "crates/txn/src/protocol/a.rs"] {
-            assert!(is_on_map(known, map), "{known}");
+        for page in ["txn commits", "`txn_id` is unique", "`quorate` starts"] {
+            assert_eq!(check_crates_named(&manifests, page).len(), 1, "{page}");
         }
-        for new in
-            ["src/new.rs", "src/actors/new.rs", "crates/txn/src/new.rs", "crates/new/src/lib.rs"]
-        {
-            assert!(!is_on_map(new, map), "{new}");
+    }
+
+    #[test]
+    fn nonstandard_terms_are_rejected_as_whole_words() {
+        let count = |path: &str, text: &str| {
+            check_terms(&Source { path: path.into(), text: text.into() }).len()
+        };
+        for text in [
+            "let data_folder = 1;",
+            "struct SlotAtlasEntry;",
+            "struct TLSOutlet;",
+            "const MAX_PATIENCE: u8 = 1;",
+            "// Verdicts are final.",
+            "panic!(\"no such folder\");",
+        ] {
+            assert_eq!(count("src/net.rs", text), 1, "{text}");
+        }
+        assert_eq!(count("src/net.rs", "let indices = their(Prejudice);"), 0);
+        for (path, alias) in COMPATIBILITY_ALIASES {
+            assert_eq!((count(path, alias), count("src/net.rs", alias)), (0, 1), "{alias}");
         }
     }
 

@@ -8,6 +8,7 @@ servers    starts and stops servers on loopback
 load       runs the load generator in interleaved rounds
 callgrind  counts instructions per operation
 report     ratios with their spread, as a table and as CSV
+chart      draws the README's chart from the CSV files
 resp       a minimal client for the Redis protocol
 system     errors, subprocesses and polling
 """

@@ -7,7 +7,7 @@ import signal
 import sys
 from pathlib import Path
 
-from . import programs
+from . import chart, programs
 from .report import Report
 from .servers import Fleet
 from .suite import Bench, Versus, names, numbers, positive
@@ -45,6 +45,7 @@ def build_parser():
             formatter_class=argparse.RawDescriptionHelpFormatter)
         subparser.set_defaults(suite=suite, run=getattr(module, "run", run_sections))
         add_options(subparser.add_argument, name, suite)
+    chart.add_subcommand(subparsers)
     return parser
 
 
@@ -95,7 +96,9 @@ def run_sections(options, build):
     quorate = build(target and programs.Program(None, "server at", target))
     generator = programs.quorate(options.generator) if options.generator else quorate
     ours = against if options.calibrate else quorate
-    report, status = Report(options.csv), 0
+    settings = " ".join(f"{name}={getattr(options, name)}" for name in options.suite.defaults
+                        if name != "pipelines")  # each case names its own depth
+    report, status = Report(options.csv, settings), 0
     for section in sections:
         try:
             peer = against

@@ -1,11 +1,12 @@
 """Ratios with their spread, as a table on standard output and as CSV."""
 
 import csv
+import os
 import statistics
 from dataclasses import dataclass
 
 COLUMNS = ["section", "case", "metric", "ratio", "min", "max", "goal", "verdict", "ours", "theirs",
-           "unit", "binary", "peer"]
+           "unit", "binary", "peer", "cores", "settings"]
 
 
 @dataclass(frozen=True)
@@ -45,8 +46,9 @@ def _number(value):
 class Report:
     """The results of one subcommand. Each row is printed and saved as soon as it is added."""
 
-    def __init__(self, path):
+    def __init__(self, path, settings=""):
         self.path = path
+        self.conditions = {"cores": len(os.sched_getaffinity(0)), "settings": settings}
         self.rows = []
         self.labels = {}
         self.checks_goals = True
@@ -76,7 +78,7 @@ class Report:
                     f"{' / '.join(map(_number, medians))} {unit}")
         row = {**self.labels, "case": case, "metric": metric, "min": f"{low:.4f}",
                "max": f"{high:.4f}", "goal": goal or "", "verdict": verdict,
-               "ours": f"{medians[0]:.3f}", "unit": unit}
+               "ours": f"{medians[0]:.3f}", "unit": unit, **self.conditions}
         if theirs is not None:
             row.update(ratio=f"{median:.4f}", theirs=f"{medians[1]:.3f}")
         self.rows.append(row)

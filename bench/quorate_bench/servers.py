@@ -171,7 +171,9 @@ class Server:
 
     def leader_counts(self, partitions):
         """Returns how many of the default table's `partitions` each node leads."""
-        return [sum(partition < partitions for partition in node["leads"])
+        # Older builds call the field "leads".
+        return [sum(partition < partitions
+                    for partition in node.get("partitions_led", node.get("leads")))
                 for node in self.nodes[0].status()["nodes"]]
 
 

@@ -82,8 +82,8 @@ impl JobLimiter {
 pub(crate) fn random() -> String {
     let mut bytes = [0; 16];
     // Tokens cannot be secure without the system's random source, so panic.
-    #[expect(clippy::expect_used, reason = "there is nothing to go on with")]
-    getrandom::fill(&mut bytes).expect("the machine has random numbers");
+    #[expect(clippy::expect_used, reason = "the server cannot run without random numbers")]
+    getrandom::fill(&mut bytes).expect("the system random number generator works");
     BASE64_URL_SAFE_NO_PAD.encode(bytes)
 }
 
@@ -97,7 +97,7 @@ fn digest(token: &str) -> String {
 /// recommends: 19 MiB, two passes and one thread.
 fn hash(password: &str) -> Result<String, ChatError> {
     let hash = Argon2::default().hash_password(password.as_bytes());
-    hash.map(|hash| hash.to_string()).map_err(|_| ChatError::busy("the password cannot be kept"))
+    hash.map(|hash| hash.to_string()).map_err(|_| ChatError::busy("cannot hash the password"))
 }
 
 impl Passwords {
@@ -114,16 +114,16 @@ impl Passwords {
     async fn run<T: Send + 'static>(
         &self,
         turns: &JobLimiter,
-        look: impl FnOnce() -> T + Send + 'static,
+        work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ChatError> {
-        let busy = || ChatError::busy("too many people log in: try again in a moment");
+        let busy = || ChatError::busy("too many concurrent logins: try again in a moment");
         let _place = turns.waiting.try_acquire().map_err(|_| busy())?;
         let _turn = turns.turns.acquire().await.map_err(|_| busy())?;
         #[expect(
             clippy::disallowed_methods,
-            reason = "hashing is slow on purpose, and touches nothing"
+            reason = "password hashing is slow and shares no state"
         )]
-        let looked = tokio::task::spawn_blocking(look);
+        let looked = tokio::task::spawn_blocking(work);
         looked.await.map_err(|_| busy())
     }
 
@@ -163,17 +163,17 @@ impl Links {
         seconds: u64,
     ) -> Result<(String, String), ChatError> {
         let password = names::password(password)?;
-        let mut look = pipe();
-        look.cmd("HMGET").arg(keys::user(name)).arg("password").arg("since");
-        let (known,): (Vec<Option<String>>,) = self.query(ChatTable::Durable, &look).await?;
+        let mut reads = pipe();
+        reads.cmd("HMGET").arg(keys::user(name)).arg("password").arg("since");
+        let (known,): (Vec<Option<String>>,) = self.query(ChatTable::Durable, &reads).await?;
         if known.iter().any(Option::is_some) {
             return Err(ChatError::taken("this name is taken"));
         }
         let (name, password) = (name.to_owned(), passwords.hash(password).await?);
         self.transact(&[keys::user(&name)], async |connection| {
-            let mut look = redis::cmd("HMGET");
-            look.arg(keys::user(&name)).arg("password").arg("since");
-            let known: Vec<Option<String>> = look.query_async(connection).await?;
+            let mut reads = redis::cmd("HMGET");
+            reads.arg(keys::user(&name)).arg("password").arg("since");
+            let known: Vec<Option<String>> = reads.query_async(connection).await?;
             let mut commands = pipe();
             let token = start_session(&mut commands, &name, seconds);
             let answer = (name.clone(), token);
@@ -211,14 +211,14 @@ impl Links {
         (name, from): (&str, IpAddr),
         password: &str,
     ) -> Result<(), ChatError> {
-        let mut look = pipe();
-        look.cmd("INCR").arg(keys::attempts(name, from));
-        look.cmd("EXPIRE").arg(keys::attempts(name, from)).arg(60).arg("NX").ignore();
-        look.cmd("HGET").arg(keys::user(name)).arg("password");
+        let mut reads = pipe();
+        reads.cmd("INCR").arg(keys::attempts(name, from));
+        reads.cmd("EXPIRE").arg(keys::attempts(name, from)).arg(60).arg("NX").ignore();
+        reads.cmd("HGET").arg(keys::user(name)).arg("password");
         let (attempts, known): (u64, Option<String>) =
-            self.query(ChatTable::Durable, &look).await?;
+            self.query(ChatTable::Durable, &reads).await?;
         if attempts > ATTEMPTS_MAX {
-            let text = "too many attempts to log in: wait for a minute";
+            let text = "too many login attempts: wait for a minute";
             return Err(ChatError::limited(text.into()));
         }
         let wrong = || ChatError::unauthorized("the name or the password is wrong");
@@ -241,10 +241,10 @@ impl Links {
         self.check_password(passwords, (name, from), password).await?;
         let name = name.to_owned();
         self.transact(&[keys::user(&name), keys::sessions_of(&name)], async |connection| {
-            let mut look = pipe();
-            look.cmd("HEXISTS").arg(keys::user(&name)).arg("password");
-            look.cmd("ZRANGE").arg(keys::sessions_of(&name)).arg(0).arg(-SESSIONS_MAX_BACK);
-            let (exists, old): (bool, Vec<String>) = look.query_async(connection).await?;
+            let mut reads = pipe();
+            reads.cmd("HEXISTS").arg(keys::user(&name)).arg("password");
+            reads.cmd("ZRANGE").arg(keys::sessions_of(&name)).arg(0).arg(-SESSIONS_MAX_BACK);
+            let (exists, old): (bool, Vec<String>) = reads.query_async(connection).await?;
             if !exists {
                 return Err(ChatError::unauthorized("the account was deleted").into());
             }
@@ -259,20 +259,21 @@ impl Links {
     /// Looks up the session for `token`.
     pub(crate) async fn session(&self, token: &str) -> Result<Session, ChatError> {
         let key = keys::session(&digest(token));
-        let mut look = pipe();
-        look.cmd("GET").arg(&key).cmd("PTTL").arg(&key);
-        let (user, left): (Option<String>, i64) = self.query(ChatTable::Durable, &look).await?;
-        let user = user.ok_or_else(|| ChatError::unauthorized("the session is over: log in"))?;
+        let mut reads = pipe();
+        reads.cmd("GET").arg(&key).cmd("PTTL").arg(&key);
+        let (user, left): (Option<String>, i64) = self.query(ChatTable::Durable, &reads).await?;
+        let user =
+            user.ok_or_else(|| ChatError::unauthorized("the session has ended: log in again"))?;
         Ok(Session::new(&user, token, Duration::from_millis(left.max(0) as u64)))
     }
 
     /// Returns, for each token digest, whether its session still exists.
     pub(crate) async fn sessions_exist(&self, digests: &[String]) -> Result<Vec<bool>, ChatError> {
-        let mut look = pipe();
+        let mut reads = pipe();
         for digest in digests {
-            look.cmd("EXISTS").arg(keys::session(digest));
+            reads.cmd("EXISTS").arg(keys::session(digest));
         }
-        self.query(ChatTable::Durable, &look).await
+        self.query(ChatTable::Durable, &reads).await
     }
 
     /// Ends a session.
@@ -297,11 +298,11 @@ impl Links {
         let sessions_of = keys::sessions_of(user);
         let watched = [keys::user(user), sessions_of.clone(), rooms_of.clone(), talks_of.clone()];
         self.transact(&watched, async |connection| {
-            let mut look = pipe();
-            look.cmd("HEXISTS").arg(keys::user(user)).arg("password");
-            look.cmd("ZRANGE").arg(keys::sessions_of(user)).arg(0).arg(-1);
-            look.cmd("SUNION").arg(&rooms_of).arg(&talks_of);
-            let found: (bool, Vec<String>, Vec<String>) = look.query_async(connection).await?;
+            let mut reads = pipe();
+            reads.cmd("HEXISTS").arg(keys::user(user)).arg("password");
+            reads.cmd("ZRANGE").arg(keys::sessions_of(user)).arg(0).arg(-1);
+            reads.cmd("SUNION").arg(&rooms_of).arg(&talks_of);
+            let found: (bool, Vec<String>, Vec<String>) = reads.query_async(connection).await?;
             let (exists, sessions, mine) = found;
             if !exists {
                 return Ok(Step::Answer(ChatResponse::Done {}));
@@ -327,11 +328,11 @@ impl Links {
         cursor: u64,
     ) -> Result<ChatResponse, ChatError> {
         let pattern = if pattern.is_empty() { "*" } else { pattern };
-        let mut look = pipe();
-        look.cmd("ZSCAN").arg(keys::USERS).arg(cursor);
-        look.arg("MATCH").arg(pattern).arg("COUNT").arg(USERS_COUNT);
+        let mut reads = pipe();
+        reads.cmd("ZSCAN").arg(keys::USERS).arg(cursor);
+        reads.arg("MATCH").arg(pattern).arg("COUNT").arg(USERS_COUNT);
         let ((cursor, found),): ((u64, Vec<(String, f64)>),) =
-            self.query(ChatTable::Durable, &look).await?;
+            self.query(ChatTable::Durable, &reads).await?;
         Ok(ChatResponse::Users { users: found.into_iter().map(|(name, _)| name).collect(), cursor })
     }
 }

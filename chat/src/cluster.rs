@@ -147,7 +147,7 @@ impl Links {
     /// Fails if an address is invalid or there are no nodes.
     pub(crate) fn new(Settings { nodes, tables, access, .. }: &Settings) -> Result<Links, String> {
         let client = |address: &str, table| -> Result<Client, String> {
-            let refused = || format!("{address} is no address of a node: give HOST:PORT");
+            let refused = || format!("invalid node address {address}: expected HOST:PORT");
             let (host, port) = address.rsplit_once(':').ok_or_else(refused)?;
             let port: u16 = port.parse().map_err(|_| refused())?;
             let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
@@ -164,10 +164,10 @@ impl Links {
     }
 
     /// Returns the client for the next node in round-robin order.
-    pub(crate) fn node(&self, kept: ChatTable) -> &Client {
+    pub(crate) fn node(&self, table: ChatTable) -> &Client {
         let next = self.next.get();
         self.next.set(next.wrapping_add(1));
-        &self.nodes[next % self.nodes.len()][kept as usize]
+        &self.nodes[next % self.nodes.len()][table as usize]
     }
 
     /// Opens a new connection to the first node that accepts it.
@@ -176,14 +176,14 @@ impl Links {
     /// Returns the last node's error if all nodes fail.
     pub(crate) async fn connect(
         &self,
-        kept: ChatTable,
+        table: ChatTable,
     ) -> Result<MultiplexedConnection, RedisError> {
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(Some(CONNECT_TIMEOUT))
             .set_response_timeout(Some(RESPONSE_TIMEOUT));
         let mut error = None;
         for _ in 0..self.nodes.len() {
-            let client = self.node(kept);
+            let client = self.node(table);
             match client.get_multiplexed_async_connection_with_config(&config).await {
                 Ok(connection) => return Ok(connection),
                 Err(refused) => error = Some(refused),
@@ -199,17 +199,17 @@ impl Links {
     /// Fails if the cluster rejects the commands permanently, or if the retries time out.
     pub(crate) async fn query<T: FromRedisValue>(
         &self,
-        kept: ChatTable,
+        table: ChatTable,
         commands: &Pipeline,
     ) -> Result<T, ChatError> {
         let begun = Instant::now();
         loop {
-            let link = self.shared[kept as usize].borrow().clone();
-            let asked = async {
-                let connection = link.get_or_try_init(|| self.connect(kept)).await?;
+            let link = self.shared[table as usize].borrow().clone();
+            let request = async {
+                let connection = link.get_or_try_init(|| self.connect(table)).await?;
                 commands.query_async(&mut connection.clone()).await
             };
-            let error = match asked.await {
+            let error = match request.await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };
@@ -217,11 +217,11 @@ impl Links {
                 return Err(internal_error(&error));
             }
             if begun.elapsed() > RETRY_TIMEOUT {
-                log::warn!(target: "chat", "the cluster does not answer: {error}");
-                return Err(ChatError::busy("the cluster cannot be asked now"));
+                log::warn!(target: "chat", "the cluster is not responding: {error}");
+                return Err(ChatError::busy("the cluster is unavailable: try again"));
             }
             if !is_transient(&error) {
-                let mut shared = self.shared[kept as usize].borrow_mut();
+                let mut shared = self.shared[table as usize].borrow_mut();
                 // Another task may already have replaced the connection.
                 if Rc::ptr_eq(&shared, &link) {
                     *shared = Rc::default();
@@ -245,10 +245,10 @@ impl Links {
         mut decide: impl AsyncFnMut(&mut MultiplexedConnection) -> Result<Step<T>, Fault>,
     ) -> Result<T, ChatError> {
         let begun = Instant::now();
-        let mut kept = self.idle.borrow_mut().pop();
+        let mut pooled = self.idle.borrow_mut().pop();
         loop {
             let tried = async {
-                let mut connection = match kept.take() {
+                let mut connection = match pooled.take() {
                     Some(connection) => connection,
                     None => self.connect(ChatTable::Durable).await?,
                 };
@@ -267,34 +267,34 @@ impl Links {
                     Err(fault) => {
                         if let Fault::Refused(_) = fault {
                             redis::cmd("UNWATCH").exec_async(&mut connection).await?;
-                            kept = Some(connection);
+                            pooled = Some(connection);
                         }
                         return Err(fault);
                     }
                 };
-                kept = Some(connection);
+                pooled = Some(connection);
                 Ok(done)
             };
             let outcome = tried.await;
             match outcome {
                 Ok(Some(answer)) => {
-                    self.return_to_pool(kept);
+                    self.return_to_pool(pooled);
                     return Ok(answer);
                 }
                 Ok(None) if begun.elapsed() > RETRY_TIMEOUT => {
-                    self.return_to_pool(kept);
-                    return Err(ChatError::busy("too much changes there at the moment"));
+                    self.return_to_pool(pooled);
+                    return Err(ChatError::busy("too many concurrent changes: try again"));
                 }
                 Ok(None) => {}
                 Err(Fault::Refused(problem)) => {
-                    self.return_to_pool(kept);
+                    self.return_to_pool(pooled);
                     return Err(problem);
                 }
                 Err(Fault::Link(error)) if is_permanent(&error) => {
                     return Err(internal_error(&error));
                 }
                 Err(Fault::Link(error)) if begun.elapsed() > RETRY_TIMEOUT => {
-                    log::warn!(target: "chat", "the cluster does not answer: {error}");
+                    log::warn!(target: "chat", "the cluster is not responding: {error}");
                     return Err(ChatError::unknown());
                 }
                 Err(Fault::Link(_)) => sleep(RETRY_DELAY).await,
@@ -313,7 +313,7 @@ impl Links {
 /// Logs a permanent rejection by the cluster and returns a generic error for the client. The cause
 /// needs an operator: for example, memory is full or the table is of the wrong kind.
 fn internal_error(error: &RedisError) -> ChatError {
-    log::error!(target: "chat", "the cluster refuses a command: {error}");
-    let text = "the cluster refuses this: its operator finds the reason in the chat server's log";
+    log::error!(target: "chat", "the cluster rejected a command: {error}");
+    let text = "the cluster rejected the request: see the chat server's log";
     ChatError::failed(text)
 }

@@ -73,7 +73,7 @@ async fn timeout_and_map_errors(request: Request, next: Next) -> Response {
     let is_text = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/plain"));
     match response.status() {
         status if status.is_client_error() && is_text => {
-            let text = "the path, or something in it, is not what it should be: see /openapi.json";
+            let text = "invalid path or path parameter: see /openapi.json";
             ChatError::of_status(status.as_u16(), text.into()).into_response()
         }
         _ => response,
@@ -117,7 +117,7 @@ pub(crate) fn router(state: ChatHttpState) -> Router {
         .route("/api/rooms/{room}/messages", get(history).post(send))
         .route("/api/rooms/{room}/messages/{number}", put(edit).delete(remove))
         .route("/api/rooms/{room}/read", put(read))
-        .fallback(async || ChatError::missing("there is no such path: see /openapi.json"))
+        .fallback(async || ChatError::missing("unknown path: see /openapi.json"))
         .layer(DefaultBodyLimit::max(FRAME_MAX))
         .layer(from_fn(timeout_and_map_errors))
         .with_state(state)
@@ -159,7 +159,7 @@ async fn upgrade(
     let host = text(header::HOST).unwrap_or_default();
     let is_foreign = |origin: &str| !is_allowed_origin(origin, host, &state.origins.borrow());
     if text(header::ORIGIN).is_some_and(is_foreign) {
-        return ChatError::forbidden("pages of other sites may not connect here").into_response();
+        return ChatError::forbidden("cross-site connections are not allowed").into_response();
     }
     upgrade
         .max_message_size(FRAME_MAX)
@@ -179,10 +179,10 @@ impl ChatHttpState {
         call: Call,
     ) -> Result<Json<ChatResponse>, ChatError> {
         let (reply, answer) = oneshot::channel();
-        let stopping = |_| ChatError::busy("the server stops");
+        let stopping = |_| ChatError::busy("the server is shutting down");
         self.arrivals
             .try_send(ClientInput::Call(requester, call, reply))
-            .map_err(|_| ChatError::busy("too much is under way: it was not done"))?;
+            .map_err(|_| ChatError::busy("too many requests in progress: was not executed"))?;
         answer.await.map_err(stopping)?.map(Json)
     }
 }
@@ -249,8 +249,8 @@ struct QueryParameters {
 /// Parses the query string. Unknown parameters are ignored, because browsers and proxies add their
 /// own.
 fn query(uri: &Uri) -> Result<QueryParameters, ChatError> {
-    let asked = Query::<QueryParameters>::try_from_uri(uri);
-    asked.map(|Query(asked)| asked).map_err(|refused| ChatError::invalid(refused.body_text()))
+    let parsed = Query::<QueryParameters>::try_from_uri(uri);
+    parsed.map(|Query(parsed)| parsed).map_err(|refused| ChatError::invalid(refused.body_text()))
 }
 
 async fn users(State(state): State<ChatHttpState>, requester: ChatRequester, uri: Uri) -> Outcome {

@@ -59,7 +59,7 @@ enum SubscriberCommand {
 #[derive(Debug)]
 struct Client {
     session: Session,
-    outlet: mpsc::Sender<Utf8Bytes>,
+    output: mpsc::Sender<Utf8Bytes>,
 }
 
 /// The registry of this server's clients.
@@ -79,11 +79,11 @@ pub(crate) struct Hub {
 impl Hub {
     /// Creates an empty hub and spawns its background tasks.
     pub(crate) fn start(links: &Rc<Links>) -> Rc<Hub> {
-        let (orders, told) = mpsc::unbounded_channel();
+        let (orders, receiver) = mpsc::unbounded_channel();
         let (core, clients, of_user) = Default::default();
         let readings = (0..keys::SHARDS).map(|_| Semaphore::new(CATCH_UP_READS_MAX)).collect();
         let hub = Rc::new(Hub { links: links.clone(), core, clients, of_user, orders, readings });
-        actix_rt::spawn(run_subscriber(hub.clone(), told));
+        actix_rt::spawn(run_subscriber(hub.clone(), receiver));
         actix_rt::spawn(run_sweeps(hub.clone()));
         actix_rt::spawn(run_presence(hub.clone()));
         hub
@@ -92,7 +92,9 @@ impl Hub {
     /// Fails if `user` has reached the connection limit.
     pub(crate) fn check_sockets(&self, user: &str) -> Result<(), ChatError> {
         match self.of_user.borrow().get(user).is_some_and(|sockets| sockets.len() >= SOCKETS_MAX) {
-            true => Err(ChatError::limited(format!("you are connected {SOCKETS_MAX} times"))),
+            true => Err(ChatError::limited(format!(
+                "too many connections: the limit is {SOCKETS_MAX} per user"
+            ))),
             false => Ok(()),
         }
     }
@@ -102,7 +104,7 @@ impl Hub {
         self: &Rc<Hub>,
         socket: SocketId,
         session: &Session,
-        outlet: mpsc::Sender<Utf8Bytes>,
+        output: mpsc::Sender<Utf8Bytes>,
     ) -> Result<(), ChatError> {
         self.check_sockets(&session.user)?;
         let mut of_user = self.of_user.borrow_mut();
@@ -113,7 +115,7 @@ impl Hub {
             actix_rt::spawn(async move { hub.refresh_presence(&[user]).await });
         }
         sockets.insert(socket);
-        self.clients.borrow_mut().insert(socket, Client { session: session.clone(), outlet });
+        self.clients.borrow_mut().insert(socket, Client { session: session.clone(), output });
         Ok(())
     }
 
@@ -146,7 +148,9 @@ impl Hub {
         let mut effects = Vec::new();
         let mut core = self.core.borrow_mut();
         if core.count(socket) >= ROOMS_MAX && !core.is_open(room, socket) {
-            return Err(ChatError::limited(format!("you hear of {ROOMS_MAX} rooms")));
+            return Err(ChatError::limited(format!(
+                "too many subscriptions: the limit is {ROOMS_MAX} rooms"
+            )));
         }
         core.open(&room.into(), socket, user, at, &mut effects);
         drop(core);
@@ -163,9 +167,9 @@ impl Hub {
     fn deliver(self: &Rc<Hub>, socket: SocketId, frame: Utf8Bytes) {
         let clients = self.clients.borrow();
         let Some(client) = clients.get(&socket) else { return };
-        if client.outlet.try_send(frame).is_err() {
+        if client.output.try_send(frame).is_err() {
             drop(clients);
-            log::debug!(target: "chat", "client {socket} does not read, closed");
+            log::debug!(target: "chat", "closing client {socket}: it is not reading");
             self.disconnect(socket);
         }
     }
@@ -214,7 +218,7 @@ impl Hub {
         let client = || {
             let clients = self.clients.borrow();
             let client = clients.get(&socket)?;
-            Some((client.session.user.clone(), client.outlet.capacity() > QUEUED_FRAMES_MAX / 2))
+            Some((client.session.user.clone(), client.output.capacity() > QUEUED_FRAMES_MAX / 2))
         };
         let turns = &self.readings[keys::shard(room) as usize];
         loop {
@@ -270,15 +274,16 @@ impl Hub {
             if word.is_empty() {
                 self.core.borrow_mut().notify(room, &mut effects);
             } else {
-                let told = frame(&ChatEvent::Typing { room: room.to_owned(), by: word.to_owned() });
+                let event =
+                    frame(&ChatEvent::Typing { room: room.to_owned(), by: word.to_owned() });
                 let others = self.core.borrow().others(room, word);
-                others.into_iter().for_each(|socket| self.deliver(socket, told.clone()));
+                others.into_iter().for_each(|socket| self.deliver(socket, event.clone()));
             }
         } else if let Some(user) = channel.strip_prefix(&keys::user_channel("")) {
             let sockets = self.of_user.borrow().get(user).cloned().unwrap_or_default();
             if word == "rooms" {
-                let told = frame(&ChatEvent::Mine);
-                sockets.into_iter().for_each(|socket| self.deliver(socket, told.clone()));
+                let event = frame(&ChatEvent::Mine);
+                sockets.into_iter().for_each(|socket| self.deliver(socket, event.clone()));
             } else {
                 self.check_sessions(sockets.into_iter().collect());
             }
@@ -295,13 +300,13 @@ impl Hub {
 
     /// Prompts all clients to reload their room lists, which may have changed.
     fn refresh_room_lists(self: &Rc<Hub>) {
-        let told = frame(&ChatEvent::Mine);
+        let event = frame(&ChatEvent::Mine);
         let sockets: Vec<SocketId> = self.clients.borrow().keys().copied().collect();
         let hub = self.clone();
         actix_rt::spawn(async move {
             // Each client responds with a request, so spread the events over time.
             for sockets in sockets.chunks(SOCKETS_MAX) {
-                sockets.iter().for_each(|socket| hub.deliver(*socket, told.clone()));
+                sockets.iter().for_each(|socket| hub.deliver(*socket, event.clone()));
                 sleep(PAUSE).await;
             }
         });
@@ -351,13 +356,13 @@ impl Hub {
 
     async fn refresh_presence(&self, users: &[Rc<str>]) {
         for users in users.chunks(CHANNELS_MAX) {
-            let mut tell = redis::pipe();
+            let mut writes = redis::pipe();
             for user in users {
                 let key = keys::presence(user);
-                tell.cmd("SET").arg(key).arg(1).arg("EX").arg(PRESENCE_SECONDS).ignore();
+                writes.cmd("SET").arg(key).arg(1).arg("EX").arg(PRESENCE_SECONDS).ignore();
             }
             // A failure is harmless, because presence is refreshed periodically.
-            let _ = self.links.query::<()>(ChatTable::Presence, &tell).await;
+            let _ = self.links.query::<()>(ChatTable::Presence, &writes).await;
         }
     }
 }
@@ -401,7 +406,7 @@ async fn run_subscriber(hub: Rc<Hub>, mut orders: mpsc::UnboundedReceiver<Subscr
         // `listen` returns only when the connection fails.
         let ended = listen(&hub, &mut orders, &mut channels, &mut begins).await;
         if let Err(error) = ended {
-            log::info!(target: "chat", "the node that rings is lost, another one is asked: {error}");
+            log::info!(target: "chat", "lost the pub/sub connection, trying another node: {error}");
         }
         sleep(PAUSE).await;
     }
@@ -413,13 +418,13 @@ async fn listen(
     channels: &mut BTreeSet<String>,
     begins: &mut Vec<(Rc<str>, u64)>,
 ) -> Result<(), redis::RedisError> {
-    let lost = || redis::RedisError::from((redis::ErrorKind::Io, "it does not answer"));
+    let lost = || redis::RedisError::from((redis::ErrorKind::Io, "the node is not responding"));
     let link = timeout(2 * PING, hub.links.node(ChatTable::Durable).get_async_pubsub())
         .await
         .map_err(|_| lost())??;
     let (mut sink, mut bells) = link.split();
     let mut new: Vec<String> = channels.iter().cloned().collect();
-    let mut told = Vec::new();
+    let mut received = Vec::new();
     let mut pings = interval(PING);
     let mut is_new = true;
     loop {
@@ -432,9 +437,9 @@ async fn listen(
             hub.resync();
         }
         tokio::select! {
-            _ = orders.recv_many(&mut told, CHANNELS_MAX) => {
+            _ = orders.recv_many(&mut received, CHANNELS_MAX) => {
                 let mut old = Vec::new();
-                for order in told.drain(..) {
+                for order in received.drain(..) {
                     match order {
                         SubscriberCommand::Begin(room, ticket) => {
                             new.push(keys::room_channel(&room));

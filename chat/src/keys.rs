@@ -14,8 +14,8 @@ pub(crate) fn shard(room: &str) -> u32 {
     crc32fast::hash(room.as_bytes()) % SHARDS
 }
 
-fn of_room(what: &str, room: &str) -> String {
-    format!("chat:{{{}}}:{what}:{room}", shard(room))
+fn of_room(kind: &str, room: &str) -> String {
+    format!("chat:{{{}}}:{kind}:{room}", shard(room))
 }
 
 /// Hash: the room's creator and creation time.

@@ -64,7 +64,7 @@ impl ChatLoadStats {
     fn new() -> ChatLoadStats {
         // Record up to one minute with three significant digits. These bounds are always valid.
         let times = || Histogram::new_with_bounds(1, 60_000_000, 3).or_else(|_| Histogram::new(3));
-        #[expect(clippy::expect_used, reason = "three digits are allowed")]
+        #[expect(clippy::expect_used, reason = "a precision of three digits is valid")]
         let [store, deliver] = [(); 2].map(|()| times().expect("three digits"));
         ChatLoadStats { sent: 0, stored: 0, delivered: 0, refused: 0, lost: 0, store, deliver }
     }
@@ -122,10 +122,10 @@ pub fn load(load: &Load) -> Result<(), String> {
 
 async fn run(load: &Load) -> Result<(), String> {
     let run = accounts::random();
-    let tally = Rc::new(RefCell::new(ChatLoadStats::new()));
+    let counters = Rc::new(RefCell::new(ChatLoadStats::new()));
     if let Some(settings) = &load.direct {
-        let begun = send_direct(load, settings, &run, &tally).await?;
-        return report(load, begun, &tally).await;
+        let begun = send_direct(load, settings, &run, &counters).await?;
+        return report(load, begun, &counters).await;
     }
     let room = |number: usize| format!("load {run} {}", number / load.members);
     let enter = async |number: usize| -> Result<Link, String> {
@@ -160,11 +160,15 @@ async fn run(load: &Load) -> Result<(), String> {
     let begun = Instant::now() + Duration::from_secs(1);
     for (number, link) in links.into_iter().enumerate() {
         let (first, each) = load.times(begun, number);
-        let talker =
-            SimulatedUser { room: room(number), load: load.clone(), begun, tally: tally.clone() };
+        let talker = SimulatedUser {
+            room: room(number),
+            load: load.clone(),
+            begun,
+            counters: counters.clone(),
+        };
         actix_rt::spawn(talker.run(link, (first, each), begun + load.duration));
     }
-    report(load, begun, &tally).await
+    report(load, begun, &counters).await
 }
 
 impl Load {
@@ -186,7 +190,7 @@ async fn send_direct(
     load: &Load,
     settings: &Settings,
     run: &str,
-    tally: &Rc<RefCell<ChatLoadStats>>,
+    counters: &Rc<RefCell<ChatLoadStats>>,
 ) -> Result<Instant, String> {
     let links = Rc::new(Links::new(settings)?);
     let writers = Rc::new(Writers::start(&links));
@@ -213,7 +217,7 @@ async fn send_direct(
     let end = begun + load.duration;
     for number in 0..load.clients {
         let (first, each) = load.times(begun, number);
-        let (load, writers, tally) = (load.clone(), writers.clone(), tally.clone());
+        let (load, writers, counters) = (load.clone(), writers.clone(), counters.clone());
         let (name, room) = (name(number), room(number));
         actix_rt::spawn(async move {
             let mut times = interval_at(first, each);
@@ -221,16 +225,16 @@ async fn send_direct(
                 let due = times.tick().await.saturating_duration_since(begun).as_micros() as u64;
                 let (id, by) = (accounts::random(), name.as_str().into());
                 let stored = writers.send(room.clone(), by, id, load.text(due));
-                tally.borrow_mut().sent += 1;
-                let tally = tally.clone();
+                counters.borrow_mut().sent += 1;
+                let counters = counters.clone();
                 actix_rt::spawn(async move {
                     let is_stored = stored.await.is_ok();
-                    let mut tally = tally.borrow_mut();
-                    tally.refused += u64::from(!is_stored);
+                    let mut counters = counters.borrow_mut();
+                    counters.refused += u64::from(!is_stored);
                     if is_stored {
-                        tally.stored += 1;
+                        counters.stored += 1;
                         let took = (begun.elapsed().as_micros() as u64).saturating_sub(due);
-                        tally.store.saturating_record(took.max(1));
+                        counters.store.saturating_record(took.max(1));
                     }
                 });
             }
@@ -240,7 +244,11 @@ async fn send_direct(
 }
 
 /// Prints one CSV row per second until the run ends, followed by the totals.
-async fn report(load: &Load, begun: Instant, tally: &RefCell<ChatLoadStats>) -> Result<(), String> {
+async fn report(
+    load: &Load,
+    begun: Instant,
+    counters: &RefCell<ChatLoadStats>,
+) -> Result<(), String> {
     let mut output = io::stdout();
     let mut write = |text: String| {
         output.write_all(text.as_bytes()).map_err(|error| format!("cannot write: {error}"))
@@ -255,7 +263,7 @@ async fn report(load: &Load, begun: Instant, tally: &RefCell<ChatLoadStats>) -> 
     let end = begun + load.duration + DRAIN_TIMEOUT;
     for second in 1.. {
         seconds.tick().await;
-        let last = tally.replace(ChatLoadStats::new());
+        let last = counters.replace(ChatLoadStats::new());
         all.add(&last);
         let is_over = Instant::now() >= begun + load.duration;
         if !is_over || last.stored > 0 {
@@ -287,7 +295,7 @@ struct SimulatedUser {
     room: String,
     load: Load,
     begun: Instant,
-    tally: Rc<RefCell<ChatLoadStats>>,
+    counters: Rc<RefCell<ChatLoadStats>>,
 }
 
 impl SimulatedUser {
@@ -298,7 +306,7 @@ impl SimulatedUser {
     async fn run(self, mut link: Link, (first, each): (Instant, Duration), end: Instant) {
         let mut times = interval_at(first, each);
         times.set_missed_tick_behavior(MissedTickBehavior::Burst);
-        let mut asked = std::collections::BTreeMap::new();
+        let mut pending = std::collections::BTreeMap::new();
         let closes = end + DRAIN_TIMEOUT;
         loop {
             tokio::select! {
@@ -308,38 +316,38 @@ impl SimulatedUser {
                     let text = self.load.text(due);
                     let (room, id) = (self.room.clone(), accounts::random());
                     let Ok(ask) = link.send(Call::Send { room, id, text }).await else { break };
-                    asked.insert(ask, due);
-                    self.tally.borrow_mut().sent += 1;
+                    pending.insert(ask, due);
+                    self.counters.borrow_mut().sent += 1;
                 }
                 frame = link.next() => {
                     let Ok(frame) = frame else { break };
-                    self.count(&frame, &mut asked);
+                    self.count(&frame, &mut pending);
                 }
                 () = sleep_until(closes) => break,
             }
         }
-        self.tally.borrow_mut().lost += asked.len() as u64;
+        self.counters.borrow_mut().lost += pending.len() as u64;
     }
 
     /// Updates the statistics for a received frame. Only the needed fields are extracted, because
     /// parsing the JSON would cost as much CPU time as the server uses.
-    fn count(&self, frame: &str, asked: &mut std::collections::BTreeMap<u64, u64>) {
+    fn count(&self, frame: &str, pending: &mut std::collections::BTreeMap<u64, u64>) {
         let number = |after: &str| -> Option<u64> {
             let (_, rest) = frame.split_once(after)?;
             rest.split(|one: char| !one.is_ascii_digit()).next()?.parse().ok()
         };
-        let mut tally = self.tally.borrow_mut();
+        let mut counters = self.counters.borrow_mut();
         if frame.starts_with(r#"{"tell":"message""#) {
             if let Some(due) = number(r#""text":""#) {
-                tally.delivered += 1;
-                tally.deliver.saturating_record(self.since(due));
+                counters.delivered += 1;
+                counters.deliver.saturating_record(self.since(due));
             }
-        } else if let Some(due) = number(r#"{"answer":"#).and_then(|ask| asked.remove(&ask)) {
+        } else if let Some(due) = number(r#"{"answer":"#).and_then(|ask| pending.remove(&ask)) {
             if frame.contains(r#""error":"#) {
-                tally.refused += 1;
+                counters.refused += 1;
             } else {
-                tally.stored += 1;
-                tally.store.saturating_record(self.since(due));
+                counters.stored += 1;
+                counters.store.saturating_record(self.since(due));
             }
         }
     }

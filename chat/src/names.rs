@@ -20,8 +20,8 @@ const SEPARATOR: char = '\u{1f}';
 /// # Errors
 /// Fails if the name is empty or too long, contains invisible characters, or mixes scripts ([UTS
 /// 39](https://www.unicode.org/reports/tr39/)).
-pub(crate) fn fold(what: &str, name: &str) -> Result<String, ChatError> {
-    let refused = |why| ChatError::invalid(format!("the {what}'s name {why}"));
+pub(crate) fn fold(kind: &str, name: &str) -> Result<String, ChatError> {
+    let refused = |why| ChatError::invalid(format!("the {kind} name {why}"));
     if name.len() > 4 * NAME_BYTES_MAX {
         return Err(refused("is too long"));
     }
@@ -31,27 +31,27 @@ pub(crate) fn fold(what: &str, name: &str) -> Result<String, ChatError> {
     // Fold the Greek final sigma, because upper case does not distinguish the two forms.
     let lower = lower.replace('ς', "σ");
     let alike: String = lower.nfkc().collect();
-    let mut kept = String::with_capacity(alike.len());
+    let mut folded = String::with_capacity(alike.len());
     for word in alike.split(' ').filter(|word| !word.is_empty()) {
-        if !kept.is_empty() {
-            kept.push(' ');
+        if !folded.is_empty() {
+            folded.push(' ');
         }
-        kept.push_str(word);
+        folded.push_str(word);
     }
     let mut before = None;
-    for character in kept.chars() {
+    for character in folded.chars() {
         if !is_visible(character, before) {
-            return Err(refused("has characters that cannot be seen"));
+            return Err(refused("contains invisible characters"));
         }
         before = Some(character);
     }
-    if !kept.is_single_script() {
+    if !folded.is_single_script() {
         return Err(refused("mixes scripts, so it could pass for another name"));
     }
-    match kept.len() {
+    match folded.len() {
         0 => Err(refused("is empty")),
-        1..=NAME_BYTES_MAX => Ok(kept),
-        _ => Err(refused("is too long: it may have 128 bytes")),
+        1..=NAME_BYTES_MAX => Ok(folded),
+        _ => Err(refused("is too long: the limit is 128 bytes")),
     }
 }
 
@@ -91,7 +91,7 @@ pub(crate) fn room(name: &str) -> Result<String, ChatError> {
     match name.strip_prefix('@').and_then(|pair| pair.split_once(SEPARATOR)) {
         Some((one, other)) => Ok(direct(&fold("user", one)?, &fold("user", other)?)),
         None if name.starts_with('@') => {
-            Err(ChatError::invalid("the names of rooms do not begin with @".into()))
+            Err(ChatError::invalid("room names cannot begin with @".into()))
         }
         None => fold("room", name),
     }
@@ -117,7 +117,9 @@ pub(crate) fn password(password: &str) -> Result<String, ChatError> {
     let fits = password.len() <= 1024 && password.chars().count() >= 8;
     match fits {
         true => Ok(password.nfc().collect()),
-        false => Err(ChatError::invalid("a password has 8 to 1,024 characters".into())),
+        false => Err(ChatError::invalid(
+            "a password must have at least 8 characters and at most 1,024 bytes".into(),
+        )),
     }
 }
 

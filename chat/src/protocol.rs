@@ -286,7 +286,7 @@ impl ChatError {
 
     /// Returns the error for a request that may or may not have been executed.
     pub(crate) fn unknown() -> ChatError {
-        let text = "the cluster did not answer in time: ask again, and give a message the same id";
+        let text = "the cluster did not respond in time: retry, with the same id for a message";
         ChatError::new(504, "unknown", text.into())
     }
 }

@@ -173,19 +173,19 @@ impl Links {
     /// Creates a room with `user` as its first member.
     pub(crate) async fn create(&self, user: &str, room: String) -> Result<ChatResponse, ChatError> {
         if room.starts_with('@') {
-            return Err(ChatError::invalid("the names of rooms do not begin with @".into()));
+            return Err(ChatError::invalid("room names cannot begin with @".into()));
         }
         // A random marker lets a retry recognise its own earlier commit.
         let mark = crate::accounts::random();
         let watched = [keys::room(&room), keys::rooms_of(user), keys::user(user)];
         self.transact(&watched, async |connection| {
-            let mut look = pipe();
-            look.cmd("HMGET").arg(keys::room(&room)).arg("mark").arg("by");
-            look.cmd("SCARD").arg(keys::rooms_of(user));
-            look.cmd("HMGET").arg(keys::user(user)).arg("password").arg("made");
-            look.cmd("SISMEMBER").arg(keys::rooms_of(user)).arg(&room);
+            let mut reads = pipe();
+            reads.cmd("HMGET").arg(keys::room(&room)).arg("mark").arg("by");
+            reads.cmd("SCARD").arg(keys::rooms_of(user));
+            reads.cmd("HMGET").arg(keys::user(user)).arg("password").arg("made");
+            reads.cmd("SISMEMBER").arg(keys::rooms_of(user)).arg(&room);
             let found: (Vec<Option<String>>, u64, Vec<Option<String>>, bool) =
-                look.query_async(connection).await?;
+                reads.query_async(connection).await?;
             let (made, rooms, account, is_in) = found;
             check_account(account[0].is_some())?;
             let answer = ChatResponse::Room { room: room.clone() };
@@ -195,14 +195,17 @@ impl Links {
                 Some(known) if *known == mark || is_in && made[1].as_deref() == Some(user) => {
                     return Ok(Step::Answer(answer));
                 }
-                Some(_) => return Err(ChatError::taken("there is such a room: join it").into()),
+                Some(_) => return Err(ChatError::taken("the room already exists: join it").into()),
                 None => {}
             }
             let count: u64 =
                 account[1].as_ref().and_then(|made| made.parse().ok()).unwrap_or_default();
             check_rooms(rooms)?;
             if count >= ROOMS_MAX {
-                return Err(ChatError::limited(format!("you have made {ROOMS_MAX} rooms")).into());
+                return Err(ChatError::limited(format!(
+                    "you have reached the limit of {ROOMS_MAX} created rooms"
+                ))
+                .into());
             }
             let mut commands = pipe();
             let made = [("mark", mark.as_str()), ("by", user)];
@@ -221,13 +224,13 @@ impl Links {
     pub(crate) async fn join(&self, user: &str, room: String) -> Result<ChatResponse, ChatError> {
         let watched = [keys::room(&room), keys::rooms_of(user), keys::user(user)];
         self.transact(&watched, async |connection| {
-            let mut look = pipe();
-            look.cmd("EXISTS").arg(keys::room(&room));
-            look.cmd("SISMEMBER").arg(keys::rooms_of(user)).arg(&room);
-            look.cmd("SCARD").arg(keys::rooms_of(user));
-            look.cmd("HLEN").arg(keys::members(&room));
-            look.cmd("HEXISTS").arg(keys::user(user)).arg("password");
-            let found: (bool, bool, u64, u64, bool) = look.query_async(connection).await?;
+            let mut reads = pipe();
+            reads.cmd("EXISTS").arg(keys::room(&room));
+            reads.cmd("SISMEMBER").arg(keys::rooms_of(user)).arg(&room);
+            reads.cmd("SCARD").arg(keys::rooms_of(user));
+            reads.cmd("HLEN").arg(keys::members(&room));
+            reads.cmd("HEXISTS").arg(keys::user(user)).arg("password");
+            let found: (bool, bool, u64, u64, bool) = reads.query_async(connection).await?;
             let (exists, is_member, rooms, members, has_account) = found;
             check_account(has_account)?;
             let answer = ChatResponse::Room { room: room.clone() };
@@ -242,9 +245,9 @@ impl Links {
                 let text = format!("the room is full: it has {MEMBERS_MAX} members");
                 return Err(ChatError::limited(text).into());
             }
-            let mut look = pipe();
-            log_end(&mut look, &room);
-            let (log,): (Value,) = look.query_async(connection).await?;
+            let mut reads = pipe();
+            log_end(&mut reads, &room);
+            let (log,): (Value,) = reads.query_async(connection).await?;
             let mut commands = pipe();
             // Messages sent while the user is joining may count as unread.
             add(&mut commands, &room, user, read_log_end(&log).0);
@@ -258,8 +261,8 @@ impl Links {
     pub(crate) async fn leave(&self, user: &str, room: String) -> Result<ChatResponse, ChatError> {
         let list = list_of(user, &room);
         self.transact(std::slice::from_ref(&list), async |connection| {
-            let mut look = redis::cmd("SISMEMBER");
-            let is_member: bool = look.arg(&list).arg(&room).query_async(connection).await?;
+            let mut reads = redis::cmd("SISMEMBER");
+            let is_member: bool = reads.arg(&list).arg(&room).query_async(connection).await?;
             if !is_member {
                 return Ok(Step::Answer(ChatResponse::Done {}));
             }
@@ -279,14 +282,14 @@ impl Links {
         let lists = both.map(keys::conversations_of);
         let watched = [both.map(keys::user), lists.clone()].concat();
         self.transact(&watched, async |connection| {
-            let mut look = pipe();
+            let mut reads = pipe();
             for (one, list) in both.iter().zip(&lists) {
-                look.cmd("HEXISTS").arg(keys::user(one)).arg("password");
-                look.cmd("SISMEMBER").arg(list).arg(&room);
-                look.cmd("SCARD").arg(list);
+                reads.cmd("HEXISTS").arg(keys::user(one)).arg("password");
+                reads.cmd("SISMEMBER").arg(list).arg(&room);
+                reads.cmd("SCARD").arg(list);
             }
-            look.cmd("EXISTS").arg(keys::log(&room));
-            let seen: Vec<u64> = look.query_async(connection).await?;
+            reads.cmd("EXISTS").arg(keys::log(&room));
+            let seen: Vec<u64> = reads.query_async(connection).await?;
             let answer = ChatResponse::Room { room: room.clone() };
             check_account(seen[0] > 0)?;
             if seen[3] == 0 {
@@ -315,9 +318,9 @@ impl Links {
 
     /// Returns whether a user is a member of a room.
     pub(crate) async fn is_member(&self, user: &str, room: &str) -> Result<bool, ChatError> {
-        let mut look = pipe();
-        look.cmd("HEXISTS").arg(keys::members(room)).arg(user);
-        self.query::<(bool,)>(ChatTable::Durable, &look).await.map(|(is_in,)| is_in)
+        let mut reads = pipe();
+        reads.cmd("HEXISTS").arg(keys::members(room)).arg(user);
+        self.query::<(bool,)>(ChatTable::Durable, &reads).await.map(|(is_in,)| is_in)
     }
 
     /// Returns the public rooms that match `pattern`, most recently active first. An empty pattern
@@ -325,22 +328,22 @@ impl Links {
     pub(crate) async fn rooms(&self, pattern: &str) -> Result<ChatResponse, ChatError> {
         let mut found: Vec<Vec<(String, f64)>> = Vec::new();
         if pattern.is_empty() || pattern == "*" {
-            let mut look = pipe();
+            let mut reads = pipe();
             for shard in 0..keys::SHARDS {
                 let active = keys::active(shard);
-                look.cmd("ZREVRANGE").arg(active).arg(0).arg(LIST_MAX - 1).arg("WITHSCORES");
+                reads.cmd("ZREVRANGE").arg(active).arg(0).arg(LIST_MAX - 1).arg("WITHSCORES");
             }
-            found = self.query(ChatTable::Durable, &look).await?;
+            found = self.query(ChatTable::Durable, &reads).await?;
         } else {
             let mut cursors: Vec<(u32, u64)> = (0..keys::SHARDS).map(|shard| (shard, 0)).collect();
             for _ in 0..STEPS_MAX {
-                let mut look = pipe();
+                let mut reads = pipe();
                 for (shard, cursor) in &cursors {
-                    look.cmd("ZSCAN").arg(keys::active(*shard)).arg(cursor);
-                    look.arg("MATCH").arg(pattern).arg("COUNT").arg(STEP);
+                    reads.cmd("ZSCAN").arg(keys::active(*shard)).arg(cursor);
+                    reads.arg("MATCH").arg(pattern).arg("COUNT").arg(STEP);
                 }
                 let steps: Vec<(u64, Vec<(String, f64)>)> =
-                    self.query(ChatTable::Durable, &look).await?;
+                    self.query(ChatTable::Durable, &reads).await?;
                 for ((_, cursor), (next, rooms)) in cursors.iter_mut().zip(steps) {
                     *cursor = next;
                     found.push(rooms);
@@ -361,18 +364,18 @@ impl Links {
 
     /// Returns the user's rooms, most recently active first.
     pub(crate) async fn rooms_of(&self, user: &str) -> Result<ChatResponse, ChatError> {
-        let mut look = pipe();
-        look.cmd("SUNION").arg(keys::rooms_of(user)).arg(keys::conversations_of(user));
-        let (rooms,): (Vec<String>,) = self.query(ChatTable::Durable, &look).await?;
-        let mut look = pipe();
+        let mut reads = pipe();
+        reads.cmd("SUNION").arg(keys::rooms_of(user)).arg(keys::conversations_of(user));
+        let (rooms,): (Vec<String>,) = self.query(ChatTable::Durable, &reads).await?;
+        let mut reads = pipe();
         for room in &rooms {
-            last(&mut look, keys::changes(room));
-            log_end(&mut look, room);
-            look.cmd("ZSCORE").arg(keys::read(room)).arg(user);
+            last(&mut reads, keys::changes(room));
+            log_end(&mut reads, room);
+            reads.cmd("ZSCORE").arg(keys::read(room)).arg(user);
         }
         let mut mine = Vec::new();
         if !rooms.is_empty() {
-            let found: Vec<redis::Value> = self.query(ChatTable::Durable, &look).await?;
+            let found: Vec<redis::Value> = self.query(ChatTable::Durable, &reads).await?;
             for (room, found) in rooms.into_iter().zip(found.chunks_exact(3)) {
                 let changes: Vec<Entry> =
                     redis::from_redis_value(found[0].clone()).unwrap_or_default();
@@ -390,20 +393,20 @@ impl Links {
 
     /// Returns a room's members. Fails unless `user` is a member.
     pub(crate) async fn members(&self, user: &str, room: &str) -> Result<ChatResponse, ChatError> {
-        let mut look = pipe();
-        look.cmd("HKEYS").arg(keys::members(room));
-        let (mut members,): (Vec<String>,) = self.query(ChatTable::Durable, &look).await?;
+        let mut reads = pipe();
+        reads.cmd("HKEYS").arg(keys::members(room));
+        let (mut members,): (Vec<String>,) = self.query(ChatTable::Durable, &reads).await?;
         if !members.iter().any(|member| member == user) {
             return Err(ChatError::forbidden("you are not in this room"));
         }
         members.sort_unstable();
-        let mut look = pipe();
+        let mut reads = pipe();
         for member in members.iter().take(PRESENCE_SHOWN_MAX) {
-            look.cmd("EXISTS").arg(keys::presence(member));
-            look.cmd("EXISTS").arg(keys::typing(room, member));
+            reads.cmd("EXISTS").arg(keys::presence(member));
+            reads.cmd("EXISTS").arg(keys::typing(room, member));
         }
         // Presence is optional: if the lookup fails, show all members as offline.
-        let seen: Vec<bool> = self.query(ChatTable::Presence, &look).await.unwrap_or_default();
+        let seen: Vec<bool> = self.query(ChatTable::Presence, &reads).await.unwrap_or_default();
         let seen =
             seen.chunks_exact(2).map(|seen| (seen[0], seen[1])).chain(repeat((false, false)));
         let member = |(name, (online, typing))| Member { name, online, typing };
@@ -422,21 +425,21 @@ impl Links {
         // Clamp the bounds to the range of valid message numbers.
         let (before, after) =
             (before.map(|before| before.max(1)), after.map(|after| after.min(u64::MAX - 1)));
-        let mut look = pipe();
-        look.atomic();
-        look.cmd("HEXISTS").arg(keys::members(room)).arg(user);
+        let mut reads = pipe();
+        reads.atomic();
+        reads.cmd("HEXISTS").arg(keys::members(room)).arg(user);
         match after {
             Some(after) => {
-                look.cmd("XRANGE").arg(keys::log(room)).arg(format!("(0-{after}")).arg("+")
+                reads.cmd("XRANGE").arg(keys::log(room)).arg(format!("(0-{after}")).arg("+")
             }
             None => {
                 let end = before.map_or("+".to_owned(), |before| format!("0-{}", before - 1));
-                look.cmd("XREVRANGE").arg(keys::log(room)).arg(end).arg("-")
+                reads.cmd("XREVRANGE").arg(keys::log(room)).arg(end).arg("-")
             }
         };
-        look.arg("COUNT").arg(limit);
+        reads.arg("COUNT").arg(limit);
         let (is_member, entries): (bool, Vec<Entry>) =
-            self.query(ChatTable::Durable, &look).await?;
+            self.query(ChatTable::Durable, &reads).await?;
         if !is_member {
             return Err(ChatError::forbidden("you are not in this room"));
         }
@@ -444,10 +447,10 @@ impl Links {
         let mut messages: Vec<Message> = entries.iter().map(message).collect();
         messages.sort_by_key(|message| message.number);
         if !messages.is_empty() {
-            let mut look = pipe();
+            let mut reads = pipe();
             let numbers: Vec<u64> = messages.iter().map(|message| message.number).collect();
-            look.cmd("HMGET").arg(keys::edits(room)).arg(numbers);
-            let (edits,): (Vec<Option<String>>,) = self.query(ChatTable::Durable, &look).await?;
+            reads.cmd("HMGET").arg(keys::edits(room)).arg(numbers);
+            let (edits,): (Vec<Option<String>>,) = self.query(ChatTable::Durable, &reads).await?;
             for (message, edit) in messages.iter_mut().zip(edits) {
                 if let Some(text) = edit {
                     (message.text, message.edited) = (text, true);
@@ -469,12 +472,12 @@ impl Links {
         let id = format!("0-{number}");
         // Do not watch the message stream, so that other users' new messages cause no conflict.
         self.transact(&[keys::sent(room, user), keys::edits(room)], async |connection| {
-            let mut look = pipe();
-            look.cmd("HEXISTS").arg(keys::members(room)).arg(user);
-            look.cmd("XRANGE").arg(keys::log(room)).arg(&id).arg(&id);
-            look.cmd("HLEN").arg(keys::edits(room));
-            look.cmd("HEXISTS").arg(keys::edits(room)).arg(number);
-            let found: (bool, Vec<Entry>, usize, bool) = look.query_async(connection).await?;
+            let mut reads = pipe();
+            reads.cmd("HEXISTS").arg(keys::members(room)).arg(user);
+            reads.cmd("XRANGE").arg(keys::log(room)).arg(&id).arg(&id);
+            reads.cmd("HLEN").arg(keys::edits(room));
+            reads.cmd("HEXISTS").arg(keys::edits(room)).arg(number);
+            let found: (bool, Vec<Entry>, usize, bool) = reads.query_async(connection).await?;
             let (is_member, entry, edits, is_edited) = found;
             if !is_member {
                 return Err(ChatError::forbidden("you are not in this room").into());
@@ -519,11 +522,11 @@ impl Links {
         if !self.is_member(user, room).await? {
             return Err(ChatError::forbidden("you are not in this room"));
         }
-        let mut look = pipe();
-        log_end(&mut look, room);
-        look.cmd("XRANGE").arg(keys::log(room)).arg(format!("(0-{}", number.min(u64::MAX - 1)));
-        look.arg("+").arg("COUNT").arg(PAGE_MAX);
-        let (log, rest): (Value, Vec<Entry>) = self.query(ChatTable::Durable, &look).await?;
+        let mut reads = pipe();
+        log_end(&mut reads, room);
+        reads.cmd("XRANGE").arg(keys::log(room)).arg(format!("(0-{}", number.min(u64::MAX - 1)));
+        reads.arg("+").arg("COUNT").arg(PAGE_MAX);
+        let (log, rest): (Value, Vec<Entry>) = self.query(ChatTable::Durable, &reads).await?;
         let unread = rest.iter().filter(|entry| message(entry).by != user).count() as u64;
         // If a full page or more follows, the user's own later messages are not excluded from the
         // unread count.
@@ -554,12 +557,12 @@ impl Links {
 
     /// Returns the current end position of a room's streams.
     pub(crate) async fn position(&self, room: &str) -> Result<RoomPosition, ChatError> {
-        let mut look = pipe();
+        let mut reads = pipe();
         for stream in [keys::log(room), keys::changes(room)] {
-            last(&mut look, stream);
+            last(&mut reads, stream);
         }
         let (log, changes): (Vec<Entry>, Vec<Entry>) =
-            self.query(ChatTable::Durable, &look).await?;
+            self.query(ChatTable::Durable, &reads).await?;
         Ok(RoomPosition { log: last_number(&log), changes: last_number(&changes) })
     }
 
@@ -573,12 +576,12 @@ impl Links {
         let keys: Vec<String> = rooms.iter().flat_map(|(room, _)| streams(room)).collect();
         let ids = rooms.iter().flat_map(|(_, at)| [at.log, at.changes]);
         let ids: Vec<String> = ids.map(|number| format!("0-{number}")).collect();
-        let mut look = pipe();
-        look.cmd("XREAD").arg("COUNT").arg(1).arg("STREAMS").arg(&keys).arg(ids);
-        let (found,): (XreadReply,) = self.query(ChatTable::Durable, &look).await?;
+        let mut reads = pipe();
+        reads.cmd("XREAD").arg("COUNT").arg(1).arg("STREAMS").arg(&keys).arg(ids);
+        let (found,): (XreadReply,) = self.query(ChatTable::Durable, &reads).await?;
         let found: BTreeSet<String> = found.into_iter().flatten().map(|(key, _)| key).collect();
-        let has_news = |room: &&Rc<str>| streams(room).iter().any(|key| found.contains(key));
-        Ok(rooms.iter().map(|(room, _)| room).filter(has_news).cloned().collect())
+        let has_updates = |room: &&Rc<str>| streams(room).iter().any(|key| found.contains(key));
+        Ok(rooms.iter().map(|(room, _)| room).filter(has_updates).cloned().collect())
     }
 
     /// Atomically reads a room's messages and changes after `at`. If `user` is given, the same
@@ -591,14 +594,14 @@ impl Links {
     ) -> Result<Option<RoomRead<Utf8Bytes>>, ChatError> {
         let streams = [keys::log(room), keys::changes(room)];
         let after = [format!("0-{}", at.log), format!("0-{}", at.changes)];
-        let mut look = pipe();
+        let mut reads = pipe();
         if let Some(user) = user {
-            look.atomic().cmd("HEXISTS").arg(keys::members(room)).arg(user);
+            reads.atomic().cmd("HEXISTS").arg(keys::members(room)).arg(user);
         }
-        look.cmd("XREAD").arg("COUNT").arg(READING_MAX).arg("STREAMS").arg(&streams).arg(&after);
+        reads.cmd("XREAD").arg("COUNT").arg(READING_MAX).arg("STREAMS").arg(&streams).arg(&after);
         let (is_member, mut found): (bool, XreadReply) = match user {
-            Some(_) => self.query(ChatTable::Durable, &look).await?,
-            None => (true, self.query::<(XreadReply,)>(ChatTable::Durable, &look).await?.0),
+            Some(_) => self.query(ChatTable::Durable, &reads).await?,
+            None => (true, self.query::<(XreadReply,)>(ChatTable::Durable, &reads).await?.0),
         };
         let mut entries = |stream: &String| -> Vec<Entry> {
             let found = found.iter_mut().flatten().find(|(name, _)| name == stream);
@@ -643,12 +646,12 @@ impl Links {
             numbers.extend(messages.iter().map(|message| message.number));
         }
         if !numbers.is_empty() || changes.len() == READING_MAX {
-            let mut look = pipe();
+            let mut reads = pipe();
             // `HMGET` needs at least one field, so include 0, which no message uses.
-            look.cmd("HMGET").arg(keys::edits(room)).arg(0).arg(&numbers);
-            look.cmd("HKEYS").arg(keys::members(room));
+            reads.cmd("HMGET").arg(keys::edits(room)).arg(0).arg(&numbers);
+            reads.cmd("HKEYS").arg(keys::members(room));
             let found: (Vec<Option<String>>, BTreeSet<String>) =
-                self.query(ChatTable::Durable, &look).await?;
+                self.query(ChatTable::Durable, &reads).await?;
             let (texts, members) = found;
             reading.members = (changes.len() == READING_MAX).then_some(members);
             let texts = numbers.iter().zip(texts.into_iter().skip(1));
@@ -686,8 +689,8 @@ fn items(
             },
             other => other.clone(),
         };
-        let told = ChatEvent::Change { room: room.to_owned(), change: *number, what };
-        Item { place: RoomPosition { log: 0, changes: *number }, frame: frame(&told) }
+        let event = ChatEvent::Change { room: room.to_owned(), change: *number, what };
+        Item { place: RoomPosition { log: 0, changes: *number }, frame: frame(&event) }
     });
     messages.chain(changes).collect()
 }
@@ -699,10 +702,10 @@ async fn prune_edits(
     commands: &mut Pipeline,
     room: &str,
 ) -> Result<(), Fault> {
-    let mut look = pipe();
-    look.cmd("HKEYS").arg(keys::edits(room));
-    look.cmd("XRANGE").arg(keys::log(room)).arg("-").arg("+").arg("COUNT").arg(1);
-    let (edits, first): (Vec<u64>, Vec<Entry>) = look.query_async(connection).await?;
+    let mut reads = pipe();
+    reads.cmd("HKEYS").arg(keys::edits(room));
+    reads.cmd("XRANGE").arg(keys::log(room)).arg("-").arg("+").arg("COUNT").arg(1);
+    let (edits, first): (Vec<u64>, Vec<Entry>) = reads.query_async(connection).await?;
     let first = last_number(&first);
     let old: Vec<u64> = edits.into_iter().filter(|number| *number < first).collect();
     if old.is_empty() {
@@ -714,9 +717,9 @@ async fn prune_edits(
 }
 
 /// Serialises an event or response as a JSON text frame.
-pub(crate) fn frame(told: &impl Serialize) -> Utf8Bytes {
+pub(crate) fn frame(event: &impl Serialize) -> Utf8Bytes {
     // These types always serialise to JSON.
-    serde_json::to_string(told).unwrap_or_default().into()
+    serde_json::to_string(event).unwrap_or_default().into()
 }
 
 fn check_account(exists: bool) -> Result<(), ChatError> {

@@ -59,7 +59,8 @@ pub fn serve(
     ready: &dyn Fn(&str),
 ) -> Result<(), String> {
     actix_rt::System::new().block_on(async {
-        let listen = |kind| signal(kind).map_err(|error| format!("cannot hear signals: {error}"));
+        let listen =
+            |kind| signal(kind).map_err(|error| format!("cannot install signal handlers: {error}"));
         let (mut interrupt, mut terminate) =
             (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
         let cannot = |error: io::Error| format!("cannot listen: {error}");
@@ -72,11 +73,11 @@ pub fn serve(
                 address.trim_end_matches('/').to_owned()
             }
             Some(address) => {
-                return Err(format!("{address} is no address of a server: http://HOST:PORT"));
+                return Err(format!("invalid server address {address}: expected http://HOST:PORT"));
             }
         };
-        let (tell_origins, origins) = watch::channel(Arc::default());
-        let site = ChatServer::start(settings, address.clone(), tell_origins)?;
+        let (origins_sender, origins) = watch::channel(Arc::default());
+        let site = ChatServer::start(settings, address.clone(), origins_sender)?;
         let (arrivals, arrived) = mpsc::channel(ARRIVALS_MAX);
         actix_rt::spawn(receive(site, arrived));
         let permits = Arc::new(Semaphore::new(settings.connections));
@@ -177,7 +178,7 @@ async fn handle_connection(
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
     if let Err(error) = served.await {
-        log::debug!(target: "chat", "a connection ends: {error}");
+        log::debug!(target: "chat", "connection closed: {error}");
     }
 }
 

@@ -121,33 +121,33 @@ impl ChatServer {
         address: &str,
         origins: &watch::Sender<Arc<Vec<String>>>,
     ) -> Result<bool, ChatError> {
-        let mut look = redis::pipe();
-        look.cmd("SADD").arg(keys::ORIGINS).arg(address).ignore();
-        look.cmd("SMEMBERS").arg(keys::ORIGINS);
-        look.cmd("MGET").arg((0..SERVERS_MAX).map(keys::server).collect::<Vec<_>>());
+        let mut reads = redis::pipe();
+        reads.cmd("SADD").arg(keys::ORIGINS).arg(address).ignore();
+        reads.cmd("SMEMBERS").arg(keys::ORIGINS);
+        reads.cmd("MGET").arg((0..SERVERS_MAX).map(keys::server).collect::<Vec<_>>());
         let found: (Vec<String>, Vec<Option<String>>) =
-            self.links.query(ChatTable::Durable, &look).await?;
+            self.links.query(ChatTable::Durable, &reads).await?;
         let (known, servers) = found;
         origins.send_replace(Arc::new(known));
         let own = servers.iter().position(|known| known.as_deref() == Some(address));
-        let mut tell = redis::pipe();
+        let mut writes = redis::pipe();
         match own.map(|own| own as u32) {
             Some(own) => {
-                tell.cmd("SET").arg(keys::server(own)).arg(address).arg("EX").arg(SERVER_SECONDS);
+                writes.cmd("SET").arg(keys::server(own)).arg(address).arg("EX").arg(SERVER_SECONDS);
             }
             None => {
                 let free = servers.iter().position(Option::is_none).unwrap_or_default() as u32;
-                tell.cmd("SET").arg(keys::server(free)).arg(address);
-                tell.arg("EX").arg(SERVER_SECONDS).arg("NX");
+                writes.cmd("SET").arg(keys::server(free)).arg(address);
+                writes.arg("EX").arg(SERVER_SECONDS).arg("NX");
             }
         }
-        tell.ignore();
+        writes.ignore();
         let mut servers: Vec<String> = servers.into_iter().flatten().collect();
         servers.push(address.to_owned());
         servers.sort_unstable();
         servers.dedup();
         self.servers.replace(servers);
-        self.links.query::<()>(ChatTable::Durable, &tell).await?;
+        self.links.query::<()>(ChatTable::Durable, &writes).await?;
         Ok(own.is_some())
     }
 
@@ -161,9 +161,9 @@ impl ChatServer {
         &self,
         socket: SocketId,
         session: &Session,
-        outlet: mpsc::Sender<Utf8Bytes>,
+        output: mpsc::Sender<Utf8Bytes>,
     ) -> Result<(), ChatError> {
-        self.hub.connect(socket, session, outlet)
+        self.hub.connect(socket, session, output)
     }
 
     /// Removes a client from the hub.
@@ -226,11 +226,11 @@ impl ChatServer {
         call: Call,
     ) -> Result<ChatResponse, ChatError> {
         if session.expires <= Instant::now() {
-            return Err(ChatError::unauthorized("the session is over: log in"));
+            return Err(ChatError::unauthorized("the session has ended: log in again"));
         }
         let user = &session.user;
         if self.rates.check_key(user).is_err() {
-            return Err(ChatError::limited("too many calls in a second: it was not done".into()));
+            return Err(ChatError::limited("too many calls per second: was not executed".into()));
         }
         let links = &self.links;
         match call {
@@ -252,7 +252,9 @@ impl ChatServer {
             Call::Direct { with } => {
                 let with = names::fold("user", &with)?;
                 if with == **user {
-                    return Err(ChatError::invalid("that is you".into()));
+                    return Err(ChatError::invalid(
+                        "you cannot start a conversation with yourself".into(),
+                    ));
                 }
                 links.direct(user, with).await
             }
@@ -264,7 +266,7 @@ impl ChatServer {
                 check_text(&text)?;
                 if id.is_empty() || id.len() > ID_MAX {
                     return Err(ChatError::invalid(format!(
-                        "a message's id has 1 to {ID_MAX} bytes"
+                        "a message id must have 1 to {ID_MAX} bytes"
                     )));
                 }
                 let room = names::room(&room)?;
@@ -293,7 +295,7 @@ impl ChatServer {
             }
             Call::Typing { room } => links.typing(user, &names::room(&room)?).await,
             Call::Watch { rooms } => {
-                let only_sockets = || ChatError::invalid("watch is for WebSockets".into());
+                let only_sockets = || ChatError::invalid("watch requires a WebSocket".into());
                 let socket = socket.ok_or_else(only_sockets)?;
                 for ClientPosition { room, after, changes } in rooms {
                     let at = RoomPosition { log: after, changes };
@@ -318,6 +320,6 @@ fn check_text(text: &str) -> Result<(), ChatError> {
     match text.len() {
         0 => Err(ChatError::invalid("the message is empty".into())),
         1..=TEXT_MAX => Ok(()),
-        _ => Err(ChatError::invalid(format!("a message has {TEXT_MAX} bytes at most"))),
+        _ => Err(ChatError::invalid(format!("the message is longer than {TEXT_MAX} bytes"))),
     }
 }

@@ -76,8 +76,8 @@ async fn serve(
 ) -> Result<Infallible, Option<Closing>> {
     // After authentication the hub owns the only sender. It drops the sender to disconnect the
     // client.
-    let (outlet, mut frames) = mpsc::channel::<Utf8Bytes>(QUEUED_FRAMES_MAX);
-    let mut outlet = Some(outlet);
+    let (output, mut frames) = mpsc::channel::<Utf8Bytes>(QUEUED_FRAMES_MAX);
+    let mut output = Some(output);
     let mut session: Option<Session> = None;
     let mut calls = FuturesUnordered::new();
     let mut pings = interval(PING_INTERVAL);
@@ -91,13 +91,13 @@ async fn serve(
             Some((ask, began, outcome)) = calls.next() => {
                 let outcome = match outcome {
                     Ok(Done::Answer(answer)) => Ok(answer),
-                    Ok(Done::LoggedIn(answer, begun)) => match outlet.take() {
-                        Some(outlet) => {
-                            let connected = site.connect(id, &begun, outlet);
+                    Ok(Done::LoggedIn(answer, begun)) => match output.take() {
+                        Some(output) => {
+                            let connected = site.connect(id, &begun, output);
                             session = Some(begun);
                             connected.map(|()| answer)
                         }
-                        None => Err(ChatError::invalid("this connection has a user".into())),
+                        None => Err(ChatError::invalid("this connection is already logged in".into())),
                     },
                     Err(problem) => Err(problem),
                 };
@@ -122,12 +122,12 @@ async fn serve(
                         Ok::<(), Option<Closing>>(())
                     };
                     let _ = timeout(WRITE_TIMEOUT, answer).await;
-                    return Err(Some((close_code::POLICY, "the session is over, or you do not read")));
+                    return Err(Some((close_code::POLICY, "the session has ended, or the client is too slow")));
                 }
             },
             _ = pings.tick() => {
                 if !is_there || session.is_none() {
-                    return Err(Some((close_code::POLICY, "you say nothing")));
+                    return Err(Some((close_code::POLICY, "idle timeout")));
                 }
                 is_there = false;
                 send(socket, Message::Ping(Bytes::new())).await?;
@@ -137,7 +137,7 @@ async fn serve(
                 let text = match message {
                     Some(Ok(Message::Text(text))) => text,
                     Some(Ok(Message::Binary(_))) => {
-                        return Err(Some((close_code::UNSUPPORTED, "frames are text")));
+                        return Err(Some((close_code::UNSUPPORTED, "only text frames are supported")));
                     }
                     Some(Ok(Message::Ping(_) | Message::Pong(_))) => continue,
                     // The library has already handled oversized frames and protocol errors.
@@ -152,7 +152,7 @@ async fn serve(
                     }
                     Err(error) => {
                         // The error has no request ID, because the request could not be parsed.
-                        let problem = ChatError::invalid(format!("this is no call: {error}"));
+                        let problem = ChatError::invalid(format!("invalid call: {error}"));
                         write(socket, frame(&problem), &mut frames).await?;
                     }
                 }
@@ -187,9 +187,10 @@ async fn with_write_timeout(
     match timeout(WRITE_TIMEOUT, write).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err(None),
-        Err(_) => {
-            Err(Some((close_code::POLICY, "you do not read: come back, and say what you have")))
-        }
+        Err(_) => Err(Some((
+            close_code::POLICY,
+            "client too slow: reconnect and resume from your last position",
+        ))),
     }
 }
 
@@ -233,7 +234,7 @@ async fn execute(
             site.call(session, (Some(id), from), call).await.map(Done::Answer)
         }
         SocketAuth::User(_) | SocketAuth::DuplicateLogin => {
-            Err(ChatError::invalid("this connection has a user: nothing was done".into()))
+            Err(ChatError::invalid("this connection is already logged in: was not executed".into()))
         }
     };
     (ask, matches!(auth, SocketAuth::Anonymous) && begins, done)

@@ -26,10 +26,10 @@ const ROOMS_MAX: usize = 100;
 const ATTEMPTS_MAX: usize = 100;
 
 const HELP: &str = "\
-/join ROOM      join a room, or make it       /leave        leave this room
-/with USER      talk to one user alone        /rooms        rooms of mine, and others
-/who            who is in this room           /more         earlier messages
-/quit           end                           anything else is said in this room";
+/join ROOM      join or create a room         /leave        leave this room
+/with USER      open a direct conversation    /rooms        list rooms
+/who            list this room's members      /more         earlier messages
+/quit           exit                          anything else is sent to this room";
 
 /// The options of the terminal client.
 #[derive(Clone, Debug)]
@@ -75,7 +75,7 @@ type Printer = Option<Box<dyn ExternalPrinter + Send>>;
 
 /// Spawns a thread that reads input lines. On a terminal, returns a printer that writes above the
 /// line being edited.
-#[expect(clippy::disallowed_methods, reason = "a terminal can only be waited for")]
+#[expect(clippy::disallowed_methods, reason = "terminal input is blocking")]
 fn read_lines(lines: mpsc::Sender<String>) -> Printer {
     let editor = io::stdin().is_terminal().then(|| rustyline::DefaultEditor::new().ok()).flatten();
     let Some(mut editor) = editor else {
@@ -147,7 +147,7 @@ impl Terminal {
         if let Some(room) = self.options.room.take() {
             link = self.execute(link, format!("/join {room}")).await?;
         } else {
-            self.print("Connected. /help tells what you can type.");
+            self.print("Connected. Type /help for a list of commands.");
         }
         let mut pings = interval(PING_INTERVAL);
         pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -188,9 +188,9 @@ impl Terminal {
 
     /// Sends a request, and handles the events that arrive before its response.
     async fn call(&mut self, link: &mut Link, call: Call) -> Result<Value, ChatCallError> {
-        let mut told = Vec::new();
-        let answer = link.call(call, |frame| told.push(frame)).await;
-        told.into_iter().for_each(|frame| self.on_event(frame));
+        let mut events = Vec::new();
+        let answer = link.call(call, |frame| events.push(frame)).await;
+        events.into_iter().for_each(|frame| self.on_event(frame));
         answer
     }
 
@@ -294,7 +294,7 @@ impl Terminal {
                 let place = self.positions.entry(room).or_default();
                 place.1 = place.1.max(change);
             }
-            Ok(ChatEvent::Ended) => self.print("* your session is over"),
+            Ok(ChatEvent::Ended) => self.print("* your session has ended"),
             Ok(ChatEvent::Mine) => self.rooms_changed = true,
             Ok(ChatEvent::Typing { .. } | ChatEvent::Left { .. }) | Err(_) => {}
         }
@@ -380,12 +380,12 @@ impl Terminal {
                     .collect();
                 self.print(&format!("* {}", members.join(", ")));
             }
-            ("/more", Some(_)) if self.earliest <= 1 => self.print("* that is all"),
+            ("/more", Some(_)) if self.earliest <= 1 => self.print("* no earlier messages"),
             ("/more", Some(room)) => {
                 let before = Some(self.earliest);
                 self.show_page(link, room, before).await?;
             }
-            _ if word.starts_with('/') => self.print("* there is no such command: see /help"),
+            _ if word.starts_with('/') => self.print("* unknown command: see /help"),
             (_, Some(room)) => {
                 let (id, text) = (id.to_owned(), line.to_owned());
                 self.call(link, Call::Send { room, id, text }).await?;

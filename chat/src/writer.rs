@@ -41,7 +41,7 @@ const FIND_PAGES: usize = 10;
 
 /// Returns the time in milliseconds since the Unix epoch. It is meant for display, and correctness
 /// does not depend on it.
-#[expect(clippy::disallowed_methods, reason = "people read this clock")]
+#[expect(clippy::disallowed_methods, reason = "message timestamps use the wall clock")]
 pub(crate) fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
@@ -91,7 +91,9 @@ impl Writers {
         async move {
             match is_taken {
                 true => outcome.await.unwrap_or_else(|_| Err(ChatError::unknown())),
-                false => Err(ChatError::busy("too many messages wait: it was not stored")),
+                false => {
+                    Err(ChatError::busy("too many messages are queued: the message was not stored"))
+                }
             }
         }
     }
@@ -157,14 +159,14 @@ async fn store_with_retries(
                 let mut over = batch.extract_if(.., is_over).collect();
                 return fail_all(
                     &mut over,
-                    &ChatError::busy("you do too much at once in this room"),
+                    &ChatError::busy("too many concurrent requests in this room"),
                 );
             }
             Err(Fault::Refused(problem)) => return fail_all(batch, &problem),
             Err(Fault::Link(error)) => {
                 *connection = None;
                 if begun.elapsed() > RETRY_TIMEOUT {
-                    log::warn!(target: "chat", "messages cannot be stored: {error}");
+                    log::warn!(target: "chat", "cannot store messages: {error}");
                     return fail_all(batch, &ChatError::unknown());
                 }
                 sleep(Duration::from_millis(20)).await;
@@ -192,27 +194,27 @@ pub(crate) fn record_id(commands: &mut Pipeline, sent: &str, id: &str) {
 /// remain in `pending` must be retried.
 async fn store(
     links: &Rc<Links>,
-    kept: &mut Option<MultiplexedConnection>,
+    pooled: &mut Option<MultiplexedConnection>,
     pending: &mut Vec<PendingMessage>,
 ) -> Result<(), Fault> {
     if pending.is_empty() {
         return Ok(());
     }
-    let mut connection = match kept.take() {
+    let mut connection = match pooled.take() {
         Some(connection) => connection,
         None => links.connect(ChatTable::Durable).await?,
     };
-    let mut look = redis::pipe();
-    look.cmd("WATCH");
+    let mut reads = redis::pipe();
+    reads.cmd("WATCH");
     for queued in &*pending {
-        look.arg(keys::sent(&queued.room, &queued.by));
+        reads.arg(keys::sent(&queued.room, &queued.by));
     }
-    look.ignore();
+    reads.ignore();
     for PendingMessage { room, by, id, .. } in &*pending {
-        look.cmd("HEXISTS").arg(keys::members(room)).arg(&**by);
-        look.cmd("LPOS").arg(keys::sent(room, by)).arg(id);
+        reads.cmd("HEXISTS").arg(keys::members(room)).arg(&**by);
+        reads.cmd("LPOS").arg(keys::sent(room, by)).arg(id);
     }
-    let found: Vec<Option<u64>> = look.query_async(&mut connection).await?;
+    let found: Vec<Option<u64>> = reads.query_async(&mut connection).await?;
     let mut found = found.chunks_exact(2);
     let mut commands = redis::pipe();
     commands.atomic();
@@ -233,7 +235,7 @@ async fn store(
     *pending = new;
     if pending.is_empty() {
         redis::cmd("UNWATCH").exec_async(&mut connection).await?;
-        *kept = Some(connection);
+        *pooled = Some(connection);
         return Ok(());
     }
     for PendingMessage { room, by, id, text, .. } in &*pending {
@@ -252,7 +254,7 @@ async fn store(
         commands.cmd("PUBLISH").arg(keys::room_channel(room)).arg("").ignore();
     }
     let stored: Option<Vec<String>> = commands.query_async(&mut connection).await?;
-    *kept = Some(connection);
+    *pooled = Some(connection);
     // A nil reply means that a watched key changed. The messages then stay in `pending` for a
     // retry.
     for (queued, entry) in pending.extract_if(.., |_| stored.is_some()).zip(stored.iter().flatten())
@@ -267,10 +269,10 @@ async fn reply_to_duplicate(links: Rc<Links>, queued: PendingMessage) {
     let mut end = "+".to_owned();
     let mut stored = ChatResponse::Stored { number: 0, at: 0 };
     for _ in 0..FIND_PAGES {
-        let mut look = redis::pipe();
-        look.cmd("XREVRANGE").arg(keys::log(&queued.room)).arg(&end).arg("-");
-        look.arg("COUNT").arg(FIND_PAGE);
-        let Ok((entries,)) = links.query::<(Vec<Entry>,)>(ChatTable::Durable, &look).await else {
+        let mut reads = redis::pipe();
+        reads.cmd("XREVRANGE").arg(keys::log(&queued.room)).arg(&end).arg("-");
+        reads.arg("COUNT").arg(FIND_PAGE);
+        let Ok((entries,)) = links.query::<(Vec<Entry>,)>(ChatTable::Durable, &reads).await else {
             // The message is stored, but its number is unavailable, so let the client retry.
             let _ = queued.stored.send(Err(ChatError::unknown()));
             return;

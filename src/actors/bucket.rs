@@ -157,7 +157,7 @@ impl Bucket {
             self.parked.resize_with(place + 1, || None);
         }
         let earlier = self.parked[place].replace(requester);
-        assert!(earlier.is_none(), "a place is free once its batch was answered");
+        assert!(earlier.is_none(), "the slot is free after its batch was answered");
     }
 
     fn now(&self) -> Now {
@@ -186,8 +186,8 @@ impl Bucket {
 
     /// Enables keyspace events in the core only while some client needs them.
     fn update_keyspace_events(&mut self) {
-        let heard = self.local.as_ref().is_some_and(|local| local.needs_key_events());
-        self.core.set_events_enabled(heard);
+        let needs_events = self.local.as_ref().is_some_and(|local| local.needs_key_events());
+        self.core.set_events_enabled(needs_events);
     }
 
     /// Returns memory left over from a burst to the OS when the Bucket is idle.
@@ -204,8 +204,8 @@ impl Bucket {
     /// Updates the core's memory budget, which other Buckets may have consumed, and returns the
     /// current time.
     fn refresh_budget(&mut self) -> Now {
-        let room = self.local.as_ref().map_or(usize::MAX, |local| local.memory_budget());
-        self.core.allow_growth(room);
+        let budget = self.local.as_ref().map_or(usize::MAX, |local| local.memory_budget());
+        self.core.allow_growth(budget);
         self.now()
     }
 
@@ -290,16 +290,16 @@ fn send_raft_messages(router: &Router, messages: &mut Vec<(NodeId, PartitionId, 
             None => counts.push((*to, 1)),
         }
     }
-    let shares = counts.into_iter().map(|(node, count)| (node, Vec::with_capacity(count)));
-    let mut shares: SmallVec<[_; 4]> = shares.collect();
+    let parts = counts.into_iter().map(|(node, count)| (node, Vec::with_capacity(count)));
+    let mut parts: SmallVec<[_; 4]> = parts.collect();
     for (to, partition, message) in messages.drain(..) {
-        if let Some((_, share)) = shares.iter_mut().find(|(node, _)| *node == to) {
-            share.push((partition, serde_bytes::ByteBuf::from(message)));
+        if let Some((_, part)) = parts.iter_mut().find(|(node, _)| *node == to) {
+            part.push((partition, serde_bytes::ByteBuf::from(message)));
         }
     }
-    for (node, share) in shares {
+    for (node, part) in parts {
         if let Some(peer) = router.peers.get(&node) {
-            peer.do_send(SendPacket(Packet::Raft(share)));
+            peer.do_send(SendPacket(Packet::Raft(part)));
         }
     }
 }
@@ -425,13 +425,13 @@ impl Handler<Serve> for Bucket {
 impl Handler<ForPartitions> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, told: ForPartitions, _: &mut Context<Self>) {
+    fn handle(&mut self, request: ForPartitions, _: &mut Context<Self>) {
         let now = self.refresh_budget();
         let ends_within =
-            |ms| told.until.is_some_and(|until| (self.clock)().plus(ms).may_be_past(until));
+            |ms| request.until.is_some_and(|until| (self.clock)().plus(ms).may_be_past(until));
         let is_late = ends_within(QUEUED_MAX_MS);
         let time_left = is_late && !ends_within(0);
-        for (to, message) in told.messages {
+        for (to, message) in request.messages {
             self.failpoint.pass(|| Point::received_by_partition(&message));
             match is_late {
                 true => self.core.handle_late(to, message, time_left, now, &mut self.out),
@@ -480,12 +480,12 @@ impl Handler<Fetched> for Bucket {
 impl Handler<SnapshotEvent> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, SnapshotEvent(partition, news): SnapshotEvent, _: &mut Context<Self>) {
+    fn handle(&mut self, SnapshotEvent(partition, event): SnapshotEvent, _: &mut Context<Self>) {
         let now = self.now();
-        if let (Some(log), Some(bytes)) = (&self.log, news.snapshot_bytes()) {
+        if let (Some(log), Some(bytes)) = (&self.log, event.snapshot_bytes()) {
             log.note_snapshot(partition, bytes);
         }
-        self.core.on_snapshot_event(partition, news, now, &mut self.out);
+        self.core.on_snapshot_event(partition, event, now, &mut self.out);
     }
 }
 
@@ -504,8 +504,8 @@ impl Handler<ReplicaGenerations> for Bucket {
 impl Handler<BumpIncarnation> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, BumpIncarnation(life): BumpIncarnation, _: &mut Context<Self>) {
-        self.core.bump_incarnation(life);
+    fn handle(&mut self, BumpIncarnation(incarnation): BumpIncarnation, _: &mut Context<Self>) {
+        self.core.bump_incarnation(incarnation);
     }
 }
 
@@ -609,7 +609,7 @@ impl Handler<NodeUp> for Bucket {
         else {
             return;
         };
-        for led in self.core.partitions().filter(|one| one.journal().is_some()) {
+        for led in self.core.partitions().filter(|one| one.pipeline().is_some()) {
             if led.is_led_here() {
                 peer.do_send(SendPacket(Packet::Leads(led.id(), led.node(), led.term())));
             }
@@ -655,14 +655,14 @@ impl Handler<DiskBusy> for Bucket {
 impl Handler<NodeSuspected> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, told: NodeSuspected, _: &mut Context<Self>) {
+    fn handle(&mut self, request: NodeSuspected, _: &mut Context<Self>) {
         let now = self.now();
-        match told.suspected {
-            true => self.core.node_suspected(told.node, now, &mut self.out),
-            false => self.core.node_trusted(told.node),
+        match request.suspected {
+            true => self.core.node_suspected(request.node, now, &mut self.out),
+            false => self.core.node_trusted(request.node),
         }
         if let Some(local) = &self.local {
-            local.pubsub_node_suspected(told.node, told.suspected);
+            local.pubsub_node_suspected(request.node, request.suspected);
         }
     }
 }
@@ -689,7 +689,7 @@ impl Handler<Connect> for Bucket {
                     local.clone(),
                 ));
             }
-            Err(error) => log::warn!(target: "session", "a socket cannot be taken over: {error}"),
+            Err(error) => log::warn!(target: "session", "cannot register a client socket: {error}"),
         }
     }
 }
@@ -707,9 +707,9 @@ impl Handler<RunHttpCommand> for Bucket {
 impl Handler<SetStats> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, inform: SetStats, _: &mut Context<Self>) {
+    fn handle(&mut self, message: SetStats, _: &mut Context<Self>) {
         if let Some(local) = &self.local {
-            local.set_stats(&inform.0);
+            local.set_stats(&message.0);
         }
     }
 }
@@ -736,14 +736,15 @@ impl Handler<BucketQuery> for Bucket {
             }
             _ => {}
         }
-        let told = self.local.as_ref().map_or(WorkerResponse::Done, |local| local.query(question));
+        let request =
+            self.local.as_ref().map_or(WorkerResponse::Done, |local| local.query(question));
         // A limit may have changed.
         self.update_table_bytes();
         if let Some(local) = &self.local {
             self.core.set_thresholds(local.stats().settings.collections());
         }
         self.update_keyspace_events();
-        MessageResult(told)
+        MessageResult(request)
     }
 }
 
@@ -788,7 +789,7 @@ impl Handler<ApplySubscriptions> for Bucket {
     type Result = ();
 
     fn handle(&mut self, learn: ApplySubscriptions, _: &mut Context<Self>) {
-        if learn.announcement.asks {
+        if learn.update.asks {
             // Writes that were already acknowledged to clients may not have produced their events
             // yet.
             self.core.notify_prepared_writes();
@@ -798,7 +799,7 @@ impl Handler<ApplySubscriptions> for Bucket {
             }
         }
         if let Some(local) = &self.local {
-            local.apply_update(learn.node, &learn.announcement);
+            local.apply_update(learn.node, &learn.update);
         }
         self.update_keyspace_events();
         let _ = learn.applied.send(());
@@ -808,17 +809,17 @@ impl Handler<ApplySubscriptions> for Bucket {
 impl Handler<Invalidate> for Bucket {
     type Result = bool;
 
-    fn handle(&mut self, told: Invalidate, _: &mut Context<Self>) -> bool {
-        self.local.as_ref().is_some_and(|local| local.deliver_redirected(&told))
+    fn handle(&mut self, request: Invalidate, _: &mut Context<Self>) -> bool {
+        self.local.as_ref().is_some_and(|local| local.deliver_redirected(&request))
     }
 }
 
 impl Handler<PubSubAck> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, heard: PubSubAck, _: &mut Context<Self>) {
+    fn handle(&mut self, ack: PubSubAck, _: &mut Context<Self>) {
         let Some(local) = &self.local else { return };
-        match heard {
+        match ack {
             PubSubAck::LocalUpdate(number) => local.on_local_ack(number),
             PubSubAck::RemoteUpdate(node, number) => {
                 local.on_update_ack(UpdateRecipient::Node(node), number)

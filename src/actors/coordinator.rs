@@ -172,7 +172,7 @@ pub struct Report {
 
 impl Coordinator {
     /// Creates a Coordinator that signals `formed` when the node may start serving.
-    #[allow(clippy::too_many_arguments, reason = "one for each part of it")]
+    #[allow(clippy::too_many_arguments, reason = "one argument per dependency")]
     pub fn new(
         barrier: Barrier,
         transactions: Transactions<quorate_commands::Redis>,
@@ -272,17 +272,17 @@ impl Coordinator {
 
     /// Records durably that this node has connected to all peers, then notifies them.
     fn announce_ready(&mut self, router: &Arc<Router>, ctx: &mut Context<Self>) {
-        let say = |router: &Router| {
+        let announce = |router: &Router| {
             router.peers.values().for_each(|peer| peer.do_send(SendPacket(Packet::Ready)));
         };
-        let Some(log) = &self.log else { return say(router) };
+        let Some(log) = &self.log else { return announce(router) };
         let marked = log.send(disk::Ready).into_actor(self);
         let router = router.clone();
         ctx.spawn(marked.map(move |marked, coordinator, _| {
             // If a peer disconnected during the write, the message is sent after it reconnects.
             if marked.unwrap_or(false) && coordinator.barrier.has_sent_ready() {
                 coordinator.failpoint.pass(|| Some(Point::ReadyMarked));
-                say(&router);
+                announce(&router);
             }
         }));
     }
@@ -336,7 +336,7 @@ impl Coordinator {
             };
             log::warn!(
                 target: "barrier",
-                "the cluster was formed before and the data directory is new: rejoining with \
+                "the data directory is new but the cluster already exists: rejoining with \
                  replicas of generation {generation}"
             );
             coordinator.replicas.reset(generation, &router);
@@ -369,12 +369,14 @@ impl Coordinator {
         }
         if self.formed.is_none() {
             // A serving node cannot change its incarnation. The new one is on disk for the restart.
-            (self.stop)(&format!("node {by} has seen a later life of this node: start it again"));
+            (self.stop)(&format!(
+                "node {by} has seen a newer incarnation of this node: restart this node"
+            ));
             return;
         }
         log::warn!(
             target: "barrier",
-            "node {by} has seen a later life of this node than this one: going on as life {}", incarnation.0
+            "node {by} has seen a newer incarnation of this node: continuing as incarnation {}", incarnation.0
         );
         self.barrier.bump_incarnation(incarnation);
         self.transactions.bump_incarnation(incarnation);
@@ -406,25 +408,25 @@ impl Coordinator {
         let Some(SuspectDecisions { replaced, trusted }) = self.replicas.decide() else { return };
         let Some(log) = &self.log else { return };
         let second = (self.clock)().wall.0 / 1000;
-        let settle = disk::PersistDecisions { replaced, trusted: trusted.clone(), second };
-        let settled = log.send(settle).into_actor(self);
-        ctx.spawn(settled.map(move |replaced, coordinator, _| {
+        let persist = disk::PersistDecisions { replaced, trusted: trusted.clone(), second };
+        let persisted = log.send(persist).into_actor(self);
+        ctx.spawn(persisted.map(move |replaced, coordinator, _| {
             let (Ok(Some(replaced)), Some(router)) = (replaced, coordinator.router.clone()) else {
                 return;
             };
             if !replaced.is_empty() {
                 log::warn!(
                     target: "barrier",
-                    "rejoining {} with new replicas: other nodes have what was acknowledged and \
-                     may not have been synced here",
+                    "rejoining {} with new replicas: acknowledged writes may not have been \
+                     synced here, and will be copied from other nodes",
                     stats::format_partition_count(replaced.len())
                 );
             }
             if !trusted.is_empty() {
                 log::error!(
                     target: "barrier",
-                    "{} had a majority of replicas on machines that went down: what was \
-                     acknowledged less than a second before may be lost",
+                    "{} had a majority of replicas on machines that went down: writes \
+                     acknowledged in the last second before the failure may be lost",
                     stats::format_partition_count(trusted.len())
                 );
             }
@@ -440,8 +442,8 @@ impl Coordinator {
         if drift >= DRIFT_WARNING_MS {
             log::warn!(
                 target: "clock",
-                "the wall clock was set by {drift} ms, or this machine was paused: expiry \
-                 follows it by a tenth of the time that passes"
+                "the wall clock jumped by {drift} ms, or this machine was paused: the expiry \
+                 clock will converge at 10% of elapsed time"
             );
         }
     }

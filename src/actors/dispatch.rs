@@ -83,8 +83,8 @@ impl Dispatch {
         if !self.coordinator.is_empty() {
             router.coordinator.do_send(ForCoordinator(std::mem::take(&mut self.coordinator)));
         }
-        while let Some((arbiter, waiters)) = self.waiters.pop_first() {
-            if let Some(bucket) = router.buckets.get(arbiter) {
+        while let Some((worker, waiters)) = self.waiters.pop_first() {
+            if let Some(bucket) = router.buckets.get(worker) {
                 bucket.do_send(Wake(waiters));
             }
         }

@@ -284,7 +284,10 @@ impl Failpoint {
         let (Some(point), Some(turn)) = (point, turn) else {
             let known: Vec<&str> = Point::ALL.iter().map(|point| point.name()).collect();
             let known = known.join(", ");
-            return Err(format!("there is no failpoint '{text}'; NAME or NAME:TIMES of {known}"));
+            return Err(format!(
+                "unknown failpoint '{text}': expected NAME or NAME:TIMES, where \
+             NAME is one of {known}"
+            ));
         };
         Ok(Failpoint { armed: Some(Armed { point, passes: turn - 1, reached: false, die }) })
     }

@@ -152,7 +152,7 @@ struct Collect;
 
 impl Metrics {
     /// Creates the actor for node `own`.
-    #[allow(clippy::too_many_arguments, reason = "one for each part of it")]
+    #[allow(clippy::too_many_arguments, reason = "one argument per dependency")]
     pub fn new(
         config: Arc<Config>,
         own: Node,
@@ -265,7 +265,12 @@ impl Metrics {
             calls: details.calls.iter().map(|(name, calls)| (name.clone(), *calls)).collect(),
             transactions: (snapshot.commits, snapshot.aborts, snapshot.wounds),
             lock_waiting: snapshot.waiting,
-            eventual: (snapshot.conflicts, snapshot.repairs, snapshot.owed, snapshot.behind_ms),
+            eventual: (
+                snapshot.conflicts,
+                snapshot.repairs,
+                snapshot.queued_keys,
+                snapshot.behind_ms,
+            ),
             messages: details.messages,
             ..NodeStats::default()
         }
@@ -348,11 +353,11 @@ impl Metrics {
     /// tables.
     fn unavailable(&self, details: &NodeDetails) -> Vec<Unserved> {
         let describe = |id: PartitionId| {
-            let why = why_unserved(id, &self.router, details)?;
+            let reason = unserved_reason(id, &self.router, details)?;
             Some(Unserved {
                 partition: id.0,
                 tables: self.tables_of(self.config.class_of(id)),
-                why,
+                reason,
             })
         };
         (0..self.config.groups()).map(PartitionId).filter_map(describe).collect()
@@ -361,7 +366,7 @@ impl Metrics {
     /// Returns whether clients can use the partition. One replica of an eventual table is enough.
     fn is_served(&self, id: PartitionId, details: &NodeDetails) -> bool {
         let mut replicas = std::iter::once(id).chain(self.config.peer_partitions(id));
-        replicas.any(|id| why_unserved(id, &self.router, details).is_none())
+        replicas.any(|id| unserved_reason(id, &self.router, details).is_none())
     }
 
     /// Records the time if the node serves any partition of the most replicated strong tables.
@@ -369,13 +374,13 @@ impl Metrics {
     /// Tables with fewer replicas do not count: their loss affects all nodes alike, and an isolated
     /// node still serves its share of them.
     fn observe_quorum(&mut self, details: &NodeDetails) {
-        let strength = |id| {
+        let level = |id| {
             let class = self.config.class_of(id);
             (class.is_eventual(), class.replicas)
         };
-        let strongest = strength(self.config.catalog());
+        let strongest = level(self.config.catalog());
         let mut all = (0..self.config.groups()).map(PartitionId);
-        if all.any(|id| strength(id) == strongest && self.is_served(id, details)) {
+        if all.any(|id| level(id) == strongest && self.is_served(id, details)) {
             self.quorum_seen_at = Some((self.env.clock)().mono);
         }
     }
@@ -416,13 +421,13 @@ impl Metrics {
                 "tls_client": node.tls_client,
                 "peer": node.peer,
                 "http": node.http,
-                "leads": led(node.id),
+                "partitions_led": led(node.id),
             })
         });
         json!({
             "cluster": self.config.cluster(),
             "node": self.own.id.0,
-            "life": self.incarnation.0,
+            "incarnation": self.incarnation.0,
             "formed": *readiness == Readiness::Formed,
             "insecure": self.config.security.insecure,
             "warnings": self.config.security.warnings(),
@@ -439,7 +444,7 @@ impl Metrics {
                 "durability": class.durability,
             })).collect::<Vec<_>>(),
             "replicas": details.partitions,
-            "moves": details.leader_changes,
+            "leader_changes": details.leader_changes,
             "log": details.log.as_ref().map(|log| json!({
                 "segments": log.segments,
                 "bytes": log.bytes,
@@ -469,7 +474,7 @@ fn guarantee(table: &Table) -> WriteGuarantee {
 
 /// Returns the reason why this node cannot serve a partition, if any. Either the leader is unknown
 /// or unreachable, or the leader lacks a majority or is not ready.
-fn why_unserved(id: PartitionId, router: &Router, details: &NodeDetails) -> Option<String> {
+fn unserved_reason(id: PartitionId, router: &Router, details: &NodeDetails) -> Option<String> {
     let is_lost = |node: NodeId| {
         node != router.node && (!details.met.contains(&node) || details.unreachable.contains(&node))
     };
@@ -484,12 +489,12 @@ fn why_unserved(id: PartitionId, router: &Router, details: &NodeDetails) -> Opti
         (Some(leader), Some(here)) if leader == router.node => {
             let near = here.voters.iter().filter(|node| !is_away(NodeId(**node))).count();
             let majority = here.voters.len() / 2 + 1;
-            match here.serves {
+            match here.serving {
                 _ if near < majority => {
                     let voters = here.voters.len();
-                    Some(format!("{near} of its {voters} replicas are in reach, {majority} needed"))
+                    Some(format!("{near} of {voters} replicas are reachable, {majority} needed"))
                 }
-                false => Some("its leader does not serve yet".into()),
+                false => Some("its leader is not ready yet".into()),
                 true => None,
             }
         }
@@ -497,7 +502,7 @@ fn why_unserved(id: PartitionId, router: &Router, details: &NodeDetails) -> Opti
             Some(format!("its leader, node {leader}, cannot be reached"))
         }
         (Some(leader), _) if is_away(leader) => {
-            Some(format!("its leader, node {leader}, does not answer"))
+            Some(format!("its leader, node {leader}, is not responding"))
         }
         (Some(_), Some(_)) => None,
         // A node without a replica is not notified when the leader loses its quorum.
@@ -542,23 +547,23 @@ async fn collect(
     let mut details = NodeDetails::default();
     let mut counters = Counters::default();
     let mut snapshot =
-        Snapshot { connected, refused, strangers: unauthenticated, ..Snapshot::default() };
+        Snapshot { connected, refused, peers_rejected: unauthenticated, ..Snapshot::default() };
     snapshot.tables = vec![(0, 0); quorate_base::ids::TABLES];
     let mut is_loading = false;
     for bucket in &router.buckets {
         let report = bucket.send(bucket::Observe).await.ok()?;
         is_loading |= report.is_loading;
-        let tally = report.counts;
-        counters.add(&tally.counters);
-        details.counted.add(&tally.since_reset);
-        for (row, calls) in tally.calls {
+        let stats = report.counts;
+        counters.add(&stats.counters);
+        details.counted.add(&stats.since_reset);
+        for (row, calls) in stats.calls {
             details.calls.entry(spec::full_name(row)).or_default().add(&calls);
         }
-        for (kind, count) in tally.errors {
+        for (kind, count) in stats.errors {
             *details.errors.entry(kind).or_default() += count;
         }
-        details.blocked += tally.blocked;
-        details.messages.add(&tally.messages);
+        details.blocked += stats.blocked;
+        details.messages.add(&stats.messages);
         details.met.extend(report.met);
         details.unreachable.extend(report.unreachable);
         details.suspected.extend(report.suspected);
@@ -572,7 +577,7 @@ async fn collect(
         snapshot.misses += report.core.misses;
         snapshot.conflicts += report.core.conflicts;
         snapshot.table_bytes += report.bytes as u64;
-        snapshot.unsettled += report.unsettled as u64;
+        snapshot.unresolved += report.unresolved as u64;
         details.watched += report.watched as u64;
         for (sum, (items, volatile)) in snapshot.tables.iter_mut().zip(report.tables) {
             sum.0 += items as u64;
@@ -580,9 +585,9 @@ async fn collect(
         }
     }
     details.partitions.sort_unstable_by_key(|one| one.id);
-    for copy in details.partitions.iter().flat_map(|one| &one.copies) {
+    for copy in details.partitions.iter().flat_map(|one| &one.peer_replicas) {
         snapshot.repairs += copy.repairs;
-        snapshot.owed += copy.keys_owed as u64;
+        snapshot.queued_keys += copy.queued_keys as u64;
         snapshot.behind_ms = snapshot.behind_ms.max(copy.behind_ms);
     }
     details.leader_changes.sort_by_key(|one| one.at_ms);
@@ -601,7 +606,7 @@ async fn collect(
     snapshot.commits = report.counts.commits;
     snapshot.aborts = report.counts.aborts;
     snapshot.wounds = report.counts.wounds;
-    snapshot.bundled = report.counts.bundled;
+    snapshot.group_committed = report.counts.bundled;
     let readiness = match report.readiness {
         // Clients are served only after the formation is on disk.
         Readiness::Formed if is_loading => Readiness::Waiting(Vec::new()),

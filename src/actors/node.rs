@@ -47,7 +47,7 @@ pub enum ThreadLayout {
         /// The thread of the WAL writer.
         log: ArbiterHandle,
         /// The thread of the snapshot store.
-        archive: ArbiterHandle,
+        snapshot_store: ArbiterHandle,
         /// The thread of the watchdog and of the control connections' sockets.
         control: ArbiterHandle,
     },
@@ -84,7 +84,7 @@ impl ThreadLayout {
     fn for_files(&self) -> ArbiterHandle {
         match self {
             ThreadLayout::Single => actix_rt::Arbiter::current(),
-            ThreadLayout::Dedicated { archive, .. } => archive.clone(),
+            ThreadLayout::Dedicated { snapshot_store, .. } => snapshot_store.clone(),
         }
     }
 

@@ -315,7 +315,7 @@ impl Peer {
                         let _ = open.send(());
                     }
                 }
-                log::info!(target: "peer", "linked with node {other}");
+                log::info!(target: "peer", "connected to node {other}");
                 if let Some(router) = &self.router {
                     for bucket in &router.buckets {
                         bucket.do_send(bucket::NodeUp(hello.clone()));
@@ -325,12 +325,12 @@ impl Peer {
                 }
             }
             LinkEffect::Suspect => {
-                log::warn!(target: "peer", "node {other} does not answer, suspected");
+                log::warn!(target: "peer", "node {other} is not responding, suspected");
                 self.notify_suspected(true);
                 self.fail_abandoned();
             }
             LinkEffect::Trust => {
-                log::info!(target: "peer", "node {other} answers again");
+                log::info!(target: "peer", "node {other} is responding again");
                 self.notify_suspected(false);
             }
             LinkEffect::Busy => {
@@ -377,8 +377,8 @@ impl Peer {
             for bucket in &router.buckets {
                 bucket.do_send(bucket::NodeSuspected { node: self.other, suspected });
             }
-            let told = coordinator::NodeSuspected { node: self.other, suspected };
-            router.coordinator.do_send(told);
+            let event = coordinator::NodeSuspected { node: self.other, suspected };
+            router.coordinator.do_send(event);
         }
     }
 
@@ -420,14 +420,14 @@ impl Peer {
         // Measure before adding the packet, so that a single packet of any size is allowed.
         let waiting = stream.out.len() - stream.written + stream.outgoing.queued_bytes();
         if let Err(error) = stream.push(packet) {
-            log::error!(target: "peer", "cannot tell node {}: {error}", self.other);
+            log::error!(target: "peer", "cannot send to node {}: {error}", self.other);
             return false;
         }
         self.failpoint.mark(|| Point::sent(packet));
         if waiting > self.queue_max {
             let (id, max) = (stream.id, self.queue_max);
             let why = format!(
-                "it does not read: {waiting} bytes wait for it, where limits.peer_queue is {max}"
+                "send queue is full: {waiting} bytes are queued, and limits.peer_queue is {max}"
             );
             self.close(id, &why, ctx);
         } else if !self.flushing {

@@ -65,13 +65,13 @@ pub fn open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<
     let dir = config.data_dir(node);
     let found = match try_open(config, node, boot, clock) {
         Err(error @ Error::DiskFull(_)) if reserve::release(&RealDisk, &dir) => {
-            log::warn!(target: "node", "{error}; the room set aside is used to start");
+            log::warn!(target: "node", "{error}; starting with the reserved disk space");
             try_open(config, node, boot, clock)
         }
         outcome => outcome,
     }?;
     if let Err(error) = reserve::ensure(&RealDisk, &dir) {
-        log::warn!(target: "node", "no room is set aside for another start: {error}");
+        log::warn!(target: "node", "cannot reserve disk space for the next start: {error}");
     }
     Ok(found)
 }
@@ -143,7 +143,7 @@ pub struct ForcedReplica {
     /// The partition.
     pub id: PartitionId,
     /// The state and entries that the replica must log to do so.
-    pub survivor: UnsafeRecovery,
+    pub recovery: UnsafeRecovery,
 }
 
 /// Runs unsafe recovery on a stopped node. Returns the partitions that have no majority without the
@@ -183,14 +183,15 @@ pub fn force_new_cluster(
             setup(config, placement, id, node, generation, Incarnation(0), KeyHasher::new(0));
         let recovered =
             RecoveredGroup { state: log.state.map(Into::into), snapshot, entries: log.entries };
-        let survivor = plan_unsafe_recovery(&setup, recovered, lost)
-            .map_err(|why| Error::Config(format!("partition {id} cannot go on here: {why}")))?;
-        let Some(survivor) = survivor else { continue };
-        records.state(id, &survivor.state);
-        for entry in &survivor.entries {
+        let recovery = plan_unsafe_recovery(&setup, recovered, lost).map_err(|why| {
+            Error::Config(format!("cannot force recovery of partition {id} on this node: {why}"))
+        })?;
+        let Some(recovery) = recovery else { continue };
+        records.state(id, &recovery.state);
+        for entry in &recovery.entries {
             records.entry(id, entry.index, &[&entry.head, &entry.data]);
         }
-        all.push(ForcedReplica { id, survivor });
+        all.push(ForcedReplica { id, recovery });
     }
     if accepted && !all.is_empty() {
         found.log.write(&records)?;
@@ -256,9 +257,8 @@ fn stored_placement(config: &Config, node: NodeId, stored: Option<&str>) -> Resu
     let wrong = |why: String| {
         let dir = config.data_dir(node);
         Error::Directory(format!(
-            "the placement (layout.placement) in {} is wrong: {why}. Put the directory back as it \
-             was, or move it away and start the node again: what others have copies of, it is given \
-             by them",
+            "invalid placement (layout.placement) in {}: {why}. Restore the directory, or move \
+             it away and restart the node to copy replicated data from the other nodes",
             dir.display()
         ))
     };
@@ -301,7 +301,7 @@ fn choose_snapshots(
                     break;
                 }
                 Err(error @ Error::Corrupt(_)) => {
-                    log::warn!(target: "archive", "the snapshot before it is taken: {error}");
+                    log::warn!(target: "snapshot", "falling back to the previous snapshot: {error}");
                     snapshots.remove(&newest)?;
                     found.pop();
                 }
@@ -340,7 +340,7 @@ fn reconcile_snapshots(
 
 fn meta_of(reader: &SnapshotReader) -> Result<SnapshotMeta> {
     let meta = SnapshotMeta::from_bytes(reader.meta());
-    meta.ok_or_else(|| reader.damaged("what it says about itself makes no sense"))
+    meta.ok_or_else(|| reader.damaged("invalid snapshot metadata"))
 }
 
 /// Loads a snapshot, and returns its metadata and the replica.
@@ -364,7 +364,7 @@ pub fn restore(
             return Err(reader.damaged(&format!("{key}: {remedy}")));
         }
         log::error!(
-            target: "archive",
+            target: "snapshot",
             "partition {id}: {key} and was dropped; delete or overwrite it, then run admin snapshot"
         );
     }
@@ -430,9 +430,9 @@ impl RecoveredState {
         if suspects > 0 {
             log::warn!(
                 target: "log",
-                "the machine went down while this node ran: {suspects} partitions whose writes are \
-                 not synced before they are acknowledged keep silent here until enough other nodes \
-                 are there"
+                "the machine went down while this node was running: {suspects} partitions may \
+                 have lost unsynced writes, and stay offline here until enough other nodes are \
+                 reachable"
             );
         }
         let torn = self.torn.as_ref().map(|torn| format!(", {torn}")).unwrap_or_default();
@@ -462,11 +462,11 @@ pub fn empty_partition(
     hasher: KeyHasher,
 ) -> Result<Partition<Redis>> {
     if !placement.is_replicated(id) && !config.class_of(id).is_eventual() {
-        log::error!(target: "log", "partition {id} had its only copy on the disk that was lost");
+        log::error!(target: "log", "partition {id} had its only replica on the lost disk");
     }
     let setup = setup(config, placement, id, node, generation, incarnation, hasher);
     let group = Group::new(&setup, RecoveredGroup::default(), 0)
-        .map_err(|why| Error::Config(format!("partition {id} cannot be begun: {why}")))?;
+        .map_err(|why| Error::Config(format!("cannot create partition {id}: {why}")))?;
     Ok(Partition::replicated(id, node, incarnation, Replica::new(id, hasher), group))
 }
 
@@ -525,8 +525,8 @@ pub fn per_partition_limit(
     node: NodeId,
     bytes: u64,
 ) -> u64 {
-    let kept = placement.held_by(node).filter(|id| is_logged(config.class_of(*id).durability));
-    bytes / (kept.count() as u64).max(1)
+    let logged = placement.held_by(node).filter(|id| is_logged(config.class_of(*id).durability));
+    bytes / (logged.count() as u64).max(1)
 }
 
 /// Returns whether partitions with this durability have a log.

@@ -50,7 +50,7 @@ pub struct Router {
     /// This node's user store.
     pub users: Addr<UserStore>,
     /// This node's snapshot store, if the node has a log.
-    pub archive: Option<Addr<SnapshotStore>>,
+    pub snapshot_store: Option<Addr<SnapshotStore>>,
     /// The index into `destinations` of each other node, by node id.
     of_node: Vec<usize>,
     destinations: Vec<Recipient<Execute>>,
@@ -86,7 +86,7 @@ async fn await_acks(ack: Acks) {
 impl Router {
     /// Creates the router. `shared` lists the replicas of each logical partition of eventual
     /// tables.
-    #[allow(clippy::too_many_arguments, reason = "one for each kind of address in it")]
+    #[allow(clippy::too_many_arguments, reason = "one argument per kind of actor address")]
     pub fn new(
         node: NodeId,
         topology: Arc<Topology>,
@@ -97,7 +97,7 @@ impl Router {
         coordinator: Addr<Coordinator>,
         locks: Addr<LockManager>,
         users: Addr<UserStore>,
-        archive: Option<Addr<SnapshotStore>>,
+        snapshot_store: Option<Addr<SnapshotStore>>,
     ) -> Arc<Router> {
         let mut destinations: Vec<Recipient<Execute>> =
             buckets.iter().map(|bucket| bucket.clone().recipient()).collect();
@@ -130,7 +130,7 @@ impl Router {
             coordinator,
             locks,
             users,
-            archive,
+            snapshot_store,
             of_node,
             destinations,
         })
@@ -230,21 +230,21 @@ impl Router {
 
     /// Sends a partition's request to this node's snapshot store.
     pub fn send_to_snapshot_store(&self, partition: PartitionId, order: ToSnapshotStore) {
-        if let Some(archive) = &self.archive {
-            archive.do_send(snapshot_store::SnapshotRequest(partition, order));
+        if let Some(snapshot_store) = &self.snapshot_store {
+            snapshot_store.do_send(snapshot_store::SnapshotRequest(partition, order));
         }
     }
 
-    /// Delivers pub/sub messages to the worker threads in the bit mask `arbiters`
+    /// Delivers pub/sub messages to the worker threads in the bit mask `workers`
     /// ([`quorate_pubsub::PublishedMessage::workers`]), except the sender `from`. The future completes when
     /// all of these threads have the messages.
     pub fn deliver_messages(
         &self,
         from: Option<u16>,
-        arbiters: u64,
+        workers: u64,
         messages: Bytes,
     ) -> impl Future<Output = ()> + use<> {
-        let is_for = |arbiter: u16| Some(arbiter) != from && arbiters & worker_bit(arbiter) != 0;
+        let is_for = |worker: u16| Some(worker) != from && workers & worker_bit(worker) != 0;
         await_acks(self.send_to_buckets(is_for, |delivered| DeliverMessages {
             messages: messages.clone(),
             delivered,
@@ -256,13 +256,13 @@ impl Router {
     pub fn broadcast_subscriptions(
         &self,
         node: NodeId,
-        announcement: SubscriptionUpdate,
+        update: SubscriptionUpdate,
     ) -> impl Future<Output = ()> + use<> {
-        let from = (node == self.node).then_some(announcement.arbiter);
-        let announcement = Arc::new(announcement);
+        let from = (node == self.node).then_some(update.worker);
+        let update = Arc::new(update);
         await_acks(self.send_to_buckets(
-            |arbiter| Some(arbiter) != from,
-            |applied| ApplySubscriptions { node, announcement: announcement.clone(), applied },
+            |worker| Some(worker) != from,
+            |applied| ApplySubscriptions { node, update: update.clone(), applied },
         ))
     }
 
@@ -275,7 +275,7 @@ impl Router {
         M: actix::Message<Result = ()> + Send + 'static,
         Bucket: actix::Handler<M>,
     {
-        let buckets = (0..).zip(&self.buckets).filter(|(arbiter, _)| is_for(*arbiter));
+        let buckets = (0..).zip(&self.buckets).filter(|(worker, _)| is_for(*worker));
         buckets
             .map(|(_, bucket)| {
                 let (sender, ack) = oneshot::channel();

@@ -188,9 +188,9 @@ impl Handler<ReservedRun> for Runner {
             until: running.since + left,
             events: &events,
         };
-        let mut fetch = |shares| {
+        let mut fetch = |parts| {
             let ((sender, response), since) = (sync_channel(1), Instant::now());
-            events.send(RunnerEvent::NeedsKeys(shares, sender)).ok()?;
+            events.send(RunnerEvent::NeedsKeys(parts, sender)).ok()?;
             response.recv().ok().inspect(|_| waited.set(waited.get() + since.elapsed()))
         };
         let mut needs = job.run(&mut self.evaluator, &mut context, Some(&mut fetch));
@@ -241,7 +241,7 @@ impl RunContext for RunnerContext<'_> {
         // Blocking is fine: this thread has no other work.
         match response.recv() {
             Ok(response) => reply.raw(&response),
-            Err(_) => reply.error("ERR the run was given up"),
+            Err(_) => reply.error("ERR the script run was aborted"),
         }
     }
 }

@@ -184,7 +184,7 @@ struct Reads {
 
 /// Requests that are executed together.
 struct Gathered {
-    flight: InFlight,
+    in_flight: InFlight,
     /// The gathered transactions. Each is taken out when it starts.
     transactions: Vec<Option<PendingTxn>>,
     /// The script calls, which run after all other gathered requests.
@@ -242,7 +242,7 @@ impl Session {
     ) -> Session {
         let limits = node_query::limits(&local);
         let destinations = local.router.destinations();
-        let flight = InFlight::new(destinations, HELD_BYTES_MAX);
+        let pending = InFlight::new(destinations, HELD_BYTES_MAX);
         Session {
             stream,
             output: output.clone(),
@@ -270,7 +270,7 @@ impl Session {
             limits,
             input: Vec::with_capacity(READ_BYTES),
             requests: RequestParser::new(),
-            gathered: Gathered { flight, transactions: Vec::new(), calls: None },
+            gathered: Gathered { in_flight: pending, transactions: Vec::new(), calls: None },
             in_flight: (0..destinations).map(|_| BatchState::Here).collect(),
             transactions: Vec::new(),
             out: Vec::new(),
@@ -476,22 +476,22 @@ impl Session {
             if let Some(waits) = request {
                 if self.mute && matches!(waits, Next::Close) {
                     // Its reply has already been gathered.
-                    self.gathered.flight.mute_last();
+                    self.gathered.in_flight.mute_last();
                 }
                 self.slowlog_args = slowlog_args(argv);
                 next = waits;
                 break;
             }
             calls = self.gathered.calls();
-            let flight = &mut self.gathered.flight;
+            let in_flight = &mut self.gathered.in_flight;
             if calls > 0 {
                 bytes += self.state.guard.restrictions().len();
             } else if self.mute {
-                flight.mute_last();
+                in_flight.mute_last();
             }
-            if flight.len() + calls >= pipeline
+            if in_flight.len() + calls >= pipeline
                 || bytes >= GATHER_BYTES_MAX
-                || flight.transactions() >= TRANSACTIONS_MAX
+                || in_flight.transactions() >= TRANSACTIONS_MAX
             {
                 next = Next::Flush;
                 break;
@@ -532,10 +532,10 @@ impl Session {
             let (id, address) = (self.state.client.id, &self.state.client.address);
             log::warn!(
                 target: "session",
-                "closing client {id} at {address}: its replies take {bytes} bytes, where {max} are \
-                 allowed"
+                "closing client {id} at {address}: its replies take {bytes} bytes, over the \
+                 limit of {max}"
             );
-            return Err(io::Error::other("its replies are too long"));
+            return Err(io::Error::other("replies exceed the output limit"));
         }
         Ok(())
     }
@@ -565,12 +565,12 @@ fn request(
     local: &Rc<WorkerState>,
     gathered: &mut Gathered,
 ) -> Option<Next> {
-    let is_answered = gathered.flight.is_answered();
-    let mut reply = Reply::new(gathered.flight.immediate(), state.client.resp3);
+    let is_answered = gathered.in_flight.is_answered();
+    let mut reply = Reply::new(gathered.in_flight.immediate(), state.client.resp3);
     let Some(spec) = quorate_commands::resolve(argv, &mut reply) else {
         if quorate_commands::is_http(argv) {
             local.warn_of_http(&state.client);
-            gathered.flight.discard_immediate();
+            gathered.in_flight.discard_immediate();
             return Some(Next::Close);
         }
         spec::lookup(argv.name()).into_iter().for_each(|spec| local.reject(spec));
@@ -638,13 +638,13 @@ fn request(
             Some(Next::Exec(work, script)) if pipeline::can_pipeline_exec(&work, &script) => {
                 state.info_changed = true;
                 let resp3 = state.client.resp3;
-                let said = slowlog_args(argv);
+                let logged_args = slowlog_args(argv);
                 let finish = Finish::Exec(script);
                 gathered.add_transaction(PendingTxn {
                     work,
                     finish,
                     spec,
-                    slowlog_args: said,
+                    slowlog_args: logged_args,
                     resp3,
                 });
                 None
@@ -672,7 +672,7 @@ fn request(
         if let Some(sized) = local.with_block_size(spec, argv)
             && let Some(head) = plan::route_one(spec, argv, &place)
         {
-            gathered.flight.op(local.route(head.partition), head, sized.argv().from(1));
+            gathered.in_flight.op(local.route(head.partition), head, sized.argv().from(1));
             client.written.insert(head.table);
             local.counters.borrow_mut().writes += 1;
             return None;
@@ -694,13 +694,13 @@ fn request(
                 if spec.scope() != Scope::Keys {
                     return Some(Next::MultiPartition(work, layout));
                 }
-                let (finish, said) = (Finish::One(layout), slowlog_args(argv));
+                let (finish, logged_args) = (Finish::One(layout), slowlog_args(argv));
                 let resp3 = client.resp3;
                 gathered.add_transaction(PendingTxn {
                     work,
                     finish,
                     spec,
-                    slowlog_args: said,
+                    slowlog_args: logged_args,
                     resp3,
                 });
                 return None;
@@ -784,7 +784,7 @@ fn request(
         },
     };
     let destination = local.route(one.partition);
-    gathered.flight.op(destination, one, argv.from(1));
+    gathered.in_flight.op(destination, one, argv.from(1));
     let mut counters = local.counters.borrow_mut();
     match spec.flags & WRITE != 0 {
         true => {
@@ -801,8 +801,8 @@ fn request(
 fn note_reads(spec: &Spec, argv: Argv<'_>, state: &mut State) {
     let State { client, queue, reads, .. } = state;
     // A `CLIENT CACHING` inside a transaction applies to the whole transaction.
-    let says = spec.is_exec() && queue.as_ref().is_some_and(Queue::has_client_caching);
-    let notes = client.tracking.tracks_reads() || says && !client.tracking.is_broadcast;
+    let sets_caching = spec.is_exec() && queue.as_ref().is_some_and(Queue::has_client_caching);
+    let notes = client.tracking.tracks_reads() || sets_caching && !client.tracking.is_broadcast;
     let mut note = |key: &[u8]| {
         reads.any = true;
         if notes {
@@ -855,16 +855,16 @@ impl Gathered {
     }
 
     /// Adds a multi-partition transaction.
-    fn add_transaction(&mut self, spread: PendingTxn) {
-        let TxnRequest { parts, coordinator_ops, .. } = &spread.work;
+    fn add_transaction(&mut self, txn: PendingTxn) {
+        let TxnRequest { parts, coordinator_ops, .. } = &txn.work;
         let has_dynamic_keys = |batch: &Batch| batch.iter().any(|op| Redis::has_dynamic_keys(&op));
         match has_dynamic_keys(coordinator_ops)
-            || parts.iter().any(|(_, share)| has_dynamic_keys(&share.batch))
+            || parts.iter().any(|(_, part)| has_dynamic_keys(&part.batch))
         {
-            true => self.flight.push_exclusive_transaction(),
-            false => self.flight.push_transaction(),
+            true => self.in_flight.push_exclusive_transaction(),
+            false => self.in_flight.push_transaction(),
         }
-        self.transactions.push(Some(spread));
+        self.transactions.push(Some(txn));
     }
 }
 
@@ -880,7 +880,7 @@ fn answered(
     spec: Option<&'static Spec>,
     gathered: &mut Gathered,
 ) -> Option<Next> {
-    local.note_reply(spec, gathered.flight.end_immediate());
+    local.note_reply(spec, gathered.in_flight.end_immediate());
     None
 }
 

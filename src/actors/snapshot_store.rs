@@ -176,10 +176,10 @@ impl SnapshotStore {
         match written {
             Ok(()) => {
                 let rest = self.throttle.pause(begun);
-                ctx.run_later(rest, move |archive, _| {
+                ctx.run_later(rest, move |snapshot_store, _| {
                     // If the snapshot was abandoned during the pause, this only lets the partition
                     // send one extra piece ahead.
-                    archive.notify(partition, FromSnapshotStore::Written);
+                    snapshot_store.notify(partition, FromSnapshotStore::Written);
                 });
             }
             Err(error) => self.fail(partition, &error),
@@ -206,20 +206,20 @@ impl SnapshotStore {
                 self.remove_older(partition, index);
                 let (bytes, ms) = (snapshot.bytes, begun.elapsed().as_millis());
                 log::info!(
-                    target: "archive",
+                    target: "snapshot",
                     "snapshot of partition {partition} at entry {index}: {bytes} bytes in {ms} ms"
                 );
             }
             Err(error) => self.fail(partition, &error),
         }
         memory::release_free_memory();
-        ctx.run_later(self.throttle.pause(began), |archive, _| archive.start_next());
+        ctx.run_later(self.throttle.pause(began), |snapshot_store, _| snapshot_store.start_next());
     }
 
     fn remove_older(&self, partition: PartitionId, index: u64) {
         if let Err(error) = self.snapshots.remove_older(partition, index) {
             // Removal is retried after the next snapshot.
-            log::warn!(target: "archive", "an old snapshot of partition {partition} stays: {error}");
+            log::warn!(target: "snapshot", "cannot delete an old snapshot of partition {partition}: {error}");
         }
     }
 
@@ -227,7 +227,7 @@ impl SnapshotStore {
     /// node.
     fn fail(&mut self, partition: PartitionId, error: &Error) {
         self.stop_if_fatal(error);
-        log::warn!(target: "archive", "no snapshot of partition {partition}: {error}");
+        log::warn!(target: "snapshot", "cannot take a snapshot of partition {partition}: {error}");
         self.abandon(partition);
         self.notify(partition, FromSnapshotStore::Failed);
     }
@@ -245,7 +245,7 @@ impl SnapshotStore {
             && let Some(Err(error)) = turn.writer.map(SnapshotWriter::abandon)
         {
             // The file is removed at the next start.
-            log::debug!(target: "archive", "an unfinished snapshot stays: {error}");
+            log::debug!(target: "snapshot", "cannot delete an unfinished snapshot: {error}");
         }
         self.start_next();
     }
@@ -255,9 +255,9 @@ impl Actor for SnapshotStore {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Context<Self>) {
-        run_interval(ctx, TICK, |archive, _| {
-            archive.check_transfers();
-            archive.start_next();
+        run_interval(ctx, TICK, |snapshot_store, _| {
+            snapshot_store.check_transfers();
+            snapshot_store.start_next();
         });
     }
 }
@@ -278,7 +278,7 @@ impl Handler<SegmentsCollected> for SnapshotStore {
         self.throttle.is_urgent = collected.is_long;
         if let Some(left) = collected.obsolete {
             // If this fails, the file is removed at the next start.
-            log_error("a dropped segment of the log stays", remove_dropped(&RealDisk, &left));
+            log_error("cannot delete an obsolete log segment", remove_dropped(&RealDisk, &left));
             self.throttle.pause(begun);
         }
     }
@@ -309,6 +309,6 @@ impl Handler<SnapshotRequest> for SnapshotStore {
 }
 
 /// Logs an error that needs no other handling, and converts the result to an `Option`.
-fn log_error<T>(what: &str, outcome: Result<T>) -> Option<T> {
-    outcome.inspect_err(|error| log::warn!(target: "archive", "{what}: {error}")).ok()
+fn log_error<T>(context: &str, outcome: Result<T>) -> Option<T> {
+    outcome.inspect_err(|error| log::warn!(target: "snapshot", "{context}: {error}")).ok()
 }

@@ -72,7 +72,7 @@ impl Slot {
     #[inline]
     pub fn complete(&self, served: Served) {
         let before = self.served.replace(Some(served));
-        debug_assert!(before.is_none(), "a Session has one batch in the submission queue");
+        debug_assert!(before.is_none(), "a Session has at most one batch in the submission queue");
         if let Some(waker) = &*self.waker.borrow() {
             waker.wake_by_ref();
         }
@@ -106,7 +106,7 @@ mod tests {
         };
         assert_eq!([submit(), submit(), submit()], [true, false, false]);
         assert_eq!(submissions.swap(Vec::new()).len(), 3);
-        assert!(submit(), "an empty queue is rung for again");
+        assert!(submit(), "a push to an empty queue wakes the consumer");
     }
 
     #[test]
@@ -118,7 +118,7 @@ mod tests {
         slot.complete(Served { batch, replies, took: Duration::from_micros(3) });
         match slot.poll(&context) {
             Poll::Ready(served) => assert_eq!(served.took, Duration::from_micros(3)),
-            Poll::Pending => panic!("it was given"),
+            Poll::Pending => panic!("the batch was submitted"),
         }
         assert!(slot.poll(&context).is_pending());
     }

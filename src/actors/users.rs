@@ -173,10 +173,10 @@ impl UserStore {
         &self,
         work: W,
     ) -> impl Future<Output = Result<T>> + use<T, W> {
-        let (tell, told) = oneshot::channel();
-        self.disk.spawn_fn(move || drop(tell.send(work())));
+        let (sender, receiver) = oneshot::channel();
+        self.disk.spawn_fn(move || drop(sender.send(work())));
         async {
-            told.await.unwrap_or_else(|_| Err(Error::Directory("the node is stopping".into())))
+            receiver.await.unwrap_or_else(|_| Err(Error::Directory("the node is stopping".into())))
         }
     }
 
@@ -200,8 +200,8 @@ impl UserStore {
         self.is_querying_catalog = true;
         let (query, now) = (CatalogQuery::Users(self.known.revision().number), (self.clock)());
         let has_copies = router.topology.placement().replicas(self.config.catalog()).len() > 1;
-        let asked = query_catalog(router, self.config.catalog(), query);
-        ctx.spawn(asked.into_actor(self).map(move |answer, store, ctx| {
+        let pending = query_catalog(router, self.config.catalog(), query);
+        ctx.spawn(pending.into_actor(self).map(move |answer, store, ctx| {
             store.is_querying_catalog = false;
             let Ok(later) = answer else { return };
             store.adopt(later, ctx);
@@ -221,13 +221,13 @@ impl UserStore {
     }
 
     fn broadcast(&self, asks: Option<Now>) {
-        let news = self.lease.gossip(self.known.revision(), asks);
-        self.config.nodes().iter().for_each(|node| self.send_to(node.id, news.clone()));
+        let gossip = self.lease.gossip(self.known.revision(), asks);
+        self.config.nodes().iter().for_each(|node| self.send_to(node.id, gossip.clone()));
     }
 
-    fn send_to(&self, node: NodeId, news: UsersGossip) {
+    fn send_to(&self, node: NodeId, gossip: UsersGossip) {
         if let Some(peer) = self.router.as_ref().and_then(|router| router.peers.get(&node)) {
-            peer.do_send(SendPacket(Packet::Users(Box::new(news))));
+            peer.do_send(SendPacket(Packet::Users(Box::new(gossip))));
         }
     }
 }
@@ -275,29 +275,29 @@ impl Handler<Linked> for UserStore {
 impl Handler<UsersMessage> for UserStore {
     type Result = ();
 
-    fn handle(&mut self, UsersMessage(node, news): UsersMessage, ctx: &mut Context<Self>) {
-        let later = news.text.as_ref().filter(|_| news.known > self.known.revision());
+    fn handle(&mut self, UsersMessage(node, gossip): UsersMessage, ctx: &mut Context<Self>) {
+        let later = gossip.text.as_ref().filter(|_| gossip.known > self.known.revision());
         self.adopt(later.and_then(|text| Users::parse(&text.0)), ctx);
         let (known, term) = (self.known.revision(), self.lease.deadlines());
         let vouched = self.lease.counts_for_quorum();
-        self.lease.on_gossip(node, &news, known, (self.clock)());
+        self.lease.on_gossip(node, &gossip, known, (self.clock)());
         if self.lease.counts_for_quorum() && !vouched {
             self.broadcast(Some((self.clock)()));
         }
         // A node that sends a request may have just become able to answer. Query it now instead of
         // waiting for the next round.
-        let is_asked_back = news.asks.is_some()
-            && news.answers.is_none()
+        let should_request = gossip.asks.is_some()
+            && gossip.answers.is_none()
             && self.lease.counts_for_quorum()
             && !self.is_confirmed();
         if self.lease.deadlines() != term {
             self.update_workers();
         }
-        if news.asks.is_some() || news.known < known {
-            let text = (news.known < known).then(|| self.known.text());
+        if gossip.asks.is_some() || gossip.known < known {
+            let text = (gossip.known < known).then(|| self.known.text());
             let (answers, asks) = (
-                news.asks.filter(|_| self.lease.counts_for_quorum()),
-                is_asked_back.then(self.clock),
+                gossip.asks.filter(|_| self.lease.counts_for_quorum()),
+                should_request.then(self.clock),
             );
             self.send_to(node, UsersGossip { answers, text, ..self.lease.gossip(known, asks) });
         }

@@ -76,7 +76,7 @@ pub struct WalWriter {
     log: SegmentLog,
     directory: Directory,
     buckets: Vec<Addr<Bucket>>,
-    archive: Option<Addr<SnapshotStore>>,
+    snapshot_store: Option<Addr<SnapshotStore>>,
     records: Records,
     /// The pending acknowledgements of each Bucket.
     waiting: Vec<PendingAcks>,
@@ -255,7 +255,7 @@ impl WalWriter {
             log,
             directory,
             buckets,
-            archive: None,
+            snapshot_store: None,
             records,
             waiting,
             urgent,
@@ -321,7 +321,7 @@ impl WalWriter {
                 Ok(entries) => entries,
                 // The entry's effect is already in the tables, so a new snapshot preserves it.
                 Err(error @ Error::Corrupt { .. }) => {
-                    log::error!(target: "log", "{error}; the follower is sent a snapshot");
+                    log::error!(target: "log", "{error}; sending the follower a snapshot instead");
                     self.buckets.iter().for_each(|one| one.do_send(Pinned(vec![partition])));
                     Vec::new()
                 }
@@ -338,13 +338,18 @@ impl WalWriter {
 
     /// Reads as many of a fetch's entries as possible within [`FETCH_FOR`].
     fn read(&self, partition: PartitionId, fetch: Fetch) -> Result<Vec<(u64, Bytes)>> {
-        let (mut entries, mut room, begun) = (Vec::new(), fetch.bytes_max as usize, Instant::now());
+        let (mut entries, mut remaining, begun) =
+            (Vec::new(), fetch.bytes_max as usize, Instant::now());
         loop {
             let low = fetch.low + entries.len() as u64;
-            let more =
-                self.log.read_entries(partition, low, fetch.high.min(low + READ_ENTRIES), room)?;
+            let more = self.log.read_entries(
+                partition,
+                low,
+                fetch.high.min(low + READ_ENTRIES),
+                remaining,
+            )?;
             let is_last = (more.len() as u64) < READ_ENTRIES || begun.elapsed() >= FETCH_FOR;
-            room = room.saturating_sub(more.iter().map(|(_, entry)| entry.len()).sum());
+            remaining = remaining.saturating_sub(more.iter().map(|(_, entry)| entry.len()).sum());
             entries.extend(more);
             if is_last {
                 return Ok(entries);
@@ -363,9 +368,9 @@ impl WalWriter {
     }
 
     /// Sends the Buckets the acknowledgements in the selected list.
-    fn acknowledge(&mut self, kept: fn(&mut PendingAcks) -> &mut Vec<(PartitionId, u64)>) {
+    fn acknowledge(&mut self, select: fn(&mut PendingAcks) -> &mut Vec<(PartitionId, u64)>) {
         for (bucket, waiting) in self.buckets.iter().zip(&mut self.waiting) {
-            let numbers = std::mem::take(kept(waiting));
+            let numbers = std::mem::take(select(waiting));
             if !numbers.is_empty() {
                 let spares = std::mem::take(&mut waiting.spares);
                 bucket.do_send(Persisted { numbers, spares });
@@ -394,8 +399,8 @@ impl WalWriter {
             let holders = || collected.pinned_by.iter().map(|(holder, _)| *holder).collect();
             self.buckets.iter().for_each(|bucket| bucket.do_send(Pinned(holders())));
         }
-        if let Some(archive) = &self.archive {
-            archive.do_send(snapshot_store::SegmentsCollected {
+        if let Some(snapshot_store) = &self.snapshot_store {
+            snapshot_store.do_send(snapshot_store::SegmentsCollected {
                 obsolete: collected.file_to_remove,
                 is_long,
             });
@@ -510,9 +515,9 @@ impl Handler<SnapshotMade> for WalWriter {
 impl Handler<Wire> for WalWriter {
     type Result = ();
 
-    fn handle(&mut self, Wire(buckets, archive): Wire, _: &mut Context<Self>) {
+    fn handle(&mut self, Wire(buckets, snapshot_store): Wire, _: &mut Context<Self>) {
         self.waiting = vec![PendingAcks::default(); buckets.len()];
-        (self.buckets, self.archive) = (buckets, archive);
+        (self.buckets, self.snapshot_store) = (buckets, snapshot_store);
     }
 }
 
@@ -572,8 +577,8 @@ impl Handler<RaiseIncarnation> for WalWriter {
 impl Handler<PersistDecisions> for WalWriter {
     type Result = MessageResult<PersistDecisions>;
 
-    fn handle(&mut self, settle: PersistDecisions, _: &mut Context<Self>) -> Self::Result {
-        let PersistDecisions { replaced, trusted, second } = settle;
+    fn handle(&mut self, request: PersistDecisions, _: &mut Context<Self>) -> Self::Result {
+        let PersistDecisions { replaced, trusted, second } = request;
         let settled = self.directory.resolve_unverified(&replaced, &trusted, second);
         let settled = settled.map_err(|error| (self.stop)(&error.to_string())).ok();
         let generation = |id| (id, self.directory.replica_of(id));
@@ -590,7 +595,7 @@ impl Handler<Finish> for WalWriter {
         self.finished = true;
         let finished = self.log.finish().and_then(|()| self.note_segment());
         if let Err(error) = finished.and_then(|()| self.directory.mark_clean()) {
-            log::error!(target: "log", "not stopped cleanly: {error}");
+            log::error!(target: "log", "cannot record a clean shutdown: {error}");
         }
     }
 }
@@ -620,8 +625,8 @@ impl WalHandle {
 
     /// Stores returned buffers for reuse.
     pub fn recycle(&mut self, spares: Vec<Records>) {
-        let room = SPARES_MAX.saturating_sub(self.spares.len());
-        self.spares.extend(spares.into_iter().take(room));
+        let remaining = SPARES_MAX.saturating_sub(self.spares.len());
+        self.spares.extend(spares.into_iter().take(remaining));
     }
 
     /// Sends the groups' pending log writes, in messages of bounded size.
@@ -745,11 +750,11 @@ mod tests {
         log.handle(append(2), &mut ctx);
         log.handle(Finish, &mut ctx);
         let finished = log.log.usage().batches;
-        assert_eq!(finished, before + 2, "what had come, and the word that all is synced");
+        assert_eq!(finished, before + 2, "the pending records and the clean-shutdown record");
         // The test has no Bucket, so acknowledgements stay queued.
-        let asked = log.waiting[0].written.len();
+        let pending = log.waiting[0].written.len();
         log.handle(append(3), &mut ctx);
-        assert!(log.records.is_empty() && log.waiting[0].written.len() == asked);
+        assert!(log.records.is_empty() && log.waiting[0].written.len() == pending);
         log.sync();
         assert_eq!(log.log.usage().batches, finished);
     }

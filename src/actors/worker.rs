@@ -418,8 +418,8 @@ impl WorkerState {
             self.http_warned.set(Some(now));
             log::warn!(
                 target: "session",
-                "closing client {} at {}: it sent a line of an HTTP request, as a web page does that \
-                 wants commands executed",
+                "closing client {} at {}: it sent an HTTP request, possibly a cross-protocol \
+                 attack from a web page",
                 client.id, client.address
             );
         }
@@ -435,7 +435,7 @@ impl WorkerState {
         self.check_leaders();
         self.expire_logins();
         let idle = self.thresholds.get().idle.as_millis() as u64;
-        let unread = self.setup.limits.unread.as_millis() as u64;
+        let unread = self.setup.limits.output_timeout.as_millis() as u64;
         self.clients.close_timed_out(now, idle, unread);
     }
 }

@@ -48,7 +48,7 @@ pub(crate) fn fit_limits(config: &mut Config, nodes: usize) -> Result<()> {
     let Some(allowed) = raise_open_files_limit() else { return Ok(()) };
     let share = share(config, nodes, allowed).map_err(|needed| {
         let problem = format!(
-            "this process may open {allowed} files and needs {needed} at least; raise the limit \
+            "the open file limit is {allowed}, but at least {needed} are needed; raise the limit \
              (ulimit -n {needed})"
         );
         Error::Io("cannot start".into(), io::Error::other(problem))
@@ -56,13 +56,13 @@ pub(crate) fn fit_limits(config: &mut Config, nodes: usize) -> Result<()> {
     let Limits { connections, connections_max, http_connections, .. } = &mut config.limits;
     if share.clients < *connections {
         // Warn only if the operator configured the limit, not if the default does not fit.
-        let asked_for = *connections != Limits::default().connections;
-        let level = if asked_for { log::Level::Warn } else { log::Level::Info };
+        let is_explicit = *connections != Limits::default().connections;
+        let level = if is_explicit { log::Level::Warn } else { log::Level::Info };
         log::log!(
             target: "node",
             level,
-            "limits.connections is {connections}, and {allowed} open files leave room for {} \
-             clients a node (ulimit -n)",
+            "limits.connections is {connections}, but the open file limit of {allowed} allows \
+             only {} clients per node (ulimit -n)",
             share.clients
         );
         *connections = share.clients;
@@ -82,7 +82,7 @@ struct DescriptorBudget {
 /// Returns each node's share of `allowed` descriptors. If there are too few, the error is the
 /// minimum required.
 fn share(config: &Config, nodes: usize, allowed: usize) -> Result<DescriptorBudget, usize> {
-    let threads = config.arbiters + OTHER_THREADS;
+    let threads = config.threads + OTHER_THREADS;
     let own = threads * THREAD + NODE + (config.nodes().len() - 1) * PEER + UNAUTHENTICATED;
     let needed = PROCESS + nodes * (own + HTTP_MIN + CLIENTS_MIN);
     if allowed < needed {
@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn clients_get_unreserved_descriptors() {
         let mut config = Config::local(3, 7000).unwrap();
-        config.arbiters = 2;
+        config.threads = 2;
         let own = 5 * THREAD + NODE + 2 * PEER + UNAUTHENTICATED;
         let least = PROCESS + own + HTTP_MIN + CLIENTS_MIN;
         assert_eq!(share(&config, 1, least - 1), Err(least));

@@ -43,8 +43,8 @@ struct LocalOptions {
     #[arg(long)]
     eventual: bool,
     /// Worker threads per node
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=WORKER_THREADS_MAX as i64))]
-    arbiters: u16,
+    #[arg(long, alias = "arbiters", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=WORKER_THREADS_MAX as i64))]
+    threads: u16,
     /// Also run a chat server at this address
     #[arg(long, value_name = "HOST:PORT", num_args = 0..=1, default_missing_value = LISTEN)]
     chat: Option<String>,
@@ -89,7 +89,7 @@ fn configure(options: &LocalOptions, eventual: bool) -> Result<Config> {
     if eventual {
         config = config.with_carts();
     }
-    config.arbiters = usize::from(options.arbiters);
+    config.threads = usize::from(options.threads);
     if let Some(data) = &options.data {
         config.data = data.clone();
     }
@@ -140,7 +140,7 @@ fn serve(options: &LocalOptions) -> Result<()> {
     run_nodes(config, &nodes, |config, took| {
         let mut banner = banner(config, took, options.data.is_some());
         if let Some(listener) = listener {
-            banner += &format!("\n\nPeople can talk at {}", start_chat_server(config, listener));
+            banner += &format!("\n\nChat is at {}", start_chat_server(config, listener));
         }
         // Keep serving even if standard output is closed (`quorate | head -1`).
         let _ = writeln!(std::io::stdout(), "{banner}");
@@ -148,22 +148,25 @@ fn serve(options: &LocalOptions) -> Result<()> {
 }
 
 /// Starts a chat server on its own thread and returns its address.
-#[expect(clippy::disallowed_methods, reason = "it is no part of a node")]
+#[expect(clippy::disallowed_methods, reason = "the chat server is not part of a node")]
 fn start_chat_server(config: &Config, listener: TcpListener) -> String {
     let settings = chat::settings(config);
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
-        let ready = |address: &str| drop(tell.send(address.to_owned()));
+        let ready = |address: &str| drop(sender.send(address.to_owned()));
         if let Err(problem) = quorate_chat::serve(listener, &settings, &ready) {
             log::error!(target: "chat", "{problem}");
         }
     });
-    told.recv().unwrap_or_else(|_| "no address: the log tells why".into())
+    receiver.recv().unwrap_or_else(|_| "no address: see the log".into())
 }
 
 fn temporary_dir() -> Result<TempDir> {
     tempfile::Builder::new().prefix("quorate-").tempdir().map_err(|cause| {
-        Error::Io("cannot make a temporary folder (choose one with --data DIR)".to_owned(), cause)
+        Error::Io(
+            "cannot create a temporary directory (choose one with --data DIR)".to_owned(),
+            cause,
+        )
     })
 }
 
@@ -189,10 +192,10 @@ fn banner(config: &Config, took: u64, is_persistent: bool) -> String {
     let _ = write!(
         text,
         "\nAny Redis client, any node, any keys:\n  \
-         redis-cli -p {} mset a 1 b 2 c 3 d 4   one atomic write, wherever they lie\n  \
-         redis-cli -p {} mget a b c d           seen alike from every node\n  \
+         redis-cli -p {} mset a 1 b 2 c 3 d 4   one atomic write, across partitions\n  \
+         redis-cli -p {} mget a b c d           the same result on every node\n  \
          redis-benchmark -p {} -t set,get -P 16 -q\n\n\
-         {}\nOn loopback only: open to all on this machine, unless a password is set.\nCtrl-C stops it.",
+         {}\nListening on loopback only. Any local user can connect unless a password is set.\nPress Ctrl-C to stop.",
         port(1),
         port(2),
         port(0),
@@ -206,24 +209,25 @@ fn describe_durability(config: &Config, is_persistent: bool) -> String {
     let class = config.classes()[0];
     let done = match (class.durability, class.replicas) {
         (Durability::None, _) => {
-            return "1 replica, none: everything is in memory and gone when this process ends."
+            return "1 replica, none: data is in memory only, and is lost when this process exits."
                 .to_owned();
         }
-        (Durability::Interval, 1) => "it is there, and on disk within 1 s",
+        (Durability::Interval, 1) => "it is applied, and on disk within 1 s",
         (Durability::Interval, _) => "a majority has it, on disk within 1 s",
         (Durability::Sync, 1) => "it is on disk",
         (Durability::Sync, _) => "a majority has it on disk",
     };
     let plural = if class.replicas == 1 { "" } else { "s" };
     let carts = match config.classes().iter().any(|class| class.is_eventual()) {
-        true => "\nTable 2 (carts) is eventual: every node takes writes, whatever is broken.",
+        true => "\nTable 2 (carts) is eventual: every node accepts writes, even without a quorum.",
         false => "",
     };
     let place = match is_persistent {
-        true => format!("Data is in {} and stays.", config.data.display()),
-        false => "Data is in a temporary folder and gone when this process ends; keep it with\n\
-                  --data DIR."
-            .to_owned(),
+        true => format!("Data is stored in {}.", config.data.display()),
+        false => {
+            "Data is in a temporary directory that is deleted on exit; keep it with\n--data DIR."
+                .to_owned()
+        }
     };
     let (replicas, durability) = (class.replicas, class.durability.name());
     format!("{replicas} replica{plural}, {durability}: an OK means that {done}.{carts}\n{place}")
@@ -232,6 +236,16 @@ fn describe_durability(config: &Config, is_persistent: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn arbiters_is_an_alias_of_threads() {
+        for flag in ["--threads", "--arbiters"] {
+            assert_eq!(LocalOptions::try_parse_from(["local", flag, "3"]).unwrap().threads, 3);
+            let node = ["node", "--id", "1", flag, "3"];
+            let matches = crate::cli::node::command().try_get_matches_from(node).unwrap();
+            assert_eq!(matches.get_one::<u16>("threads"), Some(&3));
+        }
+    }
 
     #[test]
     fn the_banner_names_every_port_and_fits_a_terminal() {
@@ -245,31 +259,30 @@ mod tests {
 
     #[test]
     fn banner_states_durability_and_data_location() {
-        let said = |replicas, durability, is_persistent| {
+        let describe = |replicas, durability, is_persistent| {
             let config = Config::local(3, 7000).unwrap();
             let mut config = config.with_class(Some(replicas), Some(durability)).unwrap();
             config.data = "here".into();
             describe_durability(&config, is_persistent)
         };
         assert_eq!(
-            said(3, Durability::Sync, true),
-            "3 replicas, sync: an OK means that a majority has it on disk.\n\
-             Data is in here and stays."
+            describe(3, Durability::Sync, true),
+            "3 replicas, sync: an OK means that a majority has it on disk.\nData is stored in \
+             here."
         );
         assert_eq!(
-            said(1, Durability::Interval, false),
-            "1 replica, interval: an OK means that it is there, and on disk within 1 s.\n\
-             Data is in a temporary folder and gone when this process ends; keep it with\n\
-             --data DIR."
+            describe(1, Durability::Interval, false),
+            "1 replica, interval: an OK means that it is applied, and on disk within 1 s.\nData \
+             is in a temporary directory that is deleted on exit; keep it with\n--data DIR."
         );
         assert_eq!(
-            said(1, Durability::None, true),
-            "1 replica, none: everything is in memory and gone when this process ends."
+            describe(1, Durability::None, true),
+            "1 replica, none: data is in memory only, and is lost when this process exits."
         );
         for (replicas, durability) in
             [(1, Durability::Sync), (3, Durability::Sync), (3, Durability::Interval)]
         {
-            for line in said(replicas, durability, false).lines() {
+            for line in describe(replicas, durability, false).lines() {
                 assert!(line.chars().count() <= 80, "{line}");
             }
         }
@@ -299,10 +312,10 @@ mod tests {
 
     #[test]
     fn temporary_dir_is_deleted_on_drop() {
-        let folder = temporary_dir().unwrap();
-        let path = folder.path().to_owned();
+        let temp_dir = temporary_dir().unwrap();
+        let path = temp_dir.path().to_owned();
         assert!(path.is_dir());
-        drop(folder);
+        drop(temp_dir);
         assert!(!path.exists());
     }
 }

@@ -31,8 +31,8 @@ struct NodeOptions {
     #[arg(long)]
     check: bool,
     /// Number of worker threads; overrides the configuration file
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=WORKER_THREADS_MAX as i64))]
-    arbiters: Option<u16>,
+    #[arg(long, alias = "arbiters", value_parser = clap::value_parser!(u16).range(1..=WORKER_THREADS_MAX as i64))]
+    threads: Option<u16>,
     /// Log level: off, error, warn, info, debug, trace; overrides the configuration file
     #[arg(long, value_name = "LEVEL")]
     log_level: Option<LevelFilter>,
@@ -72,8 +72,8 @@ fn serve(options: &NodeOptions) -> Result<()> {
         let (file, known) = (options.config.display(), known.join(", "));
         return Err(Error::Arguments(format!("--id {id}: {file} has nodes {known}")));
     }
-    if let Some(arbiters) = options.arbiters {
-        config.arbiters = usize::from(arbiters);
+    if let Some(threads) = options.threads {
+        config.threads = usize::from(threads);
     }
     if let Some(data) = &options.data {
         config.data = data.clone();
@@ -83,19 +83,21 @@ fn serve(options: &NodeOptions) -> Result<()> {
         return check(options, config);
     }
     let Some(id) = options.id.map(NodeId) else {
-        return Err(Error::Arguments("--id is missing: which of the file's nodes?".into()));
+        return Err(Error::Arguments(
+            "--id is missing: pass the ID of a node in the configuration file".into(),
+        ));
     };
     let level = options.log_level.unwrap_or(config.log_level);
     quorate_logging::init(level, wall_clock).map_err(Error::Arguments)?;
     run_nodes(config, &[id], |_, took| {
         // The cluster has formed, but a quorum is only certain once the partitions have leaders.
-        log::info!(target: "node", "node {id} is ready after {took} ms, serves what has a leader");
+        log::info!(target: "node", "node {id} is ready after {took} ms");
     })
 }
 
 /// Implements `--check`. With `--id`, it runs the checks of that node's startup.
 fn check(options: &NodeOptions, mut config: Config) -> Result<()> {
-    let verdict = match options.id.and_then(|id| config.node(NodeId(id))).cloned() {
+    let result = match options.id.and_then(|id| config.node(NodeId(id))).cloned() {
         Some(own) => {
             protection::read(&config, &own)?;
             descriptors::fit_limits(&mut config, 1)?;
@@ -113,7 +115,7 @@ fn check(options: &NodeOptions, mut config: Config) -> Result<()> {
     let (file, nodes) = (options.config.display(), config.nodes().len());
     let (cluster, partitions) = (config.cluster(), config.partitions());
     let sizes = format!("{nodes} nodes, {partitions} partitions");
-    output::print_line(&format!("{file}: cluster '{cluster}', {sizes}: {verdict}"))
+    output::print_line(&format!("{file}: cluster '{cluster}', {sizes}: {result}"))
         .map_err(|cause| Error::Io(output::WRITE_FAILED.into(), cause))
 }
 

@@ -43,7 +43,7 @@ impl Reloader {
         let Some(expires) = self.credentials.borrow().expires else { return };
         let (id, days) = (self.node.id, (expires - (wall_clock().0 / 1000) as i64) / 86_400);
         if days < WARNING_DAYS {
-            log::warn!(target: "node", "the certificate of node {id} has {days} days left: renew it");
+            log::warn!(target: "node", "the certificate of node {id} expires in {days} days: renew it");
         }
     }
 
@@ -61,8 +61,9 @@ fn credentials(config: &Config, node: &Node) -> Result<Credentials> {
         secret.as_ref().map(|secret| secret.read_key(field)).transpose()
     };
     let tls = security.tls.as_ref().map(|tls| tls_credentials(tls, node)).transpose();
-    let advised =
-        |why| Error::Config(format!("tls: {why}; `quorate --role certs DIR` makes certificates"));
+    let advised = |why| {
+        Error::Config(format!("tls: {why}; generate certificates with `quorate --role certs DIR`"))
+    };
     Ok(Credentials {
         secret: key(&security.secret, "secret")?
             .map(|secret| ClusterSecret::new(config.cluster(), &secret)),

@@ -12,16 +12,16 @@ use std::path::Path;
 
 /// The data loss warning, printed both by a dry run and after a recovery.
 const DATA_LOSS_WARNING: &str = "\
-What the lost nodes acknowledged and this node does not hold is lost for good, and a transaction
-over several partitions may be there in part. The lost nodes must never start again with the data
-they had: start them with empty data directories, and they rejoin as new replicas. The same goes for
-other nodes with copies of these partitions: of several, choose the one whose last term, and then
-whose last entry, is the latest, and recover that one only.
+Writes that the lost nodes acknowledged and this node does not have are lost permanently, and
+multi-partition transactions may be partially applied. Never restart the lost nodes with their old
+data: start them with empty data directories, and they rejoin as new replicas. The same applies to
+other nodes with replicas of these partitions. If several survive, recover only the one with the
+highest last term, using the highest last entry to break a tie.
 ";
 
 /// Prints the partitions of a stopped node that have no quorum without the `lost` nodes. If
 /// `accepted` is set, also makes this node's replica the only voter of each of these partitions.
-pub(crate) fn go_on_alone(
+pub(crate) fn force_recovery(
     file: &Path,
     id: u16,
     lost: &[u16],
@@ -35,7 +35,7 @@ pub(crate) fn go_on_alone(
         return Err(format!("there is no node {unknown} in {}", file.display()));
     }
     if lost.contains(&node) {
-        return Err(format!("node {node} cannot go on and be lost"));
+        return Err(format!("node {node} cannot be both the surviving node and a lost node"));
     }
     // Check first, because opening a missing data directory would create it.
     let path = config.data_dir(node);
@@ -50,7 +50,9 @@ pub(crate) fn go_on_alone(
     let _ = std::io::stdout().write_all(text.as_bytes());
     match alone.is_empty() || accepted {
         true => Ok(()),
-        false => Err("nothing was changed: repeat it with --accept-loss to go on like that".into()),
+        false => {
+            Err("nothing was changed: repeat the command with --accept-loss to proceed".into())
+        }
     }
 }
 
@@ -63,16 +65,17 @@ fn format_report(node: NodeId, lost: &[NodeId], alone: &[ForcedReplica], accepte
         );
     }
     let mut text = match accepted {
-        true => format!("node {node} goes on alone, without nodes {lost}, with\n"),
+        true => format!("node {node} continues without nodes {lost}, as the only voter of:\n"),
         false => {
             format!("without nodes {lost}, these partitions of node {node} have no majority:\n")
         }
     };
-    for ForcedReplica { id, survivor } in alone {
-        let others: Vec<String> = survivor.others.iter().map(ToString::to_string).collect();
-        let (index, term) = survivor.last;
+    for ForcedReplica { id, recovery } in alone {
+        let others: Vec<String> = recovery.others.iter().map(ToString::to_string).collect();
+        let (index, term) = recovery.last;
         text += &format!(
-            "  partition {id}: up to entry {index} of term {term}; replicas {} vote no more\n",
+            "  partition {id}: up to entry {index} of term {term}; replicas {} are removed as \
+             voters\n",
             others.join(", ")
         );
     }

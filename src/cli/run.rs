@@ -2,14 +2,14 @@
 //! created here.
 
 use super::protection::{self, Reloader};
-use super::{descriptors, failpoint, supervisor};
+use super::{VERSION, descriptors, failpoint, supervisor};
 use crate::actors::node::{Node, NodeEnv, NodeSecurity, ThreadLayout, start};
 use crate::metrics::Usage;
 use actix_rt::{Arbiter, System};
 use futures::future::join_all;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{Millis, NodeId};
-use quorate_config::Config;
+use quorate_config::{Config, Service};
 use quorate_sys::clock::{clocks, wall_clock};
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +49,7 @@ pub(crate) fn run(
     ready: impl FnOnce(&Config, u64),
 ) -> Result<()> {
     let own = nodes.iter().filter_map(|id| config.node(*id));
+    own.clone().for_each(|node| log_startup(&config, node));
     let (protections, reloaders): (Vec<_>, Vec<_>) =
         own.map(|node| protection::read(&config, node)).collect::<Result<_>>()?;
     config.security.warnings().iter().for_each(|warning| log::warn!(target: "node", "{warning}"));
@@ -116,6 +117,20 @@ pub(crate) fn run(
     })
 }
 
+/// Logs a node's version, ID, addresses and data directory, before anything can fail.
+fn log_startup(config: &Config, node: &quorate_config::Node) {
+    let [client, peer, http] =
+        [Service::Client, Service::Peer, Service::Http].map(|service| node.address(service));
+    let tls = node.tls_client.map(|port| format!(" (TLS port {port})")).unwrap_or_default();
+    let bind = config.bind.as_ref().map(|host| format!(", bound to {host}")).unwrap_or_default();
+    let dir = config.data_dir(node.id);
+    let dir = std::path::absolute(&dir).unwrap_or(dir);
+    let (id, cluster) = (node.id, config.cluster());
+    log::info!(target: "node", "starting Quorate {VERSION} as node {id} of cluster '{cluster}'");
+    log::info!(target: "node", "addresses: client {client}{tls}, peer {peer}, http {http}{bind}");
+    log::info!(target: "node", "data directory: {}", dir.display());
+}
+
 /// The main thread's handle to a running node.
 struct Running {
     id: NodeId,
@@ -139,17 +154,17 @@ async fn launch(
     started: Millis,
     arbiters: &mut Vec<Arbiter>,
 ) -> Result<Running> {
-    let own: Vec<Arbiter> = (0..config.arbiters).map(|_| Arbiter::new()).collect();
+    let own: Vec<Arbiter> = (0..config.threads).map(|_| Arbiter::new()).collect();
     let handles: Vec<_> = own.iter().map(Arbiter::handle).collect();
     for handle in &handles {
         handle.spawn_fn(move || quorate_logging::set_node(id));
     }
     let apart = [Arbiter::new(), Arbiter::new(), Arbiter::new()];
-    let [log, archive, control] = apart.each_ref().map(Arbiter::handle);
-    for handle in [&log, &archive, &control] {
+    let [log, snapshot_store, control] = apart.each_ref().map(Arbiter::handle);
+    for handle in [&log, &snapshot_store, &control] {
         handle.spawn_fn(move || quorate_logging::set_node(id));
     }
-    let birth = NodeEnv {
+    let env = NodeEnv {
         clock: clocks,
         usage,
         started,
@@ -160,11 +175,11 @@ async fn launch(
     let (started_sender, begun) = oneshot::channel();
     let (stop, stop_signal) = oneshot::channel();
     let (stopped_sender, stopped) = oneshot::channel();
-    let on = ThreadLayout::Dedicated { buckets: handles.clone(), log, archive, control };
-    let lost = || Error::Io("starting a node".into(), std::io::Error::other("its thread ended"));
+    let on = ThreadLayout::Dedicated { buckets: handles.clone(), log, snapshot_store, control };
+    let lost = || Error::Io("starting a node".into(), std::io::Error::other("its thread exited"));
     let Some(first) = handles.first() else { return Err(lost()) };
     first.spawn(async move {
-        let mut node: Node = match start(config, id, on, birth, protection).await {
+        let mut node: Node = match start(config, id, on, env, protection).await {
             Ok(node) => node,
             Err(error) => {
                 // The main thread is waiting on the receiver.
@@ -193,8 +208,9 @@ pub(super) fn boot_id() -> String {
 }
 
 /// The advice appended to errors about corrupt or missing data.
-pub(crate) const LOST_DATA_ADVICE: &str = "; put it back as it was, or move the node's data directory away and start it \
-                        again: it then learns from the other nodes, under a new name";
+pub(crate) const LOST_DATA_ADVICE: &str = "; restore the file, or move the node's data directory \
+ away and restart: the node then rejoins with new \
+ replicas";
 
 /// Exits the process. A node that cannot write its WAL cannot guarantee durability.
 fn exit_fatally(why: &str) {
@@ -237,17 +253,20 @@ async fn reload(mut hangups: Signal, config: Arc<Config>, reloaders: Vec<Reloade
                     log::set_max_level(level);
                 }
                 if new.security != config.security {
-                    log::warn!(target: "node", "changed users need ACL LOAD, other settings of security a restart");
+                    log::warn!(target: "node", "security settings changed: run ACL LOAD to apply users, \
+                     and restart to apply the rest");
                 }
             }
-            Err(error) => log::error!(target: "node", "the log level stays: {error}"),
+            Err(error) => {
+                log::error!(target: "node", "cannot reload the configuration, log level unchanged: {error}")
+            }
         }
         match reloaders.iter().try_for_each(|node| node.reload(&config)) {
             Ok(()) => {
                 log::info!(target: "node", "reloaded certificates and secrets, log level {}", log::max_level())
             }
             Err(error) => {
-                log::error!(target: "node", "certificates and secrets stay as they were: {error}")
+                log::error!(target: "node", "cannot reload certificates and secrets, keeping the old ones: {error}")
             }
         }
     }

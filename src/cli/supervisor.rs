@@ -12,7 +12,7 @@ pub(super) fn notify(state: &str) {
         own.send_to_addr(state.as_bytes(), &address(&socket)?)
     });
     if let Err(error) = sent {
-        log::warn!(target: "node", "cannot tell the supervisor at {}: {error}", socket.display());
+        log::warn!(target: "node", "cannot notify the supervisor at {}: {error}", socket.display());
     }
 }
 

@@ -41,7 +41,7 @@ pub fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     SystemRandom::new()
         .fill(&mut bytes)
-        .map_err(|_| io::Error::other("the machine gives no random numbers"))?;
+        .map_err(|_| io::Error::other("the system random number generator failed"))?;
     Ok(bytes)
 }
 
@@ -91,7 +91,9 @@ impl Credentials {
             let mut incoming = vec![0; length];
             let answer = match stream.io().read_exact(&mut incoming).await {
                 Ok(_) => challenge.receive(&incoming),
-                Err(_) => Err("it broke off the challenge: do both nodes have the same `secret`?"),
+                Err(_) => {
+                    Err("peer aborted authentication: check that both nodes have the same `secret`")
+                }
             };
             outgoing = answer.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
         }

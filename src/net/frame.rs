@@ -158,7 +158,7 @@ impl Incoming {
         self.bytes -= bytes.len();
         match quorate_wire::decode(&bytes).map_err(FrameError::Malformed)? {
             packet if may_be_chunked(&packet) => Ok(Some(packet)),
-            _ => Err(FrameError::Malformed("it does not come in pieces".into())),
+            _ => Err(FrameError::Malformed("this packet type cannot be chunked".into())),
         }
     }
 }
@@ -191,9 +191,9 @@ impl fmt::Display for FrameError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             FrameError::TooLong(bytes) => {
-                write!(f, "a frame of {bytes} bytes, where {FRAME_BYTES_MAX} are allowed")
+                write!(f, "frame of {bytes} bytes exceeds the limit of {FRAME_BYTES_MAX}")
             }
-            FrameError::Malformed(why) => write!(f, "a frame that is no packet: {why}"),
+            FrameError::Malformed(why) => write!(f, "malformed packet: {why}"),
         }
     }
 }
@@ -357,15 +357,15 @@ mod tests {
             if !outgoing.pop(&mut out).unwrap() {
                 break;
             }
-            assert!(out.len() < PIECE_BYTES + 64, "one piece at a time");
+            assert!(out.len() < PIECE_BYTES + 64, "one chunk at a time");
             assert!(outgoing.queued_bytes() < waiting);
             let mut packets = Vec::new();
             take(&mut out, &mut packets).unwrap();
-            let [Packet::Chunk { number, bytes, last }] = &packets[..] else { panic!("a piece") };
+            let [Packet::Chunk { number, bytes, last }] = &packets[..] else { panic!("a chunk") };
             came.extend(incoming.take(*number, bytes, *last).unwrap());
             pieces += 1;
         }
-        assert_eq!(came, [short, long], "the shorter one is there first");
+        assert_eq!(came, [short, long], "the shorter packet arrives first");
         assert_eq!((outgoing.queued_bytes(), pieces), (0, 8));
     }
 
@@ -380,14 +380,14 @@ mod tests {
         let start = frames.len();
         push(&short, &mut frames).unwrap();
         outgoing.move_in_order(&mut frames, start);
-        assert_eq!(frames.len(), start, "what was there before stays");
+        assert_eq!(frames.len(), start, "earlier frames are unchanged");
         outgoing.push(&reply, PIECES_BYTES_MAX).unwrap();
         assert!(outgoing.has_ordered());
         let (mut out, mut packets, mut came) = (Vec::new(), Vec::new(), Vec::new());
         while outgoing.pop(&mut out).unwrap() {
             take(&mut out, &mut packets).unwrap();
             for packet in packets.drain(..) {
-                let Packet::Chunk { number, bytes, last } = packet else { panic!("a piece") };
+                let Packet::Chunk { number, bytes, last } = packet else { panic!("a chunk") };
                 came.extend(incoming.take(number, &bytes, last).unwrap());
             }
         }

@@ -79,7 +79,7 @@ const TOO_MANY_CONNECTIONS: &[u8] =
 
 /// The response to a plaintext client on a TLS port.
 const NOT_TLS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: application/json\r\n\
-    content-length: 34\r\nconnection: close\r\n\r\n{\"error\":\"this port speaks HTTPS\"}";
+    content-length: 36\r\nconnection: close\r\n\r\n{\"error\":\"this port requires HTTPS\"}";
 
 /// A request from an HTTP handler to the node.
 #[derive(Debug)]
@@ -205,7 +205,7 @@ async fn serve_with_limits(
         let connection = handle_connection(stream, tls, router.clone(), header_timeout, flags);
         let task = connections.spawn(async move {
             if let Err(error) = connection.await {
-                log::debug!(target: "http", "the connection of {address} ended: {error}");
+                log::debug!(target: "http", "connection from {address} closed: {error}");
             }
         });
         slots.push_back(ConnectionSlot { task, is_busy, is_write_blocked });
@@ -264,7 +264,7 @@ async fn tls_handshake(socket: TcpStream, tls: Option<TlsServer>) -> io::Result<
     let Some(tls) = tls else { return Ok(Stream::Plain(socket)) };
     if !begins_handshake(&socket).await? {
         reject(socket, NOT_TLS);
-        return Err(io::Error::other("it does not speak TLS"));
+        return Err(io::Error::other("client did not use TLS"));
     }
     tls.accept(socket).await
 }
@@ -284,15 +284,15 @@ type NodeRequests = State<mpsc::Sender<NodeRequest>>;
 /// Sends a request to the node and awaits the reply. Returns `None` if the node is stopping.
 async fn query_node<T>(
     node_requests: &NodeRequests,
-    ask: impl FnOnce(oneshot::Sender<T>) -> NodeRequest,
+    request: impl FnOnce(oneshot::Sender<T>) -> NodeRequest,
 ) -> Option<T> {
     let (sender, receiver) = oneshot::channel();
-    node_requests.send(ask(sender)).await.ok()?;
+    node_requests.send(request(sender)).await.ok()?;
     receiver.await.ok()
 }
 
 fn unavailable() -> Response {
-    (StatusCode::SERVICE_UNAVAILABLE, Json(json!({ "error": "the node does not answer" })))
+    (StatusCode::SERVICE_UNAVAILABLE, Json(json!({ "error": "the node is not responding" })))
         .into_response()
 }
 
@@ -321,7 +321,7 @@ async fn series(node_requests: NodeRequests, Query(Format { format }): Query<For
         None | Some("json") => Json(samples).into_response(),
         Some("csv") => ([(header::CONTENT_TYPE, "text/csv")], csv(&samples)).into_response(),
         Some(other) => {
-            let error = format!("no format '{other}': json or csv");
+            let error = format!("unknown format '{other}': use json or csv");
             (StatusCode::BAD_REQUEST, Json(json!({ "error": error }))).into_response()
         }
     }
@@ -333,13 +333,13 @@ async fn description() -> Response {
 }
 
 async fn not_found(uri: Uri) -> Response {
-    let error = format!("nothing at {}: /openapi.json says what there is", uri.path());
+    let error = format!("unknown path {}: see /openapi.json", uri.path());
     (StatusCode::NOT_FOUND, Json(json!({ "error": error }))).into_response()
 }
 
 /// Returns 405. The router lists the path's methods in the `Allow` header.
 async fn not_allowed(method: Method, uri: Uri) -> Response {
-    let error = format!("{} takes no {method}", uri.path());
+    let error = format!("method {method} is not allowed for {}", uri.path());
     (StatusCode::METHOD_NOT_ALLOWED, Json(json!({ "error": error }))).into_response()
 }
 
@@ -363,7 +363,7 @@ mod tests {
         runtime.expect("a runtime").block_on(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
             let address = listener.local_addr().expect("an address");
-            let (node_requests, mut asked) = mpsc::channel(1);
+            let (node_requests, mut receiver) = mpsc::channel(1);
             let (stop, stopped) = oneshot::channel::<()>();
             let (value_bytes_max, held_bytes_max) = (1 << 10, 1 << 20);
             let catalog = Catalog { value_bytes_max, held_bytes_max, ..Catalog::default() };
@@ -371,8 +371,8 @@ mod tests {
                 let _ = stopped.await;
             });
             let answering = async {
-                while let Some(ask) = asked.recv().await {
-                    match ask {
+                while let Some(request) = receiver.recv().await {
+                    match request {
                         NodeRequest::Admit(Admit { address, reply, .. }) => {
                             drop(reply.send(Ok(Caller {
                                 address,
@@ -380,7 +380,7 @@ mod tests {
                                 is_authenticated: true,
                             })))
                         }
-                        ask => node(ask),
+                        request => node(request),
                     }
                 }
             };
@@ -417,14 +417,14 @@ mod tests {
     #[test]
     fn health_lists_missing_nodes_until_ready() {
         let mut waiting = true;
-        let node = |ask| {
-            let NodeRequest::Health(reply) = ask else { return };
+        let node = |request| {
+            let NodeRequest::Health(reply) = request else { return };
             let health = Health { waiting_for: waiting.then(|| vec![2, 3]), ..Health::default() };
             waiting = false;
             let _ = reply.send(health);
         };
         with_node(node, async |address| {
-            let missing = r#"{"for":[2,3],"status":"waiting"}"#;
+            let missing = r#"{"status":"waiting","waiting_for":[2,3]}"#;
             assert_eq!(get(address, "/health").await, pair("503 Service Unavailable", missing));
             assert_eq!(get(address, "/health").await, pair("200 OK", r#"{"status":"ready"}"#));
         });
@@ -432,7 +432,7 @@ mod tests {
 
     #[test]
     fn status_metrics_and_series_are_served() {
-        let node = |ask| match ask {
+        let node = |request| match request {
             NodeRequest::Health(_) | NodeRequest::Admit(_) | NodeRequest::Command(_) => {}
             NodeRequest::Status(reply) => drop(reply.send(json!({ "node": 2 }))),
             NodeRequest::Metrics(reply) => drop(reply.send("quorate_up 1\n".to_owned())),
@@ -493,7 +493,7 @@ mod tests {
             );
             let response = tokio::select! {
                 response = client => response,
-                () = serving => panic!("it was not told to stop"),
+                () = serving => panic!("the server stopped unexpectedly"),
             };
             assert!(!response.starts_with(b"HTTP/1.1 2"), "{response:?}");
         });
@@ -503,11 +503,11 @@ mod tests {
     fn busy_connections_are_limited() {
         // This node never replies, so every connection with a request stays busy.
         let mut waiting = Vec::new();
-        let (told, mut asked) = mpsc::unbounded_channel();
+        let (sender, mut receiver) = mpsc::unbounded_channel();
         with_node(
-            |ask| {
-                waiting.push(ask);
-                let _ = told.send(());
+            |request| {
+                waiting.push(request);
+                let _ = sender.send(());
             },
             async |address| {
                 let mut busy = Vec::new();
@@ -515,15 +515,15 @@ mod tests {
                     let mut stream = TcpStream::connect(address).await.expect("connects");
                     let request = b"GET /health HTTP/1.1\r\nhost: x\r\n\r\n";
                     stream.write_all(request).await.expect("writes");
-                    asked.recv().await.expect("the node is asked");
+                    receiver.recv().await.expect("the node receives a request");
                     busy.push(stream);
                 }
-                let crowded =
+                let overloaded =
                     pair("503 Service Unavailable", r#"{"error":"too many connections"}"#);
-                assert_eq!(get(address, "/nothing").await, crowded);
+                assert_eq!(get(address, "/nothing").await, overloaded);
                 drop(busy);
                 // The slots become free once the server notices the closed connections.
-                while get(address, "/nothing").await == crowded {
+                while get(address, "/nothing").await == overloaded {
                     tokio::task::yield_now().await;
                 }
             },
@@ -532,8 +532,8 @@ mod tests {
 
     #[test]
     fn idle_connections_are_evicted() {
-        let node = |ask| {
-            if let NodeRequest::Health(reply) = ask {
+        let node = |request| {
+            if let NodeRequest::Health(reply) = request {
                 let _ = reply.send(Health::default());
             }
         };
@@ -552,15 +552,15 @@ mod tests {
 
     #[test]
     fn health_names_the_partitions_that_are_not_served() {
-        let node = |ask| {
-            let NodeRequest::Health(reply) = ask else { return };
-            let why = "it has no leader".to_owned();
-            let unserved = vec![Unserved { partition: 4, tables: vec![1], why }];
+        let node = |request| {
+            let NodeRequest::Health(reply) = request else { return };
+            let reason = "it has no leader".to_owned();
+            let unserved = vec![Unserved { partition: 4, tables: vec![1], reason }];
             let _ = reply.send(Health { unserved, ..Health::default() });
         };
         with_node(node, async |address| {
             let body = concat!(
-                r#"{"partitions":[{"partition":4,"tables":[1],"why":"it has no leader"}],"#,
+                r#"{"partitions":[{"partition":4,"reason":"it has no leader","tables":[1]}],"#,
                 r#""status":"degraded"}"#
             );
             assert_eq!(get(address, "/health").await, pair("200 OK", body));
@@ -570,8 +570,8 @@ mod tests {
 
     #[test]
     fn probes_follow_the_conventions_of_etcd() {
-        let node = |ask| {
-            let NodeRequest::Health(reply) = ask else { return };
+        let node = |request| {
+            let NodeRequest::Health(reply) = request else { return };
             let _ =
                 reply.send(Health { lacks_quorum: true, is_stopping: true, ..Health::default() });
         };
@@ -600,7 +600,7 @@ mod tests {
     fn errors_are_returned_as_json() {
         // This node drops every request, as a stopping node does.
         with_node(drop, async |address| {
-            let silent = r#"{"error":"the node does not answer"}"#;
+            let silent = r#"{"error":"the node is not responding"}"#;
             for path in ["/health", "/status", "/metrics", "/series"] {
                 assert_eq!(get(address, path).await, pair("503 Service Unavailable", silent));
             }
@@ -609,19 +609,19 @@ mod tests {
             let (status, body) = get(address, "/put?key=a&value=b").await;
             assert_eq!(status, "500 Internal Server Error");
             assert!(body.starts_with(r#"{"error":"UNKNOWN "#), "{body}");
-            let not_found = r#"{"error":"nothing at /x: /openapi.json says what there is"}"#;
+            let not_found = r#"{"error":"unknown path /x: see /openapi.json"}"#;
             assert_eq!(get(address, "/x?y").await, pair("404 Not Found", not_found));
             let posted = request(address, "POST", "/health").await;
-            let refused = r#"{"error":"/health takes no POST"}"#;
+            let refused = r#"{"error":"method POST is not allowed for /health"}"#;
             assert_eq!(posted, pair("405 Method Not Allowed", refused));
         });
-        let node = |ask| {
-            if let NodeRequest::Series(reply) = ask {
+        let node = |request| {
+            if let NodeRequest::Series(reply) = request {
                 drop(reply.send(Vec::new()));
             }
         };
         with_node(node, async |address| {
-            let format = r#"{"error":"no format 'x': json or csv"}"#;
+            let format = r#"{"error":"unknown format 'x': use json or csv"}"#;
             assert_eq!(get(address, "/series?format=x").await, pair("400 Bad Request", format));
         });
     }

@@ -19,7 +19,7 @@ import redis
 
 NODES = 3
 PARTITIONS = 12
-PATIENCE = 20.0
+TIMEOUT = 20.0
 PORTS = range(10_000, 65_000)
 PORT_BLOCK = 50
 
@@ -87,7 +87,7 @@ def free_ports(count):
 class Cluster:
     """Three nodes, addressed by id."""
 
-    def __init__(self, folder, replicas, durability):
+    def __init__(self, directory, replicas, durability):
         ports = free_ports(3 * NODES)
         client, peer, web = ports[:NODES], ports[NODES : 2 * NODES], ports[2 * NODES :]
         lines = ["cluster: clients", "nodes:"]
@@ -99,9 +99,9 @@ class Cluster:
         lines.append(f"partitions: {PARTITIONS}")
         kept = f"replicas: {replicas}, durability: {durability}"
         lines.append(f"defaults: {{ mode: strong, {kept} }}")
-        lines.append(f'data: "{folder / "data"}"')
-        self.folder = folder
-        self.file = folder / "cluster.yaml"
+        lines.append(f'data: "{directory / "data"}"')
+        self.directory = directory
+        self.file = directory / "cluster.yaml"
         self.file.write_text("\n".join(lines) + "\n")
         self.client_ports = client
         self.peer_ports = peer
@@ -113,14 +113,14 @@ class Cluster:
         binary = os.environ.get("QUORATE_BINARY")
         assert binary, "QUORATE_BINARY must name the binary to test"
         args = [os.path.abspath(binary), "--role", "node", "--id", str(node)]
-        with (self.folder / f"node-{node}.log").open("ab") as log:
-            self.processes[node] = subprocess.Popen(args, stdout=log, stderr=log, cwd=self.folder)
+        with (self.directory / f"node-{node}.log").open("ab") as log:
+            self.processes[node] = subprocess.Popen(args, stdout=log, stderr=log, cwd=self.directory)
 
     def kill(self, node):
         """Kills a node with SIGKILL."""
         process = self.processes.pop(node)
         process.kill()
-        assert process.wait() == -signal.SIGKILL, f"node {node} had ended by itself"
+        assert process.wait() == -signal.SIGKILL, f"node {node} exited unexpectedly"
 
     def wait_ready(self):
         """Waits until every running node can serve all keys."""
@@ -129,15 +129,15 @@ class Cluster:
 
     def leads(self, node):
         """Returns the partitions that a node reports leading."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.http_ports[node - 1], PATIENCE)
+        connection = http.client.HTTPConnection("127.0.0.1", self.http_ports[node - 1], TIMEOUT)
         with contextlib.closing(connection):
             connection.request("GET", "/status")
-            return json.load(connection.getresponse())["nodes"][node - 1]["leads"]
+            return json.load(connection.getresponse())["nodes"][node - 1]["partitions_led"]
 
     def connect(self, node, **options):
         """Returns a redis-py client that does not hide errors by retrying."""
         return redis.Redis(
-            host="127.0.0.1", port=self.client_ports[node - 1], socket_timeout=PATIENCE, **options
+            host="127.0.0.1", port=self.client_ports[node - 1], socket_timeout=TIMEOUT, **options
         )
 
     @staticmethod
@@ -155,7 +155,7 @@ class Cluster:
 
 def ready(port):
     try:
-        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE)
+        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)
         connection.request("GET", "/health")
         response = connection.getresponse()
         return response.status == 200 and b"degraded" not in response.read()
@@ -166,9 +166,9 @@ def ready(port):
 
 
 def wait_ready(process, port):
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while not ready(port):
-        assert process.poll() is None, f"a node ended: exit code {process.returncode}"
+        assert process.poll() is None, f"a node exited: exit code {process.returncode}"
         assert time.monotonic() < deadline, f"no node is ready at HTTP port {port}"
         time.sleep(0.01)
 
@@ -188,10 +188,10 @@ def running(replicas, durability):
             for process in processes:
                 process.terminate()
             try:
-                codes = [process.wait(timeout=PATIENCE) for process in processes]
+                codes = [process.wait(timeout=TIMEOUT) for process in processes]
             finally:
                 for process in processes:
                     process.kill()
-                for log in sorted(cluster.folder.glob("node-*.log")):
+                for log in sorted(cluster.directory.glob("node-*.log")):
                     print(f"--- {log.name}\n{log.read_text(errors='replace')[-4000:]}")
         assert not any(codes), f"exit codes after SIGTERM: {codes}"

@@ -9,7 +9,7 @@ import ssl
 import subprocess
 import time
 
-from nodes import NODES, PATIENCE, Cluster
+from nodes import NODES, TIMEOUT, Cluster
 
 PASSWORD = "password-of-the-admin"
 SECRET = "a-secret-that-is-long-enough"
@@ -19,12 +19,12 @@ TLS = "tls: { dir: certs }\n"
 
 def eventually(what, condition):
     """Polls `condition` until it returns a true value, and returns that value."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while True:
         with contextlib.suppress(OSError):
             if found := condition():
                 return found
-        assert time.monotonic() < deadline, f"not in time: {what}"
+        assert time.monotonic() < deadline, f"timed out waiting for: {what}"
         time.sleep(0.01)
 
 
@@ -63,7 +63,7 @@ class Wire:
     def send(self, *lines):
         self.stream.sendall("".join(f"{line}\r\n" for line in lines).encode())
 
-    def ask(self, line):
+    def call(self, line):
         self.send(line)
         return self.reply()
 
@@ -71,13 +71,13 @@ class Wire:
 class Protected(Cluster):
     """Three replicas with two worker threads each. `lines` is appended to the configuration."""
 
-    def __init__(self, folder, lines):
-        super().__init__(folder, 3, "sync")
+    def __init__(self, directory, lines):
+        super().__init__(directory, 3, "sync")
         self.closing = contextlib.ExitStack()
-        self.head = self.file.read_text() + "arbiters: 2\nreplication: { segment: 4MiB }\n"
-        (folder / "admin.pass").write_text(PASSWORD + "\n")
-        (folder / "secret.pass").write_text(SECRET)
-        self.ca = str(folder / "certs/ca.crt")
+        self.head = self.file.read_text() + "threads: 2\nreplication: { segment: 4MiB }\n"
+        (directory / "admin.pass").write_text(PASSWORD + "\n")
+        (directory / "secret.pass").write_text(SECRET)
+        self.ca = str(directory / "certs/ca.crt")
         assert self.tool("certs", "certs", "--client", "admin").returncode == 0
         self.configure(lines)
 
@@ -96,8 +96,8 @@ class Protected(Cluster):
         self.has_tls = "tls:" in lines
 
     def run(self, *command, **options):
-        return subprocess.run([*map(str, command)], cwd=self.folder, capture_output=True, text=True,
-                              timeout=3 * PATIENCE, **{"input": "", **options})
+        return subprocess.run([*map(str, command)], cwd=self.directory, capture_output=True, text=True,
+                              timeout=3 * TIMEOUT, **{"input": "", **options})
 
     def tool(self, role, *words):
         return self.run(os.environ["QUORATE_BINARY"], "--role", role, *words)
@@ -116,7 +116,7 @@ class Protected(Cluster):
         self.start_all()
 
     def log(self, node):
-        return (self.folder / f"node-{node}.log").read_text(errors="replace")
+        return (self.directory / f"node-{node}.log").read_text(errors="replace")
 
     def wait_log(self, node, words):
         eventually(f"node {node} logs {words!r}", lambda: words in self.log(node))
@@ -125,18 +125,18 @@ class Protected(Cluster):
         context = ssl.create_default_context(cafile=self.ca)
         context.verify_flags |= ssl.VERIFY_X509_STRICT
         if identity:
-            context.load_cert_chain(*(self.folder / f"{identity}.{end}" for end in ("crt", "key")))
+            context.load_cert_chain(*(self.directory / f"{identity}.{end}" for end in ("crt", "key")))
         return context
 
     def dial(self, port, context=None):
-        stream = eventually("a listener", lambda: socket.create_connection(("127.0.0.1", port), PATIENCE))
+        stream = eventually("a listener", lambda: socket.create_connection(("127.0.0.1", port), TIMEOUT))
         if context:
             stream = context.wrap_socket(stream, server_hostname="127.0.0.1")
         return self.closing.enter_context(stream)
 
     def wire(self, node, login=None):
         wire = Wire(self.dial(self.client_ports[node - 1], self.has_tls and self.context()))
-        assert not login or wire.ask(f"AUTH {login}") == "+OK"
+        assert not login or wire.call(f"AUTH {login}") == "+OK"
         return wire
 
     def root(self, node):
@@ -149,7 +149,7 @@ class Protected(Cluster):
         return self.closing.enter_context(client)
 
     def http(self, node, path, headers=None, identity=None):
-        connection = http.client.HTTPConnection("127.0.0.1", timeout=PATIENCE)
+        connection = http.client.HTTPConnection("127.0.0.1", timeout=TIMEOUT)
         connection.sock = self.dial(self.http_ports[node - 1], self.has_tls and self.context(identity))
         with contextlib.closing(connection):
             connection.request("GET", path, headers=headers or {})

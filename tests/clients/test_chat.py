@@ -10,7 +10,7 @@ import shutil
 import subprocess
 
 import pytest
-from nodes import PATIENCE, free_ports, wait_ready
+from nodes import TIMEOUT, free_ports, wait_ready
 
 if not (shutil.which("chromedriver") and shutil.which("chromium")):
     pytest.skip("SKIPPED: no chromium and chromedriver", allow_module_level=True)
@@ -36,7 +36,7 @@ class Page:
         self.driver.get(f"http://127.0.0.1:{port}/")
 
     def wait(self, what, condition):
-        waiting = WebDriverWait(self.driver, PATIENCE, poll_frequency=0.05)
+        waiting = WebDriverWait(self.driver, TIMEOUT, poll_frequency=0.05)
         return waiting.until(lambda _: condition(), what)
 
     def find(self, name):
@@ -46,10 +46,10 @@ class Page:
         return self.find(name).text
 
     def register(self, name):
-        self.wait("it connects", lambda: self.find("name").is_displayed())
+        self.wait("the page connects", lambda: self.find("name").is_displayed())
         self.find("name").send_keys(name, Keys.TAB, "correct horse")
         self.find("register").send_keys(Keys.ENTER)
-        self.wait("the account is made", lambda: self.text("who") == name)
+        self.wait("the account is created", lambda: self.text("who") == name)
 
     def enter(self, room):
         self.find("room").send_keys(room, Keys.ENTER)
@@ -62,13 +62,13 @@ class Page:
         read = "return [...document.querySelectorAll('.message:not(.waiting) p')].map(p => p.textContent)"
         return self.driver.execute_script(read)
 
-    def hears(self, *lines):
-        self.wait(f"it shows {lines}", lambda: self.lines() == list(lines))
+    def expect_lines(self, *lines):
+        self.wait(f"the page shows {lines}", lambda: self.lines() == list(lines))
 
     def picture(self, name):
-        if folder := os.environ.get("QUORATE_SCREENSHOTS"):
-            pathlib.Path(folder).mkdir(parents=True, exist_ok=True)
-            self.driver.save_screenshot(str(pathlib.Path(folder) / f"{name}.png"))
+        if directory := os.environ.get("QUORATE_SCREENSHOTS"):
+            pathlib.Path(directory).mkdir(parents=True, exist_ok=True)
+            self.driver.save_screenshot(str(pathlib.Path(directory) / f"{name}.png"))
 
 
 @pytest.fixture
@@ -95,19 +95,19 @@ def test_chat_continues_after_a_server_is_killed(servers):
         ann.enter("general")
         bob.enter("general")
         ann.say("Good morning")
-        bob.hears("Good morning")
+        bob.expect_lines("Good morning")
         bob.say("<b>Morning</b> & more")
-        ann.hears("Good morning", "<b>Morning</b> & more")
+        ann.expect_lines("Good morning", "<b>Morning</b> & more")
         ann.picture("before")
-        ann.wait("it knows both servers", lambda: ann.driver.execute_script("return servers.length") == 2)
+        ann.wait("the page knows both servers", lambda: ann.driver.execute_script("return servers.length") == 2)
         process.kill()
         ann.say("Are you still there?")
-        bob.hears("Good morning", "<b>Morning</b> & more", "Are you still there?")
-        ann.wait("it says where it is", lambda: ann.text("state") == (
+        bob.expect_lines("Good morning", "<b>Morning</b> & more", "Are you still there?")
+        ann.wait("the page shows its server", lambda: ann.text("state") == (
             f"Connected to http://127.0.0.1:{other} "
             f"after losing the connection to http://127.0.0.1:{port}"))
         bob.say("Of course")
-        ann.hears("Good morning", "<b>Morning</b> & more", "Are you still there?", "Of course")
+        ann.expect_lines("Good morning", "<b>Morning</b> & more", "Are you still there?", "Of course")
         ann.picture("after")
         bob.picture("phone")
         for page in (ann, bob):
@@ -126,7 +126,7 @@ def test_logout_clears_the_page(servers):
         for room in ("one", "two"):
             page.enter(room)
         page.say("for two's eyes only")
-        page.hears("for two's eyes only")
+        page.expect_lines("for two's eyes only")
         # Each room keeps its own draft.
         page.find("text").send_keys("half written")
         page.enter("one")

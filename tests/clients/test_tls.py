@@ -8,7 +8,7 @@ import socket
 import subprocess
 
 import pytest
-from nodes import PATIENCE, free_ports
+from nodes import TIMEOUT, free_ports
 from protected import ADMIN, PASSWORD, SECRET, TLS, Wire, basic, eventually, rest_of
 
 LOGIN = ["--user", "admin", "--password-file", "admin.pass"]
@@ -22,12 +22,12 @@ def test_slow_reader_receives_large_values_and_messages_intact(protected, protoc
     values = {key: os.urandom(3_000_001) for key in cluster.keys("long")}
     with reader.pubsub() as listener:
         listener.subscribe("news")
-        assert listener.get_message(timeout=PATIENCE)["type"] == "subscribe"
+        assert listener.get_message(timeout=TIMEOUT)["type"] == "subscribe"
         pipeline = writer.pipeline(transaction=False)
         for key, value in values.items():
             pipeline.set(key, value).get(key).get(key).publish("news", value)
         assert pipeline.execute() == [one for value in values.values() for one in (True, value, value, 1)]
-        assert [listener.get_message(timeout=PATIENCE)["data"] for _ in values] == [*values.values()]
+        assert [listener.get_message(timeout=TIMEOUT)["data"] for _ in values] == [*values.values()]
     assert reader.mget(values) == [*values.values()]
 
 
@@ -47,17 +47,17 @@ def test_tls_on_a_dedicated_or_shared_port(protected):
     cluster.configure(ADMIN + "tls: { dir: certs, clients: optional }")
     first, second, _ = cluster.start_all().client_ports
     for port, tls in [(own, True), (first, False), (second, True), (second, False)]:
-        assert Wire(cluster.dial(port, tls and cluster.context())).ask("PING").startswith("-NOAUTH")
-    assert Wire(cluster.dial(own)).ask("PING") == "-ERR this port speaks TLS only"
+        assert Wire(cluster.dial(port, tls and cluster.context())).call("PING").startswith("-NOAUTH")
+    assert Wire(cluster.dial(own)).call("PING") == "-ERR this port requires TLS"
     for port, context in [(own, cluster.context()), (first, None)]:
         wire = Wire(cluster.dial(port, context))
-        assert wire.ask(f"AUTH admin {PASSWORD}") == "+OK"
-        assert f":{port}@" in wire.ask("CLUSTER NODES")
+        assert wire.call(f"AUTH admin {PASSWORD}") == "+OK"
+        assert f":{port}@" in wire.call("CLUSTER NODES")
 
 
 def test_a_renewal_keeps_names_users_and_permissions(protected):
     cluster = protected(ADMIN + TLS)
-    certs = cluster.folder / "certs"
+    certs = cluster.directory / "certs"
     assert cluster.tool("certs", "certs", "--name", "db.example").returncode == 0
     (certs / "node-1.key").chmod(0o640)
     before = (certs / "client-admin.crt").read_text()
@@ -66,7 +66,7 @@ def test_a_renewal_keeps_names_users_and_permissions(protected):
     assert (certs / "node-1.key").stat().st_mode & 0o777 == 0o640
     shutil.copy(certs / "client.key", certs / "ca.key")
     assert "is not the key" in cluster.tool("certs", "certs").stderr
-    cluster.start_all().wait_log(1, "days left: renew it")
+    cluster.start_all().wait_log(1, "days: renew it")
     assert ("DNS", "db.example") in cluster.wire(1).stream.getpeercert()["subjectAltName"]
 
 
@@ -85,14 +85,14 @@ def test_tools_authenticate(protected):
     assert "UnknownIssuer" in cluster.tool("client", *at[:3], *LOGIN, "ping").stderr
     chat = [os.environ["QUORATE_BINARY"], "--role", "chat", "--listen", "127.0.0.1:0"]
     chat += ["--cluster-user", "admin", "--cluster-password-file", "admin.pass"]
-    cluster.closing.callback(cluster.closing.enter_context(subprocess.Popen(chat, cwd=cluster.folder)).kill)
+    cluster.closing.callback(cluster.closing.enter_context(subprocess.Popen(chat, cwd=cluster.directory)).kill)
     admin = cluster.admin(1)
     eventually("the chat server says that it is there", lambda: admin.keys("chat:*"))
 
 
 def test_http_needs_a_token_a_user_or_a_certificate(protected):
     cluster = protected(ADMIN + TLS + "http_token: { file: secret.pass }").start_all()
-    assert cluster.root(1).ask("ACL SETUSER ann on >pw ~a +set") == "+OK"
+    assert cluster.root(1).call("ACL SETUSER ann on >pw ~a +set") == "+OK"
     paths = ["/health", "/metrics", "/put?key=a&value=1", "/put?key=b&value=1", "/tables/0/keys/a"]
     for headers, identity, statuses in [
         ({}, None, [200, 401, 401, 401, 401]),
@@ -108,7 +108,7 @@ def test_http_needs_a_token_a_user_or_a_certificate(protected):
         assert [cluster.http(2, path, headers, identity)[0] for path in paths] == statuses
     plain = cluster.dial(cluster.http_ports[0])
     plain.sendall(b"GET /status HTTP/1.1\r\n\r\n")
-    assert rest_of(plain).endswith(b'{"error":"this port speaks HTTPS"}')
+    assert rest_of(plain).endswith(b'{"error":"this port requires HTTPS"}')
 
 
 def test_sighup_reloads_certificates_and_the_log_level(protected):
@@ -120,9 +120,9 @@ def test_sighup_reloads_certificates_and_the_log_level(protected):
         return {cluster.dial(port, cluster.context()).getpeercert()["serialNumber"] for port in ports}
 
     before = serials()
-    shutil.copy(cluster.folder / "certs/node-2.key", cluster.folder / "certs/node-1.key")
+    shutil.copy(cluster.directory / "certs/node-2.key", cluster.directory / "certs/node-1.key")
     cluster.processes[1].send_signal(signal.SIGHUP)
-    cluster.wait_log(1, "stay as they were")
+    cluster.wait_log(1, "keeping the old ones")
     assert serials() == before and "INFO" not in cluster.log(1)
     assert cluster.tool("certs", "certs").returncode == 0
     cluster.configure(ADMIN + TLS + "log: { level: info }")
@@ -130,16 +130,16 @@ def test_sighup_reloads_certificates_and_the_log_level(protected):
     cluster.wait_log(1, "reloaded certificates")
     assert not serials() & before
     cluster.restart(2)
-    assert standing.ask("PING") == "+PONG"
+    assert standing.call("PING") == "+PONG"
 
 
 def test_supervisor_is_notified_of_start_and_stop(protected, monkeypatch):
     cluster = protected(ADMIN + TLS)
-    monkeypatch.chdir(cluster.folder)
+    monkeypatch.chdir(cluster.directory)
     monkeypatch.setenv("NOTIFY_SOCKET", "notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as supervisor:
         supervisor.bind("notify")
-        supervisor.settimeout(PATIENCE)
+        supervisor.settimeout(TIMEOUT)
         cluster.start(1)
         assert supervisor.recv(100).startswith(b"READY=1\n")
         with cluster.processes.pop(1) as node:

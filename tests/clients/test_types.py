@@ -10,33 +10,12 @@ import pytest
 import redis
 
 
-@pytest.fixture(scope="session")
-def known(cluster):
-    client = cluster.connect(1)
-    yield client.command()
-    client.close()
-
-
-@pytest.fixture
-def needs(known):
-    """Returns a function that skips the test if a command is not implemented."""
-
-
-    def needs(*names):
-        missing = [name for name in names if name not in known]
-        if missing:
-            pytest.skip(f"no {' '.join(missing)} yet")
-
-    return needs
-
-
 def pairs(reply):
     """Normalises (member, score) pairs: redis-py returns tuples in RESP2 and lists in RESP3."""
     return [(member, float(score)) for member, score in reply]
 
 
-def test_hashes(client, cluster, needs):
-    needs("hset", "hincrbyfloat", "hrandfield")
+def test_hashes(client, cluster):
     for key in cluster.keys("hash"):
         assert client.hset(key, mapping={"name": "ann", "age": 30}) == 2
         assert client.hset(key, "name", "eve") == 0
@@ -56,8 +35,7 @@ def test_hashes(client, cluster, needs):
         assert client.exists(key) == 0
 
 
-def test_a_large_hash(client, cluster, needs):
-    needs("hset", "hscan")
+def test_a_large_hash(client, cluster):
     fields = {f"field:{n}": f"value {n}" for n in range(3000)}
     for key in cluster.keys("large"):
         assert client.hset(key, mapping=fields) == len(fields)
@@ -71,8 +49,7 @@ def test_a_large_hash(client, cluster, needs):
         assert client.hgetall(key) == {"field:2999": "value 2999"}
 
 
-def test_lists(client, cluster, needs):
-    needs("lpush", "lpos", "lmove", "lmpop")
+def test_lists(client, cluster):
     keys = cluster.keys("list")
     for key, other in zip(keys, keys[1:] + keys[:1]):
         client.delete(key, other)
@@ -93,8 +70,7 @@ def test_lists(client, cluster, needs):
         assert client.exists(key, other) == 0
 
 
-def test_sets(client, cluster, needs):
-    needs("sadd", "sinter", "smove", "sintercard")
+def test_sets(client, cluster):
     one, two, three = cluster.keys("set")
     assert client.sadd(one, "a", "b", "c") == 3
     assert client.sadd(two, "b", "c", "d") == 3
@@ -118,8 +94,7 @@ def test_sets(client, cluster, needs):
     assert client.exists(one) == 0
 
 
-def test_sorted_sets(client, cluster, needs):
-    needs("zadd", "zrange", "zunionstore", "zrangestore", "zmpop")
+def test_sorted_sets(client, cluster):
     one, two, three = cluster.keys("sorted")
     assert client.zadd(one, {"a": 1, "b": 2, "c": 3.5}) == 3
     assert client.zadd(one, {"a": 0}, gt=True) == 0
@@ -146,8 +121,7 @@ def test_sorted_sets(client, cluster, needs):
     assert client.exists(one, three) == 0
 
 
-def test_a_large_sorted_set(client, cluster, needs):
-    needs("zadd", "zrank", "zscan")
+def test_a_large_sorted_set(client, cluster):
     members = {f"member:{n:04}": n % 100 for n in range(3000)}
     order = sorted(members, key=lambda member: (members[member], member))
     for key in cluster.keys("ranking"):
@@ -160,8 +134,7 @@ def test_a_large_sorted_set(client, cluster, needs):
         assert client.zrange(key, 0, -1) == order[-1:]
 
 
-def test_streams_and_their_groups(client, cluster, needs):
-    needs("xadd", "xreadgroup", "xautoclaim", "xpending")
+def test_streams_and_their_groups(client, cluster):
     for key in cluster.keys("stream"):
         ids = [client.xadd(key, {"n": n}) for n in range(5)]
         assert client.xlen(key) == 5
@@ -185,8 +158,7 @@ def test_streams_and_their_groups(client, cluster, needs):
         assert client.xinfo_stream(key)["length"] == 1
 
 
-def test_geo_commands(client, cluster, needs):
-    needs("geoadd", "geosearch", "geosearchstore")
+def test_geo_commands(client, cluster):
     one, two, _ = cluster.keys("places")
     palermo, catania = (13.361389, 38.115556, "Palermo"), (15.087269, 37.502669, "Catania")
     assert client.geoadd(one, palermo + catania) == 2
@@ -197,8 +169,7 @@ def test_geo_commands(client, cluster, needs):
     assert client.geosearchstore(two, one, longitude=15, latitude=37, radius=100, unit="km") == 1
 
 
-def test_hyperloglogs(client, cluster, needs):
-    needs("pfadd", "pfcount", "pfmerge")
+def test_hyperloglogs(client, cluster):
     one, two, three = cluster.keys("visitors")
     assert client.pfadd(one, *(f"visitor {n}" for n in range(1000))) == 1
     assert client.pfadd(two, *(f"visitor {n}" for n in range(500, 1500))) == 1
@@ -208,8 +179,7 @@ def test_hyperloglogs(client, cluster, needs):
     assert client.pfcount(three) == client.pfcount(one, two)
 
 
-def test_sort_over_nodes(client, cluster, needs):
-    needs("rpush", "sort", "hset")
+def test_sort_over_nodes(client, cluster):
     one, two, _ = cluster.keys("tasks")
     client.rpush(one, 3, 1, 2)
     client.mset({"weight_1": 30, "weight_2": 20, "weight_3": 10})
@@ -223,9 +193,8 @@ def test_sort_over_nodes(client, cluster, needs):
     assert client.lrange(two, 0, -1) == ["3", "2", "1"]
 
 
-def test_values_move_between_nodes(client, cluster, needs):
+def test_values_move_between_nodes(client, cluster):
     """RENAME, COPY and RESTORE transfer values of any type and size between nodes."""
-    needs("hset", "rpush", "sadd", "zadd", "xadd", "copy")
     makers = {
         "hash": lambda key, n: client.hset(key, mapping={f"f{i}": i for i in range(n)}),
         "list": lambda key, n: client.rpush(key, *range(n)),
@@ -253,8 +222,7 @@ def test_values_move_between_nodes(client, cluster, needs):
             assert client.type(three) == kind
 
 
-def test_transactions_over_types_and_nodes(client, cluster, needs):
-    needs("hset", "rpush", "sadd", "zadd")
+def test_transactions_over_types_and_nodes(client, cluster):
     one, two, three = cluster.keys("mixed:types")
     with client.pipeline() as pipe:
         pipe.watch(one)
@@ -274,8 +242,7 @@ def test_transactions_over_types_and_nodes(client, cluster, needs):
     assert client.llen(two) == 2
 
 
-def test_the_wrong_type(client, cluster, needs):
-    needs("hset", "rpush", "sadd", "zadd", "xadd")
+def test_the_wrong_type(client, cluster):
     key, other, _ = cluster.keys("wrong")
     client.set(key, "text")
     client.rpush(other, "a")
@@ -293,9 +260,8 @@ def test_the_wrong_type(client, cluster, needs):
     assert client.get(key) == "text" and client.lrange(other, 0, -1) == ["a"]
 
 
-def test_workers_wait_for_jobs(client, cluster, needs, protocol):
+def test_workers_wait_for_jobs(client, cluster, protocol):
     """Workers on every node block on queues on every node. Each job reaches exactly one."""
-    needs("lpush", "blpop", "blmove", "bzpopmin")
     queues = cluster.keys("queue")
     jobs, errors = [], []
 
@@ -322,8 +288,7 @@ def test_workers_wait_for_jobs(client, cluster, needs, protocol):
     assert client.exists(*queues) == 0
 
 
-def test_blocking_commands_time_out(client, cluster, needs):
-    needs("blpop", "brpoplpush", "bzpopmin")
+def test_blocking_commands_time_out(client, cluster):
     one, two, _ = cluster.keys("nothing:comes")
     for wait in (
         lambda: client.blpop([one, two], timeout=0.05),

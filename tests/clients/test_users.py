@@ -14,19 +14,19 @@ ALL = (1, 2, 3)
 def test_acl_change_applies_to_the_next_command_on_every_node(protected):
     cluster = protected(ADMIN).start_all()
     admins = [cluster.root(node) for node in ALL]
-    assert cluster.wire(1).ask("GET a").startswith("-NOAUTH")
-    assert admins[0].ask("ACL SETUSER ann on >pw +@all") == "+OK"
+    assert cluster.wire(1).call("GET a").startswith("-NOAUTH")
+    assert admins[0].call("ACL SETUSER ann on >pw +@all") == "+OK"
     anns = [cluster.wire(node, "ann pw") for node in ALL * 2]
     for n in range(12):
-        assert admins[n % 3].ask(f"ACL SETUSER ann resetkeys ~{n}:*") == "+OK"
+        assert admins[n % 3].call(f"ACL SETUSER ann resetkeys ~{n}:*") == "+OK"
         for ann in anns:
-            assert ann.ask(f"SET {n}:a 1") == "+OK"
-            assert ann.ask(f"MGET {n}:a {n - 1}:a").startswith("-NOPERM")
+            assert ann.call(f"SET {n}:a 1") == "+OK"
+            assert ann.call(f"MGET {n}:a {n - 1}:a").startswith("-NOPERM")
     assert [one["user"] for one in cluster.admin(2).client_list()].count("ann") == 2
     latest = cluster.admin(2, decode_responses=True).acl_log(1)[0]
     assert (latest["username"], latest["object"], latest["count"]) == ("ann", "10:a", 2)
-    assert admins[2].ask("CLIENT KILL USER ann") == ":2"
-    assert admins[0].ask("ACL DELUSER ann nobody") == ":1"
+    assert admins[2].call("CLIENT KILL USER ann") == ":2"
+    assert admins[0].call("ACL DELUSER ann nobody") == ":1"
     assert [rest_of(ann.stream) for ann in anns] == [b""] * 6
 
 
@@ -35,45 +35,45 @@ def test_concurrent_acl_changes_are_each_applied_once(protected):
 
     def grant(node):
         admin = cluster.root(node)
-        return {admin.ask(f"ACL SETUSER ann (~{node}:{n})") for n in range(15)}
+        return {admin.call(f"ACL SETUSER ann (~{node}:{n})") for n in range(15)}
 
     with ThreadPoolExecutor(3) as pool:
         assert list(pool.map(grant, ALL)) == [{"+OK"}] * 3
     for node in ALL:
-        granted = [selector[3] for selector in cluster.root(node).ask("ACL GETUSER ann")[-1]]
+        granted = [selector[3] for selector in cluster.root(node).call("ACL GETUSER ann")[-1]]
         assert sorted(granted) == sorted(f"~{node}:{n}" for node in ALL for n in range(15))
 
 
 def test_returning_node_enforces_the_latest_users(protected):
     cluster = protected(ADMIN).start_all()
     admin = cluster.root(2)
-    assert admin.ask("ACL SETUSER ann on >pw ~* +@all") == "+OK"
+    assert admin.call("ACL SETUSER ann on >pw ~* +@all") == "+OK"
     # Node 1 leads the partition that stores the users. The request is queued until node 1 resumes.
     ann = cluster.wire(1, "ann pw")
     cluster.processes[1].send_signal(signal.SIGSTOP)
-    assert admin.ask("ACL SETUSER ann -set") == "+OK"
+    assert admin.call("ACL SETUSER ann -set") == "+OK"
     ann.send("SET a 1")
     cluster.processes[1].send_signal(signal.SIGCONT)
     assert ann.reply().startswith("-NOPERM")
     for old, new, loses_disk in [("pw", "second", False), ("second", "third", True)]:
         cluster.start_all().kill(3)
-        assert admin.ask(f"ACL SETUSER ann resetpass >{new}") == "+OK"
+        assert admin.call(f"ACL SETUSER ann resetpass >{new}") == "+OK"
         if loses_disk:
-            shutil.rmtree(cluster.folder / "data/node-3")
+            shutil.rmtree(cluster.directory / "data/node-3")
         cluster.start(3)
         early = cluster.wire(3)
         early.send(f"AUTH ann {old}", "INCR a", "QUIT")
         rest_of(early.stream)
-        assert cluster.start_all().wire(3, f"ann {new}").ask("GET a") == "$-1"
+        assert cluster.start_all().wire(3, f"ann {new}").call("GET a") == "$-1"
 
 
 def test_frozen_node_distinguishes_a_recreated_user_from_the_deleted_one(protected):
     cluster = protected(ADMIN).start_all()
     admin = cluster.root(1)
-    assert admin.ask("ACL SETUSER ann on >pw ~* +@all") == "+OK"
+    assert admin.call("ACL SETUSER ann on >pw ~* +@all") == "+OK"
     ann = cluster.wire(3, "ann pw")
     cluster.processes[3].send_signal(signal.SIGSTOP)
-    assert [admin.ask("ACL DELUSER ann"), admin.ask("ACL SETUSER ann on >new ~* +@all")] == [":1", "+OK"]
+    assert [admin.call("ACL DELUSER ann"), admin.call("ACL SETUSER ann on >new ~* +@all")] == [":1", "+OK"]
     ann.send("GET a")
     cluster.processes[3].send_signal(signal.SIGCONT)
     assert rest_of(ann.stream) == b""
@@ -82,43 +82,43 @@ def test_frozen_node_distinguishes_a_recreated_user_from_the_deleted_one(protect
 def test_stale_node_without_authentication_cannot_create_users(protected):
     cluster = protected("").start_all()
     cluster.kill(3)
-    assert cluster.wire(1).ask("CONFIG SET requirepass pw") == "+OK"
+    assert cluster.wire(1).call("CONFIG SET requirepass pw") == "+OK"
     cluster.kill(1)
     cluster.kill(2)
     cluster.start(3)
     thief = cluster.wire(3)
-    assert thief.ask("ACL WHOAMI") == "default"
+    assert thief.call("ACL WHOAMI") == "default"
     thief.send("ACL SETUSER thief on nopass +@all")
     cluster.start_all()
     assert b"+OK" not in rest_of(thief.stream)
     admin = cluster.wire(3, "pw")
     # A deleted user cannot create a user through queued commands either.
-    assert admin.ask("ACL SETUSER ann on >pw +@all") == "+OK"
+    assert admin.call("ACL SETUSER ann on >pw +@all") == "+OK"
     ann = cluster.wire(2, "ann pw")
     ann.send("MULTI", "ACL DELUSER ann", "ACL SETUSER ann", "EXEC")
     rest_of(ann.stream)
-    assert admin.ask("ACL USERS") == ["default"]
+    assert admin.call("ACL USERS") == ["default"]
 
 
 def test_a_node_without_a_majority_keeps_its_users_and_checks_logins_again(protected):
     carts = "tables: [{ index: 2, mode: eventual, replicas: 3 }]\nlimits: { failover_wait: 1s }\n"
     cluster = protected(carts).start_all()
     admin = cluster.wire(1)
-    assert admin.ask("CONFIG SET requirepass old") == "+OK"
+    assert admin.call("CONFIG SET requirepass old") == "+OK"
     cluster.kill(3)
-    assert admin.ask("CONFIG SET requirepass new") == "+OK"
+    assert admin.call("CONFIG SET requirepass new") == "+OK"
     cluster.kill(1)
     cluster.kill(2)
     cluster.start(3)
-    assert cluster.wire(3).ask("GET a").startswith("-NOAUTH")
+    assert cluster.wire(3).call("GET a").startswith("-NOAUTH")
     assert cluster.http(3, "/status")[0] == 401
     thief = cluster.wire(3, "old")
-    assert "to confirm its users" in thief.ask("SET a 1")
-    assert "to confirm its users" in thief.ask("ACL SETUSER thief on nopass +@all")
-    assert [thief.ask("SELECT 2"), thief.ask("SET cart 1")] == ["+OK", "+OK"]
+    assert "to confirm its users" in thief.call("SET a 1")
+    assert "to confirm its users" in thief.call("ACL SETUSER thief on nopass +@all")
+    assert [thief.call("SELECT 2"), thief.call("SET cart 1")] == ["+OK", "+OK"]
     cluster.start_all()
     assert rest_of(thief.stream) == b""
-    assert cluster.wire(3, "new").ask("ACL USERS") == ["default"]
+    assert cluster.wire(3, "new").call("ACL USERS") == ["default"]
 
 
 def test_latest_change_wins_between_config_file_and_commands(protected, monkeypatch):
@@ -127,56 +127,56 @@ def test_latest_change_wins_between_config_file_and_commands(protected, monkeypa
     bob = f'  - {{ name: bob, password: [{{ env: BOB }}, {{ sha256: "{hashed}" }}], rules: +ping }}\n'
     cluster = protected(ADMIN + bob).start_all()
     for password in ("by-variable", "by-hash"):
-        assert cluster.wire(2, f"bob {password}").ask("PING") == "+PONG"
-    assert cluster.root(1).ask("ACL DELUSER bob") == ":1"
-    assert cluster.root(1).ask("ACL SETUSER ann") == "+OK"
+        assert cluster.wire(2, f"bob {password}").call("PING") == "+PONG"
+    assert cluster.root(1).call("ACL DELUSER bob") == ":1"
+    assert cluster.root(1).call("ACL SETUSER ann") == "+OK"
     cluster.restart(*ALL)
-    assert cluster.root(3).ask("ACL USERS") == ["admin", "ann", "default"]
-    (cluster.folder / "admin.pass").write_text("rotated")
+    assert cluster.root(3).call("ACL USERS") == ["admin", "ann", "default"]
+    (cluster.directory / "admin.pass").write_text("rotated")
     cluster.restart(3)
     admin = cluster.wire(1)
-    eventually("node 1 takes it", lambda: admin.ask("AUTH admin rotated") == "+OK")
-    assert admin.ask("ACL USERS") == ["admin", "ann", "default"]
-    assert admin.ask("ACL LOAD") == "+OK"
-    assert cluster.wire(2, "admin rotated").ask("ACL USERS") == ["admin", "bob", "default"]
+    eventually("node 1 takes it", lambda: admin.call("AUTH admin rotated") == "+OK")
+    assert admin.call("ACL USERS") == ["admin", "ann", "default"]
+    assert admin.call("ACL LOAD") == "+OK"
+    assert cluster.wire(2, "admin rotated").call("ACL USERS") == ["admin", "bob", "default"]
 
 
 def test_an_acl_file_is_saved_and_loaded(protected):
     cluster = protected("acl_file: users.acl\n")
-    file = cluster.folder / "users.acl"
+    file = cluster.directory / "users.acl"
     file.write_text(f"user admin on >{PASSWORD} ~* +@all -shutdown\n")
     admin = cluster.start_all().root(1)
-    assert [admin.ask("ACL SETUSER ann (+get ~a)"), admin.ask("ACL SAVE")] == ["+OK", "+OK"]
+    assert [admin.call("ACL SETUSER ann (+get ~a)"), admin.call("ACL SAVE")] == ["+OK", "+OK"]
     saved = file.read_text()
-    assert saved.splitlines() == admin.ask("ACL LIST")
-    assert admin.ask("ACL DELUSER ann") == ":1"
+    assert saved.splitlines() == admin.call("ACL LIST")
+    assert admin.call("ACL DELUSER ann") == ":1"
     cluster.restart(*ALL)
     admin = cluster.root(2)
     file.write_text(saved + "user bob on mistyped-password\n")
-    assert admin.ask("ACL LOAD").startswith("-ERR users.acl:4: rule 2: Syntax error.")
-    assert admin.ask("ACL USERS") == ["admin", "default"]
+    assert admin.call("ACL LOAD").startswith("-ERR users.acl:4: rule 2: Syntax error.")
+    assert admin.call("ACL USERS") == ["admin", "default"]
     file.write_text(saved)
-    assert admin.ask("ACL LOAD") == "+OK"
-    assert cluster.root(3).ask("ACL LIST") == saved.splitlines()
+    assert admin.call("ACL LOAD") == "+OK"
+    assert cluster.root(3).call("ACL LIST") == saved.splitlines()
 
 
 def test_rule_changes_apply_to_commands_in_progress(protected):
     cluster = protected(ADMIN).start_all()
     admin = cluster.root(1)
-    assert admin.ask("ACL SETUSER ann on >pw ~* &* +@all") == "+OK"
+    assert admin.call("ACL SETUSER ann on >pw ~* &* +@all") == "+OK"
     queued, waiting, monitor, lost, kept = (cluster.wire(2, "ann pw") for _ in range(5))
-    assert [queued.ask(line) for line in ("MULTI", "SET a 1", "SET b 1")][-1] == "+QUEUED"
+    assert [queued.call(line) for line in ("MULTI", "SET a 1", "SET b 1")][-1] == "+QUEUED"
     waiting.send("BLPOP b 0")
     watcher = cluster.admin(2)
     eventually("it waits", lambda: watcher.info()["blocked_clients"])
-    lost.ask("SUBSCRIBE a b")
+    lost.call("SUBSCRIBE a b")
     lost.reply()
-    kept.ask("SUBSCRIBE a")
-    assert monitor.ask("MONITOR") == "+OK"
-    assert admin.ask("ACL SETUSER ann resetkeys ~a resetchannels &a -monitor") == "+OK"
+    kept.call("SUBSCRIBE a")
+    assert monitor.call("MONITOR") == "+OK"
+    assert admin.call("ACL SETUSER ann resetkeys ~a resetchannels &a -monitor") == "+OK"
     assert [rest_of(one.stream) for one in (waiting, monitor, lost)] == [b""] * 3
-    assert queued.ask("EXEC").startswith("-EXECABORT")
-    assert [admin.ask("EXISTS a b"), admin.ask("PUBLISH a hello")] == [":0", ":1"]
+    assert queued.call("EXEC").startswith("-EXECABORT")
+    assert [admin.call("EXISTS a b"), admin.call("PUBLISH a hello")] == [":0", ":1"]
     assert kept.reply() == ["message", "a", "hello"]
     queued.send("RESET", "GET a")
     assert [queued.reply(), queued.reply()[:7]] == ["+RESET", "-NOAUTH"]
@@ -184,7 +184,7 @@ def test_rule_changes_apply_to_commands_in_progress(protected):
 
 def test_a_script_has_its_callers_rights_wherever_it_runs(protected):
     cluster = protected(ADMIN).start_all()
-    assert cluster.root(1).ask("ACL SETUSER ann on >pw ~ann:* +@all") == "+OK"
+    assert cluster.root(1).call("ACL SETUSER ann on >pw ~ann:* +@all") == "+OK"
     ann, own = cluster.wire(1, "ann pw"), cluster.keys("ann")
     # Run on each leader, under locks, and on the thread for long scripts.
     for keys, loops in [*(([key], 1) for key in own), (own, 1), (own, 20_000_000)]:
@@ -192,8 +192,8 @@ def test_a_script_has_its_callers_rights_wherever_it_runs(protected):
         call = f'EVAL "{script}" {len(keys)} {" ".join(keys)}'
         ann.send(f"{call} {keys[0]}", 'EVAL "return 1" 1 other', f"{call} {{{keys[0]}}}")
         assert [ann.reply()[:13] for _ in range(3)] == ["+OK", "-NOPERM this ", "-ERR The user"]
-    assert cluster.root(1).ask("DBSIZE") == ":3"
-    assert cluster.root(1).ask("ACL LOG 1")[0][5] == "lua"
+    assert cluster.root(1).call("DBSIZE") == ":3"
+    assert cluster.root(1).call("ACL LOG 1")[0][5] == "lua"
 
 
 def test_password_guessing_is_throttled_across_connections(protected):
@@ -202,7 +202,7 @@ def test_password_guessing_is_throttled_across_connections(protected):
     began = time.monotonic()
     for guesser in guessers:
         guesser.send("AUTH ann guess")
-    assert cluster.root(1).ask("PING") == "+PONG"
+    assert cluster.root(1).call("PING") == "+PONG"
     replies = [guesser.reply().split()[0] for guesser in guessers]
     assert set(replies) == {"-WRONGPASS", "-TRYAGAIN"}
     assert replies.count("-WRONGPASS") <= 2 * (6 + 5 * (time.monotonic() - began))
@@ -212,18 +212,18 @@ def test_no_secret_is_shown_anywhere(protected):
     lines = f"secret: {SECRET}\nhttp_token: {{ file: secret.pass }}\nlog: {{ level: trace }}\n"
     cluster = protected(ADMIN + lines).start_all()
     admin, monitor = cluster.root(1), cluster.root(1)
-    assert [admin.ask("CONFIG SET slowlog-log-slower-than 0"), monitor.ask("MONITOR")] == ["+OK"] * 2
+    assert [admin.call("CONFIG SET slowlog-log-slower-than 0"), monitor.call("MONITOR")] == ["+OK"] * 2
     secretive = [f"AUTH admin {PASSWORD}", "AUTH admin hush1", "HELLO 2 AUTH admin hush2",
                  "ACL SETUSER ann >hush3", "CONFIG SET hz 10 requirepass hush4"]
     for line in [*secretive, "MULTI", *secretive, "EXEC", "ECHO end"]:
-        admin.ask(line)
-    cluster.wait_log(1, "a login as admin from 127.0.0.1")
+        admin.call(line)
+    cluster.wait_log(1, "failed login as admin from 127.0.0.1")
     shown = [cluster.http(1, path, basic("admin", PASSWORD)) for path in ("/status", "/metrics")]
     while "ECHO" not in shown[-1]:
         shown.append(monitor.reply())
-    shown += [admin.ask(line) for line in ("SLOWLOG GET 100", "CONFIG GET *", "ACL LOG", "ACL LIST")]
+    shown += [admin.call(line) for line in ("SLOWLOG GET 100", "CONFIG GET *", "ACL LOG", "ACL LIST")]
     shown = str([shown, cluster.admin(1).info("all"), *map(cluster.log, ALL)])
-    assert "(redacted)" in shown and "secret has a secret in the clear" in shown
+    assert "(redacted)" in shown and "secret contains a plaintext secret" in shown
     assert [secret for secret in (PASSWORD, SECRET, "hush") if secret in shown] == []
     for lines in ("requirepass: 4711", "users: ann >4711", "users: [ann >4711]", "secret: { x4711 }",
                   "users: [{ name: a, rules: on 4711 }]", "users: [{ name: a, password:4711 }]"):
@@ -240,9 +240,9 @@ def test_a_node_does_not_listen_beyond_loopback_with_open_ports(protected):
                          ("tls: { dir: certs }", []), (ADMIN + "secret: { file: secret.pass }", []),
                          ("insecure: true", [])]:
         cluster.configure(f"bind: 0.0.0.0\n{lines}")
-        told = cluster.tool("node", "--id", 1, *([] if lacks else ["--check"]))
-        assert told.returncode == (2 if lacks else 0), told.stderr
-        assert [line for line in ("requirepass:", "secret:") if line in told.stderr] == lacks
+        result = cluster.tool("node", "--id", 1, *([] if lacks else ["--check"]))
+        assert result.returncode == (2 if lacks else 0), result.stderr
+        assert [line for line in ("requirepass:", "secret:") if line in result.stderr] == lacks
     cluster.configure("insecure: true")
     cluster.start_all().wait_log(1, "`insecure: true`")
     assert "`insecure: true`" in cluster.http(1, "/status")[1]
@@ -257,10 +257,10 @@ def test_a_node_does_not_listen_beyond_loopback_with_open_ports(protected):
 
 def test_config_mistake_does_not_leave_a_node_unprotected(protected):
     cluster = protected("")
-    for line, said in [("requirepass: #abc", "in quotes"),
+    for line, expected in [("requirepass: #abc", "in quotes"),
                        ('users: [{ name: ann, rules: "nopass +acl" }]', "for the user ann"),
                        ('users: [{ name: default, rules: "nopass ~* +@all" }]', "for the user default"),
                        ('users: [{ name: default, rules: "nopass ~* +@all -@admin" }]', None)]:
         cluster.configure(f"bind: 0.0.0.0\nsecret: {{ file: secret.pass }}\n{line}")
-        told = cluster.tool("node", "--id", 1, "--check")
-        assert said in told.stderr if said else told.returncode == 0, told.stderr
+        result = cluster.tool("node", "--id", 1, "--check")
+        assert expected in result.stderr if expected else result.returncode == 0, result.stderr

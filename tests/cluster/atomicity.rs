@@ -74,7 +74,7 @@ fn the_sum_of_all_accounts_never_changes() {
         drop(at_end);
         assert!(results.iter().all(Result::is_ok), "a writer failed");
     });
-    assert!(checks.load(Ordering::Relaxed) > 10, "readers looked on");
+    assert!(checks.load(Ordering::Relaxed) > 10, "the readers made too few checks");
 }
 
 #[test]
@@ -256,8 +256,9 @@ fn batched_transactions_have_separate_reply_limits() {
             ]
         });
         let first = ["MULTI", "SET {b}k 1", &greedy, &greedy, "EXEC"].map(String::from);
-        let told = client.try_pipeline(&modest.chain(first).collect::<Vec<_>>()).expect("replies");
-        for reply in told.into_iter().take(12).skip(3).step_by(4) {
+        let replies =
+            client.try_pipeline(&modest.chain(first).collect::<Vec<_>>()).expect("replies");
+        for reply in replies.into_iter().take(12).skip(3).step_by(4) {
             assert_eq!(reply.expect(name), redis::Value::Array(vec![redis::Value::Int(1); 2]));
         }
     }

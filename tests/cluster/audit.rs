@@ -109,8 +109,8 @@ impl CountingWriters {
             let reply = client.query(&["INCR", &ledger.counter]);
             let broken = reply.as_ref().is_err_and(|error| error.code().is_none());
             let incremented = outcome("INCR", reply);
-            for said in [&set, &incremented] {
-                if let WriteOutcome::Done(_) = said {
+            for result in [&set, &incremented] {
+                if let WriteOutcome::Done(_) = result {
                     ledger.gap = ledger.gap.max(last.elapsed());
                     last = Instant::now();
                     self.acknowledged.fetch_add(1, Ordering::Relaxed);
@@ -165,8 +165,8 @@ impl WriteLedger {
             (0..self.sets.len()).map(|n| format!("{}:{n}", self.prefix)).collect();
         let mut found = Vec::new();
         for some in keys.chunks(200) {
-            let what = format!("{} is read", self.prefix);
-            found.extend(eventually(&what, TIMEOUT, || client.mget(some).ok()));
+            let description = format!("{} is read", self.prefix);
+            found.extend(eventually(&description, TIMEOUT, || client.mget(some).ok()));
         }
         for (n, (set, found)) in self.sets.iter().zip(&found).enumerate() {
             let wanted = n.to_string();
@@ -248,5 +248,5 @@ pub fn audit(cluster: &Cluster, ledgers: &[WriteLedger]) {
     let unknown: usize = ledgers.iter().map(unknown).sum();
     println!("{writes} SETs acknowledged, {unknown} unknown; audited at every node");
     let first = &violations[..violations.len().min(10)];
-    assert!(violations.is_empty(), "{} complaints, such as {first:#?}", violations.len());
+    assert!(violations.is_empty(), "{} violations, such as {first:#?}", violations.len());
 }

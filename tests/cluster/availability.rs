@@ -56,9 +56,9 @@ fn backup_names_unavailable_partitions_and_can_skip_their_tables() {
     ];
     assert_eq!(tables, expected);
 
-    let folder = tempfile::TempDir::new().unwrap();
-    let dir = folder.path().to_str().unwrap();
-    let (code, _, err) = admin(&cluster, &["backup", dir, "--patience", "2"]);
+    let temp_dir = tempfile::TempDir::new().unwrap();
+    let dir = temp_dir.path().to_str().unwrap();
+    let (code, _, err) = admin(&cluster, &["backup", dir, "--timeout", "2"]);
     assert_eq!(code, Some(1), "{err}");
     for words in ["partitions 20-23 of tables 1", "node 3", "--skip-tables 1,2 ", "retrying"] {
         assert!(err.contains(words), "{words}: {err}");

@@ -11,6 +11,24 @@ use std::net::TcpListener;
 use std::process::Stdio;
 use tempfile::TempDir;
 
+#[test]
+fn first_log_lines_identify_the_node() {
+    let cluster = Cluster::start_in_memory();
+    cluster.wait_log(2, &["data directory: "]);
+    let first = cluster.log(2).lines().take(3).collect::<Vec<_>>().join("\n");
+    let ports = cluster.ports(2);
+    for expected in [
+        format!("Quorate {} (commit ", env!("CARGO_PKG_VERSION")),
+        "as node 2 ".to_owned(),
+        format!(":{}, peer ", ports.client),
+        format!(":{}, http ", ports.peer),
+        format!(":{}", ports.http),
+        format!("data directory: {}", cluster.data(2).display()),
+    ] {
+        assert!(first.contains(&expected), "{expected:?} is not in {first}");
+    }
+}
+
 /// Stops and resumes the benchmark, as Ctrl-Z and `fg` do, while it is waiting for the server's
 /// reply.
 #[test]
@@ -20,10 +38,10 @@ fn bench_role_continues_after_sigstop() {
     let (port, log) = (cluster.ports(1).client.to_string(), cluster.write("bench.log", ""));
     let args = ["--role", "bench", "--port", &port, "--requests", "1000", "--keys", "100"];
     let mut bench = Process::start(&args, &log);
-    eventually("it is connected", TIMEOUT, || bench.has_socket().then_some(()));
+    eventually("the client connects", TIMEOUT, || bench.has_socket().then_some(()));
     for _ in 0..10 {
         bench.signal("STOP");
-        eventually("it is stopped", TIMEOUT, || bench.is_stopped().then_some(()));
+        eventually("the process is stopped", TIMEOUT, || bench.is_stopped().then_some(()));
         bench.signal("CONT");
     }
     cluster.resume(1);
@@ -33,8 +51,8 @@ fn bench_role_continues_after_sigstop() {
 
 #[test]
 fn local_role_runs_a_complete_cluster() {
-    let folder = TempDir::new().unwrap();
-    let log = folder.path().join("local.log");
+    let dir = TempDir::new().unwrap();
+    let log = dir.path().join("local.log");
     let base = free_base();
     let mut process = Process::start(&["--role", "local", "--port", &base.to_string()], &log);
     for n in 1..=3 {
@@ -65,10 +83,10 @@ fn local_role_runs_a_complete_cluster() {
 
 #[test]
 fn the_local_role_takes_a_number_of_nodes() {
-    let folder = TempDir::new().unwrap();
+    let dir = TempDir::new().unwrap();
     let base = free_base();
     let args = ["local", "--nodes", "1", "--port", &base.to_string()];
-    let _process = Process::start(&args, &folder.path().join("local.log"));
+    let _process = Process::start(&args, &dir.path().join("local.log"));
     eventually("one node is ready", TIMEOUT, || (health(base + 201) == Some(200)).then_some(()));
     let mut client = Client::connect(base + 1, Protocol::Resp3).expect("served");
     assert_eq!(client.call("MSET a 1 b 2 c 3"), "OK");
@@ -78,14 +96,14 @@ fn the_local_role_takes_a_number_of_nodes() {
 /// A restarted cluster prints the ready banner, just as a new cluster does.
 #[test]
 fn local_role_prints_its_banner_on_every_start() {
-    let folder = TempDir::new().unwrap();
-    let (base, data) = (free_base(), folder.path().join("data"));
-    let data = data.to_str().expect("a path in UTF-8");
+    let dir = TempDir::new().unwrap();
+    let (base, data) = (free_base(), dir.path().join("data"));
+    let data = data.to_str().expect("a UTF-8 path");
     let args = ["--role", "local", "--port", &base.to_string(), "--data", data];
     for log in ["first.log", "second.log"] {
-        let log = folder.path().join(log);
+        let log = dir.path().join(log);
         let mut process = Process::start(&args, &log);
-        eventually(&format!("{log:?} says so"), TIMEOUT, || {
+        eventually(&format!("{log:?} contains the expected line"), TIMEOUT, || {
             fs::read_to_string(&log).ok()?.contains("3 nodes ready").then_some(())
         });
         process.signal("TERM");
@@ -95,10 +113,10 @@ fn local_role_prints_its_banner_on_every_start() {
 
 #[test]
 fn local_cluster_has_an_eventual_table_only_on_request() {
-    let folder = TempDir::new().unwrap();
-    let (base, log) = (free_base(), folder.path().join("local.log"));
+    let dir = TempDir::new().unwrap();
+    let (base, log) = (free_base(), dir.path().join("local.log"));
     let port = base.to_string();
-    let [plain, eventual] = ["plain", "eventual"].map(|name| folder.path().join(name));
+    let [plain, eventual] = ["plain", "eventual"].map(|name| dir.path().join(name));
     let [plain, eventual] = [&plain, &eventual]
         .map(|data| ["--nodes", "4", "--port", &port, "--data", data.to_str().unwrap()]);
     let start = |args: &[&str]| {
@@ -188,22 +206,26 @@ fn a_bad_file_is_refused_with_line_and_field() {
         ),
         ("a port out of range", good.replace(&ports.http.to_string(), "70000"), &[":3:"]),
         ("no majority", good.replace("replicas: 1", "replicas: 2"), &[":7:", "replicas"]),
-        ("more than nodes", good.replace("replicas: 1", "replicas: 5"), &[":7:", "replicas"]),
+        (
+            "more replicas than nodes",
+            good.replace("replicas: 1", "replicas: 5"),
+            &[":7:", "replicas"],
+        ),
         ("no log", good.replace("replicas: 1", "replicas: 3"), &[":7:", "durability"]),
         ("no mode", good.replace("mode: strong", "mode: weak"), &[":7:", "mode"]),
         ("not YAML", "cluster: [".to_owned(), &["bad.yaml"]),
         ("no nodes", "cluster: x\nnodes: []\n".to_owned(), &["nodes"]),
     ];
-    for (what, text, words) in mistakes {
-        assert_ne!(*text, good, "{what} is a mistake");
+    for (case, text, words) in mistakes {
+        assert_ne!(*text, good, "the configuration is rejected: {case}");
         let file = cluster.write("bad.yaml", text);
         for check in [&["--check"][..], &[]] {
             let file = file.to_str().unwrap();
             let args = [&["--role", "node", "--id", "1", "--config", file], check].concat();
             let (code, _, error) = run(&args);
-            assert_eq!(code, Some(2), "{what}: {error}");
+            assert_eq!(code, Some(2), "{case}: {error}");
             for word in *words {
-                assert!(error.contains(word), "{what}: {word} in {error}");
+                assert!(error.contains(word), "{case}: {word} in {error}");
             }
         }
     }
@@ -256,8 +278,8 @@ fn invalid_argument_exits_with_status_two() {
 /// Runs the binary to completion with `out` as its standard output. Returns the exit code and
 /// standard error.
 fn run_into(args: &[&str], out: impl Into<Stdio>) -> (Option<i32>, String) {
-    let folder = TempDir::new().unwrap();
-    let path = folder.path().join("err");
+    let dir = TempDir::new().unwrap();
+    let path = dir.path().join("err");
     let mut process = Process::start_with_outputs(args, out, File::create(&path).unwrap());
     let status = process.wait();
     (status.code(), fs::read_to_string(path).unwrap())
@@ -267,7 +289,7 @@ fn run_into(args: &[&str], out: impl Into<Stdio>) -> (Option<i32>, String) {
 /// status 0.
 fn printing_roles(cluster: &Cluster) -> Vec<Vec<String>> {
     let file = cluster.write("sound.yaml", &cluster.yaml("sound", 12));
-    let file = file.to_str().expect("a path in UTF-8").to_owned();
+    let file = file.to_str().expect("a UTF-8 path").to_owned();
     let (first, file) = (cluster.ports(1).client.to_string(), file.as_str());
     let load = ["bench", "--port", &first, "--clients", "1", "--keys", "10"];
     [
@@ -296,8 +318,8 @@ fn roles_exit_quietly_on_a_broken_pipe() {
         drop(reader);
         let (code, err) = run_into(&args, writer);
         // The benchmark prints its summary to standard error when standard output carries its data.
-        let told = if err.starts_with("10 operations") { "" } else { &err };
-        assert_eq!((code, told), (Some(0), ""), "{args:?}");
+        let stderr = if err.starts_with("10 operations") { "" } else { &err };
+        assert_eq!((code, stderr), (Some(0), ""), "{args:?}");
     }
     let port = cluster.ports(1).client.to_string();
     let (reader, writer) = std::io::pipe().expect("a pipe");
@@ -309,10 +331,10 @@ fn roles_exit_quietly_on_a_broken_pipe() {
 #[test]
 fn roles_report_a_full_output_device() {
     let cluster = Cluster::start();
-    let mut asked = printing_roles(&cluster);
+    let mut commands = printing_roles(&cluster);
     let port = cluster.ports(1).client.to_string();
-    asked.push(["--role", "client", "-p", &port, "PING"].map(str::to_owned).to_vec());
-    for args in asked {
+    commands.push(["--role", "client", "-p", &port, "PING"].map(str::to_owned).to_vec());
+    for args in commands {
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         let full = File::options().write(true).open("/dev/full").expect("/dev/full");
         let (code, err) = run_into(&args, full);
@@ -365,8 +387,8 @@ fn compose_file_mounts_only_the_nodes_own_private_key() {
 /// Tries an endless file, an oversized file, and a file that is not UTF-8.
 #[test]
 fn oversized_or_binary_configuration_is_rejected() {
-    let folder = TempDir::new().unwrap();
-    let path = |name: &str| folder.path().join(name).to_str().expect("UTF-8").to_owned();
+    let dir = TempDir::new().unwrap();
+    let path = |name: &str| dir.path().join(name).to_str().expect("UTF-8").to_owned();
     let (long, binary) = (path("long.yaml"), path("binary.yaml"));
     fs::write(&long, "# a comment\n".repeat(100_000)).unwrap();
     fs::write(&binary, [0xff, 0xfe, 0]).unwrap();

@@ -17,10 +17,12 @@ const GRACE_PERIOD: Duration = Duration::from_millis(300);
 fn start_blocked(cluster: &Cluster, node: u16, line: &str) -> Receiver<String> {
     let mut client = cluster.connect(node);
     let line = line.to_owned();
-    let (told, reply) = channel();
+    let (sender, reply) = channel();
     let before = blocked(cluster, node);
-    spawn(move || told.send(client.call(&line)));
-    eventually("the client waits", TIMEOUT, || (blocked(cluster, node) > before).then_some(()));
+    spawn(move || sender.send(client.call(&line)));
+    eventually("the client is blocked", TIMEOUT, || {
+        (blocked(cluster, node) > before).then_some(())
+    });
     reply
 }
 
@@ -191,9 +193,13 @@ fn disconnected_client_pops_nothing() {
         let (length, before) = (key.len(), blocked(&cluster, 1));
         let request = format!("*3\r\n$5\r\nBLPOP\r\n${length}\r\n{key}\r\n$1\r\n0\r\n");
         std::io::Write::write_all(&mut stream, request.as_bytes()).unwrap();
-        eventually("it waits", TIMEOUT, || (blocked(&cluster, 1) > before).then_some(()));
+        eventually("the client is blocked", TIMEOUT, || {
+            (blocked(&cluster, 1) > before).then_some(())
+        });
         drop(stream);
-        eventually("it is gone", TIMEOUT, || (blocked(&cluster, 1) == before).then_some(()));
+        eventually("the blocked client is removed", TIMEOUT, || {
+            (blocked(&cluster, 1) == before).then_some(())
+        });
         let mut client = cluster.connect(2);
         client.call(&format!("RPUSH {key} a"));
         std::thread::sleep(GRACE_PERIOD);
@@ -206,8 +212,15 @@ fn client_unblock_and_kill_end_the_wait() {
     let cluster = Cluster::start();
     let mut admin = cluster.connect(1);
     let id = |line: &str| {
-        let of = line.split("\\n").find(|line| line.contains(" flags=b ")).expect("it waits");
-        of.trim_start_matches(['"', 'i', 'd', '=']).split(' ').next().expect("its id").to_owned()
+        let of = line
+            .split("\\n")
+            .find(|line| line.contains(" flags=b "))
+            .expect("the client is blocked");
+        of.trim_start_matches(['"', 'i', 'd', '='])
+            .split(' ')
+            .next()
+            .expect("the client ID")
+            .to_owned()
     };
     for (reason, answer) in [
         ("", "nil"),
@@ -223,7 +236,7 @@ fn client_unblock_and_kill_end_the_wait() {
     let worker = start_blocked(&cluster, 1, "BLPOP a 0");
     let id = id(&admin.call("CLIENT LIST"));
     assert_eq!(admin.call(&format!("CLIENT KILL ID {id}")), "1");
-    assert!(recv_reply(&worker).starts_with('('), "its connection is closed");
+    assert!(recv_reply(&worker).starts_with('('), "the client's connection is closed");
     assert!(admin.call("INFO clients").contains("blocked_clients:0"));
 }
 
@@ -249,14 +262,15 @@ fn every_element_is_popped_once_by_many_workers() {
     const JOBS: usize = 600;
     let cluster = Cluster::start();
     let key = cluster.key_on(2, "busy");
-    let (told, jobs) = channel();
+    let (sender, jobs) = channel();
     let workers: Vec<_> = (0..24)
         .map(|at| {
-            let (mut client, told, key) = (cluster.connect(at % 3 + 1), told.clone(), key.clone());
+            let (mut client, sender, key) =
+                (cluster.connect(at % 3 + 1), sender.clone(), key.clone());
             spawn(move || {
                 while let Ok(Value::Array(popped)) = client.query(&["BLPOP", &key, "1"]) {
                     let job: String = redis::from_redis_value(popped[1].clone()).unwrap();
-                    told.send(job.parse::<usize>().unwrap()).unwrap();
+                    sender.send(job.parse::<usize>().unwrap()).unwrap();
                 }
             })
         })
@@ -281,9 +295,11 @@ fn disconnected_client_with_buffered_input_pops_nothing() {
     let mut client = dial(cluster.ports(2).client);
     client.write_all(b"BLPOP jobs 0\r\n").expect("written");
     client.write_all(&b"PING\r\n".repeat(5 << 20)).expect("written");
-    eventually("the client waits", TIMEOUT, || (blocked(&cluster, 2) == 1).then_some(()));
+    eventually("the client is blocked", TIMEOUT, || (blocked(&cluster, 2) == 1).then_some(()));
     drop(client);
-    eventually("it is gone", TIMEOUT, || (blocked(&cluster, 2) == 0).then_some(()));
+    eventually("the blocked client is removed", TIMEOUT, || {
+        (blocked(&cluster, 2) == 0).then_some(())
+    });
     let mut pusher = cluster.connect(1);
     assert_eq!(pusher.call("RPUSH jobs one"), "1");
     assert_eq!(pusher.call("LPOP jobs"), "\"one\"");
@@ -349,13 +365,15 @@ fn a_client_that_leaves_while_an_earlier_key_is_locked_pops_nothing() {
     let (high, low) = (cluster.key_on(1, "high"), cluster.key_on(2, "low"));
     let mut leaver = dial(cluster.ports(3).client);
     leaver.write_all(format!("BLPOP {high} {low} 0\r\n").as_bytes()).unwrap();
-    eventually("the client waits", TIMEOUT, || (blocked(&cluster, 3) == 1).then_some(()));
+    eventually("the client is blocked", TIMEOUT, || (blocked(&cluster, 3) == 1).then_some(()));
     let _holder = hold(&cluster, 1, &high);
     let mut client = cluster.connect(1);
     client.call(&format!("RPUSH {low} job"));
     std::thread::sleep(GRACE_PERIOD);
     drop(leaver);
-    eventually("the client is gone", TIMEOUT, || (blocked(&cluster, 3) == 0).then_some(()));
+    eventually("the client has disconnected", TIMEOUT, || {
+        (blocked(&cluster, 3) == 0).then_some(())
+    });
     assert_eq!(client.call("FUNCTION KILL"), "OK");
     assert_eq!(client.call(&format!("LLEN {low}")), "1");
 }

@@ -49,19 +49,19 @@ fn start(cluster: &mut Cluster, ids: impl IntoIterator<Item = u16>) {
 fn data(cluster: &Cluster, id: u16) -> PathBuf {
     // Write a file to learn the path of the harness's temporary directory.
     let probe = cluster.write("probe", "");
-    let folder = probe.parent().expect("a folder").join("data");
-    let entries = fs::read_dir(&folder).expect("the data directory");
+    let dir = probe.parent().expect("a directory").join("data");
+    let entries = fs::read_dir(&dir).expect("the data directory");
     let mut all = entries.map(|entry| entry.expect("an entry").path());
     let own = |path: &PathBuf| {
         let identity = fs::read_to_string(path.join("identity")).unwrap_or_default();
         identity.lines().any(|line| line == format!("node: {id}"))
     };
-    all.find(own).expect("a folder of the node")
+    all.find(own).expect("a subdirectory of the data directory")
 }
 
 /// Returns the files in a directory with their sizes in bytes.
-fn files(folder: &Path) -> Vec<(PathBuf, u64)> {
-    let entries = fs::read_dir(folder).expect("a folder");
+fn files(dir: &Path) -> Vec<(PathBuf, u64)> {
+    let entries = fs::read_dir(dir).expect("a directory");
     // Skip files that are renamed during the listing.
     let lengths = entries.filter_map(|entry| {
         let entry = entry.ok()?;
@@ -173,7 +173,7 @@ fn a_segment_that_idle_partitions_pin_is_freed_without_copying_them_all() {
     start(&mut cluster, 1..=3);
     let mut client = cluster.connect(1);
     write(&mut client, KEYS, 0);
-    eventually("snapshots hold everything", LONG, || {
+    eventually("snapshots cover the whole log", LONG, || {
         client.query(&["CLUSTER", "SNAPSHOT"]).ok()?;
         let all = files(&data(&cluster, 1).join("snapshots")).into_iter();
         let whole = all.filter(|(path, _)| path.extension() == Some("snapshot".as_ref()));
@@ -215,14 +215,14 @@ fn node_behind_the_in_memory_log_catches_up_from_disk() {
     cluster.kill(3);
     write(&mut cluster.connect(1), KEYS, 1);
     for id in [1, 2] {
-        eventually("memory keeps nothing", TIMEOUT, || {
+        eventually("no log entries remain in memory", TIMEOUT, || {
             let logged: u64 = replica_stats(&cluster, id, "since_snapshot")?.iter().sum();
-            let kept: u64 = replica_stats(&cluster, id, "log_bytes")?.iter().sum();
-            (logged > (KEYS * VALUE) as u64 && kept == 0).then_some(())
+            let retained: u64 = replica_stats(&cluster, id, "log_bytes")?.iter().sum();
+            (logged > (KEYS * VALUE) as u64 && retained == 0).then_some(())
         });
     }
     start(&mut cluster, [3]);
-    eventually("it has caught up", LONG, || {
+    eventually("the follower has caught up", LONG, || {
         (replica_stats(&cluster, 3, "applied")? == replica_stats(&cluster, 1, "last")?)
             .then_some(())
     });
@@ -245,7 +245,7 @@ fn a_leader_that_cannot_read_an_old_entry_sends_a_snapshot() {
     write(&mut cluster.connect(1), KEYS, 1);
     let damaged = value(7, 1).into_bytes();
     for id in [1, 2] {
-        eventually("memory keeps nothing", TIMEOUT, || {
+        eventually("no log entries remain in memory", TIMEOUT, || {
             replica_stats(&cluster, id, "log_bytes")?.iter().all(|bytes| *bytes == 0).then_some(())
         });
         let path = newest_segment(&cluster, id);
@@ -254,7 +254,7 @@ fn a_leader_that_cannot_read_an_old_entry_sends_a_snapshot() {
         file.write_all_at(b"?", at as u64).and_then(|()| file.sync_all()).unwrap();
     }
     start(&mut cluster, [3]);
-    cluster.wait_log(3, &["goes on from a snapshot"]);
+    cluster.wait_log(3, &["installed snapshot"]);
     cluster.ids().for_each(|id| check(&mut cluster.connect(id), KEYS, 1));
 }
 
@@ -273,12 +273,12 @@ fn node_catches_up_by_snapshot_after_long_downtime() {
     }
     wait_dropped(&missed);
     start(&mut cluster, [3]);
-    cluster.wait_log(3, &["goes on from a snapshot"]);
+    cluster.wait_log(3, &["installed snapshot"]);
     check(&mut cluster.connect(3), KEYS, 11);
     // Once its snapshots are installed, node 3 can form a majority with either other node.
-    eventually("the last word has come", TIMEOUT, || {
+    eventually("the last write is replicated", TIMEOUT, || {
         let log = cluster.log(3);
-        (log.matches("receiving partition").count() <= log.matches("goes on from").count())
+        (log.matches("receiving partition").count() <= log.matches("installed snapshot").count())
             .then_some(())
     });
     cluster.kill(1);
@@ -300,9 +300,10 @@ fn a_node_that_dies_while_it_makes_snapshots_loses_nothing() {
     let mut round = 0;
     for kill in 1..=KILLS {
         // Each snapshot is logged, so the node can be killed during or near the next one.
-        let told = |cluster: &Cluster| cluster.log(2).matches("snapshot of partition").count();
-        let before = told(&cluster);
-        while told(&cluster) < before + kill {
+        let snapshot_count =
+            |cluster: &Cluster| cluster.log(2).matches("snapshot of partition").count();
+        let before = snapshot_count(&cluster);
+        while snapshot_count(&cluster) < before + kill {
             write(&mut client, KEYS, round);
             round += 1;
         }
@@ -314,7 +315,7 @@ fn a_node_that_dies_while_it_makes_snapshots_loses_nothing() {
     }
     let unfinished = files(&data(&cluster, 2).join("snapshots")).into_iter();
     let unfinished = unfinished.filter(|(path, _)| path.extension() == Some("part".as_ref()));
-    assert!(unfinished.count() <= 1, "what was not finished was removed");
+    assert!(unfinished.count() <= 1, "the partial snapshot was removed");
     // Node 2's replicas are complete: with one other node, it must serve all keys.
     cluster.kill(1);
     check(&mut cluster.connect(2), KEYS, round - 1);
@@ -340,7 +341,9 @@ fn a_node_that_dies_while_it_receives_snapshots_catches_up_later() {
         let receiving = |cluster: &Cluster| cluster.log(3).matches("receiving partition").count();
         let before = receiving(&cluster);
         cluster.spawn(3);
-        eventually("a snapshot comes", LONG, || (receiving(&cluster) > before).then_some(()));
+        eventually("a snapshot transfer starts", LONG, || {
+            (receiving(&cluster) > before).then_some(())
+        });
     }
     cluster.kill(3);
     start(&mut cluster, [3]);
@@ -362,14 +365,14 @@ fn node_that_lost_its_disk_rejoins_with_a_new_generation() {
     let disk = data(&cluster, 3);
     cluster.kill(3);
     write(&mut client, KEYS, 4);
-    fs::remove_dir_all(&disk).expect("the disk is lost");
+    fs::remove_dir_all(&disk).expect("the data directory is removed");
     start(&mut cluster, [3]);
     let line = cluster.wait_log(3, &["rejoining with replicas of generation"]);
     let generation = line.rsplit(' ').next().expect("a number").to_owned();
     eventually("every group has replaced the replica", LONG, || {
         // Every node must apply the membership change, or it would request votes from the lost
         // replica.
-        let vote = format!("replicas 1.1, 2.1, 3.{generation} vote");
+        let vote = format!("replicas 1.1, 2.1, 3.{generation} are now voters");
         let replaced = |id| cluster.log(id).matches(&vote).count();
         cluster.ids().all(|id| replaced(id) >= usize::from(PARTITIONS)).then_some(())
     });
@@ -385,5 +388,5 @@ fn node_that_lost_its_disk_rejoins_with_a_new_generation() {
     check(&mut cluster.connect(3), KEYS, 5);
     write(&mut cluster.connect(1), KEYS, 6);
     let rejoined = cluster.log(3).matches("rejoining").count();
-    assert_eq!(rejoined, 1, "once is enough");
+    assert_eq!(rejoined, 1, "the replicas are replaced only once");
 }

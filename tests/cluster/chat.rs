@@ -39,7 +39,7 @@ impl Servers {
         let config = cluster.write("chat.yaml", &cluster.yaml(cluster.name(), 12));
         let log = config.with_file_name("chat.log");
         let ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
-        let config = config.to_str().expect("a path in UTF-8").to_owned();
+        let config = config.to_str().expect("a UTF-8 path").to_owned();
         let mut servers = Servers { config, log, ports, processes: Vec::new() };
         servers.processes.resize_with(count, || None);
         (0..count).for_each(|at| servers.spawn(at));
@@ -52,7 +52,7 @@ impl Servers {
             ["--role", "chat", "--config", &self.config, "--listen", &listen, "--calls", "2000"];
         self.processes[at] = Some(Process::start(&args, &self.log));
         let ready = || (http(self.ports[at], "/health")?.0 == 200).then_some(());
-        eventually("the chat server is there", TIMEOUT, ready);
+        eventually("the chat server is listening", TIMEOUT, ready);
     }
 
     fn kill(&mut self, at: usize) {
@@ -72,7 +72,7 @@ struct ChatUser {
     token: Option<String>,
     socket: Option<WebSocket<TcpStream>>,
     request_id: u64,
-    told: Vec<Value>,
+    events: Vec<Value>,
 }
 
 impl ChatUser {
@@ -88,18 +88,19 @@ impl ChatUser {
     /// Returns a client that is not logged in.
     fn anonymous(name: &str) -> ChatUser {
         let (ports, name, turn) = (Vec::new(), name.to_owned(), 0);
-        let (token, socket, request_id, told) = Default::default();
-        ChatUser { name, ports, turn, token, socket, request_id, told }
+        let (token, socket, request_id, events) = Default::default();
+        ChatUser { name, ports, turn, token, socket, request_id, events }
     }
 
     /// Returns the next event of the given kind, and discards other events before it.
     #[track_caller]
-    fn told(&mut self, kind: &str) -> Value {
+    fn next_event(&mut self, kind: &str) -> Value {
         loop {
-            let told = if self.told.is_empty() { self.next() } else { Some(self.told.remove(0)) };
-            let told = told.expect("it is told");
-            if told["tell"] == kind {
-                return told;
+            let event =
+                if self.events.is_empty() { self.next() } else { Some(self.events.remove(0)) };
+            let event = event.expect("a notification arrives");
+            if event["tell"] == kind {
+                return event;
             }
         }
     }
@@ -146,7 +147,7 @@ impl ChatUser {
             if frame["answer"] == self.request_id {
                 return Some(frame);
             }
-            self.told.push(frame);
+            self.events.push(frame);
         }
     }
 
@@ -154,7 +155,7 @@ impl ChatUser {
     fn request(&mut self, call: &Value) -> Value {
         let begun = Instant::now();
         loop {
-            assert!(begun.elapsed() < 3 * TIMEOUT, "{} has no answer to {call}", self.name);
+            assert!(begun.elapsed() < 3 * TIMEOUT, "{} received no reply to {call}", self.name);
             if self.socket.is_none() && self.connect().is_none() {
                 self.socket = None;
                 thread::sleep(Duration::from_millis(20));
@@ -207,13 +208,13 @@ fn listen(mut person: ChatUser, room: &str, stop: &AtomicBool) -> Vec<(u64, Stri
         }
         // Treat a read timeout as a lost connection, and resume on the next server after the last
         // received message.
-        let told = match person.told.is_empty() {
+        let event = match person.events.is_empty() {
             true => person.next(),
-            false => Some(person.told.remove(0)),
+            false => Some(person.events.remove(0)),
         };
-        if let Some(told) = told.filter(|told| told["tell"] == "message") {
-            let number = told["number"].as_u64().expect("a number");
-            received.push((number, told["text"].as_str().expect("a text").to_owned()));
+        if let Some(event) = event.filter(|event| event["tell"] == "message") {
+            let number = event["number"].as_u64().expect("a number");
+            received.push((number, event["text"].as_str().expect("a text").to_owned()));
         }
     }
     received
@@ -230,11 +231,11 @@ fn complete(
     let mut person = ChatUser { token, ports, ..ChatUser::anonymous("again") };
     let after = received.last().map_or(0, |(number, _)| *number);
     person.request(&watch(room, after));
-    let told = std::mem::take(&mut person.told);
-    let rest = told.into_iter().chain(std::iter::from_fn(|| person.next()));
-    for told in rest.filter(|told| told["tell"] == "message") {
-        let number = told["number"].as_u64().expect("a number");
-        received.push((number, told["text"].as_str().expect("a text").to_owned()));
+    let event = std::mem::take(&mut person.events);
+    let rest = event.into_iter().chain(std::iter::from_fn(|| person.next()));
+    for event in rest.filter(|event| event["tell"] == "message") {
+        let number = event["number"].as_u64().expect("a number");
+        received.push((number, event["text"].as_str().expect("a text").to_owned()));
     }
     received
 }
@@ -312,14 +313,14 @@ fn chat_loses_no_messages_under_faults() {
         while begun.elapsed() < Duration::from_secs(4) {
             late.extend(leaver.next());
         }
-        let left = left.join().expect("it leaves");
-        assert!(!late.is_empty(), "it heard nothing at all");
-        for told in late.iter().filter(|told| told["tell"] == "message") {
+        let left = left.join().expect("the user leaves the room");
+        assert!(!late.is_empty(), "the user received no messages");
+        for event in late.iter().filter(|event| event["tell"] == "message") {
             let moment =
-                told["text"].as_str().and_then(|text| text.split(' ').next()).expect("a text");
+                event["text"].as_str().and_then(|text| text.split(' ').next()).expect("a text");
             assert!(
                 moment.parse::<u64>().expect("a number") < left,
-                "left at {left}, heard {told}"
+                "left at {left}, received {event}"
             );
         }
 
@@ -354,17 +355,18 @@ fn chat_loses_no_messages_under_faults() {
                     servers.spawn(server);
                 }
                 _ => {
-                    servers.processes[server].as_ref().expect("it runs").signal("STOP");
+                    servers.processes[server].as_ref().expect("the thread finishes").signal("STOP");
                     rest();
-                    servers.processes[server].as_ref().expect("it runs").signal("CONT");
+                    servers.processes[server].as_ref().expect("the thread finishes").signal("CONT");
                 }
             }
             thread::sleep(Duration::from_millis(700));
         }
         stop_sending.store(true, Ordering::Relaxed);
-        sent.extend(senders.into_iter().map(|sender| sender.join().expect("it sends")));
+        sent.extend(senders.into_iter().map(|sender| sender.join().expect("the sender finishes")));
         stop.store(true, Ordering::Relaxed);
-        received.extend(listeners.into_iter().map(|one| one.join().expect("it listens")));
+        received
+            .extend(listeners.into_iter().map(|one| one.join().expect("the listener finishes")));
     });
     let mut rooms: BTreeMap<&str, Vec<(u64, String)>> = BTreeMap::new();
     for room in ROOMS {
@@ -383,13 +385,13 @@ fn chat_loses_no_messages_under_faults() {
         total += stored.len();
     }
     let found: usize = rooms.values().map(Vec::len).sum();
-    assert_eq!(found, total, "all that is there was acknowledged: senders insist");
+    assert_eq!(found, total, "every stored message was acknowledged, because senders retry");
     thread::scope(|scope| {
         for (room, token, received) in received {
             let (rooms, ports) = (&rooms, &ports);
             scope.spawn(move || {
                 let received = complete(received, room, ports, &token);
-                assert_eq!(received, rooms[room], "what one heard of {room}, and what is there");
+                assert_eq!(received, rooms[room], "received and stored messages of {room} differ");
             });
         }
     });
@@ -397,8 +399,8 @@ fn chat_loses_no_messages_under_faults() {
         let room = line["room"].as_str().expect("a name");
         assert_eq!(line["unread"], rooms[room].len(), "unread in {room}");
     }
-    eprintln!("{total} messages, all in their rooms once");
-    assert!(total as u64 > 20 * seconds, "people hardly came to talk: {total} messages");
+    eprintln!("{total} messages, each stored exactly once");
+    assert!(total as u64 > 20 * seconds, "too few messages were sent: {total}");
     let log = servers.log();
     assert!(!log.contains(PASSWORD) && !log.contains("panicked"), "{log}");
 }
@@ -429,30 +431,33 @@ fn terminal_client_fails_over_to_another_server() {
         command.spawn().expect("the binary starts")
     };
     let mut ann = talk(PASSWORD, &["--register", "--room", "general"]);
-    let mut typed = ann.stdin.take().expect("an input");
-    let mut hear = |text: &str| loop {
-        let told = if bob.told.is_empty() { bob.next() } else { Some(bob.told.remove(0)) };
-        let told = told.expect("it is heard");
-        if told["tell"] == "message" {
-            return assert_eq!(told["text"], text);
+    let mut typed = ann.stdin.take().expect("the child's stdin");
+    let mut expect_message = |text: &str| loop {
+        let event = if bob.events.is_empty() { bob.next() } else { Some(bob.events.remove(0)) };
+        let event = event.expect("the message arrives");
+        if event["tell"] == "message" {
+            return assert_eq!(event["text"], text);
         }
     };
-    typed.write_all(b"one\n").expect("it reads");
-    hear("one");
+    typed.write_all(b"one\n").expect("the client reads its input");
+    expect_message("one");
     servers.kill(0);
-    typed.write_all("zwei \u{1b}[2J\n/who\n/quit\n".as_bytes()).expect("it reads");
-    hear("zwei \u{1b}[2J");
-    let output = ann.wait_with_output().expect("it ends");
-    let said = String::from_utf8(output.stdout).expect("text");
-    assert!(output.status.success() && !said.contains('\u{1b}'), "{said}");
+    typed
+        .write_all("zwei \u{1b}[2J\n/who\n/quit\n".as_bytes())
+        .expect("the client reads its input");
+    expect_message("zwei \u{1b}[2J");
+    let output = ann.wait_with_output().expect("the process exits");
+    let stdout = String::from_utf8(output.stdout).expect("text");
+    assert!(output.status.success() && !stdout.contains('\u{1b}'), "{stdout}");
     let places = [format!("connected to {first}"), format!("connected to {second}")];
-    let places = places.map(|place| said.find(&place).unwrap_or_else(|| panic!("{place}: {said}")));
-    assert!(places.is_sorted() && said.contains("ann (here), bob"), "{said}");
+    let places =
+        places.map(|place| stdout.find(&place).unwrap_or_else(|| panic!("{place}: {stdout}")));
+    assert!(places.is_sorted() && stdout.contains("ann (here), bob"), "{stdout}");
 
-    let mut stranger = talk("wrong password", &[]);
+    let mut outsider = talk("wrong password", &[]);
     let mut why = String::new();
-    stranger.stderr.take().expect("errors").read_to_string(&mut why).expect("text");
-    assert!(!stranger.wait().expect("it ends").success());
+    outsider.stderr.take().expect("errors").read_to_string(&mut why).expect("text");
+    assert!(!outsider.wait().expect("the process exits").success());
     assert!(why.contains("the name or the password is wrong"), "{why}");
 }
 
@@ -467,49 +472,51 @@ fn clients_catch_up_correctly_after_long_gaps() {
     ann.request(&json!({ "do": "create", "room": "general" }));
     bob.request(&json!({ "do": "join", "room": "general" }));
     bob.request(&watch("general", 0));
-    let say = |person: &mut ChatUser, id: &str| {
-        let said = json!({ "do": "send", "room": "general", "id": id, "text": id });
-        person.request(&said)["number"].as_u64().expect("a number")
+    let send_message = |person: &mut ChatUser, id: &str| {
+        let payload = json!({ "do": "send", "room": "general", "id": id, "text": id });
+        person.request(&payload)["number"].as_u64().expect("a number")
     };
-    say(&mut ann, "first");
-    assert_eq!(bob.told("message")["text"], "first");
+    send_message(&mut ann, "first");
+    assert_eq!(bob.next_event("message")["text"], "first");
 
     // Bob's server is paused during many edits, and Bob leaves the room through the other server.
-    servers.processes[1].as_ref().expect("it runs").signal("STOP");
+    servers.processes[1].as_ref().expect("the thread finishes").signal("STOP");
     for count in 0..150 {
         let text = format!("first, edited {count}");
         ann.request(&json!({ "do": "edit", "room": "general", "number": 1, "text": text }));
     }
     let (ports, token) = (vec![servers.ports[0]], bob.token.clone());
-    let mut door = ChatUser { ports, token, ..ChatUser::anonymous("bob") };
-    door.request(&json!({ "do": "leave", "room": "general" }));
-    say(&mut ann, "secret");
-    servers.processes[1].as_ref().expect("it runs").signal("CONT");
-    while let Some(told) = bob.next() {
-        assert_ne!(told["tell"], "message", "he has left: {told}");
+    let mut second_session = ChatUser { ports, token, ..ChatUser::anonymous("bob") };
+    second_session.request(&json!({ "do": "leave", "room": "general" }));
+    send_message(&mut ann, "secret");
+    servers.processes[1].as_ref().expect("the thread finishes").signal("CONT");
+    while let Some(event) = bob.next() {
+        assert_ne!(event["tell"], "message", "event received after leaving the room: {event}");
     }
 
     // Edit one of many messages and delete another. A client that catches up sees the final state,
     // with each message once and in order.
     for count in 0..250 {
-        say(&mut ann, &format!("{count}"));
+        send_message(&mut ann, &format!("{count}"));
     }
     ann.request(&json!({ "do": "edit", "room": "general", "number": 200, "text": "new" }));
     ann.request(&json!({ "do": "edit", "room": "general", "number": 201, "text": "password" }));
     ann.request(&json!({ "do": "delete", "room": "general", "number": 201 }));
     ann.request(&watch("general", 0));
     let mut texts = BTreeMap::new();
-    while let Some(told) = if ann.told.is_empty() { ann.next() } else { Some(ann.told.remove(0)) } {
-        assert!(!told.to_string().contains("password"), "it was deleted: {told}");
-        match (told["tell"].as_str(), told["what"].as_str()) {
+    while let Some(event) =
+        if ann.events.is_empty() { ann.next() } else { Some(ann.events.remove(0)) }
+    {
+        assert!(!event.to_string().contains("password"), "event for a deleted message: {event}");
+        match (event["tell"].as_str(), event["what"].as_str()) {
             (Some("message"), _) => {
-                let number = told["number"].as_u64().expect("a number");
-                assert!(texts.keys().all(|last| *last < number), "{told}");
-                texts.insert(number, told["text"].clone());
+                let number = event["number"].as_u64().expect("a number");
+                assert!(texts.keys().all(|last| *last < number), "{event}");
+                texts.insert(number, event["text"].clone());
             }
             (_, Some("edited")) => {
-                let number = told["number"].as_u64().expect("a number");
-                *texts.get_mut(&number).expect("the message came first") = told["text"].clone();
+                let number = event["number"].as_u64().expect("a number");
+                *texts.get_mut(&number).expect("the message came first") = event["text"].clone();
             }
             _ => {}
         }
@@ -520,10 +527,10 @@ fn clients_catch_up_correctly_after_long_gaps() {
     );
 
     // A resent message is still deduplicated after its sender has left and rejoined the room.
-    let number = say(&mut ann, "again");
+    let number = send_message(&mut ann, "again");
     ann.request(&json!({ "do": "leave", "room": "general" }));
     ann.request(&json!({ "do": "join", "room": "general" }));
-    assert_eq!(say(&mut ann, "again"), number);
+    assert_eq!(send_message(&mut ann, "again"), number);
 }
 
 /// One user's actions must not affect unrelated users.
@@ -534,8 +541,8 @@ fn users_are_isolated_from_each_other() {
     let [mut ann, mut bob, mut eve] =
         ["ann", "bob", "eve"].map(|name| ChatUser::new(name, &servers.ports, 0));
     let direct = ann.request(&json!({ "do": "direct", "with": "bob" }))["room"].clone();
-    let said = json!({ "do": "send", "room": direct, "id": "1", "text": "psst" });
-    assert_eq!(ann.request(&said)["number"], 1);
+    let payload = json!({ "do": "send", "room": direct, "id": "1", "text": "psst" });
+    assert_eq!(ann.request(&payload)["number"], 1);
     // Other users can neither discover nor use the direct room.
     let rooms = eve.request(&json!({ "do": "rooms" }));
     assert_eq!(rooms["rooms"], json!([]));
@@ -569,20 +576,21 @@ fn users_are_isolated_from_each_other() {
         });
         for count in 0..100 {
             let begun = Instant::now();
-            let said =
+            let payload =
                 json!({ "do": "send", "room": "calm", "id": format!("{count}"), "text": "calm" });
-            assert_eq!(ann.request(&said)["number"], count + 1);
+            assert_eq!(ann.request(&payload)["number"], count + 1);
             assert!(begun.elapsed() < TIMEOUT / 4, "message {count} took {:?}", begun.elapsed());
         }
     });
     // A user's own messages count as read, even beyond the read marker.
-    let say = |id: &str| json!({ "do": "send", "room": "calm", "id": id, "text": id });
-    eve.request(&say("a"));
-    eve.request(&say("b"));
-    ann.request(&say("c"));
+    let send_message = |id: &str| json!({ "do": "send", "room": "calm", "id": id, "text": id });
+    eve.request(&send_message("a"));
+    eve.request(&send_message("b"));
+    ann.request(&send_message("c"));
     ann.request(&json!({ "do": "read", "room": "calm", "number": 102 }));
-    let calm = ann.mine().into_iter().find(|room| room["room"] == "calm").expect("her room");
-    assert_eq!(calm["unread"], 0);
+    let quiet_room =
+        ann.mine().into_iter().find(|room| room["room"] == "calm").expect("the user's room");
+    assert_eq!(quiet_room["unread"], 0);
 }
 
 /// Neither the stored data nor the logs contain a password or session token.
@@ -594,10 +602,10 @@ fn no_secret_is_stored_or_logged() {
     let token = ann.token.clone().expect("a token");
     ann.request(&json!({ "do": "create", "room": "general" }));
     let wrong = json!({ "do": "log_in", "name": "ann", "password": "wrong password" });
-    let mut stranger = ChatUser::new("stranger", &servers.ports, 0);
-    (stranger.token, stranger.socket) = (None, None);
-    assert_eq!(stranger.request(&wrong)["error"], "unauthorized");
-    assert_eq!(stranger.request(&json!({ "do": "mine" }))["error"], "unauthorized");
+    let mut outsider = ChatUser::new("outsider", &servers.ports, 0);
+    (outsider.token, outsider.socket) = (None, None);
+    assert_eq!(outsider.request(&wrong)["error"], "unauthorized");
+    assert_eq!(outsider.request(&json!({ "do": "mine" }))["error"], "unauthorized");
     let mut client = cluster.connect(1);
     let (mut cursor, mut dumps) = ("0".to_owned(), 0);
     loop {
@@ -614,9 +622,9 @@ fn no_secret_is_stored_or_logged() {
             break;
         }
     }
-    assert!(dumps > 5, "{dumps} keys were looked at");
+    assert!(dumps > 5, "only {dumps} keys were inspected");
     for secret in [PASSWORD, "wrong password", &token] {
-        assert!(!servers.log().contains(secret), "the log has {secret}");
+        assert!(!servers.log().contains(secret), "the log contains {secret}");
     }
 }
 
@@ -626,12 +634,14 @@ fn every_openapi_operation_is_served() {
     let cluster = Cluster::start();
     let servers = Servers::start(&cluster, 1);
     let api = Api::at(servers.ports[0]);
-    let asked = std::cell::RefCell::new(BTreeSet::new());
-    let ask = |token: &str, method: &str, path: &str, body: Value| -> (u16, Value) {
+    let requested = std::cell::RefCell::new(BTreeSet::new());
+    let request = |token: &str, method: &str, path: &str, body: Value| -> (u16, Value) {
         let head = format!("Bearer {token}");
         let headers = [("authorization", head.as_str()), ("content-type", "application/json")];
         let answer = api.send(method, path, &headers, body.to_string().as_bytes());
-        asked.borrow_mut().insert(format!("{method} {}", path.split('?').next().expect("a path")));
+        requested
+            .borrow_mut()
+            .insert(format!("{method} {}", path.split('?').next().expect("a path")));
         (answer.status, answer.json())
     };
     let none = Value::Null;
@@ -640,77 +650,87 @@ fn every_openapi_operation_is_served() {
         assert_eq!(status, 200, "{session}");
         session["token"].as_str().expect("a token").to_owned()
     };
-    let ann = token(ask("", "POST", "/api/users", account("Ann")));
-    let bob = token(ask("", "POST", "/api/users", account("bob")));
+    let ann = token(request("", "POST", "/api/users", account("Ann")));
+    let bob = token(request("", "POST", "/api/users", account("bob")));
     // Registration can be repeated with the same password, but fails with a different one.
-    assert_eq!(ask("", "POST", "/api/users", account("ann")).0, 200);
+    assert_eq!(request("", "POST", "/api/users", account("ann")).0, 200);
     let other = json!({ "name": "ann", "password": "another password" });
-    assert_eq!(ask("", "POST", "/api/users", other).0, 409);
-    let second = token(ask("", "POST", "/api/sessions", account("ANN")));
-    assert_eq!(ask(&second, "DELETE", "/api/sessions/current", none.clone()).0, 200);
-    assert_eq!(ask(&second, "GET", "/api/mine", none.clone()).0, 401);
-    assert_eq!(ask(&ann, "GET", "/api/users?pattern=A*", none.clone()).1["users"], json!(["ann"]));
+    assert_eq!(request("", "POST", "/api/users", other).0, 409);
+    let second = token(request("", "POST", "/api/sessions", account("ANN")));
+    assert_eq!(request(&second, "DELETE", "/api/sessions/current", none.clone()).0, 200);
+    assert_eq!(request(&second, "GET", "/api/mine", none.clone()).0, 401);
+    assert_eq!(
+        request(&ann, "GET", "/api/users?pattern=A*", none.clone()).1["users"],
+        json!(["ann"])
+    );
 
     let room = "/api/rooms/general";
-    assert_eq!(ask(&ann, "PUT", room, none.clone()).0, 200);
-    assert_eq!(ask(&bob, "PUT", room, none.clone()).0, 409);
-    assert_eq!(ask(&bob, "GET", &format!("{room}/messages"), none.clone()).0, 403);
-    assert_eq!(ask(&bob, "PUT", "/api/rooms/none/members/me", none.clone()).0, 404);
-    assert_eq!(ask(&bob, "PUT", &format!("{room}/members/me"), none.clone()).0, 200);
-    let members = ask(&bob, "GET", &format!("{room}/members"), none.clone()).1;
+    assert_eq!(request(&ann, "PUT", room, none.clone()).0, 200);
+    assert_eq!(request(&bob, "PUT", room, none.clone()).0, 409);
+    assert_eq!(request(&bob, "GET", &format!("{room}/messages"), none.clone()).0, 403);
+    assert_eq!(request(&bob, "PUT", "/api/rooms/none/members/me", none.clone()).0, 404);
+    assert_eq!(request(&bob, "PUT", &format!("{room}/members/me"), none.clone()).0, 200);
+    let members = request(&bob, "GET", &format!("{room}/members"), none.clone()).1;
     assert_eq!(members["members"].as_array().map(Vec::len), Some(2));
-    let say = |id: &str, text: &str| json!({ "id": id, "text": text });
+    let send_message = |id: &str, text: &str| json!({ "id": id, "text": text });
     let messages = format!("{room}/messages");
     for _ in 0..2 {
-        assert_eq!(ask(&ann, "POST", &messages, say("a", "one")).1["number"], 1);
+        assert_eq!(request(&ann, "POST", &messages, send_message("a", "one")).1["number"], 1);
     }
-    assert_eq!(ask(&bob, "POST", &messages, say("a", "two")).1["number"], 2);
-    assert_eq!(ask(&ann, "POST", &messages, say("b", "three")).1["number"], 3);
-    assert_eq!(ask(&ann, "POST", &messages, say("c", "")).0, 400);
+    assert_eq!(request(&bob, "POST", &messages, send_message("a", "two")).1["number"], 2);
+    assert_eq!(request(&ann, "POST", &messages, send_message("b", "three")).1["number"], 3);
+    assert_eq!(request(&ann, "POST", &messages, send_message("c", "")).0, 400);
     let unread =
-        |token| ask(token, "GET", "/api/mine", none.clone()).1["mine"][0]["unread"].clone();
+        |token| request(token, "GET", "/api/mine", none.clone()).1["mine"][0]["unread"].clone();
     assert_eq!((unread(&ann), unread(&bob)), (json!(1), json!(2)));
-    assert_eq!(ask(&bob, "PUT", &format!("{room}/read"), json!({ "number": 99 })).0, 200);
+    assert_eq!(request(&bob, "PUT", &format!("{room}/read"), json!({ "number": 99 })).0, 200);
     assert_eq!(unread(&bob), 0);
 
-    assert_eq!(ask(&bob, "PUT", &format!("{messages}/1"), json!({ "text": "mine" })).0, 403);
-    assert_eq!(ask(&ann, "PUT", &format!("{messages}/1"), json!({ "text": "first" })).0, 200);
-    assert_eq!(ask(&ann, "DELETE", &format!("{messages}/3"), none.clone()).0, 200);
-    let page = ask(&bob, "GET", &format!("{messages}?limit=10"), none.clone()).1;
+    assert_eq!(request(&bob, "PUT", &format!("{messages}/1"), json!({ "text": "mine" })).0, 403);
+    assert_eq!(request(&ann, "PUT", &format!("{messages}/1"), json!({ "text": "first" })).0, 200);
+    assert_eq!(request(&ann, "DELETE", &format!("{messages}/3"), none.clone()).0, 200);
+    let page = request(&bob, "GET", &format!("{messages}?limit=10"), none.clone()).1;
     let texts: Vec<&Value> = page["messages"].as_array().expect("messages").iter().collect();
     assert_eq!((&texts[0]["text"], &texts[0]["edited"]), (&json!("first"), &json!(true)));
     assert_eq!((texts.len(), &texts[1]["text"]), (2, &json!("two")));
 
     assert_eq!(
-        ask(&ann, "GET", "/api/rooms?pattern=GEN*", none.clone()).1["rooms"][0]["room"],
+        request(&ann, "GET", "/api/rooms?pattern=GEN*", none.clone()).1["rooms"][0]["room"],
         "general"
     );
-    assert_eq!(ask(&ann, "PUT", "/api/direct/nobody", none.clone()).0, 404);
-    let direct = ask(&ann, "PUT", "/api/direct/bob", none.clone()).1;
+    assert_eq!(request(&ann, "PUT", "/api/direct/nobody", none.clone()).0, 404);
+    let direct = request(&ann, "PUT", "/api/direct/bob", none.clone()).1;
     let direct = direct["room"].as_str().expect("a room").replace('\u{1f}', "%1f");
     let direct = format!("/api/rooms/{direct}/messages");
-    assert_eq!(ask(&ann, "POST", &direct, say("a", "psst")).0, 200);
-    let mine = ask(&bob, "GET", "/api/mine", none.clone()).1;
+    assert_eq!(request(&ann, "POST", &direct, send_message("a", "psst")).0, 200);
+    let mine = request(&bob, "GET", "/api/mine", none.clone()).1;
     assert_eq!((&mine["mine"][0]["with"], &mine["mine"][0]["unread"]), (&json!("ann"), &json!(1)));
-    assert!(ask(&ann, "GET", "/api/servers", none.clone()).1["servers"][0].is_string());
+    assert!(request(&ann, "GET", "/api/servers", none.clone()).1["servers"][0].is_string());
 
-    assert_eq!(ask(&bob, "DELETE", &format!("{room}/members/me"), none.clone()).0, 200);
-    assert_eq!(ask(&bob, "POST", &messages, say("z", "still here")).0, 403);
+    assert_eq!(request(&bob, "DELETE", &format!("{room}/members/me"), none.clone()).0, 200);
+    assert_eq!(request(&bob, "POST", &messages, send_message("z", "still here")).0, 403);
     let wrong = json!({ "password": "wrong password" });
-    assert_eq!(ask(&ann, "DELETE", "/api/users/me", wrong).0, 401);
-    assert_eq!(ask(&ann, "DELETE", "/api/users/me", json!({ "password": PASSWORD })).0, 200);
-    assert_eq!(ask(&ann, "GET", "/api/mine", none.clone()).0, 401);
-    assert_eq!(ask("", "POST", "/api/sessions", account("ann")).0, 401);
-    assert_eq!(ask("", "POST", "/api/users", account("ann")).0, 409, "its messages are there");
+    assert_eq!(request(&ann, "DELETE", "/api/users/me", wrong).0, 401);
+    assert_eq!(request(&ann, "DELETE", "/api/users/me", json!({ "password": PASSWORD })).0, 200);
+    assert_eq!(request(&ann, "GET", "/api/mine", none.clone()).0, 401);
+    assert_eq!(request("", "POST", "/api/sessions", account("ann")).0, 401);
+    assert_eq!(
+        request("", "POST", "/api/users", account("ann")).0,
+        409,
+        "the name of a deleted account stays reserved"
+    );
 
-    let asked = asked.borrow();
+    let requested = requested.borrow();
     for (form, item) in api.description["paths"].as_object().expect("paths") {
         for method in item.as_object().expect("methods").keys().filter(|key| *key != "parameters") {
-            let is_it = |asked: &&String| {
-                let (asked, path) = asked.split_once(' ').expect("a method");
-                asked.eq_ignore_ascii_case(method) && crate::http::fits(form, path)
+            let matches_route = |requested: &&String| {
+                let (requested, path) = requested.split_once(' ').expect("a method");
+                requested.eq_ignore_ascii_case(method) && crate::http::fits(form, path)
             };
-            assert!(asked.iter().any(|asked| is_it(&asked)), "{method} {form} was not asked for");
+            assert!(
+                requested.iter().any(|requested| matches_route(&requested)),
+                "{method} {form} was never requested"
+            );
         }
     }
 }

@@ -24,7 +24,7 @@ fn start() -> Cluster {
 fn wait_for_leaders(cluster: &Cluster, id: u16) {
     for table in 0..=3 {
         let mut client = on_table(cluster, id, table);
-        eventually(&format!("table {table} is led"), TIMEOUT, || {
+        eventually(&format!("table {table} has leaders"), TIMEOUT, || {
             client.call("DBSIZE").parse::<u64>().ok()
         });
     }
@@ -177,7 +177,7 @@ fn a_cache_node_restarted_amid_mixed_transactions_leaves_nothing_behind() {
         let mut reader = cluster.connect(2);
         for _ in 0..RESTARTS {
             let before = reader.call(&format!("GET {}", keys[0]));
-            eventually("the writer goes on", TIMEOUT, || {
+            eventually("the writer makes progress", TIMEOUT, || {
                 (reader.call(&format!("GET {}", keys[0])) != before).then_some(())
             });
             cluster.kill(3);
@@ -268,7 +268,7 @@ fn interval_writes_wait_for_no_sync_unless_a_transaction_needs_it() {
     // The last interval write is still synced eventually.
     let before = syncs(&cluster);
     assert_eq!(interval.call(&format!("SET {key} last")), "OK");
-    eventually("a sync within the second, or two", TIMEOUT, || {
+    eventually("a sync within two seconds", TIMEOUT, || {
         (syncs(&cluster) >= before + 2).then_some(())
     });
 }
@@ -280,7 +280,7 @@ fn unreachable_eventual_replica_leaves_no_transaction_in_doubt() {
     // Move leadership off node 3 first, or the leaders that replace it would reject the
     // transaction.
     for key in cluster.keys_on(3, "led", 40) {
-        eventually("node 3 leads nothing", TIMEOUT, || {
+        eventually("node 3 leads no partition", TIMEOUT, || {
             let transfer = format!("CLUSTER TRANSFER {} 2", partition_of(&key));
             cluster.ids().for_each(|id| drop(cluster.connect(id).call(&transfer)));
             (cluster.current_leader(&key, 1) == Some(2)).then_some(())
@@ -288,8 +288,8 @@ fn unreachable_eventual_replica_leaves_no_transaction_in_doubt() {
     }
     let mut client = cluster.connect(1);
     cluster.pause(3);
-    let told = client.call("FLUSHALL");
-    assert!(told.starts_with("-CLUSTERDOWN") || told.starts_with("-TRYAGAIN"), "{told}");
+    let reply = client.call("FLUSHALL");
+    assert!(reply.starts_with("-CLUSTERDOWN") || reply.starts_with("-TRYAGAIN"), "{reply}");
     for table in [0, 2] {
         assert_eq!(on_table(&cluster, 1, table).call("SET key value"), "OK");
     }

@@ -19,9 +19,9 @@ fn run_both_clients(port: u16, args: &[&str], input: Option<&[u8]>) -> [Output; 
         let mut child = command.spawn().expect("redis-cli and the binary start");
         if let Some(input) = input {
             let mut pipe = child.stdin.take().expect("a pipe");
-            pipe.write_all(input).expect("somebody reads");
+            pipe.write_all(input).expect("the child reads its stdin");
         }
-        child.wait_with_output().expect("an end")
+        child.wait_with_output().expect("the call finishes")
     })
 }
 
@@ -148,7 +148,7 @@ fn interactive_shell_shows_a_prompt_and_reconnects() {
     let mut terminal = Process::adopt(child);
     let wait = |text: &str| {
         eventually(&format!("the terminal shows {text:?}"), crate::harness::TIMEOUT, || {
-            let shown = std::fs::read(&seen).expect("what was shown");
+            let shown = std::fs::read(&seen).expect("the terminal output");
             String::from_utf8_lossy(&shown).contains(text).then_some(())
         });
     };

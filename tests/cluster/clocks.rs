@@ -21,8 +21,8 @@ const LONG_MS: u64 = 600_000;
 fn assert_ttl_elapsed(left: u64, begun: Instant, slack_ms: u64) {
     let passed = begun.elapsed().as_millis() as u64;
     let lived = LONG_MS - left;
-    assert!(lived + slack_ms >= passed * 9 / 10, "it lived {lived} ms in {passed} ms");
-    assert!(lived <= passed * 11 / 10 + slack_ms, "it lived {lived} ms in {passed} ms");
+    assert!(lived + slack_ms >= passed * 9 / 10, "the TTL fell by {lived} ms in {passed} ms");
+    assert!(lived <= passed * 11 / 10 + slack_ms, "the TTL fell by {lived} ms in {passed} ms");
 }
 
 /// Checks that a suspended leader serves no stale reads.
@@ -100,7 +100,7 @@ fn check_abandoned_writes(frozen_clock: impl Fn(i64) -> Clock) {
     let read: Vec<String> = readers.iter_mut().map(read_some).collect();
     // By now, the buffered writes have been processed or were dropped with the old link.
     cluster.wait_ready(2);
-    eventually("node 2 is asked again", TIMEOUT, || {
+    eventually("node 2 serves reads again", TIMEOUT, || {
         (one.call(&format!("EXISTS {}", keys[0])).len() == 1).then_some(())
     });
     let mut two = cluster.connect(2);
@@ -131,14 +131,14 @@ fn ttls_keep_counting_after_failover_from_a_clock_ahead() {
     // This TTL is just long enough for the key to outlive its leader.
     assert_eq!(one.call(&format!("SET {short} x PX 3000")), "OK");
     cluster.kill(1);
-    let left = eventually("it has another leader", TIMEOUT, || {
+    let left = eventually("the partition has another leader", TIMEOUT, || {
         two.call(&format!("PTTL {long}")).parse::<u64>().ok()
     });
     assert_ttl_elapsed(left, begun, 3_000);
-    eventually("it expires", TIMEOUT, || {
+    eventually("the key expires", TIMEOUT, || {
         (two.call(&format!("GET {short}")) == "nil").then_some(())
     });
-    let left = two.call(&format!("PTTL {long}")).parse().expect("it lives");
+    let left = two.call(&format!("PTTL {long}")).parse().expect("the key has not expired");
     assert_ttl_elapsed(left, begun, 3_000);
 }
 
@@ -159,7 +159,7 @@ fn a_node_that_restarts_with_a_wrong_clock_expires_nothing() {
     cluster.spawn(2);
     for node in [2, 3] {
         for key in &keys {
-            let left = eventually("somebody leads", TIMEOUT, || {
+            let left = eventually("a leader is elected", TIMEOUT, || {
                 let left = one.call(&format!("PTTL {key}"));
                 assert_ne!(left, "-2", "{key} has expired");
                 left.parse().ok()
@@ -184,15 +184,15 @@ fn clock_step_neither_expires_keys_nor_freezes_ttls() {
         cluster.set_clock(1, Clock { wall, ..Clock::default() });
         assert_eq!(two.call(&format!("SET {short} x PX 500")), "OK");
         let written = Instant::now();
-        let lives = two.call(&format!("GET {short}")) == "\"x\"";
-        assert!(lives || written.elapsed().as_millis() > 400, "it is gone after a moment");
-        eventually("it expires", TIMEOUT, || {
+        let exists = two.call(&format!("GET {short}")) == "\"x\"";
+        assert!(exists || written.elapsed().as_millis() > 400, "the key expires promptly");
+        eventually("the key expires", TIMEOUT, || {
             (two.call(&format!("GET {short}")) == "nil").then_some(())
         });
-        let left = two.call(&format!("PTTL {long}")).parse().expect("it lives");
+        let left = two.call(&format!("PTTL {long}")).parse().expect("the key has not expired");
         assert_ttl_elapsed(left, begun, 1_000);
     }
-    cluster.wait_log(1, &["WARN", "wall clock", "was set"]);
+    cluster.wait_log(1, &["WARN", "wall clock", "jumped"]);
 }
 
 /// The coordinator's clock is 30 minutes ahead of the clocks of the keys' leaders.
@@ -200,14 +200,15 @@ fn clock_step_neither_expires_keys_nor_freezes_ttls() {
 fn expiry_uses_the_clock_of_the_keys_leader() {
     const AHEAD_MS: i64 = 1_800_000;
     let Some(cluster) = Cluster::start_with_clocks([AHEAD_MS, 0, 0]) else { return };
-    let [kept, from, to] = [(2, "kept"), (2, "from"), (3, "to")].map(|(n, p)| cluster.key_on(n, p));
+    let [saved, from, to] =
+        [(2, "kept"), (2, "from"), (3, "to")].map(|(n, p)| cluster.key_on(n, p));
     let (mut one, mut two) = (cluster.connect(1), cluster.connect(2));
     let begun = Instant::now();
-    for key in [&kept, &from] {
+    for key in [&saved, &from] {
         assert_eq!(two.call(&format!("SET {key} x PX {LONG_MS}")), "OK");
     }
     assert_eq!(one.call("MULTI"), "OK");
-    for line in [format!("GET {kept}"), format!("PTTL {kept}"), format!("RENAME {from} {to}")] {
+    for line in [format!("GET {saved}"), format!("PTTL {saved}"), format!("RENAME {from} {to}")] {
         assert_eq!(one.call(&line), "QUEUED");
     }
     let ended = one.call("EXEC");
@@ -215,18 +216,18 @@ fn expiry_uses_the_clock_of_the_keys_leader() {
     let left = ended.split(' ').nth(1).and_then(|left| left.parse().ok()).expect("a time");
     assert_ttl_elapsed(left, begun, 1_000);
     // A key that is renamed to another leader's partition keeps its remaining TTL.
-    let left = two.call(&format!("PTTL {to}")).parse().expect("it lives");
+    let left = two.call(&format!("PTTL {to}")).parse().expect("the key has not expired");
     assert_ttl_elapsed(left, begun, 1_000);
-    assert_eq!(one.call(&format!("MSETNX {kept} y {from} y")), "0");
-    assert_eq!(two.call(&format!("GET {kept}")), "\"x\"");
+    assert_eq!(one.call(&format!("MSETNX {saved} y {from} y")), "0");
+    assert_eq!(two.call(&format!("GET {saved}")), "\"x\"");
     // A TTL set through the coordinator counts from the clock of the key's leader.
     assert_eq!(one.call("MULTI"), "OK");
-    for line in [format!("PEXPIRE {kept} {LONG_MS}"), format!("RENAME {to} {from}")] {
+    for line in [format!("PEXPIRE {saved} {LONG_MS}"), format!("RENAME {to} {from}")] {
         assert_eq!(one.call(&line), "QUEUED");
     }
     let begun = Instant::now();
     assert_eq!(one.call("EXEC"), "[1 OK]");
-    let left = two.call(&format!("PTTL {kept}")).parse().expect("it lives");
+    let left = two.call(&format!("PTTL {saved}")).parse().expect("the key has not expired");
     assert_ttl_elapsed(left, begun, 1_000);
 }
 

@@ -218,7 +218,7 @@ fn is_about(got: &str, seconds: &str) -> bool {
 fn every_command_at_every_node_for_keys_of_every_node() {
     let cluster = Cluster::start();
     let turns = turns();
-    assert!(turns.len() > 80, "the story was read");
+    assert!(turns.len() > 80, "the whole scenario was parsed");
     for (node, protocol) in
         cluster.ids().flat_map(|node| [(node, Protocol::Resp2), (node, Protocol::Resp3)])
     {
@@ -249,7 +249,7 @@ fn every_command_at_every_node_for_keys_of_every_node() {
                 let reply = reply.replace("'A'", &format!("'{a}'"));
                 let got = client.call(&words.join(" "));
                 if let Some(about) = reply.strip_prefix('~') {
-                    assert!(is_about(&got, about), "{got} is not about {about}: {words:?}");
+                    assert!(is_about(&got, about), "{got} is not close to {about}: {words:?}");
                     continue;
                 }
                 assert_eq!(got, reply, "{words:?} at node {node}, {protocol:?}");

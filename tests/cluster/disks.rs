@@ -21,7 +21,7 @@ fn generations(cluster: &Cluster, id: u16) -> Vec<u64> {
 fn lose_disk(cluster: &mut Cluster, id: u16) -> u64 {
     let before = generations(cluster, id);
     cluster.kill(id);
-    fs::remove_dir_all(cluster.data(id)).expect("the disk is lost");
+    fs::remove_dir_all(cluster.data(id)).expect("the data directory is removed");
     // A generation can be the node's start time in seconds, so wait for the next second to get a
     // different one.
     let second = || SystemTime::now().duration_since(UNIX_EPOCH).expect("a time").as_secs();
@@ -46,7 +46,7 @@ fn wait_replaced(cluster: &Cluster, id: u16, generation: u64) {
         let of_partition = |line: &str| {
             let (_, rest) = line.split_once("partition ")?;
             let (partition, rest) = rest.split_once(": replicas ")?;
-            let (replicas, _) = rest.split_once(" vote")?;
+            let (replicas, _) = rest.split_once(" are now voters")?;
             replicas.split(", ").any(|id| id == replaced).then(|| partition.to_owned())
         };
         let replaced = |id| {
@@ -67,10 +67,10 @@ fn partitions_stay_available_through_repeated_disk_loss() {
         // Lose the disk again at different stages of the replacement: before it starts, while the
         // replica is a learner, and once it votes.
         let mut generation = 0;
-        for told in ["", "begins to learn", "vote", "vote"] {
+        for expected in ["", "added as a learner", "are now voters", "are now voters"] {
             let lost = lose_disk(cluster, 3);
-            if !told.is_empty() {
-                let words = format!("3.{lost} {told}");
+            if !expected.is_empty() {
+                let words = format!("3.{lost} {expected}");
                 eventually(&words, LONG, || any_log_contains(cluster, &words).then_some(()));
             }
             generation = lose_disk(cluster, 3);
@@ -117,16 +117,19 @@ fn lost_majority_is_recovered_from_one_replica() {
     cluster.ids().for_each(|id| cluster.kill(id));
     [2, 3].iter().for_each(|id| fs::remove_dir_all(cluster.data(*id)).expect("a lost disk"));
 
-    let (code, told, _) = recover(&["--lost", "2"]);
-    assert!(code == Some(0) && told.contains("nothing to do"), "{code:?} {told}");
-    let (code, told, error) = recover(&["--lost", "2,3"]);
+    let (code, stdout, _) = recover(&["--lost", "2"]);
+    assert!(code == Some(0) && stdout.contains("nothing to do"), "{code:?} {stdout}");
+    let (code, stdout, error) = recover(&["--lost", "2,3"]);
     assert!(code == Some(1) && error.contains("--accept-loss"), "{code:?} {error}");
-    assert_eq!(told.matches("vote no more").count(), usize::from(PARTITIONS), "{told}");
-    assert!(told.contains("lost for good"), "{told}");
-    let (code, told, error) = recover(&["--lost", "2,3", "--accept-loss"]);
-    assert!(code == Some(0) && told.contains("goes on alone"), "{code:?} {told} {error}");
-    let (code, told, _) = recover(&["--lost", "2,3", "--accept-loss"]);
-    assert!(code == Some(0) && told.contains("nothing to do"), "{code:?} {told}");
+    assert_eq!(stdout.matches("removed as voters").count(), usize::from(PARTITIONS), "{stdout}");
+    assert!(stdout.contains("lost permanently"), "{stdout}");
+    let (code, stdout, error) = recover(&["--lost", "2,3", "--accept-loss"]);
+    assert!(
+        code == Some(0) && stdout.contains("continues without nodes"),
+        "{code:?} {stdout} {error}"
+    );
+    let (code, stdout, _) = recover(&["--lost", "2,3", "--accept-loss"]);
+    assert!(code == Some(0) && stdout.contains("nothing to do"), "{code:?} {stdout}");
 
     // Node 1 serves alone, and then the other nodes rejoin as its replicas.
     cluster.spawn(1);
@@ -148,7 +151,7 @@ fn lost_majority_is_recovered_from_one_replica() {
 fn assert_survivors_accept_writes(cluster: &Cluster) {
     let keys = cluster.keys_everywhere("after", 8);
     let mut client = cluster.connect(2);
-    eventually("all partitions take writes", LONG, || client.mset_all(&keys, "after").ok());
+    eventually("all partitions accept writes", LONG, || client.mset_all(&keys, "after").ok());
     let found = cluster.connect(3).mget(&keys).expect("MGET");
     assert!(found.iter().all(|value| value.as_deref() == Some("after")), "{found:?}");
 }

@@ -57,8 +57,7 @@ fn keys() -> Vec<String> {
 #[track_caller]
 fn assert_data_intact(cluster: &Cluster, keys: &[String]) {
     for id in cluster.ids() {
-        let held =
-            eventually("everything is read", TIMEOUT, || cluster.connect(id).mget(keys).ok());
+        let held = eventually("all keys are read", TIMEOUT, || cluster.connect(id).mget(keys).ok());
         assert!(held.iter().all(|value| value.as_deref() == Some("last")), "node {id}: {held:?}");
     }
 }
@@ -69,9 +68,9 @@ fn a_second_process_on_a_directory_is_refused() {
     let other = Cluster::new(3);
     // Use different ports, but the same cluster name and data directory.
     let name = cluster.name().to_owned();
-    let own = other.data(1).parent().expect("a folder").to_owned();
+    let own = other.data(1).parent().expect("a directory").to_owned();
     let text = other.yaml(&name, 12);
-    let place = cluster.data(1).parent().expect("a folder").to_owned();
+    let place = cluster.data(1).parent().expect("a directory").to_owned();
     let text = text.replace(own.to_str().expect("UTF-8"), place.to_str().expect("UTF-8"));
     let file = other.write("cluster.yaml", &text);
     let args = ["--role", "node", "--id", "1", "--config", file.to_str().expect("UTF-8")];
@@ -102,14 +101,14 @@ fn another_clusters_or_nodes_directory_is_refused() {
 
     let (theirs, aside) = (cluster.data(2), cluster.data(9));
     for (from, to) in [(&mine, &aside), (&theirs, &mine), (&aside, &theirs)] {
-        fs::rename(from, to).expect("a directory that nobody uses");
+        fs::rename(from, to).expect("an unused directory");
     }
     cluster.spawn(1);
     let line = end(&mut cluster, 1);
     assert!(line.contains("belongs to node 2") && line.contains("node 1"), "{line}");
 
     for (from, to) in [(&theirs, &aside), (&mine, &theirs), (&aside, &mine)] {
-        fs::rename(from, to).expect("a directory that nobody uses");
+        fs::rename(from, to).expect("an unused directory");
     }
     cluster.start_all();
     assert_data_intact(&cluster, &keys);
@@ -127,7 +126,7 @@ fn a_flipped_bit_within_a_log_is_refused_and_the_file_named() {
     assert!(line.contains(path.to_str().expect("UTF-8")), "{path:?} in {line}");
     let offset = line.split(|c: char| !c.is_ascii_digit()).filter_map(|word| word.parse().ok());
     let near = |offset: usize| offset <= place && place < offset + 10_000;
-    assert!(offset.clone().any(near), "a byte about {place} in {line}");
+    assert!(offset.clone().any(near), "a byte offset near {place} in {line}");
 
     // The other nodes have all the data and serve it without node 2.
     for id in [1, 3] {
@@ -135,8 +134,9 @@ fn a_flipped_bit_within_a_log_is_refused_and_the_file_named() {
     }
     for id in [1, 3] {
         cluster.wait_ready(id);
-        let held =
-            eventually("a majority serves", TIMEOUT, || cluster.connect(id).mget(&keys).ok());
+        let held = eventually("a majority serves requests", TIMEOUT, || {
+            cluster.connect(id).mget(&keys).ok()
+        });
         assert!(held.iter().all(|value| value.as_deref() == Some("last")), "node {id}: {held:?}");
     }
     // Once the bit is repaired, node 2 starts with its existing data.
@@ -153,9 +153,9 @@ fn torn_log_tail_is_reported_and_truncated() {
     let end = written(&path);
     // Simulate a power failure during the last write, before it was synced.
     change(&path, |bytes| bytes[end - 3..end].fill(0));
-    fs::write(cluster.data(3).join("synced"), [0; 24]).expect("the note of the last sync");
+    fs::write(cluster.data(3).join("synced"), [0; 24]).expect("the sync marker file");
     cluster.start_all();
-    cluster.wait_log(3, &["log tail torn at byte", path.to_str().expect("UTF-8"), "cut"]);
+    cluster.wait_log(3, &["log tail torn at byte", path.to_str().expect("UTF-8"), "truncated"]);
     assert_data_intact(&cluster, &keys);
     let mut client = cluster.connect(3);
     client.mset_all(&keys, "last").expect("MSET");
@@ -171,13 +171,13 @@ fn log_without_its_synced_file_is_rejected() {
     let keys = keys();
     let mut cluster = written_and_killed(&keys);
     let note = cluster.data(3).join("synced");
-    let kept = fs::read(&note).expect("the note of the last sync");
-    fs::remove_file(&note).expect("it is lost");
+    let saved = fs::read(&note).expect("the sync marker file");
+    fs::remove_file(&note).expect("the file is removed");
     cluster.spawn(3);
     let line = end(&mut cluster, 3);
     let path = note.to_str().expect("UTF-8");
     assert!(line.contains(path) && line.contains("the file is missing"), "{line}");
-    fs::write(&note, kept).expect("it is put back");
+    fs::write(&note, saved).expect("the file is restored");
     cluster.start_all();
     assert_data_intact(&cluster, &keys);
 }
@@ -189,7 +189,7 @@ fn damage_to_the_last_synced_write_is_refused() {
     let mut cluster = written_and_killed(&keys);
     let path = segments(&cluster, 3).pop().expect("a segment");
     // Use the position in the `synced` file. The bytes after it depend on the timing of the kill.
-    let note = fs::read(cluster.data(3).join("synced")).expect("the note of the last sync");
+    let note = fs::read(cluster.data(3).join("synced")).expect("the sync marker file");
     let end = note[12..20].try_into().map(u64::from_le_bytes).expect("eight bytes") as usize;
     change(&path, |bytes| {
         bytes[end - 1] ^= 1;
@@ -198,8 +198,14 @@ fn damage_to_the_last_synced_write_is_refused() {
     cluster.spawn(3);
     let status = cluster.process(3).wait();
     assert_eq!(status.code(), Some(1), "{status}");
-    cluster
-        .wait_log(3, &["damaged at byte", "it was synced", "move the node's data directory away"]);
+    cluster.wait_log(
+        3,
+        &[
+            "damaged at byte",
+            "incomplete batch in synced data",
+            "move the node's data directory away",
+        ],
+    );
 }
 
 /// A small tmpfs that is unmounted when dropped. Mounting it requires privileges.
@@ -207,7 +213,7 @@ struct SmallTmpfs(PathBuf);
 
 impl SmallTmpfs {
     fn mount(at: &Path, size: &str) -> Option<SmallTmpfs> {
-        fs::create_dir_all(at).expect("a folder");
+        fs::create_dir_all(at).expect("a directory");
         let options = format!("size={size}");
         let status = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &options, "tmpfs"])
@@ -259,7 +265,7 @@ fn a_full_disk_stops_a_node_and_loses_nothing() {
                 cluster.process(id).exit_status()
             });
             let line = end(cluster, id);
-            for words in ["no room", "stopping"] {
+            for words in ["not enough disk space", "stopping"] {
                 assert!(line.contains(words), "{words} in {line}");
             }
             if id == 1 {
@@ -295,16 +301,16 @@ fn node_starts_on_a_full_disk_or_waits_for_space() {
             cluster.process(1).exit_status()
         });
         let line = end(cluster, 1);
-        assert!(line.contains("no room") && line.contains("stopping"), "{line}");
+        assert!(line.contains("not enough disk space") && line.contains("stopping"), "{line}");
     };
     fill(&mut cluster);
     cluster.spawn(1);
     cluster.wait_ready(1);
-    cluster.wait_log(1, &["no room", "the room set aside is used to start"]);
+    cluster.wait_log(1, &["not enough disk space", "starting with the reserved disk space"]);
     fill(&mut cluster);
 
     cluster.spawn(1);
-    cluster.wait_log(1, &["no room", "waiting for room"]);
+    cluster.wait_log(1, &["not enough disk space", "waiting for free disk space"]);
     // A waiting node can be stopped and restarted, and needs no other action once there is space.
     cluster.process(1).signal("TERM");
     assert!(cluster.process(1).wait().success());
@@ -313,7 +319,7 @@ fn node_starts_on_a_full_disk_or_waits_for_space() {
     small.grow("64m");
     cluster.wait_ready(1);
     let mut client = cluster.connect(1);
-    let value = eventually("what was written is there", TIMEOUT, || {
+    let value = eventually("acknowledged writes are readable", TIMEOUT, || {
         Some(client.call("STRLEN filler")).filter(|length| !length.starts_with('-'))
     });
     assert_eq!(value, "100000");

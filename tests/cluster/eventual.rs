@@ -26,7 +26,7 @@ fn versions_in(reply: &str) -> (String, BTreeSet<String>) {
 fn wait_converged(cluster: &Cluster, keys: &[String]) -> Vec<BTreeSet<String>> {
     let mut clients: Vec<Client> = cluster.ids().map(|id| cluster.connect(id)).collect();
     let lines: Vec<String> = keys.iter().map(|key| format!("V.GET {key}")).collect();
-    eventually("all copies hold the same", TIMEOUT, || {
+    eventually("all replicas converge", TIMEOUT, || {
         let mut held = clients.iter_mut().map(|client| {
             let replies = client.pipeline(&lines);
             replies.iter().map(|reply| versions_in(reply)).collect::<Vec<_>>()
@@ -151,7 +151,7 @@ fn replica_catches_up_after_downtime_or_disk_loss() {
     assert_eq!(held[..3], [set(["later"]), set(["two"]), set(["three"])]);
 
     cluster.kill(3);
-    fs::remove_dir_all(cluster.data(3)).expect("its disk is lost");
+    fs::remove_dir_all(cluster.data(3)).expect("the data directory is removed");
     cluster.start_all();
     assert_eq!(wait_converged(&cluster, &names), held);
     // Node 3 has a new writer ID, so its new writes are not mistaken for ones that the other
@@ -165,11 +165,11 @@ fn commands_that_need_a_total_order_are_rejected() {
     let cluster = Cluster::start_networked_of(3, EVENTUAL);
     let mut client = cluster.connect(2);
     for line in ["FLUSHDB", "SWAPDB 0 1"] {
-        assert!(client.call(line).contains("tables of mode eventual"), "{line}");
+        assert!(client.call(line).contains("eventual tables"), "{line}");
     }
     for line in ["INCR n", "SETNX n 1", "SET n 1 NX", "LPUSH n 1", "RENAME n m", "WATCH n"] {
         let reply = client.call(line);
-        assert!(reply.contains("tables of mode eventual do not have"), "{line}: {reply}");
+        assert!(reply.contains("not supported on eventual tables"), "{line}: {reply}");
     }
     assert_eq!(client.call("MSET a 1 b 2 c 3 d 4"), "OK");
     assert_eq!(client.call("DEL a b nosuch"), "2");
@@ -205,9 +205,9 @@ fn node_without_a_replica_forwards_to_a_live_one() {
     cluster.kill(3);
     // Wait until node 3 is known to be down, because a write sent to it earlier would have an
     // unknown outcome.
-    eventually("the others know", TIMEOUT, || {
-        let said = |id| cluster.status(id).map(|status| status["unreachable"].to_string());
-        [1, 2].iter().all(|id| said(*id).as_deref() == Some("[3]")).then_some(())
+    eventually("the other nodes detect the failure", TIMEOUT, || {
+        let unreachable = |id| cluster.status(id).map(|status| status["unreachable"].to_string());
+        [1, 2].iter().all(|id| unreachable(*id).as_deref() == Some("[3]")).then_some(())
     });
     all(&cluster, 1, "left");
     all(&cluster, 2, "alone");
@@ -239,8 +239,8 @@ tables: [ { index: 0, read: 2, write: 2 } ]";
     // replica.
     let replies =
         three.pipeline(&["GET key", "SET key alone", "V.GET key READ 1"].map(str::to_owned));
-    assert!(replies[0].starts_with("-NOREPLICAS 1 of the 2"), "{replies:?}");
-    assert!(replies[1].starts_with("-NOREPLICAS 1 of the 2"), "{replies:?}");
+    assert!(replies[0].starts_with("-NOREPLICAS only 1 of 2"), "{replies:?}");
+    assert!(replies[1].starts_with("-NOREPLICAS only 1 of 2"), "{replies:?}");
     assert!(replies[2].ends_with("\"alone\"]]"), "{replies:?}");
     cluster.network().heal();
     assert_eq!(wait_converged(&cluster, &["key".to_owned()]), [set(["alone", "without"])]);
@@ -253,11 +253,12 @@ fn crdt_values_merge_after_a_network_partition() {
 tables: [ { index: 0, conflict: merge } ]";
     let cluster = Cluster::start_networked_of(3, MERGING);
     let (mut one, mut three) = (cluster.connect(1), cluster.connect(3));
-    let looks = ["GET n", "SMEMBERS s", "HGETALL h", "GET text", "TYPE s", "SCARD s", "TTL n"];
+    let queries = ["GET n", "SMEMBERS s", "HGETALL h", "GET text", "TYPE s", "SCARD s", "TTL n"];
     let agree = |cluster: &Cluster| {
         let mut clients: Vec<Client> = cluster.ids().map(|id| cluster.connect(id)).collect();
-        eventually("all copies hold the same", TIMEOUT, || {
-            let mut shown = clients.iter_mut().map(|client| looks.map(|look| client.call(look)));
+        eventually("all replicas converge", TIMEOUT, || {
+            let mut shown =
+                clients.iter_mut().map(|client| queries.map(|query| client.call(query)));
             let first = shown.next()?;
             shown.all(|other| other == first).then_some(first)
         })
@@ -282,7 +283,7 @@ tables: [ { index: 0, conflict: merge } ]";
     assert_eq!(
         merged.remove(1).matches('"').count(),
         6,
-        "a, b and c: an addition that nobody had seen"
+        "a, b and c: a concurrent addition is preserved"
     );
     assert_eq!(merged[1..], ["[\"mail\" \"m\" \"n\" \"13\"]", "\"new\"", "set", "3", "-1"]);
 
@@ -305,9 +306,9 @@ tables: [ { index: 3, conflict: merge } ]";
     assert_eq!((client.call("SELECT 3"), client.call("INCRBY n 7")), ("OK".into(), "7".into()));
     assert_eq!(client.call("SADD s x y"), "2");
 
-    let folder = tempfile::TempDir::new().expect("a temporary folder");
-    let dir = folder.path().join("backup");
-    let dir = dir.to_str().expect("a path in UTF-8");
+    let temp_dir = tempfile::TempDir::new().expect("a temporary directory");
+    let dir = temp_dir.path().join("backup");
+    let dir = dir.to_str().expect("a UTF-8 path");
     admin_ok(&cluster, &["backup", dir]);
     let other = Cluster::start_networked_of(3, BOTH);
     admin_ok(&other, &["restore", dir]);
@@ -345,9 +346,9 @@ tables: [ { index: 1, conflict: merge }, { index: 2, mode: strong } ]";
         (Cluster::start_networked_of(1, FIRST), Cluster::start_networked_of(1, OTHER));
     let (mut from, mut to) = (first.connect(1), other.connect(1));
     assert_eq!(to.call("SET kept 1"), "OK");
-    let folder = tempfile::TempDir::new().expect("a temporary folder");
+    let temp_dir = tempfile::TempDir::new().expect("a temporary directory");
     let take = |name: &str| {
-        let dir = folder.path().join(name).to_str().expect("a path in UTF-8").to_owned();
+        let dir = temp_dir.path().join(name).to_str().expect("a UTF-8 path").to_owned();
         admin_ok(&first, &["backup", &dir]);
         dir
     };
@@ -388,7 +389,7 @@ fn status_reports_replication_lag() {
     let copies = |cluster: &Cluster| -> Option<Vec<serde_json::Value>> {
         let status = cluster.status(1)?;
         let replicas = status["replicas"].as_array()?;
-        let copies = replicas.iter().filter_map(|one| one["copies"].as_array());
+        let copies = replicas.iter().filter_map(|one| one["peer_replicas"].as_array());
         Some(copies.flatten().cloned().collect())
     };
     let sum = |copies: &[serde_json::Value], name: &str| -> u64 {
@@ -396,15 +397,15 @@ fn status_reports_replication_lag() {
     };
     cluster.network().isolate(1);
     (0..50).for_each(|n| assert_eq!(client.call(&format!("SET key:{n} {n}")), "OK"));
-    eventually("two copies are owed fifty keys", TIMEOUT, || {
+    eventually("fifty hints are queued for two replicas", TIMEOUT, || {
         let copies = copies(&cluster)?;
-        (sum(&copies, "keys_owed") == 100 && sum(&copies, "behind_ms") > 0).then_some(())
+        (sum(&copies, "queued_keys") == 100 && sum(&copies, "behind_ms") > 0).then_some(())
     });
     cluster.network().heal();
-    eventually("nothing is owed, and all were compared", TIMEOUT, || {
+    eventually("hinted handoff and anti-entropy finish", TIMEOUT, || {
         let copies = copies(&cluster)?;
         let compared = copies.iter().all(|copy| copy["compared_ms_ago"].is_u64());
-        (sum(&copies, "keys_owed") == 0 && compared).then_some(())
+        (sum(&copies, "queued_keys") == 0 && compared).then_some(())
     });
 }
 
@@ -418,9 +419,9 @@ tables: [ { index: 2, mode: eventual } ]";
     assert_eq!(client.call("SET key 1"), "OK");
     for line in ["COPY key other DB 2", "MOVE key 2"] {
         let reply = client.call(line);
-        assert!(reply.contains("between tables of mode eventual and others"), "{line}: {reply}");
+        assert!(reply.contains("between eventual tables and strong"), "{line}: {reply}");
         let replies = client.pipeline(&["MULTI", line, "EXEC"].map(str::to_owned));
-        assert!(replies[2].contains("between tables of mode eventual"), "{line}: {replies:?}");
+        assert!(replies[2].contains("between eventual tables"), "{line}: {replies:?}");
     }
     // Only `FLUSHALL` reaches all replicas, so no other command may clear or swap an eventual
     // table.
@@ -430,18 +431,18 @@ tables: [ { index: 2, mode: eventual } ]";
     ] {
         let replies =
             client.pipeline(&lines.iter().map(|line| (*line).to_owned()).collect::<Vec<_>>());
-        assert!(replies.concat().contains("mode eventual"), "{replies:?}");
+        assert!(replies.concat().contains("eventual tables"), "{replies:?}");
     }
     let reply =
         show(&client.query(&["EVAL", "redis.call('select', 2) return redis.call('flushdb')", "0"]));
-    assert!(reply.contains("mode eventual"), "{reply}");
+    assert!(reply.contains("eventual tables"), "{reply}");
     assert_eq!((client.call("INCR key"), client.call("SELECT 2")), ("2".into(), "OK".into()));
     let reply = show(&client.query(&["V.SET", "key", "", "x", "WRITE", "7"]));
-    assert!(reply.starts_with("-NOREPLICAS 3 of the 7"), "{reply}");
+    assert!(reply.starts_with("-NOREPLICAS only 3 of 7"), "{reply}");
     assert_eq!(client.call("GET key"), "\"x\"");
     // Together with its metadata, the value would exceed the maximum item size.
     for line in ["SETRANGE long 536870911 x", "SETBIT long 4294967295 1"] {
-        assert!(client.call(line).contains("64 MiB together"), "{line}");
+        assert!(client.call(line).contains("64 MiB in total"), "{line}");
     }
     assert_eq!(client.call("EXISTS long"), "0");
 }
@@ -450,16 +451,16 @@ tables: [ { index: 2, mode: eventual } ]";
 /// empty handoff queues.
 fn wait_for_anti_entropy(cluster: &Cluster) {
     let start = Instant::now();
-    eventually("all copies were compared", TIMEOUT, || {
+    eventually("anti-entropy finishes on all replicas", TIMEOUT, || {
         let is_done = |id: u16| {
             let elapsed = start.elapsed().as_millis() as u64;
             let status = cluster.status(id)?;
             let replicas = status["replicas"].as_array()?.iter();
-            let mut copies = replicas.filter_map(|one| one["copies"].as_array()).flatten();
+            let mut copies = replicas.filter_map(|one| one["peer_replicas"].as_array()).flatten();
             let is_recent = |ago: u64| ago < elapsed;
             copies
                 .all(|copy| {
-                    copy["keys_owed"] == 0
+                    copy["queued_keys"] == 0
                         && copy["compared_ms_ago"].as_u64().is_some_and(is_recent)
                 })
                 .then_some(())
@@ -574,7 +575,7 @@ fn tombstones_of_replaced_writers_are_collected() {
         wait_converged(&cluster, &names);
         cluster.kill(3);
         match loses_disk {
-            true => fs::remove_dir_all(cluster.data(3)).expect("its disk is lost"),
+            true => fs::remove_dir_all(cluster.data(3)).expect("the data directory is removed"),
             false => cluster.edit_identity(3, "boot", "another"),
         }
         cluster.start_all();
@@ -600,7 +601,7 @@ fn a_volume_snapshot_of_one_node_deletes_no_later_write() {
 
     cluster.kill(3);
     fs::remove_dir_all(cluster.data(3)).expect("the directory is removed");
-    fs::rename(snapshot, cluster.data(3)).expect("the snapshot is put back");
+    fs::rename(snapshot, cluster.data(3)).expect("the snapshot is restored");
     cluster.network().isolate(3);
     cluster.spawn(3);
     cluster.wait_ready(3);
@@ -624,9 +625,9 @@ tables: [ { index: 3, conflict: merge } ]";
         (["key".to_owned()], cluster.connect(1), cluster.connect(2));
     assert_eq!((client.call("SET key 1"), merging.call("SELECT 3")), ("OK".into(), "OK".into()));
     assert_eq!(merging.call("INCRBY n 7"), "7");
-    let folder = tempfile::TempDir::new().expect("a temporary folder");
-    let dir = folder.path().join("backup");
-    let dir = dir.to_str().expect("a path in UTF-8");
+    let temp_dir = tempfile::TempDir::new().expect("a temporary directory");
+    let dir = temp_dir.path().join("backup");
+    let dir = dir.to_str().expect("a UTF-8 path");
     admin_ok(&cluster, &["backup", dir]);
     assert_eq!((client.call("DEL key"), merging.call("DEL n")), ("1".into(), "1".into()));
     eventually("the tombstones are collected", TIMEOUT, || {

@@ -107,22 +107,22 @@ fn resumed_former_leader_serves_no_stale_reads() {
         let key = cluster.key_on(1, &format!("stale:{round}"));
         let mut one = cluster.connect(1);
         assert_eq!(one.call(&format!("SET {key} old")), "OK");
-        let leader = eventually("somebody leads", TIMEOUT, || cluster.current_leader(&key, 2));
-        let asker = leader % 3 + 1;
+        let leader = eventually("a leader is elected", TIMEOUT, || cluster.current_leader(&key, 2));
+        let requester = leader % 3 + 1;
         // Connect before the pause, so that the paused leader's own Sessions handle the requests.
         let mut leader_clients: Vec<Client> = (0..8).map(|_| cluster.connect(leader)).collect();
         leader_clients
             .iter_mut()
             .for_each(|client| assert_eq!(client.call(&format!("GET {key}")), "\"old\""));
         cluster.pause(leader);
-        let mut other = cluster.connect(asker);
+        let mut other = cluster.connect(requester);
         let value = format!("new:{round}");
         eventually("another node leads", TIMEOUT, || {
             (other.call(&format!("SET {key} {value}")) == "OK").then_some(())
         });
         // The requests wait in the paused leader's sockets.
         std::thread::scope(|scope| {
-            let asked: Vec<_> = leader_clients
+            let requests: Vec<_> = leader_clients
                 .iter_mut()
                 .enumerate()
                 .map(|(n, client)| {
@@ -135,8 +135,8 @@ fn resumed_former_leader_serves_no_stale_reads() {
                 .collect();
             std::thread::sleep(Duration::from_millis(50));
             cluster.resume(leader);
-            for asked in asked {
-                let (n, reply) = asked.join().expect("a client");
+            for requests in requests {
+                let (n, reply) = requests.join().expect("a client");
                 let is_valid = match n % 2 {
                     0 => reply.starts_with(&format!("\"{value}")) || reply.starts_with('-'),
                     _ => {
@@ -144,7 +144,7 @@ fn resumed_former_leader_serves_no_stale_reads() {
                             || reply.starts_with('-')
                     }
                 };
-                assert!(is_valid, "the sleeper answers {reply}");
+                assert!(is_valid, "the resumed node replied {reply}");
             }
         });
         cluster.wait_ready(leader);
@@ -158,7 +158,7 @@ fn a_leader_that_is_cut_off_neither_serves_nor_acknowledges() {
     let cluster = Cluster::start_networked();
     let key = cluster.key_on(1, "cut");
     assert_eq!(cluster.connect(1).call(&format!("SET {key} 0")), "OK");
-    let leader = eventually("somebody leads", TIMEOUT, || cluster.current_leader(&key, 2));
+    let leader = eventually("a leader is elected", TIMEOUT, || cluster.current_leader(&key, 2));
     let mut inside = cluster.connect(leader);
     let mut outside = cluster.connect(leader % 3 + 1);
     cluster.network().isolate(leader);
@@ -170,24 +170,24 @@ fn a_leader_that_is_cut_off_neither_serves_nor_acknowledges() {
         let reader = scope.spawn(move || {
             let mut seen = Vec::new();
             while cut.elapsed() < LONG {
-                let asked = Instant::now();
-                seen.push((asked, inside.call(&format!("GET {key}"))));
+                let sent_at = Instant::now();
+                seen.push((sent_at, inside.call(&format!("GET {key}"))));
             }
             seen
         });
-        let first = eventually("the majority goes on", TIMEOUT, || {
+        let first = eventually("the majority accepts writes", TIMEOUT, || {
             (outside.call(&format!("SET {key} 1")) == "OK").then(Instant::now)
         });
         println!("acknowledged by the majority {:?} after the cut", first - cut);
         let seen = reader.join().expect("a reader");
-        let late = seen.into_iter().filter(|(asked, reply)| *asked > first && reply == "\"0\"");
+        let late = seen.into_iter().filter(|(sent_at, reply)| *sent_at > first && reply == "\"0\"");
         late.collect::<Vec<_>>()
     });
     assert!(stale.is_empty(), "{} stale reads", stale.len());
     cluster.network().heal();
     let mut healed =
         Client::connect(cluster.ports(leader).client, Protocol::Resp2).expect("served");
-    eventually("the node that was cut off serves again", TIMEOUT, || {
+    eventually("the isolated node serves requests again", TIMEOUT, || {
         (healed.call(&format!("GET {key}")) == "\"1\"").then_some(())
     });
 }
@@ -203,7 +203,7 @@ fn gaps(rounds: usize, mut inject: impl FnMut(&mut Cluster, u16)) -> Vec<Duratio
         eventually("the key is written", TIMEOUT, || {
             (client.call(&format!("SET {key} x")) == "OK").then_some(())
         });
-        let victim = eventually("somebody leads", TIMEOUT, || cluster.current_leader(&key, 1));
+        let victim = eventually("a leader is elected", TIMEOUT, || cluster.current_leader(&key, 1));
         let mut client = cluster.connect(victim % 3 + 1);
         assert_eq!(client.call(&format!("SET {key} x")), "OK");
         let begun = Instant::now();
@@ -249,7 +249,7 @@ fn leader_shutdown_interrupts_writes_only_briefly() {
 /// leader. `repair` removes the fault after each round. The results are printed, because they depend
 /// on the machine.
 fn gaps_at_healthy_nodes(
-    what: &str,
+    label: &str,
     start: impl Fn() -> Cluster,
     mut inject: impl FnMut(&mut Cluster, u16),
     mut repair: impl FnMut(&mut Cluster, u16),
@@ -279,9 +279,9 @@ fn gaps_at_healthy_nodes(
                 }
                 Some("-UNKNOWN") => unknown += 1,
                 Some("-TRYAGAIN" | "-CLUSTERDOWN") => refused += 1,
-                _ => panic!("{what}: {reply}"),
+                _ => panic!("{label}: {reply}"),
             }
-            assert!(begun.elapsed() < TIMEOUT, "{what}: no write for {TIMEOUT:?}");
+            assert!(begun.elapsed() < TIMEOUT, "{label}: no write for {TIMEOUT:?}");
         }
         gaps.push(gap.max(last.elapsed()));
         repair(&mut cluster, victim);
@@ -289,12 +289,12 @@ fn gaps_at_healthy_nodes(
     }
     gaps.sort_unstable();
     println!(
-        "gaps, {what}, {rounds} rounds: median {:?}, longest {:?}, {unknown} unknown, {refused} \
+        "gaps, {label}, {rounds} rounds: median {:?}, longest {:?}, {unknown} unknown, {refused} \
          refused, {gaps:?}",
         gaps[gaps.len() / 2],
         gaps[gaps.len() - 1]
     );
-    assert!(gaps[gaps.len() - 1] < TIMEOUT / 2, "{what}: {gaps:?}");
+    assert!(gaps[gaps.len() - 1] < TIMEOUT / 2, "{label}: {gaps:?}");
 }
 
 #[test]
@@ -378,17 +378,17 @@ fn write_does_not_take_effect_after_its_unknown_reply() {
         eventually("the key is written", TIMEOUT, || {
             (client.call(&format!("SET {key} 0")) == "OK").then_some(())
         });
-        let victim = eventually("somebody leads", TIMEOUT, || cluster.current_leader(&key, 1));
+        let victim = eventually("a leader is elected", TIMEOUT, || cluster.current_leader(&key, 1));
         let healthy = victim % 3 + 1;
         let mut clients: Vec<Client> = (0..8).map(|_| cluster.connect(healthy)).collect();
         cluster.pause(victim);
         // These requests wait in the sockets of the paused leader.
         let replies: Vec<String> = std::thread::scope(|scope| {
-            let asked: Vec<_> = clients
+            let requests: Vec<_> = clients
                 .iter_mut()
                 .map(|client| scope.spawn(|| client.call(&format!("INCR {key}"))))
                 .collect();
-            asked.into_iter().map(|asked| asked.join().expect("a client")).collect()
+            requests.into_iter().map(|requests| requests.join().expect("a client")).collect()
         });
         let mut reader = cluster.connect(healthy);
         let read = eventually("the key is read", TIMEOUT, || {
@@ -399,7 +399,7 @@ fn write_does_not_take_effect_after_its_unknown_reply() {
         let later: usize = eventually("the key is read again", TIMEOUT, || {
             cluster.connect(victim).call(&format!("GET {key}")).trim_matches('"').parse().ok()
         });
-        assert_eq!(read, later, "executed after UNKNOWN was said: {replies:?}");
+        assert_eq!(read, later, "executed after an UNKNOWN reply: {replies:?}");
         let done = replies.iter().filter(|reply| reply.parse::<usize>().is_ok()).count();
         assert!(read >= done, "{read} of {done} acknowledged: {replies:?}");
     }

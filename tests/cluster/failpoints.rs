@@ -49,7 +49,7 @@ struct KeyGroup {
     /// Whether each `EXEC` could have a large reply, which forces the transaction to commit by a
     /// decision at the primary.
     has_large_reply: bool,
-    tale: WriteHistory,
+    attempts: WriteHistory,
 }
 
 /// The outcomes of a key group's transactions, by transaction number.
@@ -70,7 +70,7 @@ enum AttemptResult {
 
 impl KeyGroup {
     fn new(writer: u16, homes: &[u16], has_large_reply: bool) -> KeyGroup {
-        let keys = |what: &str| {
+        let keys = |prefix: &str| {
             let mut keys: Vec<String> = Vec::new();
             for &home in homes {
                 let fits = |key: &String| {
@@ -79,7 +79,7 @@ impl KeyGroup {
                         && keys.iter().all(|other| partition_of(other) != partition)
                 };
                 let homes: String = homes.iter().map(u16::to_string).collect();
-                let mut named = (0..).map(|n| format!("{what}:{writer}:{homes}:{n}"));
+                let mut named = (0..).map(|n| format!("{prefix}:{writer}:{homes}:{n}"));
                 keys.push(named.find(fits).expect("every partition has keys"));
             }
             keys
@@ -88,14 +88,14 @@ impl KeyGroup {
             set: keys("set"),
             appended: keys("appended"),
             has_large_reply,
-            tale: WriteHistory::default(),
+            attempts: WriteHistory::default(),
         }
     }
 
     /// Runs the next transaction, alternating between `MSET` and `EXEC`, and records its outcome.
     fn write(&mut self, client: &mut Client) -> AttemptResult {
-        let number = self.tale.next;
-        self.tale.next += 1;
+        let number = self.attempts.next;
+        self.attempts.next += 1;
         let reply = match number % 2 {
             0 => client.mset_all(&self.set, &number.to_string()),
             _ => append(client, &self.appended, number, self.has_large_reply),
@@ -115,8 +115,8 @@ impl KeyGroup {
             }
         };
         match fate {
-            AttemptResult::Done => self.tale.done.push(number),
-            AttemptResult::Unknown | AttemptResult::Broken => self.tale.unknown.push(number),
+            AttemptResult::Done => self.attempts.done.push(number),
+            AttemptResult::Unknown | AttemptResult::Broken => self.attempts.unknown.push(number),
             AttemptResult::Refused => {}
         }
         fate
@@ -125,28 +125,33 @@ impl KeyGroup {
     /// Asserts that the keys' values are consistent with the recorded outcomes. Returns an error if
     /// a read fails.
     fn check(&self, client: &mut Client) -> RedisResult<()> {
-        let tale = &self.tale;
+        let attempts = &self.attempts;
         let set = client.mget(&self.set)?;
-        assert!(set.windows(2).all(|two| two[0] == two[1]), "in part: {:?} {set:?}", self.set);
+        assert!(
+            set.windows(2).all(|two| two[0] == two[1]),
+            "partially applied: {:?} {set:?}",
+            self.set
+        );
         let set: Option<u64> = set[0].as_ref().map(|number| number.parse().expect("a number"));
-        let last = tale.done.iter().rev().find(|number| *number % 2 == 0);
+        let last = attempts.done.iter().rev().find(|number| *number % 2 == 0);
         let fits = set == last.copied()
-            || set.is_some_and(|set| tale.unknown.contains(&set) && Some(&set) > last);
-        assert!(fits, "{:?} hold {set:?}, and {last:?} was the last of {tale:?}", self.set);
+            || set.is_some_and(|set| attempts.unknown.contains(&set) && Some(&set) > last);
+        assert!(fits, "{:?} hold {set:?}, and {last:?} was the last of {attempts:?}", self.set);
 
         let appended = client.mget(&self.appended)?;
         let whole = appended.windows(2).all(|two| two[0] == two[1]);
-        assert!(whole, "in part: {:?} {appended:?}", self.appended);
+        assert!(whole, "partially applied: {:?} {appended:?}", self.appended);
         let list = appended[0].as_deref().unwrap_or_default();
         let held: Vec<u64> =
             list.split_terminator(',').map(|number| number.parse().expect("a number")).collect();
-        assert!(held.is_sorted_by(|a, b| a < b), "twice, or out of order: {held:?}");
-        let known = |number: &u64| tale.done.contains(number) || tale.unknown.contains(number);
+        assert!(held.is_sorted_by(|a, b| a < b), "duplicated or out of order: {held:?}");
+        let known =
+            |number: &u64| attempts.done.contains(number) || attempts.unknown.contains(number);
         let refused: Vec<&u64> = held.iter().filter(|number| !known(number)).collect();
-        assert!(refused.is_empty(), "{refused:?} were refused, and are there");
-        let done = tale.done.iter().filter(|number| *number % 2 == 1);
+        assert!(refused.is_empty(), "{refused:?} were rejected but applied");
+        let done = attempts.done.iter().filter(|number| *number % 2 == 1);
         let lost: Vec<&u64> = done.filter(|number| !held.contains(number)).collect();
-        assert!(lost.is_empty(), "{lost:?} were acknowledged, and are not in {held:?}");
+        assert!(lost.is_empty(), "{lost:?} were acknowledged but are not in {held:?}");
         Ok(())
     }
 }
@@ -199,7 +204,7 @@ fn write(
             client = Client::connect(port, Protocol::Resp2).ok();
         }
         let Some(connected) = &mut client else {
-            assert!(is_victim, "a node that was not to die is gone");
+            assert!(is_victim, "a node without a failpoint is unreachable");
             std::thread::sleep(Duration::from_millis(10));
             continue;
         };
@@ -207,7 +212,7 @@ fn write(
             AttemptResult::Done => drop(done.fetch_add(1, Ordering::Relaxed)),
             AttemptResult::Refused | AttemptResult::Unknown => {}
             AttemptResult::Broken => {
-                assert!(is_victim, "a node that was not to die has closed a connection");
+                assert!(is_victim, "a node without a failpoint closed a connection");
                 client = None;
             }
         }
@@ -241,13 +246,13 @@ fn crash_and_check(armed: &[(u16, &str)], homes: &[&[u16]], snapshots: bool) {
         }
         if snapshots {
             let enough = || (done.load(Ordering::Relaxed) >= 50).then_some(());
-            eventually("transactions are done", TIMEOUT, enough);
+            eventually("transactions commit", TIMEOUT, enough);
             // The node may crash before it replies.
             let _ = cluster.connect(VICTIM).query(&["CLUSTER", "SNAPSHOT"]);
         }
         for (node, point) in armed {
-            let what = format!("node {node} gets to {point}");
-            let status = eventually(&what, TIMEOUT, || cluster.process(*node).exit_status());
+            let description = format!("node {node} reaches {point}");
+            let status = eventually(&description, TIMEOUT, || cluster.process(*node).exit_status());
             assert_eq!(status.signal(), Some(9), "node {node} at {point}: {status}");
         }
         let died = Instant::now();
@@ -270,9 +275,11 @@ fn crash_and_check(armed: &[(u16, &str)], homes: &[&[u16]], snapshots: bool) {
         let mut client = cluster.connect(node);
         for family in families.iter_mut().flatten() {
             let left = || RECOVERY_TIMEOUT.saturating_sub(died.elapsed());
-            eventually("its keys are read", left(), || family.check(&mut client).ok());
+            eventually("the transaction's keys are readable", left(), || {
+                family.check(&mut client).ok()
+            });
             for _ in 0..2 {
-                eventually("its keys are written", left(), || {
+                eventually("the transaction's keys are writable", left(), || {
                     matches!(family.write(&mut client), AttemptResult::Done).then_some(())
                 });
             }
@@ -285,16 +292,16 @@ fn crash_and_check(armed: &[(u16, &str)], homes: &[&[u16]], snapshots: bool) {
     cluster.wait_for_leaders(VICTIM);
     cluster.wait_idle();
     check_replicas(&cluster, &families);
-    let tales = || families.iter().flatten().map(|family| &family.tale);
-    let done: usize = tales().map(|tale| tale.done.len()).sum();
-    let unknown: usize = tales().map(|tale| tale.unknown.len()).sum();
+    let tales = || families.iter().flatten().map(|family| &family.attempts);
+    let done: usize = tales().map(|attempts| attempts.done.len()).sum();
+    let unknown: usize = tales().map(|attempts| attempts.unknown.len()).sum();
     println!("{armed:?}: {done} done, {unknown} unknown, all free after {free:?}");
 }
 
 /// Checks that all replicas have applied the same entries, and that the data is correct with each
 /// node as leader.
 fn check_replicas(cluster: &Cluster, families: &[Vec<KeyGroup>]) {
-    eventually("all replicas have applied the same", TIMEOUT, || {
+    eventually("all replicas have the same applied index", TIMEOUT, || {
         let mut nodes = cluster.ids().map(|node| applied(cluster, node));
         let first = nodes.next()??;
         nodes.all(|other| other.as_ref() == Some(&first)).then_some(())
@@ -317,7 +324,7 @@ fn check_replicas(cluster: &Cluster, families: &[Vec<KeyGroup>]) {
         });
         let mut client = cluster.connect(leader);
         for family in families.iter().flatten() {
-            eventually("an answer", TIMEOUT, || family.check(&mut client).ok());
+            eventually("a reply", TIMEOUT, || family.check(&mut client).ok());
         }
     }
 }
@@ -429,8 +436,8 @@ fn at_every_step_of_the_formation() {
         let mut cluster = Cluster::new(3);
         cluster.arm(VICTIM, point);
         cluster.ids().for_each(|id| cluster.spawn(id));
-        let what = format!("node {VICTIM} gets to {point}");
-        eventually(&what, TIMEOUT, || cluster.process(VICTIM).exit_status());
+        let description = format!("node {VICTIM} reaches {point}");
+        eventually(&description, TIMEOUT, || cluster.process(VICTIM).exit_status());
         cluster.ids().for_each(|id| cluster.kill(id));
         cluster.start_all();
         for id in cluster.ids() {
@@ -461,7 +468,7 @@ fn invalid_failpoint_is_rejected() {
         let status = cluster.process(VICTIM).wait();
         assert_eq!(status.code(), Some(2), "{text}: {status}");
         let log = cluster.log(VICTIM);
-        assert!(log.contains(&format!("there is no failpoint '{text}'")), "{log}");
-        assert!(log.contains("prepare.logged"), "it says what there is: {log}");
+        assert!(log.contains(&format!("unknown failpoint '{text}'")), "{log}");
+        assert!(log.contains("prepare.logged"), "the error lists the valid failpoints: {log}");
     }
 }

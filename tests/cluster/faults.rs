@@ -37,7 +37,7 @@ fn written(client: &mut Client, key: &str) -> bool {
 /// Waits until the workload has completed `writes` more writes and `checks` more checks.
 pub fn wait_for_progress(progress: &Progress, writes: u64, checks: u64) {
     let before = progress.count();
-    eventually("the load goes on", TIMEOUT, || {
+    eventually("the load makes progress", TIMEOUT, || {
         let now = progress.count();
         (now.0 >= before.0 + writes && now.1 >= before.1 + checks).then_some(())
     });
@@ -131,7 +131,7 @@ fn long_command_delays_writes_without_a_leader_change() {
         };
         is_over.store(true, Ordering::Relaxed);
         let longest = writers.into_iter().map(|one| one.join().expect("every write is answered"));
-        assert!(longest.max() > Some(took / 4), "others had nothing to wait for");
+        assert!(longest.max() > Some(took / 4), "writes to other partitions were not delayed");
     });
     assert_eq!(terms(), before, "a leader has changed");
 }
@@ -160,7 +160,7 @@ fn broken_link_leaves_no_keys_locked_for_a_third_node() {
                     }
                 });
             }
-            eventually("the writers write", TIMEOUT, || {
+            eventually("the writers make progress", TIMEOUT, || {
                 (written.load(Ordering::Relaxed) > 20 * WRITERS).then_some(())
             });
             cluster.network().cut(2, 3, true);
@@ -174,7 +174,9 @@ fn broken_link_leaves_no_keys_locked_for_a_third_node() {
         });
         cluster.network().heal();
         let all = pairs.concat();
-        eventually("everything is read at node 2", TIMEOUT, || cluster.connect(2).mget(&all).ok());
+        eventually("all keys are readable at node 2", TIMEOUT, || {
+            cluster.connect(2).mget(&all).ok()
+        });
     }
     cluster.wait_idle();
 }
@@ -216,10 +218,10 @@ fn votes_reach_a_leader_that_was_elected_behind_a_cut() {
 fn a_killed_node_leaves_no_lock_and_nothing_is_missing() {
     let mut cluster = Cluster::start();
     let keys = cluster.keys_everywhere("killed", 2);
-    let kept = cluster.keys_everywhere("kept", 2);
+    let existing = cluster.keys_everywhere("kept", 2);
     let mut one = cluster.connect(1);
     let mut two = cluster.connect(2);
-    one.mset_all(&kept, "kept").unwrap();
+    one.mset_all(&existing, "kept").unwrap();
 
     let progress = Progress::default();
     let load = Load { progress: &progress, written: &keys, read: &keys, victim: Some(3) };
@@ -229,13 +231,13 @@ fn a_killed_node_leaves_no_lock_and_nothing_is_missing() {
         for round in 0..2 {
             cluster.kill(3);
             for client in [&mut one, &mut two] {
-                let values = eventually("everything is read without node 3", TIMEOUT, || {
-                    client.mget(&kept).ok()
+                let values = eventually("all keys are readable without node 3", TIMEOUT, || {
+                    client.mget(&existing).ok()
                 });
                 assert!(values.iter().all(|v| v.as_deref() == Some("kept")), "{values:?}");
             }
-            assert_all_writable(&cluster, &[1, 2], &kept);
-            eventually("MSET", TIMEOUT, || one.mset_all(&kept, "kept").ok());
+            assert_all_writable(&cluster, &[1, 2], &existing);
+            eventually("MSET", TIMEOUT, || one.mset_all(&existing, "kept").ok());
             wait_for_progress(&progress, 50, 50);
             cluster.spawn(3);
             cluster.wait_ready(3);
@@ -260,11 +262,11 @@ fn killed_unreplicated_node_leaves_no_lock_and_restarts_empty() {
     let survivors: Vec<String> =
         [cluster.keys_on(1, "killed", 2), cluster.keys_on(2, "killed", 2)].concat();
     let lost = cluster.key_on(3, "lost");
-    let kept = [cluster.key_on(1, "kept"), cluster.key_on(2, "kept")];
+    let existing = [cluster.key_on(1, "kept"), cluster.key_on(2, "kept")];
     let mut one = cluster.connect(1);
     let mut two = cluster.connect(2);
     assert_eq!(one.call(&format!("SET {lost} x")), "OK");
-    one.mset_all(&kept, "kept").unwrap();
+    one.mset_all(&existing, "kept").unwrap();
 
     let progress = Progress::default();
     let load = Load { progress: &progress, written: &keys, read: &survivors, victim: Some(3) };
@@ -279,10 +281,10 @@ fn killed_unreplicated_node_leaves_no_lock_and_restarts_empty() {
             });
             let reply = client.call(&format!("SET {lost} y"));
             assert!(reply.starts_with("-CLUSTERDOWN"), "{reply}");
-            let reply = client.call(&format!("MSET {lost} y {} y", kept[0]));
+            let reply = client.call(&format!("MSET {lost} y {} y", existing[0]));
             assert!(reply.starts_with("-CLUSTERDOWN"), "{reply}");
             // The rejected `MSET` had no effect.
-            let values = client.mget(&kept).unwrap();
+            let values = client.mget(&existing).unwrap();
             assert!(values.iter().all(|value| value.as_deref() == Some("kept")), "{values:?}");
         }
         // Readers are not blocked by the dead node's locks or prepared transactions.
@@ -300,10 +302,10 @@ fn killed_unreplicated_node_leaves_no_lock_and_restarts_empty() {
     let took = started.elapsed();
     assert!(took < Duration::from_secs(3), "admitted after {took:?}");
     for client in [&mut one, &mut two, &mut cluster.connect(3)] {
-        eventually("the new life of node 3 is reached", TIMEOUT, || {
+        eventually("the restarted node 3 is reachable", TIMEOUT, || {
             (client.call(&format!("GET {lost}")) == "nil").then_some(())
         });
-        let values = client.mget(&kept).unwrap();
+        let values = client.mget(&existing).unwrap();
         assert!(values.iter().all(|value| value.as_deref() == Some("kept")), "{values:?}");
     }
     assert_all_writable(&cluster, &[1, 2, 3], &keys);
@@ -391,5 +393,5 @@ fn locks_of_a_paused_coordinator_are_released_early() {
         });
         cluster.wait_ready(3);
     }
-    assert!(sooner > 0, "the keys of {ROUNDS} rounds were free only after the link was given up");
+    assert!(sooner > 0, "in {ROUNDS} rounds, keys were unlocked only after the link timed out");
 }

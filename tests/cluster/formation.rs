@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 fn wait_listening(cluster: &mut Cluster, id: u16, port: u16) {
     eventually(&format!("node {id} listens on {port}"), TIMEOUT, || {
         let ended = cluster.process(id).exit_status();
-        assert!(ended.is_none(), "node {id} ended: {ended:?}");
+        assert!(ended.is_none(), "node {id} exited: {ended:?}");
         (!is_free(port)).then_some(())
     });
 }
@@ -27,10 +27,10 @@ fn no_node_serves_until_all_nodes_have_joined() {
     early.write_all(b"GET x\r\n").unwrap();
     expect(&mut early, "-LOADING waiting for nodes 2, 3\r\n");
     wait_listening(&mut cluster, 1, ports.http);
-    let (status, body) = http(ports.http, "/health").expect("an answer");
+    let (status, body) = http(ports.http, "/health").expect("a reply");
     assert_eq!(status, 503, "{body}");
-    let told: serde_json::Value = serde_json::from_str(&body).expect("JSON");
-    assert_eq!(told["for"], serde_json::json!([2, 3]), "{body}");
+    let json: serde_json::Value = serde_json::from_str(&body).expect("JSON");
+    assert_eq!(json["waiting_for"], serde_json::json!([2, 3]), "{body}");
     cluster.wait_log(1, &["waiting for nodes 2, 3"]);
 
     cluster.spawn(2);
@@ -40,8 +40,8 @@ fn no_node_serves_until_all_nodes_have_joined() {
         eventually(&format!("node {id} waits for node 3 only"), TIMEOUT, || {
             let (status, body) = http(http_port, "/health")?;
             assert_eq!(status, 503, "node {id} serves without node 3: {body}");
-            let told: serde_json::Value = serde_json::from_str(&body).ok()?;
-            (told["for"] == serde_json::json!([3])).then_some(())
+            let json: serde_json::Value = serde_json::from_str(&body).ok()?;
+            (json["waiting_for"] == serde_json::json!([3])).then_some(())
         });
     }
     early.write_all(b"MSET a 1 b 2 c 3\r\n").unwrap();
@@ -102,7 +102,10 @@ fn power_failure_during_formation_is_not_treated_as_disk_loss() {
         for id in cluster.ids() {
             assert_eq!(cluster.connect(id).call("MGET a b c"), "[\"1\" \"2\" \"3\"]");
             let log = cluster.log(id);
-            assert!(!log.contains("rejoining"), "node {id} takes its disk for a new one: {log}");
+            assert!(
+                !log.contains("rejoining"),
+                "node {id} treats its data directory as new: {log}"
+            );
         }
     }
 }
@@ -135,7 +138,7 @@ fn assert_mismatched_node_is_rejected(
     cluster.wait_log(3, at_three);
     for id in [1, 2] {
         let status = health(cluster.ports(id).http);
-        assert_ne!(status, Some(200), "node {id} serves with a stranger in the cluster");
+        assert_ne!(status, Some(200), "node {id} serves despite a mismatched peer");
     }
 
     // With the correct configuration, node 3 is admitted without a restart of the other nodes.
@@ -184,7 +187,7 @@ fn sigterm_drains_replies_and_exits_with_zero() {
     // The one remaining node is not a majority.
     let mut third = cluster.connect(3);
     for key in [cluster.key_on(3, "near"), cluster.key_on(1, "far")] {
-        eventually("a minority serves nothing", TIMEOUT, || {
+        eventually("a minority serves no requests", TIMEOUT, || {
             third.call(&format!("GET {key}")).starts_with("-CLUSTERDOWN").then_some(())
         });
         let reply = third.call(&format!("SET {key} x"));
@@ -214,7 +217,9 @@ fn port_conflict_error_names_the_port() {
         let status = cluster.process(1).wait();
         let log = cluster.log(1);
         assert!(matches!(status.code(), Some(1..)), "{status}: {log}");
-        assert!(log.contains(&port.to_string()), "port {port} in {log}");
+        // The startup lines also list the port, so look only at the error.
+        let mut errors = log.lines().filter(|line| !line.contains("INFO"));
+        assert!(errors.any(|line| line.contains(&port.to_string())), "port {port} in {log}");
     }
 }
 
@@ -226,21 +231,21 @@ fn http_serves_health_status_metrics_and_throughput() {
         cluster.connect(id).mset_all(&keys, "x").unwrap();
         let port = cluster.ports(id).http;
         let json = |path: &str| -> serde_json::Value {
-            let (status, body) = http(port, path).expect("an answer");
+            let (status, body) = http(port, path).expect("a reply");
             assert_eq!(status, 200, "{path}: {body}");
             serde_json::from_str(&body).unwrap_or_else(|error| panic!("{path}: {error}: {body}"))
         };
         assert_eq!(json("/health")["status"], "ready");
         assert!(json("/status").is_object());
         assert!(json("/series").is_array() || json("/series").is_object());
-        let (status, metrics) = http(port, "/metrics").expect("an answer");
+        let (status, metrics) = http(port, "/metrics").expect("a reply");
         assert_eq!(status, 200);
         assert!(metrics.contains("# TYPE quorate_"), "{metrics}");
         for line in metrics.lines().filter(|line| !line.starts_with('#')) {
             let value = line.rsplit(' ').next().and_then(|value| value.parse::<f64>().ok());
             assert!(value.is_some(), "a sample line ends with its value: {line}");
         }
-        let (status, body) = http(port, "/nosuchpage").expect("an answer");
+        let (status, body) = http(port, "/nosuchpage").expect("a reply");
         assert_eq!(status, 404, "{body}");
     }
 }

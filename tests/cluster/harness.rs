@@ -53,13 +53,17 @@ pub fn binary() -> PathBuf {
 ///
 /// Panics if there is no value within `deadline`.
 #[track_caller]
-pub fn eventually<T>(what: &str, deadline: Duration, mut query: impl FnMut() -> Option<T>) -> T {
+pub fn eventually<T>(
+    description: &str,
+    deadline: Duration,
+    mut query: impl FnMut() -> Option<T>,
+) -> T {
     let begun = Instant::now();
     loop {
         if let Some(answer) = query() {
             return answer;
         }
-        assert!(begun.elapsed() < deadline, "not within {deadline:?}: {what}");
+        assert!(begun.elapsed() < deadline, "not within {deadline:?}: {description}");
         std::thread::sleep(POLL);
     }
 }
@@ -85,7 +89,7 @@ pub fn partition_of(key: &str) -> u16 {
 /// Returns the node that leads the partition of `key` in a healthy cluster, where each node leads a
 /// contiguous range of partitions.
 pub fn leader_of(key: &str, nodes: u16) -> u16 {
-    assert!(PARTITIONS.is_multiple_of(nodes), "all runs are of one length");
+    assert!(PARTITIONS.is_multiple_of(nodes), "all runs have the same length");
     partition_of(key) / (PARTITIONS / nodes) + 1
 }
 
@@ -181,7 +185,8 @@ impl Process {
 
     /// Returns whether the process has an open socket.
     pub fn has_socket(&self) -> bool {
-        let files = fs::read_dir(format!("/proc/{}/fd", self.child.id())).expect("its files");
+        let files = fs::read_dir(format!("/proc/{}/fd", self.child.id()))
+            .expect("the open files of the process");
         let mut targets = files.flatten().filter_map(|file| fs::read_link(file.path()).ok());
         targets.any(|target| target.to_string_lossy().starts_with("socket:"))
     }
@@ -208,7 +213,7 @@ impl Process {
     /// Waits for the process to exit, and returns its exit status.
     #[track_caller]
     pub fn wait(&mut self) -> ExitStatus {
-        eventually("the process ends", TIMEOUT, || self.exit_status())
+        eventually("the process exits", TIMEOUT, || self.exit_status())
     }
 
     /// Returns the resident memory of the process, in bytes.
@@ -227,7 +232,7 @@ impl Process {
     /// Returns a size from `/proc/PID/status`, in bytes.
     fn status_bytes(&self, field: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id()));
-        let status = status.expect("a process that runs");
+        let status = status.expect("a running process");
         let size = status.lines().find_map(|line| line.strip_prefix(field));
         let size = size.and_then(|size| size.trim().strip_suffix(" kB"));
         size.and_then(|size| size.parse::<u64>().ok()).expect("kibibytes") * 1024
@@ -235,7 +240,7 @@ impl Process {
 
     /// Returns the exit status, or `None` if the process is still running.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().expect("a child can be waited for")
+        self.child.try_wait().expect("the child's exit status")
     }
 }
 
@@ -249,8 +254,8 @@ impl Drop for Process {
 /// it does not exit in time, it is killed and the test fails.
 #[track_caller]
 pub fn run(args: &[&str]) -> (Option<i32>, String, String) {
-    let folder = TempDir::new().expect("a temporary folder");
-    let paths = ["out", "err"].map(|name| folder.path().join(name));
+    let dir = TempDir::new().expect("a temporary directory");
+    let paths = ["out", "err"].map(|name| dir.path().join(name));
     let [out, err] = [0, 1].map(|n| File::create(&paths[n]).expect("a file for the output"));
     let mut command = Command::new(binary());
     command.args(args).stdin(Stdio::null()).stdout(out).stderr(err);
@@ -274,7 +279,7 @@ pub struct Ports {
 /// A cluster of processes, each started with `--role node` and a generated `cluster.yaml`. Each
 /// node has its own data directory, which persists across restarts.
 pub struct Cluster {
-    folder: TempDir,
+    dir: TempDir,
     name: String,
     class: &'static str,
     ports: Vec<Ports>,
@@ -344,7 +349,7 @@ impl Cluster {
     pub fn start_behind_network(nodes: u16, class: &'static str, is_secure: bool) -> Cluster {
         let mut cluster = Cluster::new(nodes);
         cluster.class = class;
-        let [certs, file] = ["certs", "cluster.yaml"].map(|name| cluster.folder.path().join(name));
+        let [certs, file] = ["certs", "cluster.yaml"].map(|name| cluster.dir.path().join(name));
         let mut more = String::new();
         if is_secure {
             let made =
@@ -389,7 +394,7 @@ impl Cluster {
 
     fn started_with_clocks(self, ahead: [i64; 3]) -> Option<Cluster> {
         let mut cluster = self;
-        let library = cluster.folder.path().join("clock.so");
+        let library = cluster.dir.path().join("clock.so");
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/clock.c");
         let compiler = std::env::var_os("CC").unwrap_or_else(|| "cc".into());
         let made = Command::new(compiler)
@@ -419,12 +424,12 @@ impl Cluster {
         // Overwrite the file in place, because the node has memory-mapped it.
         let file =
             File::options().create(true).truncate(false).write(true).open(self.clock_file(id));
-        let mut file = file.expect("a file in a temporary folder");
-        file.write_all(&bytes).expect("room for three numbers");
+        let mut file = file.expect("a file in a temporary directory");
+        file.write_all(&bytes).expect("the clock file is written");
     }
 
     fn clock_file(&self, id: u16) -> PathBuf {
-        self.folder.path().join(format!("clock-{id}"))
+        self.dir.path().join(format!("clock-{id}"))
     }
 
     /// Allocates ports and writes `cluster.yaml`, but starts no process.
@@ -434,7 +439,7 @@ impl Cluster {
             .collect();
         let one = "{ mode: strong, replicas: 1, durability: sync }";
         let cluster = Cluster {
-            folder: TempDir::new().expect("a temporary folder"),
+            dir: TempDir::new().expect("a temporary directory"),
             name: format!("test-{}-{}", std::process::id(), ports[0].client),
             class: if nodes < 3 { one } else { REPLICATED },
             processes: ports.iter().map(|_| None).collect(),
@@ -473,7 +478,7 @@ impl Cluster {
 
     /// Returns the path of a node's data directory.
     pub fn data(&self, id: u16) -> PathBuf {
-        self.folder.path().join("data").join(format!("node-{id}"))
+        self.dir.path().join("data").join(format!("node-{id}"))
     }
 
     /// Overwrites an existing field in the `identity` file of a node's data directory, and updates
@@ -509,17 +514,17 @@ impl Cluster {
         }
         text += &format!("partitions: {partitions}\n");
         text += &format!("defaults: {}\n", self.class);
-        text += "arbiters: 2\n";
+        text += "threads: 2\n";
         // Keep log segments small: they are preallocated, and many clusters run in parallel.
         text += "replication: { segment: 4MiB }\n";
-        text += &format!("data: {:?}\n", self.folder.path().join("data"));
+        text += &format!("data: {:?}\n", self.dir.path().join("data"));
         text
     }
 
     /// Writes a file to the cluster's temporary directory and returns its path.
     pub fn write(&self, file: &str, text: &str) -> PathBuf {
-        let path = self.folder.path().join(file);
-        fs::write(&path, text).expect("a file in a temporary folder");
+        let path = self.dir.path().join(file);
+        fs::write(&path, text).expect("a file in a temporary directory");
         path
     }
 
@@ -535,17 +540,17 @@ impl Cluster {
 
     /// Starts a node without waiting for it to become ready.
     pub fn spawn(&mut self, id: u16) {
-        let own = self.folder.path().join(format!("node-{id}.yaml"));
-        let file = if own.exists() { own } else { self.folder.path().join("cluster.yaml") };
+        let own = self.dir.path().join(format!("node-{id}.yaml"));
+        let file = if own.exists() { own } else { self.dir.path().join("cluster.yaml") };
         self.spawn_with(id, &file);
     }
 
     /// Starts a node with the given configuration file.
     pub fn spawn_with(&mut self, id: u16, file: &Path) {
-        assert!(self.processes[usize::from(id) - 1].is_none(), "node {id} runs already");
-        let file = file.to_str().expect("a path in UTF-8");
+        assert!(self.processes[usize::from(id) - 1].is_none(), "node {id} is already running");
+        let file = file.to_str().expect("a UTF-8 path");
         let args = ["--role", "node", "--id", &id.to_string(), "--config", file];
-        let log = self.folder.path().join(format!("node-{id}.log"));
+        let log = self.dir.path().join(format!("node-{id}.log"));
         let (failpoint, clock) = (self.armed.remove(&id), self.clock_file(id));
         let mut environment = Vec::new();
         if let Some(point) = &failpoint {
@@ -562,11 +567,11 @@ impl Cluster {
     /// Starts a node after `prepare` has adjusted the command (see [`Process::start_customised`]).
     pub fn spawn_customised(&mut self, id: u16, prepare: impl FnOnce(&mut Command)) {
         let slot = &mut self.processes[usize::from(id) - 1];
-        assert!(slot.is_none(), "node {id} runs already");
-        let file = self.folder.path().join("cluster.yaml");
-        let file = file.to_str().expect("a path in UTF-8");
+        assert!(slot.is_none(), "node {id} is already running");
+        let file = self.dir.path().join("cluster.yaml");
+        let file = file.to_str().expect("a UTF-8 path");
         let args = ["--role", "node", "--id", &id.to_string(), "--config", file];
-        let log = self.folder.path().join(format!("node-{id}.log"));
+        let log = self.dir.path().join(format!("node-{id}.log"));
         *slot = Some(Process::start_customised(&args, &log, prepare));
     }
 
@@ -579,7 +584,7 @@ impl Cluster {
     /// Returns the process of a running node.
     #[track_caller]
     pub fn process(&mut self, id: u16) -> &mut Process {
-        self.processes[usize::from(id) - 1].as_mut().expect("the node runs")
+        self.processes[usize::from(id) - 1].as_mut().expect("the node is running")
     }
 
     /// Kills a node with `SIGKILL`, so it cannot notify clients or peers.
@@ -600,7 +605,7 @@ impl Cluster {
             // The state follows the thread name, which can contain any character, including `)`.
             stat.rsplit_once(')').is_none_or(|(_, rest)| rest.trim_start().starts_with('T'))
         };
-        eventually(&format!("node {id} stands still"), TIMEOUT, || {
+        eventually(&format!("node {id} is suspended"), TIMEOUT, || {
             let mut tasks = std::fs::read_dir(&tasks).ok()?.flatten();
             tasks.all(stopped).then_some(())
         });
@@ -617,7 +622,7 @@ impl Cluster {
         let port = self.ports(id).http;
         eventually(&format!("node {id} is ready"), TIMEOUT, || {
             if let Some(status) = self.process(id).exit_status() {
-                panic!("node {id} ended before it was ready: {status}");
+                panic!("node {id} exited before it was ready: {status}");
             }
             (http(port, "/health")?.1 == r#"{"status":"ready"}"#).then_some(())
         });
@@ -627,7 +632,7 @@ impl Cluster {
     #[track_caller]
     pub fn wait_for_leaders(&self, id: u16) {
         let mut client = self.connect(id);
-        eventually(&format!("every partition has a leader that node {id} knows"), TIMEOUT, || {
+        eventually(&format!("node {id} knows the leader of every partition"), TIMEOUT, || {
             client.call("DBSIZE").parse::<u64>().ok()
         });
     }
@@ -643,7 +648,7 @@ impl Cluster {
         let partition = u64::from(partition_of(key));
         let status = self.status(observer)?;
         let leads = |node: &&serde_json::Value| {
-            let mut led = node["leads"].as_array().into_iter().flatten();
+            let mut led = node["partitions_led"].as_array().into_iter().flatten();
             led.any(|one| one.as_u64() == Some(partition))
         };
         let leader = status["nodes"].as_array()?.iter().find(leads)?;
@@ -670,14 +675,14 @@ impl Cluster {
             let begun = Instant::now();
             let mut at_rest = || {
                 let now = self.status(id)?["now"].clone();
-                let open = ["active", "unsettled", "waiting"].map(|figure| {
+                let open = ["active", "unresolved", "waiting"].map(|figure| {
                     now[figure].as_u64().unwrap_or_else(|| panic!("no {figure} in {now}"))
                 });
-                last = format!("node {id}: active, unsettled, waiting: {open:?}");
+                last = format!("node {id}: active, unresolved, waiting: {open:?}");
                 (open == [0; 3]).then_some(())
             };
             while at_rest().is_none() {
-                assert!(begun.elapsed() < TIMEOUT, "not at rest within {TIMEOUT:?}: {last}");
+                assert!(begun.elapsed() < TIMEOUT, "not idle within {TIMEOUT:?}: {last}");
                 std::thread::sleep(POLL);
             }
         }
@@ -685,7 +690,7 @@ impl Cluster {
 
     /// Returns the node's log output so far.
     pub fn log(&self, id: u16) -> String {
-        let bytes = fs::read(self.folder.path().join(format!("node-{id}.log")));
+        let bytes = fs::read(self.dir.path().join(format!("node-{id}.log")));
         String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
     }
 
@@ -702,7 +707,7 @@ impl Cluster {
     /// Connects to a node with RESP2, retrying until the node listens.
     #[track_caller]
     pub fn connect(&self, id: u16) -> Client {
-        eventually("a node that serves", TIMEOUT, || {
+        eventually("a connection to the node", TIMEOUT, || {
             Client::connect(self.ports(id).client, Protocol::Resp2).ok()
         })
     }
@@ -809,7 +814,7 @@ impl Client {
     /// Calls `drop` for each invalidated key that arrives before the reply. An argument of `None`
     /// means that all keys are invalid.
     pub fn call_tracking(&mut self, words: &[&str], drop: &mut dyn FnMut(Option<&str>)) -> String {
-        self.input.0.write_all(&command(words).get_packed_command()).expect("it is sent");
+        self.input.0.write_all(&command(words).get_packed_command()).expect("the request is sent");
         loop {
             match self.receive() {
                 Ok(Value::Push { data, .. }) => match &data[..] {
@@ -828,7 +833,7 @@ impl Client {
 
     /// Sends one command without waiting. Use [`Client::next`] to read the reply.
     pub fn send<S: AsRef<str>>(&mut self, words: &[S]) {
-        self.input.0.write_all(&command(words).get_packed_command()).expect("it is sent");
+        self.input.0.write_all(&command(words).get_packed_command()).expect("the request is sent");
     }
 
     /// Sends one command and waits for its reply.
@@ -920,7 +925,7 @@ fn show_value(value: &Value) -> String {
 pub fn dial(port: u16) -> TcpStream {
     let stream = TcpStream::connect(("127.0.0.1", port)).expect("a listener");
     stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
-    stream.set_nodelay(true).expect("no delay");
+    stream.set_nodelay(true).expect("TCP_NODELAY is set");
     stream
 }
 
@@ -942,7 +947,7 @@ pub fn expect(stream: &mut TcpStream, expected: &str) {
 /// Returns the result of one read of up to 4096 bytes, blocking until data is available.
 pub fn read_some(stream: &mut TcpStream) -> String {
     let mut bytes = vec![0; 4096];
-    let read = read_retrying(stream, &mut bytes).expect("an answer");
+    let read = read_retrying(stream, &mut bytes).expect("a reply");
     String::from_utf8_lossy(&bytes[..read]).into_owned()
 }
 

@@ -52,7 +52,7 @@ fn request(
     let mut head = format!("{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n");
     head += &format!("content-length: {}\r\n", body.len());
     headers.iter().for_each(|(name, value)| head += &format!("{name}: {value}\r\n"));
-    stream.write_all(format!("{head}\r\n").as_bytes()).expect("a head is taken");
+    stream.write_all(format!("{head}\r\n").as_bytes()).expect("the request head is sent");
     // The server may respond and close before it has read the whole body.
     let _ = stream.write_all(body);
     let mut bytes = Vec::new();
@@ -107,9 +107,9 @@ impl Api {
         let (_, item) = paths.iter().find(|(form, _)| fits(form, path)).expect("a path");
         let responses = &item[method.to_ascii_lowercase()]["responses"];
         let response = self.resolve(&responses[answer.status.to_string()]);
-        assert!(response.is_object(), "{method} {path}: not described: {answer:?}");
+        assert!(response.is_object(), "{method} {path}: undocumented response: {answer:?}");
         let Some(contents) = response["content"].as_object() else {
-            assert!(answer.body.is_empty(), "{method} {path}: no body is described: {answer:?}");
+            assert!(answer.body.is_empty(), "{method} {path}: undocumented body: {answer:?}");
             return answer;
         };
         let kind = answer.header("content-type").split(';').next().unwrap_or_default();
@@ -134,7 +134,7 @@ impl Api {
     /// Returns the target of a `$ref`, or `value` itself if it is not a reference.
     fn resolve<'a>(&'a self, value: &'a Value) -> &'a Value {
         match value["$ref"].as_str().and_then(|reference| reference.strip_prefix('#')) {
-            Some(place) => self.description.pointer(place).expect("what is referred to"),
+            Some(place) => self.description.pointer(place).expect("the target of the reference"),
             None => value,
         }
     }
@@ -171,7 +171,7 @@ impl Api {
         if let (Some(fields), Some(known)) = (value.as_object(), schema["properties"].as_object()) {
             return fields.iter().find_map(|(name, value)| match known.get(name) {
                 Some(schema) => self.mismatch(schema, value),
-                None => Some(format!("{name} is not described")),
+                None => Some(format!("{name} is not in the schema")),
             });
         }
         let mut elements = value.as_array().filter(|_| schema["items"].is_object())?.iter();
@@ -191,7 +191,7 @@ fn routes_match_the_openapi_document() {
     let cluster = Cluster::start_in_memory_with(TABLES);
     let api = Api::of(&cluster, 2);
     assert_eq!(api.get("/put?key=user:7&value=Ada").status, 200);
-    let mut asked = 0;
+    let mut requests = 0;
     for (form, item) in api.description["paths"].as_object().expect("paths") {
         let mut example = form.clone();
         for parameter in item["parameters"].as_array().into_iter().flatten() {
@@ -220,7 +220,7 @@ fn routes_match_the_openapi_document() {
             let method = method.to_ascii_uppercase();
             let answer = api.send(&method, &path, headers.as_slice(), body.as_bytes());
             assert!((200..300).contains(&answer.status), "{method} {path}: {answer:?}");
-            asked += 1;
+            requests += 1;
         }
         let refused = request(api.port, "PATCH", &example, &[], b"");
         assert_eq!(refused.status, 405, "{example}: {refused:?}");
@@ -228,10 +228,10 @@ fn routes_match_the_openapi_document() {
         if allowed.contains("GET") {
             allowed.insert("HEAD".to_owned());
         }
-        let said = refused.header("allow").split(',').map(|method| method.trim().to_owned());
-        assert_eq!(said.collect::<BTreeSet<_>>(), allowed, "{example}");
+        let listed = refused.header("allow").split(',').map(|method| method.trim().to_owned());
+        assert_eq!(listed.collect::<BTreeSet<_>>(), allowed, "{example}");
     }
-    assert!(asked >= 10, "{asked} requests");
+    assert!(requests >= 10, "{requests} requests");
     assert_eq!(request(api.port, "GET", "/tables", &[], b"").status, 404);
 }
 
@@ -289,9 +289,9 @@ fn concurrent_siblings_are_all_returned_and_replaced() {
     }
     let both = api.get(path);
     assert_eq!(both.status, 300);
-    let (context, told) = (both.header(CONTEXT), both.json());
-    assert_eq!(told["context"], context);
-    let values = told["values"].as_array().expect("values").iter();
+    let (context, json) = (both.header(CONTEXT), both.json());
+    assert_eq!(json["context"], context);
+    let values = json["values"].as_array().expect("values").iter();
     let values: BTreeSet<String> = values.map(Value::to_string).collect();
     let expected = [("milk", "bWlsaw=="), ("bread", "YnJlYWQ=")];
     let expected = expected.map(|(text, base64)| json!({ "base64": base64, "text": text }));
@@ -312,7 +312,7 @@ fn concurrent_siblings_are_all_returned_and_replaced() {
     assert_eq!(api.send("DELETE", path, &[(CONTEXT, &context)], b"").status, 204);
     let gone = api.get(path);
     assert_eq!(gone.status, 404);
-    assert_ne!(gone.header(CONTEXT), "", "a deleted key has been seen");
+    assert_ne!(gone.header(CONTEXT), "", "a deleted key has a context");
 
     // Writes and reads can specify a quorum.
     let answer = api.send("PUT", &format!("{path}?write=3"), &[(CONTEXT, "")], b"tea");
@@ -329,7 +329,7 @@ fn concurrent_siblings_are_all_returned_and_replaced() {
     api.put(path, "jam");
     for id in cluster.ids() {
         let api = Api::of(&cluster, id);
-        eventually("every copy has it", TIMEOUT, || {
+        eventually("every replica has the value", TIMEOUT, || {
             let answer = api.get(path);
             (answer.status == 200 && answer.text() == "jam").then_some(())
         });
@@ -348,26 +348,38 @@ fn invalid_requests_get_descriptive_errors() {
     assert_eq!(client.call("RPUSH list a"), "1");
     let cases: [ErrorCase<'_>; 22] = [
         (409, "GET", "/tables/0/keys/list", &[], "WRONGTYPE"),
-        (404, "GET", "/tables/cart/keys/x", &[], "they are 0 to 15, carts, pages, likes"),
-        (404, "PUT", "/tables/16/keys/x", &[], "there is no table"),
-        (404, "DELETE", "/tables/+1/keys/x", &[], "there is no table"),
+        (404, "GET", "/tables/cart/keys/x", &[], "tables are 0 to 15, carts, pages, likes"),
+        (404, "PUT", "/tables/16/keys/x", &[], "unknown table"),
+        (404, "DELETE", "/tables/+1/keys/x", &[], "unknown table"),
         (400, "GET", "/tables/0/keys/50%", &[], "%25"),
-        (400, "GET", "/tables/0/keys/x?ttl=1", &[], "no parameter"),
+        (400, "GET", "/tables/0/keys/x?ttl=1", &[], "unknown parameter"),
         (400, "PUT", "/tables/0/keys/x?tll=1", &[], "try ttl"),
         (400, "PUT", "/tables/0/keys/x?ttl=soon", &[], "integer"),
         (400, "PUT", "/tables/0/keys/x?ttl=0", &[], "invalid expire time"),
-        (400, "PUT", "/tables/0/keys/x", &[(CONTEXT, "00")], "one value a key"),
-        (400, "DELETE", "/tables/likes/keys/x", &[(CONTEXT, "")], "one value a key"),
-        (400, "PUT", "/tables/carts/keys/x", &[(CONTEXT, "00")], "no context"),
-        (400, "DELETE", "/tables/carts/keys/x", &[(CONTEXT, "zz")], "no context"),
+        (400, "PUT", "/tables/0/keys/x", &[(CONTEXT, "00")], "one value per key"),
+        (400, "DELETE", "/tables/likes/keys/x", &[(CONTEXT, "")], "one value per key"),
+        (400, "PUT", "/tables/carts/keys/x", &[(CONTEXT, "00")], "invalid context"),
+        (400, "DELETE", "/tables/carts/keys/x", &[(CONTEXT, "zz")], "invalid context"),
         (400, "PUT", "/tables/carts/keys/x?ttl=1", &[(CONTEXT, "")], "ttl"),
-        (400, "GET", "/tables/0/keys/x?read=2", &[], "one value a key"),
+        (400, "GET", "/tables/0/keys/x?read=2", &[], "one value per key"),
         (400, "GET", "/tables/carts/keys/x?read=8", &[], "copies"),
-        (400, "PUT", "/tables/carts/keys/x?write=2", &[], "write goes with"),
+        (400, "PUT", "/tables/carts/keys/x?write=2", &[], "write parameter requires"),
         (400, "GET", "/get", &[], "/get?key=K"),
-        (403, "GET", "/put?key=k&value=v", &[("sec-fetch-site", "cross-site")], "another site"),
-        (403, "POST", "/put?key=k&value=v", &[("origin", "http://other")], "another site"),
-        (403, "GET", "/put?key=k&value=v", &[("referer", "http://x/localhost")], "another site"),
+        (
+            403,
+            "GET",
+            "/put?key=k&value=v",
+            &[("sec-fetch-site", "cross-site")],
+            "cross-site writes",
+        ),
+        (403, "POST", "/put?key=k&value=v", &[("origin", "http://other")], "cross-site writes"),
+        (
+            403,
+            "GET",
+            "/put?key=k&value=v",
+            &[("referer", "http://x/localhost")],
+            "cross-site writes",
+        ),
         (400, "POST", "/put?key=k", &[], "/put?key=K&value=V"),
     ];
     for (status, method, path, headers, why) in cases {
@@ -401,17 +413,17 @@ fn oversized_value_is_rejected_without_buffering() {
     let head = format!("PUT {path} HTTP/1.1\r\nhost: x\r\n");
     let mut stream = dial(api.port);
     let length = "content-length: 1000000000000\r\nconnection: close\r\n\r\n";
-    stream.write_all(format!("{head}{length}").as_bytes()).expect("a head is taken");
+    stream.write_all(format!("{head}{length}").as_bytes()).expect("the request head is sent");
     let answer = read_to_end(&mut stream);
     assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
 
     // A chunked body is rejected as soon as it exceeds the limit.
     let mut stream = dial(api.port);
     let chunked = "transfer-encoding: chunked\r\n\r\n";
-    stream.write_all(format!("{head}{chunked}").as_bytes()).expect("a head is taken");
+    stream.write_all(format!("{head}{chunked}").as_bytes()).expect("the request head is sent");
     let chunk = [b"100000\r\n".to_vec(), vec![b'x'; 1 << 20], b"\r\n".to_vec()].concat();
     let taken = (0..1000).take_while(|_| stream.write_all(&chunk).is_ok()).count();
-    assert!(taken < 100, "{taken} MiB were taken");
+    assert!(taken < 100, "{taken} MiB were accepted");
 
     let grown = cluster.process(1).peak_memory().saturating_sub(before);
     assert!(grown < 16 << 20, "{grown} bytes");
@@ -431,15 +443,15 @@ fn http_request_is_treated_as_a_client_command() {
 
     assert_eq!(client.call("CLIENT PAUSE 60000 WRITE"), "OK");
     let path = "/tables/0/keys/paused";
-    assert_eq!(api.get(path).status, 404, "reads go on");
+    assert_eq!(api.get(path).status, 404, "reads are still served");
     std::thread::scope(|scope| {
         let put = scope.spawn(|| api.put(path, "late"));
-        eventually("the write is held back", TIMEOUT, || {
+        eventually("the write is paused", TIMEOUT, || {
             client.call("INFO clients").contains("blocked_clients:1").then_some(())
         });
         assert_eq!(api.get(path).status, 404);
         assert_eq!(client.call("CLIENT UNPAUSE"), "OK");
-        put.join().expect("it goes on");
+        put.join().expect("the write resumes");
     });
     assert_eq!(api.get(path).text(), "late");
 

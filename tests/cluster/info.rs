@@ -51,7 +51,7 @@ fn info_reports_node_identity_and_uptime() {
     assert_eq!(led.iter().map(|led| led.parse::<u32>().unwrap()).sum::<u32>(), 12, "{led:?}");
 
     let begun = number(&mut clients[0], "server_time_usec");
-    eventually("the node gets older", TIMEOUT, || {
+    eventually("the uptime increases", TIMEOUT, || {
         (number(&mut clients[0], "uptime_in_seconds") >= 2.0).then_some(())
     });
     let later = number(&mut clients[0], "server_time_usec");
@@ -62,7 +62,7 @@ fn info_reports_node_identity_and_uptime() {
     cluster.kill(3);
     let mut client = cluster.connect(1);
     let mut other = cluster.connect(2);
-    eventually("the others lead all partitions", TIMEOUT, || {
+    eventually("the other nodes lead all partitions", TIMEOUT, || {
         let led = [&mut client, &mut other].map(|one| number(one, "quorate_partitions_led"));
         (led.iter().sum::<f64>() == 12.0).then_some(())
     });
@@ -94,7 +94,7 @@ fn info_reports_network_and_disk_activity() {
     for n in 0..6 {
         assert_eq!(client.call(&format!("SET large:{n} {value}")), "OK");
     }
-    eventually("the log's figures move", TIMEOUT, || {
+    eventually("the log statistics change", TIMEOUT, || {
         let now = log.each_ref().map(|name| number(&mut client, name));
         let appended = now[0] >= before[0] + 6.0 * value.len() as f64;
         let grown = size.map(|name| number(&mut client, name));
@@ -102,13 +102,13 @@ fn info_reports_network_and_disk_activity() {
         (appended && now[1] > before[1] && now[2] > before[2] && larger).then_some(())
     });
     for rate in ["instantaneous_input_kbps", "instantaneous_output_kbps"] {
-        eventually("a rate is seen", TIMEOUT, || {
+        eventually("a nonzero rate is reported", TIMEOUT, || {
             assert_eq!(client.call("GET large:0").len(), value.len() + 2);
             client.call(&format!("SET large:0 {value}"));
             (number(&mut client, rate) > 0.0).then_some(())
         });
     }
-    eventually("the kernel's time grows", TIMEOUT, || {
+    eventually("the system CPU time increases", TIMEOUT, || {
         client.call("PING");
         (number(&mut client, "used_cpu_sys") > cpu).then_some(())
     });
@@ -118,7 +118,7 @@ fn info_reports_network_and_disk_activity() {
 fn info_reports_transaction_statistics() {
     let mut cluster = Cluster::start();
     let keys = cluster.keys_everywhere("fare", 1);
-    let [a, b, c] = &keys[..] else { panic!("a key a node") };
+    let [a, b, c] = &keys[..] else { panic!("one key per node") };
     let mut client = cluster.connect(1);
     let figures = ["transactions_committed", "transaction_attempts_aborted"];
     let figures = figures.map(|name| format!("quorate_{name}"));
@@ -133,13 +133,13 @@ fn info_reports_transaction_statistics() {
     client.call(&format!("SET {b} 2"));
     client.call(&format!("SET {c} 2"));
     assert_eq!(client.call("EXEC"), "nil");
-    eventually("an attempt that was in vain is counted", TIMEOUT, || {
+    eventually("an aborted attempt is counted", TIMEOUT, || {
         (number(&mut client, &figures[1]) > aborted).then_some(())
     });
 
     // An older transaction wounds a younger one only if the keys have different leaders. On a busy
     // machine, one node may lead all of them for a while.
-    eventually("each key is led by a node of its own", TIMEOUT * 2, || {
+    eventually("each key has a different leader", TIMEOUT * 2, || {
         let led: Option<BTreeSet<u16>> =
             keys.iter().map(|key| cluster.current_leader(key, 1)).collect();
         (led?.len() == keys.len()).then_some(())
@@ -162,11 +162,13 @@ fn info_reports_transaction_statistics() {
             });
         }
     }
-    assert!(wounded(&cluster) > 0.0, "nobody gave way");
+    assert!(wounded(&cluster) > 0.0, "no transaction was wounded");
 
     // A paused node keeps a transaction from finishing, so other requests wait for its locks.
     let waiting = "quorate_requests_waiting_for_locks";
-    eventually("all have ended", TIMEOUT, || (number(&mut client, waiting) == 0.0).then_some(()));
+    eventually("all transactions have finished", TIMEOUT, || {
+        (number(&mut client, waiting) == 0.0).then_some(())
+    });
     cluster.pause(3);
     let done = std::sync::atomic::AtomicBool::new(false);
     let (mut writer, mut other) = (cluster.connect(1), cluster.connect(1));
@@ -188,6 +190,8 @@ fn info_reports_transaction_statistics() {
         cluster.resume(3);
         waited
     });
-    assert!(waited >= 1.0, "nobody waited");
-    eventually("nobody waits", TIMEOUT, || (number(&mut client, waiting) == 0.0).then_some(()));
+    assert!(waited >= 1.0, "no lock wait was counted");
+    eventually("no transaction is waiting", TIMEOUT, || {
+        (number(&mut client, waiting) == 0.0).then_some(())
+    });
 }

@@ -38,7 +38,7 @@ fn connect_to_each_worker(cluster: &Cluster, id: u16) -> [TcpStream; 2] {
 /// Writes to every partition, and then returns the partitions' terms.
 fn terms(cluster: &Cluster) -> Vec<u64> {
     let keys = cluster.keys_everywhere("term", 20);
-    eventually("all partitions take writes", TIMEOUT, || {
+    eventually("all partitions accept writes", TIMEOUT, || {
         cluster.connect(1).mset_all(&keys, "x").ok()
     });
     let status = cluster.status(1).expect("a status");
@@ -96,9 +96,9 @@ fn a_node_whose_workers_hang_is_replaced() {
     let key = cluster.key_led_by(2, "hung");
     let mut streams = connect_to_each_worker(&cluster, 2);
     streams.iter_mut().for_each(|stream| stream.write_all(b"ECHO hang\r\n").unwrap());
-    cluster.wait_log(1, &["node 2 does not answer"]);
+    cluster.wait_log(1, &["node 2 is not responding"]);
     let mut client = cluster.connect(1);
-    eventually("another node takes the write", TIMEOUT, || {
+    eventually("another node accepts the write", TIMEOUT, || {
         (client.call(&format!("SET {key} x")) == "OK").then_some(())
     });
 }

@@ -134,7 +134,7 @@ fn with_connection<T>(
     if client.is_none() {
         *client = Some(Client::connect(port, Protocol::Resp2)?);
     }
-    run(client.as_mut().expect("it was just made"))
+    run(client.as_mut().expect("the value was just created"))
 }
 
 /// Checks that all values are equal, and not older than the last value that this reader saw from
@@ -177,7 +177,7 @@ impl Running<'_, '_> {
         let joined = self.threads.into_iter().map(|thread| thread.join().expect("a load thread"));
         let violations: Vec<String> = joined.flatten().collect();
         let first = &violations[..violations.len().min(10)];
-        assert!(violations.is_empty(), "{} complaints, such as {first:#?}", violations.len());
+        assert!(violations.is_empty(), "{} violations, such as {first:#?}", violations.len());
     }
 }
 
@@ -192,7 +192,7 @@ fn background_threads_stop_when_the_test_panics() {
                     std::thread::yield_now();
                 }
             });
-            panic!("as planned");
+            panic!("the planned outcome");
         })
     });
     assert!(outcome.is_err());

@@ -94,7 +94,7 @@ impl Network {
                 [(ports.peer, true), (ports.client, false), (ports.http, false)]
             {
                 let listener = TcpListener::bind(("127.0.0.1", port)).expect("a free port");
-                listener.set_nonblocking(true).expect("a listener that can be asked");
+                listener.set_nonblocking(true).expect("a nonblocking listener");
                 let state = state.clone();
                 std::thread::spawn(move || state.listen(&listener, id, port, is_peer_port));
             }

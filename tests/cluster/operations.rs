@@ -12,7 +12,7 @@ use std::thread;
 /// standard error.
 pub fn admin(cluster: &Cluster, words: &[&str]) -> (Option<i32>, String, String) {
     let file = cluster.write("admin-reads.txt", "").with_file_name("cluster.yaml");
-    let file = file.to_str().expect("a path in UTF-8").to_owned();
+    let file = file.to_str().expect("a UTF-8 path").to_owned();
     run(&[&["--role", "admin", "--config", &file], words].concat())
 }
 
@@ -52,13 +52,13 @@ fn status_reports_leaders_and_followers() {
             let followers = if one["role"] == "leader" { 2 } else { 0 };
             assert_eq!(one["followers"].as_array().map(Vec::len), Some(followers), "{one}");
         }
-        assert!(!status["moves"].as_array().expect("moves").is_empty());
+        assert!(!status["leader_changes"].as_array().expect("leader changes").is_empty());
     }
 
     cluster.kill(3);
-    eventually("the status tells of the lost node", TIMEOUT, || {
+    eventually("the status reports the lost node", TIMEOUT, || {
         let (code, out, err) = admin(&cluster, &["status"]);
-        (code == Some(1) && out.contains("silent") && err.contains("no answer from nodes 3"))
+        (code == Some(1) && out.contains("unreachable") && err.contains("no response from nodes 3"))
             .then_some(())
     });
 }
@@ -80,15 +80,15 @@ fn transferred_leadership_stays_on_its_target() {
 
     let mut client = cluster.connect(to);
     let refused = client.call("CLUSTER TRANSFER 0 9");
-    assert_eq!(refused, "-ERR there is no node 9");
+    assert_eq!(refused, "-ERR unknown node 9");
     let refused = client.call("CLUSTER TRANSFER x 1");
     assert_eq!(refused, "-ERR value is not an integer or out of range");
     let refused = client.call("CLUSTER TRANSFER 12 1");
-    assert_eq!(refused, "-ERR there is no partition 12: the last is 11");
+    assert_eq!(refused, "-ERR unknown partition 12: expected 0 to 11");
     for (partition, node, why) in [
-        ("0", "9", "there is no node 9: the nodes are 1, 2, 3"),
-        ("12", "1", "there is no partition 12: the last is 11"),
-        ("65535", "1", "there is no partition 65535: the last is 11"),
+        ("0", "9", "unknown node 9: the nodes are 1, 2, 3"),
+        ("12", "1", "unknown partition 12: the highest is 11"),
+        ("65535", "1", "unknown partition 65535: the highest is 11"),
     ] {
         let (code, _, err) = admin(&cluster, &["transfer-leader", partition, node]);
         assert_eq!((code, err), (Some(1), format!("quorate: {why}\n")));
@@ -101,7 +101,7 @@ fn transferred_leadership_stays_on_its_target() {
 fn clients_see_topology_and_durability_settings() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);
-    eventually("the facts are there", TIMEOUT, || {
+    eventually("the statistics are available", TIMEOUT, || {
         let info = client.call("INFO persistence");
         info.contains("quorate_log_syncs:").then_some(())
     });
@@ -176,13 +176,13 @@ fn check(cluster: &Cluster) {
 }
 
 fn path(path: &Path) -> &str {
-    path.to_str().expect("a path in UTF-8")
+    path.to_str().expect("a UTF-8 path")
 }
 
 #[test]
 fn a_backup_fits_a_cluster_of_another_size() {
-    let folder = tempfile::TempDir::new().expect("a temporary folder");
-    let dir = folder.path().join("backup");
+    let temp_dir = tempfile::TempDir::new().expect("a temporary directory");
+    let dir = temp_dir.path().join("backup");
     let cluster = Cluster::start();
     fill(&cluster);
     let out = admin_ok(&cluster, &["backup", path(&dir)]);
@@ -199,15 +199,15 @@ fn a_backup_fits_a_cluster_of_another_size() {
     let mut client = other.connect(1);
     assert_eq!(client.call("SET later z"), "OK");
     let (code, _, err) = admin(&other, &["restore", path(&dir)]);
-    assert!(code == Some(1) && err.contains("holds 306 keys: --force"), "{err}");
+    assert!(code == Some(1) && err.contains("holds 306 keys: use --force"), "{err}");
     admin_ok(&other, &["restore", path(&dir), "--force"]);
     check(&other);
 
     let image = dir.join("partition-0003.image");
-    let mut bytes = std::fs::read(&image).expect("an image");
+    let mut bytes = std::fs::read(&image).expect("a backup file");
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    std::fs::write(&image, bytes).expect("a damaged image");
+    std::fs::write(&image, bytes).expect("a corrupt backup file");
     let (code, _, err) = admin(&other, &["restore", path(&dir), "--force"]);
     assert!(code == Some(1) && err.contains("partition-0003.image is damaged"), "{err}");
     check(&other);
@@ -233,12 +233,12 @@ fn snapshots_are_made_on_request() {
 fn health_lists_unavailable_partitions() {
     let mut cluster = Cluster::start();
     let port = cluster.ports(1).http;
-    let health = || http(port, "/health").expect("an answer");
+    let health = || http(port, "/health").expect("a reply");
     cluster.kill(2);
     // Other nodes soon take over the partitions that node 2 led.
     eventually("the majority is ready", TIMEOUT, || (health().0 == 200).then_some(()));
     cluster.kill(3);
-    let body = eventually("nothing is served without a majority", TIMEOUT, || {
+    let body = eventually("no request is served without a majority", TIMEOUT, || {
         let (code, body) = health();
         let body: Json = serde_json::from_str(&body).expect("JSON");
         let all = body["partitions"].as_array().is_some_and(|lacking| lacking.len() == 12);
@@ -246,7 +246,7 @@ fn health_lists_unavailable_partitions() {
     });
     assert_eq!(body["status"], "unserved", "{body}");
     for lacking in body["partitions"].as_array().expect("partitions") {
-        assert!(lacking["why"].as_str().is_some_and(|why| !why.is_empty()), "{lacking}");
+        assert!(lacking["reason"].as_str().is_some_and(|why| !why.is_empty()), "{lacking}");
     }
     // The cluster becomes healthy again when the nodes restart.
     cluster.start_all();
@@ -302,8 +302,8 @@ fn backup_under_writes_is_consistent() {
     for number in 0..ACCOUNTS {
         assert_eq!(client.call(&format!("SET {} 100", account(number))), "OK");
     }
-    let folder = tempfile::TempDir::new().expect("a temporary folder");
-    let dirs = ["first", "second"].map(|name| folder.path().join(name));
+    let temp_dir = tempfile::TempDir::new().expect("a temporary directory");
+    let dirs = ["first", "second"].map(|name| temp_dir.path().join(name));
     let (stop, moved) = (AtomicBool::new(false), AtomicU64::new(0));
     thread::scope(|scope| {
         for node in cluster.ids() {
@@ -317,7 +317,7 @@ fn backup_under_writes_is_consistent() {
             assert_eq!(code, Some(0), "{out}{err}");
             assert!(out.starts_with("backed up 6030 keys"), "{out}");
             assert!(err.contains("backing up 6030 keys of 12 partitions"), "{err}");
-            eventually("money moves on", TIMEOUT, || {
+            eventually("transfers make progress", TIMEOUT, || {
                 (moved.load(Ordering::Relaxed) > before).then_some(())
             });
         }
@@ -366,7 +366,7 @@ fn backup_snapshot_needs_its_token_and_ends_on_leader_change() {
     assert_eq!(tokens.len(), 12);
     let mut others = cluster.connect(2);
     let busy = begin_backup(&mut others, NAMES[1]).expect_err("one at a time");
-    assert!(busy.starts_with("-TRYAGAIN another backup is under way"), "{busy}");
+    assert!(busy.starts_with("-TRYAGAIN another backup is in progress"), "{busy}");
 
     let pull = |client: &mut Client, token: &str, position: u64| {
         client.call(&format!("CLUSTER IMAGE 0 {token} {position}"))
@@ -378,12 +378,12 @@ fn backup_snapshot_needs_its_token_and_ends_on_leader_change() {
     assert!(pull(&mut client, other, 0).starts_with("-NOCOPY partition 0"), "no such token");
     assert!(pull(&mut client, &tokens[0], 1 << 40).starts_with("-NOCOPY partition 0"));
     for (words, error) in [
-        ("IMAGE 12 00 0", "ERR there is no such partition: they are 0 to 11"),
-        ("IMAGE x 00 0", "ERR there is no such partition: they are 0 to 11"),
+        ("IMAGE 12 00 0", "ERR invalid partition: expected 0 to 11"),
+        ("IMAGE x 00 0", "ERR invalid partition: expected 0 to 11"),
         ("IMAGE 0 what 0", "ERR value is not an integer or out of range"),
         ("BACKUP 00000000000000a1 SKIP", "ERR syntax error"),
         ("BACKUP 00000000000000a1 SKIP 16", "ERR DB index is out of range"),
-        ("BACKUP x", "ERR a backup's name is sixteen hexadecimal digits"),
+        ("BACKUP x", "ERR invalid backup name: expected 16 hexadecimal digits"),
     ] {
         assert_eq!(client.call(&format!("CLUSTER {words}")), format!("-{error}"));
     }
@@ -396,7 +396,7 @@ fn backup_snapshot_needs_its_token_and_ends_on_leader_change() {
 
     let from = (1..=3).find(|node| leader_status(&cluster, *node, 0).is_some()).expect("a leader");
     admin_ok(&cluster, &["transfer-leader", "0", &(from % 3 + 1).to_string()]);
-    eventually("the copy is gone", TIMEOUT, || {
+    eventually("the backup is released", TIMEOUT, || {
         pull(&mut client, &tokens[0], 0).starts_with("-NOCOPY partition 0").then_some(())
     });
     // After a release, another backup can start without waiting for the first to finish.
@@ -413,23 +413,23 @@ fn backup_snapshot_needs_its_token_and_ends_on_leader_change() {
 fn incomplete_backup_is_rejected() {
     let cluster = Cluster::start();
     fill(&cluster);
-    let folder = tempfile::TempDir::new().expect("a temporary folder");
-    let dir = folder.path().join("backup");
+    let temp_dir = tempfile::TempDir::new().expect("a temporary directory");
+    let dir = temp_dir.path().join("backup");
     admin_ok(&cluster, &["backup", path(&dir)]);
     let manifest = dir.join("manifest.json");
     let text = fs::read_to_string(&manifest).expect("a manifest");
 
     fs::remove_file(&manifest).expect("a manifest");
     let (code, _, err) = admin(&cluster, &["restore", path(&dir), "--force"]);
-    assert!(code == Some(1) && err.contains("not a finished backup"), "{err}");
+    assert!(code == Some(1) && err.contains("not a complete backup"), "{err}");
     let (code, _, err) = admin(&cluster, &["backup", path(&dir)]);
-    assert!(code == Some(1) && err.contains("a backup that was not finished"), "{err}");
+    assert!(code == Some(1) && err.contains("an incomplete backup"), "{err}");
 
     let mut json: Json = serde_json::from_str(&text).expect("JSON");
     json["backup"]["images"].as_array_mut().expect("images").pop();
     fs::write(&manifest, json.to_string()).expect("a manifest");
     let (code, _, err) = admin(&cluster, &["restore", path(&dir), "--force"]);
-    assert!(code == Some(1) && err.contains("its checksum differs"), "{err}");
+    assert!(code == Some(1) && err.contains("checksum mismatch"), "{err}");
     check(&cluster);
 }
 
@@ -438,8 +438,8 @@ fn incomplete_backup_is_rejected() {
 #[test]
 fn restore_survives_a_node_failure() {
     const KEYS: usize = 20_000;
-    let folder = tempfile::TempDir::new().expect("a temporary folder");
-    let dir = folder.path().join("backup");
+    let temp_dir = tempfile::TempDir::new().expect("a temporary directory");
+    let dir = temp_dir.path().join("backup");
     let mut first = Cluster::new(1);
     first.start_all();
     fill_with(&first, KEYS, 100);
@@ -447,7 +447,7 @@ fn restore_survives_a_node_failure() {
 
     let mut cluster = Cluster::start();
     let file = cluster.write("admin-reads.txt", "").with_file_name("cluster.yaml");
-    let [out, err] = ["out", "err"].map(|name| folder.path().join(name));
+    let [out, err] = ["out", "err"].map(|name| temp_dir.path().join(name));
     let args = ["--role", "admin", "--config", path(&file), "restore", path(&dir)];
     let mut restore = Process::start_with_outputs(
         &args,
@@ -463,7 +463,7 @@ fn restore_survives_a_node_failure() {
     let [out, err] = [out, err].map(|file| fs::read_to_string(file).expect("text"));
     assert!(status.success(), "{status}: {out}{err}");
     assert!(out.starts_with(&format!("restored {KEYS} keys")), "{out}");
-    eventually("every partition is led", TIMEOUT, || {
+    eventually("every partition has a leader", TIMEOUT, || {
         (client.call("DBSIZE") == KEYS.to_string()).then_some(())
     });
 }

@@ -28,7 +28,7 @@ fn first(stream: &mut TcpStream) -> Packet {
             return packet;
         }
         let mut piece = [0; 1024];
-        let read = read_retrying(stream, &mut piece).expect("more of it");
+        let read = read_retrying(stream, &mut piece).expect("the rest of the frame");
         assert!(read > 0, "the stream ended");
         buffer.extend_from_slice(&piece[..read]);
     }
@@ -41,7 +41,7 @@ fn accept_hello(listener: &TcpListener) -> (Hello, TcpStream) {
     stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     match first(&mut stream) {
         Packet::Hello(hello) => (hello, stream),
-        other => panic!("no introduction: {other:?}"),
+        other => panic!("expected a hello, got {other:?}"),
     }
 }
 
@@ -63,49 +63,53 @@ fn failed_handshakes_are_logged_with_their_reason() {
     // Node 1 has dialled a program that is not a node.
     let _ = dialled.write_all(b"\x05\0\0\0hello");
     let here = listener.local_addr().expect("an address").to_string();
-    cluster.wait_log(1, &["cut off", &here, "for node 2", "a frame that is no packet"]);
+    cluster.wait_log(1, &["closed connection to node 2", &here, "malformed packet"]);
 
     let hello = Hello { node: NodeId(2), incarnation: Incarnation(7), ..own };
     let good = framed(&Packet::Hello(hello.clone()));
     let newer = framed(&Packet::Hello(Hello { version: hello.version + 1, ..hello.clone() }));
-    let stranger = framed(&Packet::Hello(Hello { node: NodeId(9), ..hello }));
+    let unknown_node = framed(&Packet::Hello(Hello { node: NodeId(9), ..hello }));
     let giant = u32::MAX.to_le_bytes().to_vec();
     let cases: [(&str, Vec<u8>, &[&str]); 9] = [
-        ("garbage", b"\x03\0\0\0abc".to_vec(), &["refused", "a frame that is no packet"]),
-        ("HTTP", b"GET / HTTP/1.1\r\n\r\n".to_vec(), &["refused", "introduction is too long"]),
-        ("too much", giant.clone(), &["refused", "introduction is too long"]),
-        ("no introduction", framed(&Packet::Ready), &["refused", "does not introduce itself"]),
-        ("a stranger", stranger, &["refused", "node 9 is not in the cluster file"]),
+        ("garbage", b"\x03\0\0\0abc".to_vec(), &["refused", "malformed packet"]),
+        ("HTTP", b"GET / HTTP/1.1\r\n\r\n".to_vec(), &["refused", "handshake is too long"]),
+        ("too much", giant.clone(), &["refused", "handshake is too long"]),
+        ("no introduction", framed(&Packet::Ready), &["refused", "sent no handshake"]),
+        ("an unknown node", unknown_node, &["refused", "node 9 is not in the cluster file"]),
         ("another version", newer, &["refused node 2 at 127.0.0.1", "speaks protocol version"]),
         (
             "garbage later",
             [&good[..], b"\x03\0\0\0xyz"].concat(),
-            &["cut off", "for node 2", "a frame that is no packet"],
+            &["closed connection", "to be node 2", "malformed packet"],
         ),
         (
             "too much later",
             [&good[..], &giant].concat(),
-            &["cut off", "for node 2", "a frame of 4294967295 bytes"],
+            &["closed connection", "to be node 2", "frame of 4294967295 bytes"],
         ),
-        ("twice", [&good[..], &good].concat(), &["cut off", "for node 2", "itself twice"]),
+        (
+            "twice",
+            [&good[..], &good].concat(),
+            &["closed connection", "to be node 2", "second handshake"],
+        ),
     ];
-    for (what, bytes, told) in cases {
+    for (case, bytes, expected_log) in cases {
         let mut stream = dial(port);
         let from = stream.local_addr().expect("an address").to_string();
-        stream.write_all(&bytes).expect("it is listened to");
+        stream.write_all(&bytes).expect("the node accepts the connection");
         // The node closes the connection.
         read_to_end(&mut stream);
         // A node with another version reconnects repeatedly from different ports, so the log omits
         // the port.
-        let from = if what == "another version" { "127.0.0.1" } else { &from };
-        cluster.wait_log(1, &[told, &[from]].concat());
+        let from = if case == "another version" { "127.0.0.1" } else { &from };
+        cluster.wait_log(1, &[expected_log, &[from]].concat());
     }
     // The invalid connections do not prevent node 1 from linking with the real node 2.
     close(listener);
     drop(dialled);
     cluster.spawn(2);
     cluster.wait_ready(1);
-    cluster.wait_log(1, &["linked with node 2"]);
+    cluster.wait_log(1, &["connected to node 2"]);
 }
 
 /// Captures the `Hello` packets of the other two nodes by killing node `away` and listening on its
@@ -145,10 +149,14 @@ fn forgeries(known: &Hello, claimed: NodeId) -> Vec<Vec<u8>> {
         Packet::Refused,
     ];
     let words: Vec<Vec<u8>> = packets.iter().map(framed).collect();
-    for life in [0, known.incarnation.0, known.incarnation.0 + 1, u64::MAX] {
+    for claimed_incarnation in [0, known.incarnation.0, known.incarnation.0 + 1, u64::MAX] {
         for nonce in [0, known.nonce] {
-            let hello =
-                Hello { node: claimed, incarnation: Incarnation(life), nonce, ..known.clone() };
+            let hello = Hello {
+                node: claimed,
+                incarnation: Incarnation(claimed_incarnation),
+                nonce,
+                ..known.clone()
+            };
             let hello = framed(&Packet::Hello(hello));
             all.push([&hello[..], &words.concat()].concat());
             all.push(hello[..hello.len() - 3].to_vec());
@@ -175,11 +183,11 @@ fn unauthenticated_peer_breaks_no_link_and_learns_nothing() {
         cluster.ids().map(|id| cluster.log(id).matches("lost node").count()).sum()
     };
     let lost_before = lost(&cluster);
-    let keys = cluster.keys_everywhere("stranger", 1);
+    let keys = cluster.keys_everywhere("forged", 1);
     let ports: Vec<u16> = cluster.ids().map(|id| cluster.ports(id).peer).collect();
-    let said = AtomicUsize::new(0);
+    let sent_count = AtomicUsize::new(0);
     let all: usize = std::thread::scope(|scope| {
-        let stranger = scope.spawn(|| {
+        let forger = scope.spawn(|| {
             let mut all = 0;
             for (id, port) in (1..).zip(&ports) {
                 let Some(known) = hellos.iter().find(|hello| hello.node.0 != id) else { continue };
@@ -190,24 +198,24 @@ fn unauthenticated_peer_breaks_no_link_and_learns_nothing() {
                     let _ = stream.write_all(&bytes);
                     open.push(stream);
                     all += 1;
-                    said.store(all, Ordering::Relaxed);
+                    sent_count.store(all, Ordering::Relaxed);
                 }
             }
             all
         });
         let mut client = cluster.connect(1);
         let mut count = 0;
-        while !stranger.is_finished() || count < 50 {
+        while !forger.is_finished() || count < 50 {
             count += 1;
             for key in &keys {
                 assert_eq!(client.call(&format!("INCR {key}")), count.to_string());
             }
         }
-        stranger.join().expect("the stranger has said everything")
+        forger.join().expect("the forger has sent all its packets")
     });
-    assert_eq!(lost(&cluster), lost_before, "{all} forgeries cost a link");
+    assert_eq!(lost(&cluster), lost_before, "{all} forged handshakes dropped a link");
     for id in cluster.ids() {
-        assert!(cluster.process(id).exit_status().is_none(), "node {id} runs");
+        assert!(cluster.process(id).exit_status().is_none(), "node {id} is running");
     }
     // Every invalid `Hello` gets the same `Refused` packet, which reveals no details.
     let known = &hellos[0];
@@ -220,10 +228,12 @@ fn unauthenticated_peer_breaks_no_link_and_learns_nothing() {
         Hello { node: hellos[1].node, ..known.clone() },
     ] {
         let mut stream = dial(target);
-        stream.write_all(&framed(&Packet::Hello(hello.clone()))).expect("it is listened to");
-        let mut told = Vec::new();
-        stream.read_to_end(&mut told).expect("an answer");
-        assert_eq!(told, framed(&Packet::Refused), "{hello:?}");
+        stream
+            .write_all(&framed(&Packet::Hello(hello.clone())))
+            .expect("the node accepts the connection");
+        let mut received = Vec::new();
+        stream.read_to_end(&mut received).expect("a reply");
+        assert_eq!(received, framed(&Packet::Refused), "{hello:?}");
     }
 }
 
@@ -262,15 +272,15 @@ fn a_node_that_does_not_read_is_cut_off_and_memory_stays_bounded() {
     for stream in &mut streams {
         stream.write_all(request.as_bytes()).expect("the node reads");
     }
-    let line = cluster.wait_log(1, &["lost node 2", "it does not read", "limits.peer_queue"]);
+    let line = cluster.wait_log(1, &["lost node 2", "send queue is full", "limits.peer_queue"]);
     let waited: usize = line
-        .split("it does not read: ")
+        .split("send queue is full: ")
         .nth(1)
         .and_then(|rest| rest.split(' ').next()?.parse().ok())
-        .unwrap_or_else(|| panic!("no figure in {line:?}"));
+        .unwrap_or_else(|| panic!("no number in {line:?}"));
     assert!((16 << 20..(16 << 20) + 2 * VALUE).contains(&waited), "{line}");
     // From now on, requests fail immediately instead of being queued.
-    let mut client = Client::connect(port, Protocol::Resp2).expect("a node that serves");
+    let mut client = Client::connect(port, Protocol::Resp2).expect("a connection to the node");
     for _ in 0..200 {
         let refused = client.call(&format!("SET {key} {value}"));
         assert!(refused.contains("CLUSTERDOWN"), "{refused}");

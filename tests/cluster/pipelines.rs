@@ -18,7 +18,7 @@ fn draw(state: &mut u64, below: u64) -> u64 {
 }
 
 /// Generates a random command or transaction. Keys are placeholders such as `@1`.
-fn said(state: &mut u64) -> Vec<String> {
+fn random_commands(state: &mut u64) -> Vec<String> {
     let n = draw(state, 1000);
     let mut key = || format!("@{}", draw(state, KEYS));
     let [a, b, c] = [key(), key(), key()];
@@ -66,7 +66,7 @@ fn pipelined_transactions_match_sequential_execution() {
                 let mut stepwise: Client = cluster.connect(node % 3 + 1);
                 for round in 0..ROUNDS {
                     let mut state = (u64::from(node) << 32) + round + 1;
-                    let lines: Vec<String> = std::iter::repeat_with(|| said(&mut state))
+                    let lines: Vec<String> = std::iter::repeat_with(|| random_commands(&mut state))
                         .flatten()
                         .take(COMMANDS)
                         .collect();
@@ -84,8 +84,8 @@ fn pipelined_transactions_match_sequential_execution() {
                     for (place, line) in lines.iter().enumerate() {
                         let (got, expected) = (&together[place], &in_turn[place]);
                         let before = || -> String {
-                            let said = lines.iter().zip(together.iter().zip(&in_turn)).take(place);
-                            said.map(|(line, (got, other))| format!("{line}: {got} / {other}\n"))
+                            let earlier = lines.iter().zip(together.iter().zip(&in_turn)).take(place);
+                            earlier.map(|(line, (got, other))| format!("{line}: {got} / {other}\n"))
                                 .collect()
                         };
                         assert!(
@@ -126,7 +126,11 @@ fn waiting_transaction_delays_only_commands_on_its_keys() {
             (witness.call(&format!("GET {key}")) == "\"1\"").then_some(())
         });
     }
-    assert_eq!(witness.call(&format!("GET {}", there[2])), "nil", "it shares a key with the first");
+    assert_eq!(
+        witness.call(&format!("GET {}", there[2])),
+        "nil",
+        "the command shares a key with the first one"
+    );
     cluster.resume(3);
     let mut replies = BufReader::new(stream).lines().map(|line| line.unwrap());
     // If the pause was long, the node was declared dead and the first command failed.

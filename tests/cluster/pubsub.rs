@@ -19,7 +19,7 @@ fn subscriber(cluster: &Cluster, node: u16, topics: &str) -> Client {
 /// Waits for the next message and returns it as text.
 #[track_caller]
 fn next(client: &mut Client) -> String {
-    client.next(TIMEOUT).expect("a message comes")
+    client.next(TIMEOUT).expect("a message arrives")
 }
 
 #[test]
@@ -60,7 +60,9 @@ fn a_message_reaches_subscribers_on_every_node() {
 
     // A disconnected subscriber is no longer counted.
     drop(all);
-    eventually("nobody listens", TIMEOUT, || (client.call("PUBLISH news x") == "0").then_some(()));
+    eventually("no subscribers remain", TIMEOUT, || {
+        (client.call("PUBLISH news x") == "0").then_some(())
+    });
 }
 
 fn same(one: &str, other: &str) -> (String, String) {
@@ -72,7 +74,7 @@ fn same(one: &str, other: &str) -> (String, String) {
 #[test]
 fn messages_are_ordered_and_not_duplicated_under_faults() {
     let mut cluster = Cluster::start_networked();
-    let (stop, calm) = (AtomicBool::new(false), AtomicU64::new(0));
+    let (stop, stable_period) = (AtomicBool::new(false), AtomicU64::new(0));
     let ports: Vec<u16> = cluster.ids().map(|id| cluster.ports(id).client).collect();
     // The latest message number of each publisher, as sent and as received by each of the two
     // listeners.
@@ -82,34 +84,35 @@ fn messages_are_ordered_and_not_duplicated_under_faults() {
         let _stops = crate::harness::StopOnDrop(&stop);
         let listeners: Vec<_> = [(ports[0], &received[0]), (ports[1], &received[1])]
             .map(|(port, received)| {
-                let mut client = Client::connect(port, Protocol::Resp2).expect("it connects");
+                let mut client =
+                    Client::connect(port, Protocol::Resp2).expect("the client connects");
                 assert!(client.call("SUBSCRIBE news").contains("subscribe"));
                 scope.spawn(move || {
-                    let mut heard: Vec<(usize, u64)> = Vec::new();
+                    let mut delivered: Vec<(usize, u64)> = Vec::new();
                     while let Some(message) = client.next(TIMEOUT) {
                         let words: Vec<&str> = message.split('"').collect();
                         if words[5] == "end" {
                             break;
                         }
-                        let (from, number) = words[5].split_once(':').expect("it has a number");
+                        let (from, number) = words[5].split_once(':').expect("a sequence number");
                         let from: usize = from.parse().expect("a publisher");
                         let number = number.parse().expect("a number");
-                        heard.push((from, number));
+                        delivered.push((from, number));
                         received[from].store(number, Ordering::SeqCst);
                     }
-                    heard
+                    delivered
                 })
             })
             .into();
         let publishers: Vec<_> = (ports.iter().enumerate())
             .map(|(node, &port)| {
-                let (stop, calm, sent) = (&stop, &calm, &sent[node]);
+                let (stop, stable_period, sent) = (&stop, &stable_period, &sent[node]);
                 scope.spawn(move || {
                     // `due` holds the numbers published during a fault-free period, all of which
                     // must be delivered.
                     let (mut number, mut client, mut due) = (0, None, BTreeSet::new());
                     while !stop.load(Ordering::Relaxed) {
-                        let phase = calm.load(Ordering::SeqCst);
+                        let phase = stable_period.load(Ordering::SeqCst);
                         let connected = client
                             .get_or_insert_with(|| Client::connect(port, Protocol::Resp2).ok());
                         let Some(connection) = connected else {
@@ -122,7 +125,7 @@ fn messages_are_ordered_and_not_duplicated_under_faults() {
                         let words = ["PUBLISH", "news", &format!("{node}:{number}")];
                         if connection.query(&words).is_err() {
                             client = None;
-                        } else if phase % 2 == 1 && calm.load(Ordering::SeqCst) == phase {
+                        } else if phase % 2 == 1 && stable_period.load(Ordering::SeqCst) == phase {
                             due.insert(number);
                         }
                         thread::sleep(Duration::from_millis(1));
@@ -141,62 +144,69 @@ fn messages_are_ordered_and_not_duplicated_under_faults() {
                 pairs.all(|(last, wanted)| last.load(Ordering::SeqCst) >= wanted).then_some(())
             });
         };
-        let settle = |cluster: &Cluster| {
+        let wait_subscribed = |cluster: &Cluster| {
             // Every worker thread knows both subscribers. Connections go to the threads in turn.
-            eventually("the registries are whole", TIMEOUT, || {
-                let asked = cluster.ids().flat_map(|id| [id; 4]);
-                let mut counts = asked.map(|id| cluster.connect(id).call("PUBSUB NUMSUB news"));
+            eventually("the subscription tables are complete", TIMEOUT, || {
+                let nodes = cluster.ids().flat_map(|id| [id; 4]);
+                let mut counts = nodes.map(|id| cluster.connect(id).call("PUBSUB NUMSUB news"));
                 counts.all(|count| count == "[\"news\" 2]").then_some(())
             });
             // NUMSUB also counts the subscribers of an unreachable node. Only a delivery proves
             // that a link is up again.
             wait_for_messages(1);
-            calm.fetch_add(1, Ordering::SeqCst);
+            stable_period.fetch_add(1, Ordering::SeqCst);
             // The checked period lasts 500 ms, and longer if a slow machine has published little.
             thread::sleep(Duration::from_millis(500));
             wait_for_messages(50);
-            calm.fetch_add(1, Ordering::SeqCst);
+            stable_period.fetch_add(1, Ordering::SeqCst);
             // Messages arrive in order, so none of this period is in flight at the next fault.
             wait_for_messages(1);
         };
-        settle(&cluster);
+        wait_subscribed(&cluster);
         cluster.network().cut(1, 2, true);
         cluster.network().cut(2, 1, true);
         let lost = |id| {
             let stats = cluster.connect(id).call("INFO stats");
-            let (_, rest) = stats.split_once("pubsub_messages_lost:").expect("it is counted");
+            let (_, rest) =
+                stats.split_once("pubsub_messages_lost:").expect("the message is counted");
             rest.split('\\').next().and_then(|count| count.parse::<u64>().ok()).expect("a number")
         };
         eventually("both nodes drop the link and count its messages as lost", TIMEOUT, || {
             (lost(1) > 0 && lost(2) > 0).then_some(())
         });
         cluster.network().heal();
-        settle(&cluster);
+        wait_subscribed(&cluster);
         cluster.pause(3);
         thread::sleep(Duration::from_secs(2));
         cluster.resume(3);
-        settle(&cluster);
+        wait_subscribed(&cluster);
         cluster.kill(3);
         thread::sleep(Duration::from_millis(500));
         cluster.spawn(3);
         cluster.wait_ready(3);
-        settle(&cluster);
+        wait_subscribed(&cluster);
         stop.store(true, Ordering::Relaxed);
 
         let due: Vec<BTreeSet<u64>> =
-            publishers.into_iter().map(|one| one.join().expect("it publishes")).collect();
+            publishers.into_iter().map(|one| one.join().expect("the publisher finishes")).collect();
         assert_eq!(cluster.connect(1).call("PUBLISH news end"), "2");
-        assert!(due.iter().all(|due| due.len() > 100), "little was published in calm times");
+        assert!(
+            due.iter().all(|due| due.len() > 100),
+            "too few messages were published between faults"
+        );
         for listener in listeners {
             let mut by_node: BTreeMap<usize, Vec<u64>> = BTreeMap::new();
-            for (from, number) in listener.join().expect("it listens") {
+            for (from, number) in listener.join().expect("the listener finishes") {
                 by_node.entry(from).or_default().push(number);
             }
             for (node, due) in due.iter().enumerate() {
-                let heard = &by_node[&node];
-                assert!(heard.is_sorted_by(|one, next| one < next), "doubled or out of order");
-                let heard: BTreeSet<u64> = heard.iter().copied().collect();
-                let missing: Vec<_> = due.difference(&heard).collect();
+                let delivered = &by_node[&node];
+                assert!(
+                    delivered.is_sorted_by(|one, next| one < next),
+                    "duplicated or out of order"
+                );
+                let delivered: BTreeSet<u64> = delivered.iter().copied().collect();
+                let missing: Vec<_> = due.difference(&delivered).collect();
                 assert!(missing.is_empty(), "of node {node}: {missing:?}");
             }
         }
@@ -221,9 +231,9 @@ fn keyspace_events_reach_subscribers_on_other_nodes() {
             .map(|(key, event)| format!("\"__keyspace@0__:{}\" \"{event}\"]", keys[*key]))
             .collect();
         while !missing.is_empty() {
-            let heard = next(&mut listener);
-            let place = missing.iter().position(|event| heard.ends_with(event));
-            missing.remove(place.unwrap_or_else(|| panic!("{line}: {heard}, not {missing:?}")));
+            let received = next(&mut listener);
+            let place = missing.iter().position(|event| received.ends_with(event));
+            missing.remove(place.unwrap_or_else(|| panic!("{line}: {received}, not {missing:?}")));
         }
     };
     let [a, b, c] = [&keys[0], &keys[1], &keys[2]];
@@ -238,7 +248,9 @@ fn keyspace_events_reach_subscribers_on_other_nodes() {
     cluster.kill(3);
     cluster.spawn(3);
     cluster.wait_ready(3);
-    eventually("it is told", TIMEOUT, || setting(&cluster, 3).contains("AKE").then_some(()));
+    eventually("a notification arrives", TIMEOUT, || {
+        setting(&cluster, 3).contains("AKE").then_some(())
+    });
 }
 
 /// A client caches each value that it reads until the key is invalidated. When a read returns, no
@@ -276,13 +288,13 @@ fn client_caches_are_never_stale() {
         }
         let (stop_reader, written, port) = (&stop, &written, ports[0]);
         let reader = scope.spawn(move || {
-            let mut client = Client::connect(port, Protocol::Resp3).expect("it connects");
+            let mut client = Client::connect(port, Protocol::Resp3).expect("the client connects");
             assert_eq!(client.call("CLIENT TRACKING ON"), "OK");
             let mut copies: BTreeMap<String, u64> = BTreeMap::new();
-            let (mut kept, mut checks) = (0, 0);
+            let (mut max_cached, mut checks) = (0, 0);
             for turn in 0_usize.. {
                 if stop_reader.load(Ordering::Relaxed) {
-                    return (kept, checks);
+                    return (max_cached, checks);
                 }
                 let before: Vec<u64> =
                     written.iter().map(|number| number.load(Ordering::SeqCst)).collect();
@@ -294,15 +306,15 @@ fn client_caches_are_never_stale() {
                     });
                 let Ok(value) = reply.parse::<u64>() else { continue };
                 for (copy, value) in &copies {
-                    let copy: usize = copy["copy:".len()..].parse().expect("a key of ours");
+                    let copy: usize = copy["copy:".len()..].parse().expect("a key of this test");
                     assert!(*value >= before[copy], "{copy} is {value}, and was {}", before[copy]);
                     checks += 1;
                 }
                 // Invalidations that follow this reply are processed during the next read.
                 copies.insert(format!("copy:{key}"), value);
-                kept = kept.max(copies.len());
+                max_cached = max_cached.max(copies.len());
             }
-            (kept, checks)
+            (max_cached, checks)
         });
         thread::sleep(Duration::from_secs(2));
         for _ in 0..2 {
@@ -322,8 +334,11 @@ fn client_caches_are_never_stale() {
         cluster.wait_ready(2);
         thread::sleep(Duration::from_secs(1));
         stop.store(true, Ordering::Relaxed);
-        let (kept, checks) = reader.join().expect("nothing is stale");
-        assert!(kept > KEYS / 4 && checks > 200, "{kept} copies at most, {checks} checks");
+        let (max_cached, checks) = reader.join().expect("no cached value is stale");
+        assert!(
+            max_cached > KEYS / 4 && checks > 200,
+            "at most {max_cached} cached values, {checks} checks"
+        );
     });
 }
 
@@ -349,9 +364,9 @@ fn messages_keep_their_order_across_worker_threads() {
     }
     drop(listeners);
     let mut clients: Vec<Client> = (0..8).map(|n| cluster.connect(1 + n % 3)).collect();
-    eventually("every arbiter knows that they have left", TIMEOUT, || {
-        let mut told = clients.iter_mut().map(|client| client.call("PUBSUB NUMSUB news"));
-        told.all(|count| count == "[\"news\" 0]").then_some(())
+    eventually("every worker has removed the subscribers", TIMEOUT, || {
+        let mut replies = clients.iter_mut().map(|client| client.call("PUBSUB NUMSUB news"));
+        replies.all(|count| count == "[\"news\" 0]").then_some(())
     });
 }
 
@@ -362,7 +377,7 @@ fn cached_keys_are_invalidated_once_a_transaction_replies() {
     let cluster = Cluster::start();
     let keys = cluster.keys_everywhere("copy", 2);
     let mut reader =
-        Client::connect(cluster.ports(1).client, Protocol::Resp3).expect("it connects");
+        Client::connect(cluster.ports(1).client, Protocol::Resp3).expect("the client connects");
     assert_eq!(reader.call("CLIENT TRACKING ON"), "OK");
     let mut writer = cluster.connect(2);
     let mget = format!("MGET {}", keys.join(" "));
@@ -381,7 +396,7 @@ fn cached_keys_are_invalidated_once_a_transaction_replies() {
         let pairs: Vec<String> = keys.iter().map(|key| format!("{key} {round}")).collect();
         assert_eq!(writer.call(&format!("MSET {}", pairs.join(" "))), "OK");
         old(&mut copies, "GET other");
-        assert!(copies.is_empty(), "round {round}: {copies:?} are kept");
+        assert!(copies.is_empty(), "round {round}: {copies:?} are still cached");
     }
 }
 
@@ -391,17 +406,17 @@ fn cached_keys_are_invalidated_once_a_transaction_replies() {
 fn a_million_patterns_are_refused() {
     let cluster = Cluster::start_in_memory();
     let mut hostile = cluster.connect(1);
-    let mut asked = 0;
+    let mut requests = 0;
     let refused = loop {
-        let patterns: Vec<String> = (0..100).map(|n| format!("*a*{:04}", asked + n)).collect();
-        asked += patterns.len();
+        let patterns: Vec<String> = (0..100).map(|n| format!("*a*{:04}", requests + n)).collect();
+        requests += patterns.len();
         let words: Vec<&str> =
             std::iter::once("PSUBSCRIBE").chain(patterns.iter().map(String::as_str)).collect();
         match hostile.query(&words) {
             Ok(_) => (1..words.len() - 1).for_each(|_| drop(next(&mut hostile))),
             Err(error) => break error.to_string(),
         }
-        assert!(asked < 1_000_000, "nobody stops it");
+        assert!(requests < 1_000_000, "the subscriber is never disconnected");
     };
     assert!(refused.contains("too many patterns"), "{refused}");
     // A pattern that is expensive to match at each position of a channel name counts more towards
@@ -417,7 +432,7 @@ fn a_million_patterns_are_refused() {
     assert_eq!(client.call("PUBLISH news fine"), "1");
     assert!(next(&mut other).contains("fine"));
     drop(hostile);
-    eventually("they are gone with their client", TIMEOUT, || {
+    eventually("the subscriptions are removed with their client", TIMEOUT, || {
         (client.call("PUBSUB NUMPAT") == "1").then_some(())
     });
 }
@@ -436,7 +451,7 @@ fn a_subscriber_that_does_not_read_is_closed_and_harms_no_other() {
     let mut publisher = cluster.connect(1);
     // Socket buffers hold some data in addition to the limit.
     while publisher.call(&format!("PUBLISH flood {payload}")) == "1" {
-        assert!(begun.elapsed() < TIMEOUT, "it is never closed");
+        assert!(begun.elapsed() < TIMEOUT, "the connection is never closed");
     }
     assert_eq!(publisher.call("PUBLISH calm fine"), "1");
     assert!(next(&mut other).contains("fine"));
@@ -461,7 +476,7 @@ fn no_message_follows_the_end_of_a_subscription() {
         let mut subscribe = vec!["SUBSCRIBE"];
         subscribe.extend(names.iter().map(String::as_str));
         for round in 0..30 {
-            let mut client = Client::connect(port, Protocol::Resp2).expect("it connects");
+            let mut client = Client::connect(port, Protocol::Resp2).expect("the client connects");
             let ends = ["RESET", "UNSUBSCRIBE"][round % 2];
             client.send(&subscribe);
             // Skip the confirmations and any messages between them.
@@ -474,7 +489,7 @@ fn no_message_follows_the_end_of_a_subscription() {
             while !is_last(&next(&mut client)) {}
             assert_eq!(client.call("GET nothing"), "nil", "after {ends}");
             assert!(client.call("SUBSCRIBE many:2999").contains("subscribe"));
-            assert!(client.next(TIMEOUT).is_some_and(|told| told.contains("message")), "{ends}");
+            assert!(client.next(TIMEOUT).is_some_and(|push| push.contains("message")), "{ends}");
         }
     });
 }
@@ -485,13 +500,13 @@ fn tracking_works_with_large_replies() {
     let cluster = Cluster::start();
     let mut writer = cluster.connect(2);
     let mut client =
-        Client::connect(cluster.ports(1).client, Protocol::Resp3).expect("it connects");
+        Client::connect(cluster.ports(1).client, Protocol::Resp3).expect("the client connects");
     // `BCAST` without a prefix extends tracking to all keys.
     assert_eq!(client.call("CLIENT TRACKING ON BCAST PREFIX a"), "OK");
     assert_eq!(client.call("CLIENT TRACKING ON BCAST"), "OK");
     assert!(client.call("CLIENT TRACKING ON BCAST PREFIX b").contains("overlaps"));
     assert_eq!(writer.call("SET b 1"), "OK");
-    assert!(client.next(TIMEOUT).is_some_and(|told| told.contains("Invalidate")));
+    assert!(client.next(TIMEOUT).is_some_and(|push| push.contains("Invalidate")));
     assert_eq!(
         (client.call("CLIENT TRACKING OFF"), client.call("CLIENT TRACKING ON")),
         same("OK", "OK")
@@ -506,11 +521,11 @@ fn tracking_works_with_large_replies() {
     thread::sleep(SHORT_DELAY);
     assert_eq!(writer.call("SET b 2"), "OK");
     thread::sleep(SHORT_DELAY);
-    let mut told = Vec::new();
-    while told.len() < 2 {
-        told.push(client.next(TIMEOUT).expect("it is not closed").len() > 1_000);
+    let mut replies = Vec::new();
+    while replies.len() < 2 {
+        replies.push(client.next(TIMEOUT).expect("the connection stays open").len() > 1_000);
     }
-    assert_eq!(told, [true, false], "the replies, and then the news");
+    assert_eq!(replies, [true, false], "replies must precede notifications");
 }
 
 #[test]

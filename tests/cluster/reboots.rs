@@ -26,12 +26,14 @@ fn on_table(cluster: &Cluster, id: u16, table: u8) -> Client {
 /// Waits until the node can reach a leader of every partition of `table`.
 fn wait_for_leaders(cluster: &Cluster, id: u16, table: u8) {
     let mut client = on_table(cluster, id, table);
-    eventually("every partition is led", TIMEOUT, || client.call("DBSIZE").parse::<u64>().ok());
+    eventually("every partition has a leader", TIMEOUT, || {
+        client.call("DBSIZE").parse::<u64>().ok()
+    });
 }
 
 fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a folder");
-    for entry in fs::read_dir(from).expect("a folder") {
+    fs::create_dir_all(to).expect("a directory");
+    for entry in fs::read_dir(from).expect("a directory") {
         let path = entry.expect("an entry").path();
         let target = to.join(path.file_name().expect("a name"));
         match path.is_dir() {
@@ -64,7 +66,7 @@ fn check(client: &mut Client, value: &str) {
 fn write(client: &mut Client, value: &str) {
     for key in 0..KEYS {
         // Retry, because leaders may be changing.
-        eventually("it is acknowledged", TIMEOUT, || {
+        eventually("the write is acknowledged", TIMEOUT, || {
             (client.call(&format!("SET key:{key} {value}")) == "OK").then_some(())
         });
     }
@@ -83,8 +85,8 @@ fn writes_lost_in_a_machine_crash_are_replicated_again() {
     write(&mut on_table(&cluster, 2, 2), "new");
     cluster.kill(1);
     cluster.kill(2);
-    fs::remove_dir_all(cluster.data(1)).expect("the folder");
-    fs::rename(then, cluster.data(1)).expect("the folder of before");
+    fs::remove_dir_all(cluster.data(1)).expect("the data directory");
+    fs::rename(then, cluster.data(1)).expect("the earlier data directory");
     reboot(&cluster, 1);
 
     cluster.spawn(1);
@@ -104,7 +106,7 @@ fn writes_lost_in_a_machine_crash_are_replicated_again() {
     eventually("every group has replaced the replica", TIMEOUT, || {
         let voted = |line: &&str| {
             line.contains("replicas 1.")
-                && line.contains(", 2.1, 3.1 vote")
+                && line.contains(", 2.1, 3.1 are now voters")
                 && !line.contains("1.1,")
         };
         let replaced = |id| cluster.log(id).lines().filter(voted).count();
@@ -151,7 +153,7 @@ fn a_lost_disk_is_remembered_until_the_node_has_rejoined() {
     let mut cluster = Cluster::start_with(TABLES);
     write(&mut cluster.connect(1), "old");
     cluster.ids().for_each(|id| cluster.kill(id));
-    fs::remove_dir_all(cluster.data(3)).expect("the disk is lost");
+    fs::remove_dir_all(cluster.data(3)).expect("the data directory is removed");
     cluster.spawn(3);
     cluster.wait_log(3, &["waiting for nodes 1, 2"]);
     cluster.kill(3);
@@ -199,9 +201,9 @@ fn lost_disk_with_a_clock_behind_gets_a_new_incarnation_and_generation() {
     let seen = format!("3={AHEAD}/4000000000");
     cluster.edit_identity(1, "seen", &format!("2=1/1 {seen}"));
     cluster.edit_identity(2, "seen", &format!("1=1/1 {seen}"));
-    fs::remove_dir_all(cluster.data(3)).expect("the disk is lost");
+    fs::remove_dir_all(cluster.data(3)).expect("the data directory is removed");
     cluster.start_all();
-    cluster.wait_log(3, &["going on as life", &(AHEAD + 1).to_string()]);
+    cluster.wait_log(3, &["continuing as incarnation", &(AHEAD + 1).to_string()]);
     cluster.wait_log(3, &["rejoining with replicas of generation 4000000001"]);
     let keys = cluster.keys_everywhere("clock", 2);
     cluster.connect(3).mset_all(&keys, "x").expect("a transaction over all nodes");
@@ -218,12 +220,12 @@ fn an_earlier_copy_of_a_data_directory_is_refused() {
     cluster.wait_ready(3);
     cluster.wait_for_leaders(3);
     cluster.kill(3);
-    fs::remove_dir_all(cluster.data(3)).expect("the folder");
-    fs::rename(then, cluster.data(3)).expect("the folder of before");
+    fs::remove_dir_all(cluster.data(3)).expect("the data directory");
+    fs::rename(then, cluster.data(3)).expect("the earlier data directory");
     cluster.spawn(3);
     let status = cluster.process(3).wait();
     assert_eq!(status.code(), Some(1), "{status}");
-    cluster.wait_log(3, &["is older than what node", "Move it away"]);
+    cluster.wait_log(3, &["is a stale copy", "move it away"]);
 }
 
 /// With a different number of partitions or nodes, keys would be looked up in the wrong place.
@@ -238,7 +240,7 @@ fn changed_layout_with_existing_data_is_rejected() {
         cluster.spawn_with(id, &other);
         let status = cluster.process(id).wait();
         assert_eq!(status.code(), Some(2), "{status}");
-        cluster.wait_log(id, &["partitions was 12 when it was made, and the configuration says 6"]);
+        cluster.wait_log(id, &["partitions was 12, but the configuration says 6"]);
         cluster.kill(id);
     }
     cluster.start_all();
@@ -266,7 +268,7 @@ fn cluster_keeps_its_stored_placement() {
     [2, 3].into_iter().for_each(|id| cluster.edit_identity(id, "layout.placement", &moved));
     cluster.start_all();
     eventually("node 2 leads partition 0", TIMEOUT, || {
-        let leads = cluster.status(1)?["nodes"][1]["leads"].clone();
+        let leads = cluster.status(1)?["nodes"][1]["partitions_led"].clone();
         leads.as_array()?.contains(&0.into()).then_some(())
     });
     cluster.ids().for_each(|id| check(&mut cluster.connect(id), "old"));
@@ -275,12 +277,12 @@ fn cluster_keeps_its_stored_placement() {
     cluster.edit_identity(3, "layout.placement", &moved.replacen("3", "9", 1));
     cluster.spawn(3);
     assert_eq!(cluster.process(3).wait().code(), Some(2));
-    cluster.wait_log(3, &["it names node 9, which cluster.yaml does not"]);
+    cluster.wait_log(3, &["node 9 is not in cluster.yaml"]);
 }
 
 /// Returns the files in a subdirectory of a node's data directory, sorted by name.
-fn files(cluster: &Cluster, id: u16, folder: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(cluster.data(id).join(folder)).expect("a folder");
+fn files(cluster: &Cluster, id: u16, dir: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(cluster.data(id).join(dir)).expect("a directory");
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.expect("an entry").path()).collect();
     files.sort();
     files
@@ -311,7 +313,7 @@ fn a_log_or_a_snapshot_that_is_lost_is_noticed() {
         cluster.wait_log(3, &["missing", "move the node's data directory away"]);
         cluster.kill(3);
         if lost.is_dir() {
-            fs::remove_dir_all(&lost).expect("an empty folder");
+            fs::remove_dir_all(&lost).expect("an empty directory");
         }
         fs::rename(&aside, &lost).expect("found again");
     }
@@ -339,10 +341,10 @@ fn unreadable_snapshot_falls_back_to_the_previous_one() {
     fs::write(&later, b"came from elsewhere").expect("written");
     cluster.spawn(3);
     cluster.wait_ready(3);
-    cluster.wait_log(3, &["the snapshot before it is taken"]);
+    cluster.wait_log(3, &["falling back to the previous snapshot"]);
     wait_for_leaders(&cluster, 3, 0);
     check(&mut cluster.connect(3), "old");
-    assert!(!later.exists(), "no restart meets it again");
+    assert!(!later.exists(), "later restarts skip the corrupt snapshot");
 }
 
 /// A replica of an eventual table loses its last writes. Its new writes must not supersede the lost
@@ -355,7 +357,7 @@ tables: [ { index: 1, conflict: merge } ]";
     let mut client = on_table(&cluster, 3, 1);
     assert_eq!(client.call("INCRBY n 10"), "10");
     let shown = |cluster: &Cluster, value: &str| {
-        eventually("all copies have it", TIMEOUT, || {
+        eventually("all replicas have the value", TIMEOUT, || {
             let all: Vec<String> =
                 cluster.ids().map(|id| on_table(cluster, id, 1).call("GET n")).collect();
             all.iter().all(|one| *one == format!("\"{value}\"")).then_some(())
@@ -367,15 +369,15 @@ tables: [ { index: 1, conflict: merge } ]";
     assert_eq!(show(&cluster.connect(3).query(&["V.SET", "drink", "", "milk"])), "OK");
     shown(&cluster, "15");
     cluster.kill(3);
-    fs::remove_dir_all(cluster.data(3)).expect("the folder");
-    fs::rename(then, cluster.data(3)).expect("the folder of before");
+    fs::remove_dir_all(cluster.data(3)).expect("the data directory");
+    fs::rename(then, cluster.data(3)).expect("the earlier data directory");
     reboot(&cluster, 3);
 
     cluster.start_all();
     assert_eq!(show(&cluster.connect(3).query(&["V.SET", "drink", "", "bread"])), "OK");
     (0..7).for_each(|_| drop(on_table(&cluster, 3, 1).call("INCR n")));
     shown(&cluster, "22");
-    eventually("both drinks are everywhere", TIMEOUT, || {
+    eventually("all replicas have both values", TIMEOUT, || {
         let both = |id| {
             let reply = cluster.connect(id).call("V.GET drink");
             reply.contains("milk") && reply.contains("bread")

@@ -190,7 +190,7 @@ fn shown(bytes: &[u8]) -> String {
 }
 
 /// Sends all commands while it reads their replies, and compares each reply with the expected one.
-fn check(stream: &mut TcpStream, steps: &[(Vec<u8>, Vec<u8>)], what: &str) {
+fn check(stream: &mut TcpStream, steps: &[(Vec<u8>, Vec<u8>)], label: &str) {
     let mut writer = stream.try_clone().expect("a second handle");
     std::thread::scope(|scope| {
         scope.spawn(move || {
@@ -219,7 +219,7 @@ fn check(stream: &mut TcpStream, steps: &[(Vec<u8>, Vec<u8>)], what: &str) {
             }
             got.extend(rest);
             panic!(
-                "{what}: {} at {place} of {}: {} in place of {}",
+                "{label}: {} at {place} of {}: {} instead of {}",
                 shown(command),
                 steps.len(),
                 shown(&got),
@@ -230,11 +230,11 @@ fn check(stream: &mut TcpStream, steps: &[(Vec<u8>, Vec<u8>)], what: &str) {
 }
 
 /// Starts three nodes with the given storage class and number of worker threads.
-fn start(class: &str, arbiters: u16) -> Cluster {
+fn start(class: &str, threads: u16) -> Cluster {
     let mut cluster = Cluster::new(3);
     let text = cluster
         .yaml(cluster.name(), PARTITIONS)
-        .replace("arbiters: 2", &format!("arbiters: {arbiters}"))
+        .replace("threads: 2", &format!("threads: {threads}"))
         .replace(REPLICATED, class);
     cluster.write("cluster.yaml", &text);
     cluster.start_all();
@@ -243,8 +243,8 @@ fn start(class: &str, arbiters: u16) -> Cluster {
 
 /// Runs random pipelines on all nodes and checks every reply. Each connection owns its keys, so its
 /// model is exact.
-fn compare(class: &str, arbiters: u16) {
-    let cluster = start(class, arbiters);
+fn compare(class: &str, threads: u16) {
+    let cluster = start(class, threads);
     std::thread::scope(|scope| {
         for number in 0..CONNECTIONS * 3 {
             let cluster = &cluster;
@@ -261,8 +261,8 @@ fn compare(class: &str, arbiters: u16) {
                 }
                 for round in 0..ROUNDS {
                     let steps: Vec<_> = (0..COMMANDS).map(|_| model.step()).collect();
-                    let what = format!("connection {number} at node {node}, round {round}");
-                    check(&mut stream, &steps, &what);
+                    let label = format!("connection {number} at node {node}, round {round}");
+                    check(&mut stream, &steps, &label);
                 }
             });
         }
@@ -283,8 +283,8 @@ fn replies_match_the_model_in_memory_with_three_threads() {
 /// threads have already executed must not be sent again.
 #[test]
 fn retry_of_a_partial_batch_does_not_repeat_executed_commands() {
-    for (class, arbiters) in [(REPLICATED, 2), (IN_MEMORY, 3)] {
-        let cluster = start(class, arbiters);
+    for (class, threads) in [(REPLICATED, 2), (IN_MEMORY, 3)] {
+        let cluster = start(class, threads);
         let mut stream = dial(cluster.ports(1).client);
         // Partitions 4 to 7 are led by node 2.
         let led = 4..8;
@@ -344,10 +344,10 @@ fn many_large_replies_break_no_link_and_use_bounded_memory() {
         ("by themselves", reads(&[b"GET", b"{b}nothing"], b"$-1\r\n", b"GET")),
         ("through the log", reads(&[b"SET", beside.as_bytes(), b"1"], b"+OK\r\n", b"GETEX")),
     ];
-    for (what, steps) in &rounds {
+    for (label, steps) in &rounds {
         std::thread::scope(|scope| {
             for _ in 0..CLIENTS {
-                scope.spawn(|| check(&mut dial(cluster.ports(other).client), steps, what));
+                scope.spawn(|| check(&mut dial(cluster.ports(other).client), steps, label));
             }
         });
     }
@@ -388,23 +388,23 @@ fn increments_apply_once_during_leader_transfers_with_large_replies() {
                 let mut round = 0;
                 while !moved.load(Ordering::Relaxed) || round < 2 {
                     let mut lines = Vec::new();
-                    let mut asked = Vec::new();
+                    let mut requests = Vec::new();
                     for (at, counter) in counters.iter().enumerate() {
                         let long = (at + round) % 4 == 0;
                         for line in [format!("GET {}", big[at]), format!("INCR {counter}")] {
                             if long || line.starts_with("INCR") {
-                                asked.push(line.starts_with("INCR").then_some(at));
+                                requests.push(line.starts_with("INCR").then_some(at));
                                 lines.push(line);
                             }
                         }
                     }
                     let replies = client.try_pipeline(&lines).expect("a pipeline is answered");
-                    for (at, reply) in asked.iter().zip(replies) {
+                    for (at, reply) in requests.iter().zip(replies) {
                         let Some((low, unsure)) = at.map(|at| &mut known[at]) else { continue };
                         match reply {
                             Ok(redis::Value::Int(value)) => {
                                 let grown = *low + 1..=*low + 1 + *unsure;
-                                assert!(grown.contains(&value), "{value} in place of {grown:?}");
+                                assert!(grown.contains(&value), "{value} instead of {grown:?}");
                                 (*low, *unsure) = (value, 0);
                             }
                             Ok(other) => panic!("{other:?}"),

@@ -36,13 +36,13 @@ fn closed_or_blocked_log_output_does_not_stop_a_node() {
         eventually(&format!("node {id} has dropped lines"), TIMEOUT, || {
             clients.iter_mut().for_each(|client| assert!(!client.call("PING").is_empty()));
             let ended = cluster.process(id).exit_status();
-            assert!(ended.is_none(), "node {id} ended: {ended:?}");
+            assert!(ended.is_none(), "node {id} exited: {ended:?}");
             metric(&cluster, id, DROPPED).filter(|dropped| *dropped > 0)
         });
     }
     let key = cluster.key_on(3, "key");
     for client in &mut clients {
-        eventually("it serves", TIMEOUT, || {
+        eventually("the node serves requests", TIMEOUT, || {
             (client.call(&format!("SET {key} 1")) == "OK").then_some(())
         });
     }
@@ -67,12 +67,12 @@ fn clients_cannot_exhaust_reserved_descriptors() {
     cluster.start_all();
     let mut client = cluster.connect(1);
     let most: usize = {
-        let told = client.call("CONFIG GET maxclients");
-        told.split('"').nth(3).and_then(|number| number.parse().ok()).expect("a number")
+        let reply = client.call("CONFIG GET maxclients");
+        reply.split('"').nth(3).and_then(|number| number.parse().ok()).expect("a number")
     };
     // The node raised its soft limit, and reserved some descriptors for its own use.
     assert!((FILES as usize / 4..FILES as usize).contains(&most), "{most} clients");
-    cluster.wait_log(1, &["limits.connections is 10000", &format!("room for {most} clients")]);
+    cluster.wait_log(1, &["limits.connections is 10000", &format!("allows only {most} clients")]);
     assert!(client.call("INFO clients").contains(&format!("maxclients:{most}")));
     let refused = client.call("CONFIG SET maxclients 5000");
     assert!(refused.ends_with(&format!("try with {most}")), "{refused}");
@@ -99,7 +99,7 @@ fn clients_cannot_exhaust_reserved_descriptors() {
     cluster.wait_ready(1);
     assert_eq!(client.call("PING"), "PONG".to_owned());
     drop(idle);
-    eventually("there is room again", TIMEOUT, || {
+    eventually("the node has capacity again", TIMEOUT, || {
         let mut stream = dial(cluster.ports(1).client);
         stream.write_all(b"PING\r\n").ok()?;
         let mut answer = [0; 7];
@@ -113,10 +113,10 @@ fn too_few_descriptors_are_a_plain_error() {
     let base = free_base();
     let run = format!("ulimit -n 16; exec \"$0\" --role local --port {base}");
     let output = Command::new("sh").args(["-c", &run]).arg(binary()).output().expect("a shell");
-    let told = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{told}");
-    assert!(told.contains("quorate: cannot start: this process may open 16 files"), "{told}");
-    assert!(told.contains("ulimit -n"), "{told}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("quorate: cannot start: the open file limit is 16"), "{stderr}");
+    assert!(stderr.contains("ulimit -n"), "{stderr}");
 }
 
 /// C source of a library that blocks every sync while the file named by `HANGS_WHILE` exists.
@@ -174,8 +174,8 @@ fn leader_steps_down_when_its_disk_hangs() {
     assert_eq!(cluster.connect(1).call(&format!("GET {key}")), "\"meanwhile\"");
     cluster.wait_ready(1);
 
-    std::fs::remove_file(&hangs).expect("the disk goes on");
-    eventually("it leads again", TIMEOUT, || {
+    std::fs::remove_file(&hangs).expect("the disk resumes");
+    eventually("the node leads again", TIMEOUT, || {
         let is_back = cluster.current_leader(&key, 1) == Some(1);
         (is_back && client.call(&format!("SET {key} after")) == "OK").then_some(())
     });

@@ -37,8 +37,8 @@ fn concurrent_scripts_allocate_unique_job_ids() {
                 let mut client = cluster.connect(number % 3 + 1);
                 let calls = vec![format!("EVALSHA {sha} 2 {id} {list} {number}"); 5];
                 scope.spawn(move || {
-                    let told = (0..8).flat_map(|_| client.pipeline(&calls));
-                    let ids: Vec<u64> = told.map(|id| id.parse().expect(&id)).collect();
+                    let replies = (0..8).flat_map(|_| client.pipeline(&calls));
+                    let ids: Vec<u64> = replies.map(|id| id.parse().expect(&id)).collect();
                     assert!(ids.is_sorted(), "{ids:?}");
                     assert_eq!(
                         client.call(&format!("HGET job:{} by", ids[7])),
@@ -63,18 +63,18 @@ fn a_pipeline_keeps_its_order_on_keys_that_are_not_declared() {
             0 => "INCR count".to_owned(),
             _ => format!("EVALSHA {sha} 1 {}", declared[at % declared.len()]),
         };
-        let told = client.pipeline(&(0..200).map(line).collect::<Vec<_>>());
-        assert_eq!(told, (1..=200).map(|count| count.to_string()).collect::<Vec<_>>());
+        let replies = client.pipeline(&(0..200).map(line).collect::<Vec<_>>());
+        assert_eq!(replies, (1..=200).map(|count| count.to_string()).collect::<Vec<_>>());
 
         let mut stream = dial(cluster.ports(2).client);
         let lines = format!(
             "CLIENT REPLY SKIP\r\nEVALSHA {sha} 0\r\nEVALSHA x 0\r\nEVALSHA {sha} 0\r\n*x\r\n"
         );
         stream.write_all(lines.as_bytes()).unwrap();
-        let told = read_to_end(&mut stream);
+        let reply = read_to_end(&mut stream);
         assert!(
-            told.starts_with("-NOSCRIPT") && told.contains(".\r\n:202\r\n-ERR Protocol"),
-            "{told}"
+            reply.starts_with("-NOSCRIPT") && reply.contains(".\r\n:202\r\n-ERR Protocol"),
+            "{reply}"
         );
     }
 }
@@ -97,7 +97,7 @@ fn retried_script_keeps_its_time_and_seed_and_publishes_once() {
     assert_eq!(client.call("DBSIZE"), "2");
     client.call("PUBLISH news second");
     for message in ["first", "second"] {
-        assert!(listener.next(TIMEOUT).is_some_and(|told| told.contains(message)), "{message}");
+        assert!(listener.next(TIMEOUT).is_some_and(|reply| reply.contains(message)), "{message}");
     }
     admin_ok(&cluster, &["status", "--verify"]);
 }
@@ -132,7 +132,7 @@ fn an_endless_script_holds_its_own_keys_only_and_is_killed_from_any_node() {
     {
         caller.send(&[call[0], call[1], "1", &key]);
         for line in [format!("GET {key}"), format!("MSET {key} x {free} x")] {
-            eventually("its key answers BUSY", TIMEOUT, || {
+            eventually("the script's key returns BUSY", TIMEOUT, || {
                 other.call(&line).starts_with("-BUSY").then_some(())
             });
         }
@@ -150,8 +150,8 @@ fn an_endless_script_holds_its_own_keys_only_and_is_killed_from_any_node() {
         );
         assert!(other.call(&format!("{wrong} KILL")).starts_with("-NOTBUSY"));
         assert_eq!(other.call(&format!("{kill} KILL")), "OK");
-        let told = caller.next(TIMEOUT).expect("an end");
-        assert!(told.contains("killed"), "{told}");
+        let reply = caller.next(TIMEOUT).expect("the call finishes");
+        assert!(reply.contains("killed"), "{reply}");
         assert_eq!(other.call(&format!("GET {key}")), "\"old\"");
     }
 }
@@ -179,9 +179,9 @@ fn a_script_beyond_a_limit_has_no_effect() {
         ),
     ];
     for (script, limit) in hostile {
-        let told =
+        let reply =
             eval(&mut client, &format!("redis.call('set', KEYS[1], 1) {script}"), &["k"], &[]);
-        assert!(told.starts_with("-ERR") && told.contains(limit), "{script}: {told}");
+        assert!(reply.starts_with("-ERR") && reply.contains(limit), "{script}: {reply}");
         assert_eq!(client.call("EXISTS k"), "0", "{script}");
     }
     let slow = "#!lua name=slow\nlocal x = '\\0' for _ = 1, 18 do x = x .. x end \
@@ -239,7 +239,7 @@ fn script_evaluates_expiry_after_its_lock_wait() {
         other.call(&format!("SET {lease} mine PX 400"));
         other.call("SET later x PX 700");
         caller.send(&[&["EVAL", script], declared, &[&held]].concat());
-        eventually("the time is over", TIMEOUT, || {
+        eventually("the time limit is exceeded", TIMEOUT, || {
             (other.call("EXISTS later") == "0").then_some(())
         });
         assert_eq!(other.call("FUNCTION KILL"), "OK");
@@ -254,9 +254,9 @@ fn keys_that_a_script_has_listed_do_not_expire_under_it() {
     eval(&mut client, "for n = 1, 1000 do redis.call('set', 'k' .. n, 1, 'px', n) end", &[], &[]);
     let sum = "local sum = 0 for _, key in ipairs(redis.call('keys', 'k*')) do \
         sum = sum + redis.call('get', key) end return sum";
-    eventually("all have expired", TIMEOUT, || {
-        let told = eval(&mut client, sum, &[], &[]);
-        (told.parse::<u64>().expect(&told) == 0).then_some(())
+    eventually("all keys have expired", TIMEOUT, || {
+        let reply = eval(&mut client, sum, &[], &[]);
+        (reply.parse::<u64>().expect(&reply) == 0).then_some(())
     });
 }
 
@@ -268,8 +268,8 @@ fn a_transaction_whose_script_cannot_be_run_does_nothing() {
     client.call("CONFIG SET lua-time-limit 50");
     let mut refused_with = |sha: &str, error: &str| {
         let queued = ["MULTI", &format!("INCR {key}"), &format!("EVALSHA {sha} 0"), "EXEC"];
-        let told = client.pipeline(&queued.map(String::from));
-        assert!(told[3].starts_with(error), "{told:?}");
+        let replies = client.pipeline(&queued.map(String::from));
+        assert!(replies[3].starts_with(error), "{replies:?}");
         assert_eq!(client.call(&format!("EXISTS {key}")), "0");
     };
     let _holder = hold(&cluster, 2, "held");
@@ -346,7 +346,7 @@ fn runaway_scripts_do_not_fail_long_scripts_on_other_keys() {
     let mut runaways = Vec::new();
     // The last round occupies all general Runners.
     for key in cluster.keys_on(1, "held", 4) {
-        let warnings = || cluster.log(1).matches("its keys answer BUSY").count();
+        let warnings = || cluster.log(1).matches("its keys now return BUSY").count();
         let (mut runaway, before) = (cluster.connect(1), warnings());
         runaway.send(&["EVAL", ENDLESS, "1", &key]);
         runaways.push(runaway);
@@ -367,7 +367,7 @@ fn kill_spares_scripts_below_the_time_limit_while_another_exceeds_it() {
     client.call("CONFIG SET lua-time-limit 50");
     cluster.connect(2).call("CONFIG SET lua-time-limit 600000");
     let (mut overdue, mut recent) = (hold(&cluster, 1, "overdue"), hold(&cluster, 2, "recent"));
-    cluster.wait_log(1, &["its keys answer BUSY"]);
+    cluster.wait_log(1, &["its keys now return BUSY"]);
     assert_eq!(client.call("FUNCTION KILL"), "OK");
     assert!(overdue.next(TIMEOUT).is_some_and(|reply| reply.contains("killed")));
     assert!(cluster.connect(2).call("FUNCTION STATS").contains("duration_ms"));
@@ -392,9 +392,10 @@ fn scripts_cannot_grow_values_beyond_the_memory_limit() {
             (cluster.connect(1), cluster.keys_everywhere("other", others_a_node));
         let sha = load(&mut client, "return redis.call('setrange', KEYS[1], 6e6, 'x')");
         let call = |n| format!("EVALSHA {sha} {} {{k}}{n} {}", others.len() + 1, others.join(" "));
-        let told = client.pipeline(&(0..20).map(|n| call(n).trim().to_owned()).collect::<Vec<_>>());
-        let refused = told.iter().filter(|told| told.starts_with("-OOM")).count();
-        assert!((8..20).contains(&refused), "{told:?}");
+        let replies =
+            client.pipeline(&(0..20).map(|n| call(n).trim().to_owned()).collect::<Vec<_>>());
+        let refused = replies.iter().filter(|reply| reply.starts_with("-OOM")).count();
+        assert!((8..20).contains(&refused), "{replies:?}");
     }
 }
 
@@ -484,8 +485,8 @@ fn functions_survive_restart_disk_loss_and_restore() {
         .ids()
         .for_each(|id| assert_eq!(cluster.connect(id).call("FCALL f 1 k"), id.to_string()));
 
-    let folder = tempfile::tempdir().unwrap();
-    let backup = folder.path().join("backup").display().to_string();
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("backup").display().to_string();
     assert!(admin_ok(&cluster, &["backup", &backup]).contains("backed up 1 keys"));
     let other = Cluster::start_in_memory();
     admin_ok(&other, &["restore", &backup]);

@@ -62,7 +62,7 @@ fn clients_on_all_threads_are_listed_named_and_killed() {
     );
     assert_eq!(all[0].call(&format!("CLIENT KILL ID {}", field(&of("c2"), "id"))), "1");
     assert!(all[1].query(&["PING"]).is_err() && all[2].query(&["PING"]).is_err());
-    assert_eq!(clients(&mut all[0]).len(), 4, "the killed are gone from the list at once");
+    assert_eq!(clients(&mut all[0]).len(), 4, "killed clients leave the list immediately");
     eventually("their connections are closed", TIMEOUT, || {
         (info_number(&mut all[0], "connected_clients") == Some(4)).then_some(())
     });
@@ -79,7 +79,7 @@ fn client_list_shows_buffer_sizes() {
     let mut watcher = cluster.connect(1);
     let mut half = dial(cluster.ports(1).client);
     half.write_all(b"*2\r\n$3\r\nGET\r\n$100\r\nabc").unwrap();
-    eventually("the half request is seen", TIMEOUT, || {
+    eventually("the partial request is buffered", TIMEOUT, || {
         clients(&mut watcher).iter().any(|line| field(line, "qbuf") == "22").then_some(())
     });
     // A client that does not read has buffered replies.
@@ -87,7 +87,7 @@ fn client_list_shows_buffer_sizes() {
     watcher.call(&format!("SET {key} {}", "x".repeat(1 << 20)));
     let request = format!("GET {key}\r\n").repeat(40);
     half.write_all(&[&[b'k'; 97][..], b"\r\n", request.as_bytes()].concat()).unwrap();
-    eventually("replies wait", TIMEOUT, || {
+    eventually("replies are buffered", TIMEOUT, || {
         let waits = |line: &String| field(line, "omem").parse::<u64>().unwrap() > 0;
         clients(&mut watcher).iter().any(waits).then_some(())
     });
@@ -116,7 +116,7 @@ fn a_pause_of_writes_holds_messages_and_lets_read_only_scripts_run() {
     assert_eq!(show(&reader.query(&["EVAL", &format!("{script} + 1"), "0"])), "2");
     let transaction = ["FCALL read 0", "MULTI", "FCALL read 0", "EXEC"].map(String::from);
     assert_eq!(reader.pipeline(&transaction), ["1", "OK", "QUEUED", "[1]"]);
-    eventually("all writes are held", TIMEOUT, || {
+    eventually("all writes are paused", TIMEOUT, || {
         (info_number(&mut admin, "blocked_clients") == Some(writes.len() as u64)).then_some(())
     });
     assert_eq!(admin.call("CLIENT UNPAUSE"), "OK");
@@ -137,7 +137,7 @@ fn a_pause_holds_commands_back_and_ends() {
         move || (three.call(&format!("SET {key} 1")), three)
     });
     for _ in 0..20 {
-        assert_eq!(two.call(&format!("GET {key}")), "nil", "the write is held back");
+        assert_eq!(two.call(&format!("GET {key}")), "nil", "the write is paused");
     }
     assert_eq!(one.call("CLIENT UNPAUSE"), "OK");
     let (reply, mut three) = writer.join().unwrap();
@@ -181,7 +181,7 @@ fn monitor_sees_the_commands_of_all_clients() {
     let mut seen = String::new();
     let mut piece = [0; 4096];
     while !(0..4).all(|n| seen.contains(&format!("seen:{n}"))) {
-        let n = read_retrying(&mut monitor, &mut piece).expect("the monitor is told");
+        let n = read_retrying(&mut monitor, &mut piece).expect("the monitor receives the command");
         assert!(n > 0, "closed after {seen}");
         seen.push_str(&String::from_utf8_lossy(&piece[..n]));
     }
@@ -198,7 +198,7 @@ fn monitor_sees_the_commands_of_all_clients() {
     assert!(!seen.contains("GET"), "{seen}");
     // `RESET` turns the monitor back into a normal client.
     monitor.write_all(b"RESET\r\n").unwrap();
-    eventually("the monitor is none any more", TIMEOUT, || {
+    eventually("the client has left monitor mode", TIMEOUT, || {
         clients(&mut all[0]).iter().all(|line| field(line, "flags") == "N").then_some(())
     });
 }
@@ -228,7 +228,10 @@ fn config_set_applies_to_all_threads_of_one_node() {
     // An argument that exceeds the new limit is rejected.
     assert_eq!(all[0].call("CONFIG SET proto-max-bulk-len 1048576"), "OK");
     let long = "x".repeat((1 << 20) + 1);
-    assert!(all[3].query(&["SET", "long", &long]).is_err(), "as if it had been set in the file");
+    assert!(
+        all[3].query(&["SET", "long", &long]).is_err(),
+        "CONFIG SET has the same effect as the file"
+    );
 }
 
 #[test]
@@ -259,7 +262,7 @@ fn info_counts_client_activity_until_resetstat() {
     let info = client.call("INFO commandstats");
     assert!(info.contains("cmdstat_set:calls=20,usec="), "{info}");
     // The count includes the keys that the node leads and the keys that it replicates.
-    eventually("the copy is there", TIMEOUT, || {
+    eventually("the replica has the value", TIMEOUT, || {
         client.call("INFO keyspace").contains("db0:keys=2,expires=0").then_some(())
     });
     other.call(&format!("DEL {here} {there}"));
@@ -331,11 +334,11 @@ fn info_reports_hits_errors_and_command_durations() {
     assert!(info_number(&mut client, "used_memory_rss") >= Some(40_000_000));
     let cpu = |client: &mut Client| line(client, "used_cpu_user:").parse::<f64>().unwrap();
     let before = cpu(&mut client);
-    eventually("work takes processor time", TIMEOUT, || {
+    eventually("the CPU time increases", TIMEOUT, || {
         other.call(&format!("BITCOUNT {}", keys[3]));
         (cpu(&mut client) > before).then_some(())
     });
-    eventually("the second's commands are seen", TIMEOUT, || {
+    eventually("the command rate is reported", TIMEOUT, || {
         other.call("PING");
         (info_number(&mut client, "instantaneous_ops_per_sec") > Some(0)).then_some(())
     });
@@ -445,10 +448,10 @@ fn memory_usage_reflects_the_value_size() {
         assert!(small < 100 && large >= small + 9_000, "{small} {large}");
     }
     // The statistics cover the keys that the node leads and the keys that it replicates.
-    eventually("the copies are there", TIMEOUT, || {
+    eventually("the replicas have the values", TIMEOUT, || {
         client.call("MEMORY STATS").contains(r#""keys.count" 3"#).then_some(())
     });
-    assert!(client.call("MEMORY DOCTOR").contains("3 keys take"));
+    assert!(client.call("MEMORY DOCTOR").contains("3 keys use"));
 }
 
 #[test]
@@ -487,10 +490,10 @@ fn cluster_commands_report_key_locations() {
     assert!(nodes.contains(myid.trim_matches('"')), "node 2 knows node 1 by its name: {nodes}");
     assert!(client.call("CLUSTER INFO").contains("cluster_state:ok"));
     cluster.kill(3);
-    eventually("node 3 is seen to fail", TIMEOUT, || {
+    eventually("node 3 is reported as failed", TIMEOUT, || {
         client.call("CLUSTER NODES").contains("master,fail").then_some(())
     });
-    eventually("others lead what it led", TIMEOUT, || {
+    eventually("other nodes take over its partitions", TIMEOUT, || {
         client.call("CLUSTER INFO").contains("cluster_state:ok").then_some(())
     });
 }
@@ -533,8 +536,8 @@ fn small_commands_answer_as_redis_does() {
     }
     let time = client.call("TIME");
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
-    let told: u64 = time.trim_start_matches("[\"").split('"').next().unwrap().parse().unwrap();
-    assert!(now.abs_diff(told) <= 2, "{time}");
+    let reported: u64 = time.trim_start_matches("[\"").split('"').next().unwrap().parse().unwrap();
+    assert!(now.abs_diff(reported) <= 2, "{time}");
     assert!(client.call("LASTSAVE").parse::<u64>().unwrap() <= now + 1);
     let mut three = Client::connect(cluster.ports(1).client, Protocol::Resp3).unwrap();
     assert!(three.call("CONFIG GET maxmemory").contains("\"maxmemory\": \"0\""));
@@ -593,8 +596,8 @@ fn a_shorter_pause_does_not_end_a_longer_one() {
         for pause in pauses {
             assert_eq!(one.call(pause), "OK");
         }
-        let said = other.call(last);
-        assert!(!said.starts_with('-'), "{said}");
+        let reply = other.call(last);
+        assert!(!reply.starts_with('-'), "{reply}");
         assert!(begun.elapsed() >= LONG - Duration::from_millis(2), "{pauses:?}, {last}");
     };
     held(&["CLIENT PAUSE 600 WRITE", "CLIENT PAUSE 1 ALL"], &format!("GET {key}"));
@@ -610,7 +613,7 @@ fn a_shorter_pause_does_not_end_a_longer_one() {
 
 #[test]
 fn idle_and_non_reading_clients_are_closed() {
-    let cluster = Cluster::start_with("limits: { idle: 700, unread: 700 }\n");
+    let cluster = Cluster::start_with("limits: { idle: 700, output_timeout: 700 }\n");
     let key = cluster.key_on(1, "unread");
     let mut client = cluster.connect(1);
     assert_eq!(client.call(&format!("SET {key} {}", "x".repeat(1 << 20))), "OK");
@@ -619,7 +622,7 @@ fn idle_and_non_reading_clients_are_closed() {
     let mut deaf = dial(cluster.ports(1).client);
     deaf.write_all(format!("GET {key}\r\n").repeat(100).as_bytes()).unwrap();
     cluster.wait_log(1, &["closing client", "it has left replies unread for 700 ms"]);
-    eventually("only one is left", TIMEOUT, || {
+    eventually("only one client remains", TIMEOUT, || {
         // This client is active, so the node does not close it.
         let mut client = cluster.connect(1);
         (clients(&mut client).len() == 1).then_some(())
@@ -634,7 +637,7 @@ fn replies_that_are_too_long_close_the_connection() {
     client.mset_all(&keys, &"x".repeat(1000)).unwrap();
     assert_eq!(client.mget(&keys[..3]).unwrap().len(), 3);
     assert!(client.mget(&keys).is_err());
-    cluster.wait_log(1, &["closing client", "its replies take 6", "where 4096 are allowed"]);
+    cluster.wait_log(1, &["closing client", "its replies take 6", "over the limit of 4096"]);
     assert_eq!(cluster.connect(1).call("PING"), "PONG");
 }
 
@@ -677,7 +680,7 @@ fn writes_are_refused_while_memory_is_at_its_limit() {
     let exec = |client: &mut Client| {
         assert_eq!(client.call("MULTI"), "OK");
         let queued = client.call(&format!("SET {near} x"));
-        assert_eq!(queued, "QUEUED", "node 1 has room");
+        assert_eq!(queued, "QUEUED", "node 1 has free memory");
         let queued = client.call(&format!("SET {far} y"));
         (queued, client.call("EXEC"))
     };
@@ -699,7 +702,7 @@ fn writes_are_refused_while_memory_is_at_its_limit() {
         assert_eq!(client.call(&format!("EXISTS {near}")), "0");
     }
     keys.iter().for_each(|key| drop(clients[0].call(&format!("DEL {key}"))));
-    eventually("there is room again", TIMEOUT, || {
+    eventually("the node has capacity again", TIMEOUT, || {
         (clients[0].call(&format!("SET {refused} x")) == "OK").then_some(())
     });
     // The limit can be changed at run time.
@@ -739,7 +742,9 @@ fn unusual_clients_are_served_or_disconnected() {
     drop(stream);
     // A nested array is not a valid request.
     refused(port, b"*1\r\n*1\r\n$4\r\nPING\r\n", "-ERR Protocol error: expected '$', got '*'\r\n");
-    eventually("they are gone", TIMEOUT, || (clients(&mut bystander).len() == 1).then_some(()));
+    eventually("the clients have disconnected", TIMEOUT, || {
+        (clients(&mut bystander).len() == 1).then_some(())
+    });
 }
 
 /// Prefixes `bytes` with their length, as in a frame between nodes.
@@ -760,25 +765,25 @@ fn invalid_frame_after_the_handshake_closes_the_link() {
     let listener = std::net::TcpListener::bind(("127.0.0.1", cluster.ports(2).peer)).unwrap();
     cluster.spawn(1);
     for (nonsense, reason) in [
-        (frame(b"garbage"), "lost node 2: a frame that is no packet"),
-        (u32::MAX.to_le_bytes().to_vec(), "lost node 2: a frame of 4294967295 bytes"),
+        (frame(b"garbage"), "lost node 2: malformed packet"),
+        (u32::MAX.to_le_bytes().to_vec(), "lost node 2: frame of 4294967295 bytes"),
     ] {
         // The test impersonates node 2. Node 1 dials it, and so supplies a valid `Hello` to copy.
         let (mut dialled, _) = listener.accept().unwrap();
-        let Packet::Hello(hello) = read_packet(&mut dialled) else { panic!("an introduction") };
-        assert_eq!(hello.node, NodeId(1), "it introduces itself as node 1");
+        let Packet::Hello(hello) = read_packet(&mut dialled) else { panic!("a hello") };
+        assert_eq!(hello.node, NodeId(1), "the hello is from node 1");
         let nonce = hello.nonce;
         let own = Hello { node: NodeId(2), ..hello };
         dialled.write_all(&framed(&Packet::Hello(own.clone()))).unwrap();
         let mut stream = peer(&cluster, &framed(&Packet::Hello(own)));
-        let Packet::Hello(answer) = read_packet(&mut stream) else { panic!("an introduction") };
+        let Packet::Hello(answer) = read_packet(&mut stream) else { panic!("a hello") };
         assert!(answer.settings.is_empty(), "an unverified dialler receives no settings");
         // Echoing the nonce, which was sent only to node 2's address, proves the identity of node
         // 2.
         stream.write_all(&framed(&Packet::Claim(nonce))).unwrap();
-        let links = |log: &str| log.matches("linked with node 2").count();
+        let links = |log: &str| log.matches("connected to node 2").count();
         let losses = |log: &str| log.matches("lost node 2").count();
-        eventually("they are linked", TIMEOUT, || {
+        eventually("the nodes are linked", TIMEOUT, || {
             let log = cluster.log(1);
             (links(&log) > losses(&log)).then_some(())
         });
@@ -786,7 +791,7 @@ fn invalid_frame_after_the_handshake_closes_the_link() {
         read_to_end(&mut stream);
         cluster.wait_log(1, &[reason]);
     }
-    assert!(cluster.process(1).exit_status().is_none(), "node 1 goes on");
+    assert!(cluster.process(1).exit_status().is_none(), "node 1 keeps running");
 }
 
 fn framed(packet: &Packet) -> Vec<u8> {
@@ -821,15 +826,15 @@ fn invalid_handshake_is_rejected_with_a_reason() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);
     for (bytes, reason) in [
-        (frame(b"garbage"), "a frame that is no packet"),
-        (u32::MAX.to_le_bytes().to_vec(), "its introduction is too long"),
-        ((100_000u32).to_le_bytes().to_vec(), "its introduction is too long"),
+        (frame(b"garbage"), "malformed packet"),
+        (u32::MAX.to_le_bytes().to_vec(), "handshake is too long"),
+        ((100_000u32).to_le_bytes().to_vec(), "handshake is too long"),
         (frame(&hello(99, cluster.name(), 2)), "speaks protocol version 99"),
         (frame(&hello(1, cluster.name(), 2)), "speaks protocol version 1,"),
         (frame(&hello(VERSION, "elsewhere", 2)), "cluster"),
         (frame(&hello(VERSION, cluster.name(), 9)), "node 9 is not in the cluster file"),
-        (frame(b"\xa5Ready"), "it does not introduce itself"),
-        (b"GET / HTTP/1.1\r\n\r\n".to_vec(), "its introduction is too long"),
+        (frame(b"\xa5Ready"), "peer sent no handshake"),
+        (b"GET / HTTP/1.1\r\n\r\n".to_vec(), "handshake is too long"),
     ] {
         let lines = |log: &str| log.lines().filter(|line| line.contains("refused")).count();
         let before = lines(&cluster.log(1));
@@ -845,7 +850,7 @@ fn invalid_handshake_is_rejected_with_a_reason() {
     // A peer that sends nothing is disconnected too.
     let mut silent = peer(&cluster, b"");
     assert_eq!(read_to_end(&mut silent), "");
-    cluster.wait_log(1, &["refused", "does not introduce itself in time"]);
+    cluster.wait_log(1, &["refused", "handshake timed out"]);
     let keys = cluster.keys_everywhere("after", 1);
     client.mset_all(&keys, "1").unwrap();
     assert_eq!(client.mget(&keys).unwrap().len(), 3);

@@ -16,7 +16,7 @@ fn a_write_that_arrives_after_its_unknown_reply_is_not_executed() {
     one.send(&["SET", &key, "old"]);
     cluster.pause(2);
     let reply = one.next(TIMEOUT).expect("a reply");
-    eventually("the next leader takes a write", TIMEOUT, || {
+    eventually("the next leader accepts a write", TIMEOUT, || {
         (three.call(&format!("SET {key} new")) == "OK").then_some(())
     });
     cluster.resume(2);

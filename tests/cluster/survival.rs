@@ -140,8 +140,8 @@ fn a_backup_with_elements_at_the_size_limit_is_restored() {
         );
         client.query(&["FUNCTION", "LOAD", &text]).unwrap();
     }
-    let folder = tempfile::TempDir::new().unwrap();
-    let backup = folder.path().join("backup");
+    let dir = tempfile::TempDir::new().unwrap();
+    let backup = dir.path().join("backup");
     admin_ok(&cluster, &["backup", backup.to_str().unwrap()]);
     assert_eq!(client.call("FUNCTION FLUSH"), "OK");
     admin_ok(&cluster, &["restore", backup.to_str().unwrap(), "--force"]);

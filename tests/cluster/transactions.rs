@@ -15,7 +15,7 @@ fn multi(client: &mut Client, commands: &[String]) -> String {
 fn exec_spans_nodes_and_answers_in_order() {
     let cluster = Cluster::start();
     let keys = cluster.keys_everywhere("exec", 1);
-    let [a, b, c] = &keys[..] else { panic!("a key a node") };
+    let [a, b, c] = &keys[..] else { panic!("one key per node") };
     for node in cluster.ids() {
         let mut client = cluster.connect(node);
         client.call(&format!("DEL {a} {b} {c}"));
@@ -43,7 +43,7 @@ fn failed_command_does_not_abort_exec() {
     let cluster = Cluster::start();
     let keys = cluster.keys_everywhere("alone", 1);
     let mut stream = dial(cluster.ports(1).client);
-    let [a, b, c] = &keys[..] else { panic!("a key a node") };
+    let [a, b, c] = &keys[..] else { panic!("one key per node") };
     let lines = format!("MULTI\r\nSET {a} x\r\nINCR {a}\r\nSET {b} 2\r\nINCR {c}\r\nEXEC\r\n");
     std::io::Write::write_all(&mut stream, lines.as_bytes()).unwrap();
     let queued = "+QUEUED\r\n".repeat(4);
@@ -156,7 +156,7 @@ fn watched_key_that_expires_without_access_aborts_exec() {
         for queue in &queues {
             reader.pipeline(&[format!("SET {key} 1 PX 80"), format!("SET {clock} 1 PX 80")]);
             assert_eq!(watcher.call(&format!("WATCH {key}")), "OK");
-            eventually("its time has come", TIMEOUT, || {
+            eventually("the key has expired", TIMEOUT, || {
                 (reader.call(&format!("EXISTS {clock}")) == "0").then_some(())
             });
             assert_eq!(multi(&mut watcher, queue), "nil", "{queue:?}");
@@ -172,7 +172,7 @@ fn key_that_expired_before_watch_does_not_abort_exec() {
     let (mut watcher, mut writer) = (cluster.connect(1), cluster.connect(3));
     for _ in 0..4 {
         writer.call(&format!("SET {key} 1 PX 1"));
-        eventually("it expires", TIMEOUT, || {
+        eventually("the key expires", TIMEOUT, || {
             watcher.call(&format!("WATCH {key}"));
             let seen = multi(&mut watcher, &[format!("GET {key}")]);
             assert!(["[nil]", "nil", "[\"1\"]"].contains(&seen.as_str()), "{seen}");
@@ -217,7 +217,7 @@ fn watched_keys_are_counted_bounded_and_released() {
             client.call(&format!("WATCH {long}{number} again again {number}"));
         }
         assert_eq!(watched(&cluster), 1 + 40 * 2 + 1, "{end}");
-        assert!(used(&cluster) > 40 * 2 * 16, "{end}: what is watched takes memory");
+        assert!(used(&cluster) > 40 * 2 * 16, "{end}: watched keys use memory");
         if matches!(end, "EXEC" | "DISCARD") {
             client.call("MULTI");
         }
@@ -270,7 +270,7 @@ fn errors_while_queueing_are_remembered() {
 fn dbsize_and_node_commands_in_exec_see_earlier_commands() {
     let cluster = Cluster::start();
     let keys = cluster.keys_everywhere("count", 1);
-    let [a, b, c] = &keys[..] else { panic!("a key a node") };
+    let [a, b, c] = &keys[..] else { panic!("one key per node") };
     let mut client = cluster.connect(1);
     client.call(&format!("SET {a} 0"));
     let mut stream = dial(cluster.ports(2).client);
@@ -289,7 +289,7 @@ fn dbsize_and_node_commands_in_exec_see_earlier_commands() {
     let size = "DBSIZE".to_owned();
     let mut commands = Vec::new();
     let mut expected = Vec::new();
-    let mut say = |command: String, reply: &str| {
+    let mut expect_reply = |command: String, reply: &str| {
         commands.push(command);
         expected.push(reply.to_owned());
     };
@@ -309,9 +309,9 @@ fn dbsize_and_node_commands_in_exec_see_earlier_commands() {
         (format!("INCR {b}"), "1", 1),
         ("SELECT 0".into(), "OK", 1),
     ] {
-        say(command, reply);
-        say(size.clone(), &count.to_string());
-        say(size.clone(), &count.to_string());
+        expect_reply(command, reply);
+        expect_reply(size.clone(), &count.to_string());
+        expect_reply(size.clone(), &count.to_string());
     }
     assert_eq!(multi(&mut client, &commands), format!("[{}]", expected.join(" ")));
     assert_eq!(client.call("DBSIZE"), "1");
@@ -442,9 +442,9 @@ fn money_moved_under_watch_is_never_made_or_lost() {
         }
         let moved: Vec<_> = movers.into_iter().map(std::thread::ScopedJoinHandle::join).collect();
         drop(at_end);
-        assert!(moved.into_iter().all(|mover| mover.is_ok()), "every transfer got through");
+        assert!(moved.into_iter().all(|mover| mover.is_ok()), "every transfer committed");
     });
-    assert!(checks.load(Ordering::Relaxed) > 10, "the sum was looked at");
+    assert!(checks.load(Ordering::Relaxed) > 10, "the sum was checked");
 }
 
 /// Evaluating too many keys in one step would stall the node's links. Smaller commands still
@@ -455,7 +455,7 @@ fn read_modify_write_on_too_many_keys_is_rejected() {
     let mut client = cluster.connect(1);
     let pairs = |count: usize| (0..count).map(|key| format!(" g{key} 1")).collect::<String>();
     let refused = client.call(&format!("MSETNX{}", pairs(32_769)));
-    assert_eq!(refused, "-ERR the command gathers 32769 keys at one node, where 32768 are allowed");
+    assert_eq!(refused, "-ERR the command gathers 32769 keys on one node, but the limit is 32768");
     assert_eq!(client.call(&format!("MSETNX{}", pairs(4_096))), "1");
     assert_eq!(client.call(&format!("MSET{}", pairs(32_769))), "OK");
 }
@@ -469,7 +469,7 @@ fn mget_with_an_oversized_reply_is_rejected() {
     assert_eq!(client.call("SET other 1"), "OK");
     let refused = "-ERR the request or its reply is too long";
     let together = client.call(&format!("MGET other{}", " big".repeat(130)));
-    assert!(together.starts_with("-ERR what is to be executed together"), "{together}");
+    assert!(together.starts_with("-ERR the transaction is too large"), "{together}");
     assert_eq!(client.call(&format!("MGET{}", " big".repeat(129))), refused);
     assert_eq!(client.call("GET other"), "\"1\"");
 }
@@ -522,7 +522,7 @@ fn exec_cost_is_bounded() {
         sum.push(format!("{{y}}{n}"));
     }
     let refused = client.call(&sum.join(" "));
-    assert!(refused.starts_with("-ERR what is to be executed together"), "{refused}");
+    assert!(refused.starts_with("-ERR the transaction is too large"), "{refused}");
     assert_eq!(client.call("EXISTS sum"), "0");
 }
 
@@ -585,14 +585,17 @@ fn exec_reply_size_is_bounded() {
     }
     let few: Vec<String> = keys.iter().map(|key| format!("GET {key}")).collect();
     let given = vec![format!("\"{value}\""); few.len()];
-    assert!(multi(&mut client, &few) == format!("[{}]", given.join(" ")), "what is short is given");
+    assert!(
+        multi(&mut client, &few) == format!("[{}]", given.join(" ")),
+        "small replies are still returned"
+    );
 }
 
 /// Returns the error for an `EXEC` that exceeds the cost limit.
 fn cost_limit_error() -> String {
     format!(
-        "-EXECABORT Transaction discarded because of: ERR what is to be executed together goes \
-         through, or answers with, more than {} bytes of values, or gathers more than {} elements at \
+        "-EXECABORT Transaction discarded because of: ERR the transaction is too large: it \
+         processes or returns more than {} bytes of values, or gathers more than {} elements on \
          one node: nothing was executed",
         128 << 20,
         1 << 24

@@ -11,10 +11,10 @@ use std::path::Path;
 pub struct Tunnel(TlsServer, TlsClient);
 
 impl Tunnel {
-    /// Loads the certificates that `--role certs` wrote to `folder`.
-    pub fn new(folder: &Path) -> Tunnel {
-        let authorities = Authorities::read(&folder.join("ca.crt")).unwrap();
-        let own = Identity::read(&folder.join("node-1.crt"), &folder.join("node-1.key")).unwrap();
+    /// Loads the certificates that `--role certs` wrote to `dir`.
+    pub fn new(dir: &Path) -> Tunnel {
+        let authorities = Authorities::read(&dir.join("ca.crt")).unwrap();
+        let own = Identity::read(&dir.join("node-1.crt"), &dir.join("node-1.key")).unwrap();
         Tunnel(
             TlsServer::new(&own, &authorities, true).unwrap(),
             TlsClient::new(Some(&own), &authorities).unwrap(),

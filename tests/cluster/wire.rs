@@ -117,19 +117,22 @@ fn http_request_closes_the_connection_without_effect() {
     ] {
         let mut stream = dial(cluster.ports(1).client);
         stream.write_all(request.as_bytes()).unwrap();
-        let said = read_to_end(&mut stream);
-        assert!(!said.to_lowercase().contains("post") && !said.contains("host"), "{said}");
+        let received = read_to_end(&mut stream);
+        assert!(
+            !received.to_lowercase().contains("post") && !received.contains("host"),
+            "{received}"
+        );
         assert_eq!(cluster.connect(2).call("EXISTS web"), "0", "{request:?}");
     }
-    let log = cluster.wait_log(1, &["it sent a line of an HTTP request"]);
-    let warned = log.matches("it sent a line of an HTTP request").count();
-    assert!(warned <= 2, "once an arbiter in a minute, and not {warned} times");
+    let log = cluster.wait_log(1, &["it sent an HTTP request"]);
+    let warned = log.matches("it sent an HTTP request").count();
+    assert!(warned <= 2, "expected one warning per worker per minute, got {warned}");
 }
 
 /// Many client libraries write a whole pipeline before they read the first reply.
 #[test]
 fn a_client_that_writes_everything_before_it_reads_is_served() {
-    let cluster = Cluster::start_in_memory_with("limits: { unread: 20s }\n");
+    let cluster = Cluster::start_in_memory_with("limits: { output_timeout: 20s }\n");
     for node in [1, 3] {
         let key = cluster.key_on(1, "pipeline");
         let large = "x".repeat(8 << 20);
@@ -173,8 +176,8 @@ fn a_client_that_never_reads_is_closed_at_its_limit() {
     deaf.set_write_timeout(Some(crate::harness::TIMEOUT)).unwrap();
     let gets = format!("GET {key}\r\n").repeat(10_000);
     let written = (0..200).map(|_| deaf.write_all(gets.as_bytes())).find(Result::is_err);
-    let error = written.expect("it is closed at last").unwrap_err();
+    let error = written.expect("the connection is eventually closed").unwrap_err();
     assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "{error}");
-    cluster.wait_log(1, &["closing client", "where 12582912 are allowed"]);
+    cluster.wait_log(1, &["closing client", "over the limit of 12582912"]);
     assert_eq!(client.call("PING"), "PONG");
 }

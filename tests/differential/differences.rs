@@ -61,15 +61,15 @@ const ANY: &str = "?";
 const END: &str = "$";
 
 /// The reason for replies that depend on the current time.
-const CLOCK: &str = "the two servers are asked a moment apart";
+const CLOCK: &str = "the two servers receive the request at different times";
 /// The reason for replies in hash table order.
-const ORDER: &str = "the order of a hash table is nobody's promise";
+const ORDER: &str = "hash table order is unspecified";
 /// The reason for replies that contain a scan cursor.
-const CURSORS: &str = "cursors are each server's own";
+const CURSORS: &str = "cursors are implementation-specific";
 /// The reason for random replies.
-const RANDOM: &str = "it is random";
+const RANDOM: &str = "the reply is random";
 /// The reason for replies that describe the server itself.
-const SELF: &str = "each server tells of itself";
+const SELF: &str = "the reply describes the server";
 
 /// All intentional differences. The first matching entry applies.
 pub const DIFFERENCES: &[Difference] = &[
@@ -80,34 +80,38 @@ pub const DIFFERENCES: &[Difference] = &[
     row(
         &["object", "idletime"],
         Compare::Shape,
-        "the small integers that Redis shares between keys share one clock too",
+        "Redis shares small integers between keys, along with their idle time",
     ),
     row(
         &["object", "refcount"],
         Compare::Shape,
-        "what COPY makes of one of the small integers that Redis shares is not shared there",
+        "in Redis, COPY of a shared small integer creates an unshared object",
     ),
     row(&["time"], Compare::Shape, CLOCK),
-    row(&["wait"], Compare::Shape, "an acknowledged write is on followers already"),
+    row(&["wait"], Compare::Shape, "an acknowledged write is already replicated"),
     row(&["lastsave"], Compare::Shape, SELF),
     row(&["keys"], Compare::AnyOrder, ORDER),
-    row(&["command", "info", END], Compare::Shape, "Redis has commands that Quorate has not"),
+    row(
+        &["command", "info", END],
+        Compare::Shape,
+        "Quorate implements a different set of commands",
+    ),
     row(
         &["command", "info"],
         Compare::Tips,
-        "any node answers for all, so no tip has a proxy ask several and add up what they say; \
-         subcommands are those there are",
+        "any node serves every key, so there are no proxy routing tips; only implemented \
+         subcommands are listed",
     ),
-    row(&["command", END], Compare::Shape, "Redis has commands that Quorate has not"),
-    row(&["command", "list"], Compare::Shape, "Redis has commands that Quorate has not"),
-    row(&["command", "count"], Compare::Shape, "Redis has commands that Quorate has not"),
+    row(&["command", END], Compare::Shape, "Quorate implements a different set of commands"),
+    row(&["command", "list"], Compare::Shape, "Quorate implements a different set of commands"),
+    row(&["command", "count"], Compare::Shape, "Quorate implements a different set of commands"),
     row(&["command", "help"], Compare::Shape, SELF),
     row(&["client", "help"], Compare::Shape, SELF),
     row(&["config", "help"], Compare::Shape, SELF),
     row(&["object", "help"], Compare::Shape, SELF),
-    row(&["command", "docs"], Compare::Shape, "summaries are in words of our own"),
-    row(&["client", "id"], Compare::Shape, "ids are given by each node"),
-    row(&["hello"], Compare::Shape, "it names the server, its version and the connection"),
+    row(&["command", "docs"], Compare::Shape, "Quorate has its own command summaries"),
+    row(&["client", "id"], Compare::Shape, "each node assigns its own client IDs"),
+    row(&["hello"], Compare::Shape, "the reply contains the server name, version and client ID"),
     row(&["scan"], Compare::Scan, CURSORS),
     row(&["hscan"], Compare::Scan, CURSORS),
     row(&["sscan"], Compare::Scan, CURSORS),
@@ -127,17 +131,17 @@ pub const DIFFERENCES: &[Difference] = &[
     row(
         &["zrange", DISTANCES],
         Compare::LastDigit,
-        "distances are the same on every machine, and not those of the machine's own library",
+        "Quorate uses portable math functions, while Redis uses the platform's libm",
     ),
     row(&["xadd", ANY, "*"], Compare::Shape, CLOCK),
     row(&["xpending"], Compare::Times, CLOCK),
     row(
         &["xinfo"],
         Compare::Times,
-        "the two servers are asked a moment apart; `lag` and `entries-read` follow Redis 8, because \
+        "the replies contain times; `lag` and `entries-read` follow Redis 8, because \
          Redis 7.0 miscounts them after entries are trimmed or deleted",
     ),
-    row(&["dump"], Compare::Shape, "payloads have a format of our own"),
+    row(&["dump"], Compare::Shape, "Quorate has its own payload format"),
     row(&["memory", "stats"], Compare::Shape, SELF),
     row(&["memory", "doctor"], Compare::Shape, SELF),
     row(&["latency", "doctor"], Compare::Shape, SELF),
@@ -145,7 +149,7 @@ pub const DIFFERENCES: &[Difference] = &[
     row(&["slowlog", "len"], Compare::Shape, SELF),
     row(&["latency", "latest"], Compare::Shape, SELF),
     row(&["latency", "reset"], Compare::Shape, SELF),
-    row(&["memory", "usage"], Compare::Shape, "items are laid out otherwise"),
+    row(&["memory", "usage"], Compare::Shape, "the memory layouts differ"),
     row(&["config", "get"], Compare::Pairs, ORDER),
     row(&["info"], Compare::Shape, SELF),
 ];
@@ -158,7 +162,7 @@ const IN_EXEC: &[Difference] = &[
 ];
 
 /// The reason for table scans in a transaction: they take no locks, so they run after the commit.
-const LATER: &str = "served when the rest of the transaction is committed";
+const LATER: &str = "table scans run after the transaction commits";
 
 /// Commands that need all of their keys at once. If the keys span partitions, the whole transaction
 /// is evaluated on the node where it started, and `DBSIZE` is computed at commit time.

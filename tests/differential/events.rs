@@ -129,7 +129,7 @@ fn keyspace_events_match_redis() {
     let cluster = Cluster::start_in_memory();
     let (port, _redis) = start_redis();
     let ports = [cluster.ports(1).client, port];
-    let connect = |port| Client::connect(port, Protocol::Resp2).expect("it connects");
+    let connect = |port| Client::connect(port, Protocol::Resp2).expect("the client connects");
     let mut listeners = [cluster.ports(2).client, port].map(connect);
     let mut clients = ports.map(connect);
     for (client, listener) in clients.iter_mut().zip(&mut listeners) {
@@ -142,7 +142,7 @@ fn keyspace_events_match_redis() {
         clients.iter_mut().for_each(|client| drop(client.call(&command)));
     }
     // // A transaction's other participants apply it shortly after the client receives the reply.
-    eventually("all is carried out", TIMEOUT, || {
+    eventually("all commands are executed", TIMEOUT, || {
         clients[0].call("EXISTS a b c d e f").parse::<u64>().ok()
     });
     for client in &mut clients {
@@ -150,7 +150,7 @@ fn keyspace_events_match_redis() {
     }
     let [ours, theirs] = &mut listeners;
     let (ours, theirs) = (received_events(ours), received_events(theirs));
-    assert!(theirs.values().map(Vec::len).sum::<usize>() > 500, "little has happened");
+    assert!(theirs.values().map(Vec::len).sum::<usize>() > 500, "too few events were received");
     for (key, expected) in &theirs {
         let had = ours.get(key).cloned().unwrap_or_default();
         let place = expected.iter().zip(&had).position(|(one, other)| one != other);

@@ -307,16 +307,16 @@ impl Generator {
     /// run between the writes and modify a watched key.
     fn transaction(&mut self, steps: &mut Vec<Step>) {
         let connection = self.rng.below(CONNECTIONS);
-        let say = |word: &str| vec![word.as_bytes().to_vec()];
+        let bare_command = |word: &str| vec![word.as_bytes().to_vec()];
         let mut requests = Vec::new();
         if self.rng.once_in(2) {
-            let mut watch = say("WATCH");
+            let mut watch = bare_command("WATCH");
             (0..1 + self.rng.below(2)).for_each(|_| self.expand("any", &mut watch));
             requests.push(watch);
         }
-        requests.push(say("MULTI"));
+        requests.push(bare_command("MULTI"));
         (0..self.rng.below(8)).for_each(|_| requests.push(self.deterministic_request()));
-        requests.push(say(if self.rng.once_in(12) { "DISCARD" } else { "EXEC" }));
+        requests.push(bare_command(if self.rng.once_in(12) { "DISCARD" } else { "EXEC" }));
         if self.rng.once_in(2) {
             return steps.push(Step { connection, requests, may_block: false });
         }
@@ -481,7 +481,7 @@ impl Generator {
                 self.pool_key(self.pool)
             }
             "like" => self.pool_key(self.pool),
-            "heir" => self.pool_key(self.dumped),
+            "samekind" => self.pool_key(self.dumped),
             "same" => self.first.clone().unwrap_or_default(),
             "v" => self.value(),
             "i" => self.integer(),

@@ -31,7 +31,7 @@
 //! | `I` | any argument except a short TTL |
 //! | `d`, `b`, `g` | a table number, a bit value, a glob |
 //! | `n`, `c`, `y` | a command name, a setting name, a bitfield type |
-//! | `dumped`, `heir` | the last `DUMP` payload, a key of the dumped type |
+//! | `dumped`, `samekind` | the last `DUMP` payload, a key of the dumped type |
 //!
 //! Operators combine symbols:
 //!
@@ -243,9 +243,9 @@ const KEYS: &[Row] = &[
         &[
             "any t v",
             "any 0 v REPLACE",
-            "heir 0 dumped REPLACE",
-            "heir t dumped REPLACE",
-            "heir 0 dumped",
+            "samekind 0 dumped REPLACE",
+            "samekind t dumped REPLACE",
+            "samekind 0 dumped",
         ],
     ),
     (

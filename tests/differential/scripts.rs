@@ -22,7 +22,8 @@ fn suits_script(request: &Request) -> bool {
 /// Builds an `EVAL` request whose script calls `requests`. Only some of the keys are declared.
 fn script_of(requests: &[Request], rng: &mut SplitMix64) -> Request {
     let (mut keys, mut args) = (Vec::new(), Vec::new());
-    let mut text = String::from(rng.pick(&["", "", "", "redis.setresp(3) "])) + "local told = {}";
+    let mut text =
+        String::from(rng.pick(&["", "", "", "redis.setresp(3) "])) + "local results = {}";
     for request in requests {
         let mut words = Vec::new();
         for (at, word) in request.iter().enumerate() {
@@ -33,19 +34,19 @@ fn script_of(requests: &[Request], rng: &mut SplitMix64) -> Request {
         }
         let call = format!("redis.{}({})", rng.pick(&["pcall", "pcall", "call"]), words.join(", "));
         text += &match rng.below(12) {
-            0 => format!("\ntable.insert(told, type({call}))"),
+            0 => format!("\ntable.insert(results, type({call}))"),
             1 => format!(
-                "\nif {call} then table.insert(told, 1.5) else table.insert(told, true) end"
+                "\nif {call} then table.insert(results, 1.5) else table.insert(results, true) end"
             ),
-            2 => format!("\ntable.insert(told, {{pcall(function() return {call} end)}})"),
-            _ => format!("\ntable.insert(told, {call} or 'nothing')"),
+            2 => format!("\ntable.insert(results, {{pcall(function() return {call} end)}})"),
+            _ => format!("\ntable.insert(results, {call} or 'nothing')"),
         };
     }
     text += match rng.below(16) {
         0 => "\nerror('on purpose')",
-        1 => "\nreturn told[1]",
-        2 => "\nreturn redis.error_reply('MINE ' .. #told)",
-        _ => "\nreturn told",
+        1 => "\nreturn results[1]",
+        2 => "\nreturn redis.error_reply('MINE ' .. #results)",
+        _ => "\nreturn results",
     };
     let name = if rng.once_in(16) { "EVAL_RO" } else { "EVAL" };
     let head = [name.into(), text.into_bytes(), keys.len().to_string().into_bytes()];
@@ -103,11 +104,8 @@ fn random_scripts_match_redis() {
     let commands = env_number("QUORATE_DIFFERENTIAL", COMMANDS / 2);
     let round = |generator: &mut Generator| scripted(generator.round(ROUND), &mut rng);
     compare_rounds(&mut sides, commands, round);
-    let (asked, refused) = sides.counts["eval"];
-    assert!(
-        asked > commands / 4 && refused < asked / 2,
-        "{refused} of {asked} scripts have failed"
-    );
+    let (sent, refused) = sides.counts["eval"];
+    assert!(sent > commands / 4 && refused < sent / 2, "{refused} of {sent} scripts have failed");
 }
 
 #[test]

@@ -26,10 +26,10 @@ impl RawConnection {
     fn send(&mut self, requests: &[Vec<Vec<u8>>]) {
         let mut bytes = Vec::new();
         requests.iter().for_each(|request| encode_request(request, &mut bytes));
-        self.stream.write_all(&bytes).expect("a server that reads");
+        self.stream.write_all(&bytes).expect("the request is sent");
     }
 
-    fn receive(&mut self, asked: &[Vec<u8>]) -> Vec<u8> {
+    fn receive(&mut self, request: &[Vec<u8>]) -> Vec<u8> {
         loop {
             if let Some(length) = self.reader.next(&self.input).expect("a reply") {
                 return self.input.drain(..length).collect();
@@ -41,7 +41,7 @@ impl RawConnection {
                 odd => {
                     let port = self.stream.peer_addr().map(|address| address.port());
                     let words: Vec<String> =
-                        asked.iter().map(|word| word.escape_ascii().to_string()).collect();
+                        request.iter().map(|word| word.escape_ascii().to_string()).collect();
                     panic!("no answer from port {port:?}, {odd:?}: {words:?}");
                 }
             }
@@ -114,7 +114,7 @@ impl Side {
 
     /// Waits until the connection has a reply or its node reports a blocked client.
     fn wait_for_reply_or_block(&mut self, connection: usize) {
-        eventually("a reply, or a client that waits", TIMEOUT, || {
+        eventually("a reply or a blocked client", TIMEOUT, || {
             let clients = self.observers[connection % 3].request(&["INFO", "clients"]);
             let waits = !clients.windows(17).any(|text| text == b"blocked_clients:0");
             (waits || self.connections[connection].has_reply()).then_some(())
@@ -152,7 +152,7 @@ impl Mismatch {
 }
 
 /// The system under test.
-#[expect(dead_code, reason = "they are there to end with the test")]
+#[expect(dead_code, reason = "the servers are stopped with the test")]
 enum SystemUnderTest {
     Quorate(Cluster),
     Redis(Process),
@@ -178,7 +178,7 @@ pub fn start_redis() -> (u16, Process) {
     // // Make `SORT ALPHA` compare bytes instead of using the locale's collation.
     command.env("LC_ALL", "C");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let child = command.spawn().expect("redis-server is installed: it is what we compare with");
+    let child = command.spawn().expect("redis-server is installed");
     let redis = Process::adopt(child);
     eventually("redis-server listens", TIMEOUT, || TcpStream::connect(("127.0.0.1", port)).ok());
     let version = RawConnection::dial(port).request(&["INFO", "server"]);
@@ -219,7 +219,7 @@ impl Sides {
         let mut theirs = RawConnection::dial(self.redis_port);
         let knows = |wire: &mut RawConnection, name: &str| {
             let reply = wire.request(&["COMMAND", "INFO", name]);
-            let (value, _) = Value::parse(&reply).expect("a reply").expect("a whole one");
+            let (value, _) = Value::parse(&reply).expect("a reply").expect("a complete reply");
             matches!(value, Value::Array(rows) if rows.len() == 1 && rows[0] != Value::Nil)
         };
         let both = |name: &String| knows(&mut ours, name) && knows(&mut theirs, name);
@@ -297,8 +297,8 @@ impl Sides {
                 continue;
             }
             let name = String::from_utf8_lossy(&request[0]).to_ascii_lowercase();
-            let (asked, refused) = self.counts.entry(name).or_default();
-            *asked += 1;
+            let (total, refused) = self.counts.entry(name).or_default();
+            *total += 1;
             // // `BUSYGROUP` (the group already exists) is a normal result and does not count as an
             // error.
             *refused += usize::from(their.starts_with(b"-") && !their.starts_with(b"-BUSYGROUP"));

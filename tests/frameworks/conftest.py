@@ -38,8 +38,8 @@ def together(request, kills, tmp_path_factory):
     """Runs one trial for all selected apps of a module, because kills are slow."""
     tests = [test for test in request.session.items if test.module is request.module]
     apps = sorted(filter(can_run, {test.callspec.params["app"] for test in tests}))
-    folder = tmp_path_factory.mktemp(request.module.__name__)
-    return run_together(folder, kills, apps, request.module.has_worked)
+    directory = tmp_path_factory.mktemp(request.module.__name__)
+    return run_together(directory, kills, apps, request.module.has_worked)
 
 
 @pytest.fixture

@@ -102,7 +102,7 @@ class Queue:
 
         self.trial.wait(f"the workers at nodes {nodes} run jobs", have_worked)
 
-    def calm_round(self, each):
+    def round_without_faults(self, each):
         """Runs jobs of every kind and checks their results, without tolerating any anomaly."""
         jobs = self.file(self.kinds * each)
         self.wait_for(jobs, "ran")
@@ -147,15 +147,15 @@ def test_acknowledged_jobs_run(framework, kills, tmp_path):
             for node in NODES:
                 queue.kill_during_work(node)
             queue.recover()
-        calm = queue.calm_round(1 if kills else 5)
-        mishaps = len(trial.killed) * len(WORKERS)
+        calm = queue.round_without_faults(1 if kills else 5)
+        faults = len(trial.killed) * len(WORKERS)
         filed = queue.jobs("filed")
         parked = of_kind("parked", filed)
         assert bool(parked) == bool(kills and framework.drops)
         queue.wait_for(parked, "ran")
         abandoned = queue.jobs("abandoned")
-        assert len(abandoned) <= mishaps
-        queue.wait_for(filed - abandoned, "ran", spare=mishaps * framework.drops)
+        assert len(abandoned) <= faults
+        queue.wait_for(filed - abandoned, "ran", spare=faults * framework.drops)
 
     journal = queue.journal
     assert kills or not journal["error"]
@@ -163,7 +163,7 @@ def test_acknowledged_jobs_run(framework, kills, tmp_path):
     repeats = runs - collections.Counter(set(runs))
     print(f"{len(filed)} jobs acknowledged, repeated: {dict(repeats)}")
     assert not set(repeats) & calm
-    assert repeats.total() <= mishaps * framework.repeats
+    assert repeats.total() <= faults * framework.repeats
     results = {note.job: note.value for note in journal["result"]}
     assert results == {job: job.upper() for job in calm}
     assert of_kind("flaky", runs) <= queue.jobs("failed")

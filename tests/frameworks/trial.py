@@ -22,7 +22,7 @@ from nodes import PARTITIONS, running
 APPS = pathlib.Path(__file__).parent / "apps"
 # The order in which nodes are killed. All are included, so every partition loses its leader.
 NODES = (2, 3, 1)
-PATIENCE = 60.0
+TIMEOUT = 60.0
 
 
 def can_run(app):
@@ -61,7 +61,7 @@ class Program:
         self.name = f"{app}-{role}-{node}"
         self.role = role
         self.node = node
-        self.log = trial.folder / f"{self.name}.log"
+        self.log = trial.directory / f"{self.name}.log"
         self.command = [sys.executable if app.endswith(".py") else "node", APPS / app, role]
         self.environment = os.environ | {
             "APP_PORTS": json.dumps(trial.cluster.client_ports),
@@ -94,9 +94,9 @@ class Program:
 class Trial:
     """A cluster, the programs that use it, and their supervisor."""
 
-    def __init__(self, cluster, folder, kills):
+    def __init__(self, cluster, directory, kills):
         self.cluster = cluster
-        self.folder = folder
+        self.directory = directory
         self.kills = kills
         self.killed = []
         self.programs = []
@@ -104,7 +104,7 @@ class Trial:
 
     def journal(self, app):
         if app not in self.journals:
-            self.journals[app] = Journal(self.folder / f"{app}.journal")
+            self.journals[app] = Journal(self.directory / f"{app}.journal")
         return self.journals[app]
 
     def start(self, app, role="clients", node=1):
@@ -114,7 +114,7 @@ class Trial:
     def finish(self, program):
         """Closes a program's stdin to make it finish, and checks that it exits successfully."""
         program.process.stdin.close()
-        assert program.process.wait(PATIENCE) == 0, f"{program.name} failed"
+        assert program.process.wait(TIMEOUT) == 0, f"{program.name} failed"
         self.programs.remove(program)
 
     def stop(self, *workers):
@@ -122,23 +122,23 @@ class Trial:
         for worker in workers:
             worker.process.terminate()
         for worker in workers:
-            worker.process.wait(PATIENCE)
+            worker.process.wait(TIMEOUT)
             worker.kill()
             self.programs.remove(worker)
 
     def wait(self, what, condition):
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT
         while not condition():
-            assert time.monotonic() < deadline, f"not in time: {what}"
+            assert time.monotonic() < deadline, f"timed out waiting for: {what}"
             self.supervise()
             time.sleep(0.05)
 
     def supervise(self):
         """Restarts workers that exited because a node was killed. Any other exit is a failure."""
         for node, process in self.cluster.processes.items():
-            assert process.poll() is None, f"node {node} ended by itself"
+            assert process.poll() is None, f"node {node} exited unexpectedly"
         for program in filter(Program.has_ended, self.programs):
-            assert self.killed and program.role == "worker", f"{program.name} ended"
+            assert self.killed and program.role == "worker", f"{program.name} exited"
             if program.node in self.cluster.processes:
                 print(f"restarting {program.name} after the kills of nodes {self.killed}")
                 program.kill()
@@ -161,30 +161,30 @@ class Trial:
 
 
 @contextlib.contextmanager
-def begin(folder, kills):
-    """Yields a trial on a new cluster. Its journals and logs are kept in `folder`."""
+def begin(directory, kills):
+    """Yields a trial on a new cluster. Its journals and logs are kept in `directory`."""
     with running(replicas=3, durability="sync") as cluster:
-        trial = Trial(cluster, folder, kills)
+        trial = Trial(cluster, directory, kills)
         try:
             yield trial
             assert trial.killed == (list(NODES) if kills else [])
         finally:
             for program in trial.programs:
                 program.kill()
-            for log in sorted(folder.glob("*.log")):
+            for log in sorted(directory.glob("*.log")):
                 print(f"--- {log}\n{log.read_text(errors='replace')[-3000:]}")
             for app, journal in trial.journals.items():
                 errors = collections.Counter(note.text for note in journal["error"])
                 print(f"--- errors of {app}: {errors.most_common(10)}")
 
 
-def run_together(folder, kills, apps, has_worked):
+def run_together(directory, kills, apps, has_worked):
     """Runs apps that have a busy client on every node.
 
     `has_worked(journal, nodes, since)` returns whether an app's clients on `nodes` have made
     progress. They must do so before each kill, while the node is down, and after it restarts.
     """
-    with begin(folder, kills) as trial:
+    with begin(directory, kills) as trial:
 
         def see_work():
             nodes, since = set(trial.cluster.processes), time.time()

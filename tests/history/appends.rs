@@ -4,7 +4,7 @@
 
 use crate::cycles::{List, Step, Txn, check_history};
 use crate::harness::{Client, Cluster, Protocol, StopOnDrop, TIMEOUT, eventually};
-use crate::recorder::{Outcome, outcome, supports_command};
+use crate::recorder::{Outcome, outcome};
 use crate::rng::SeededRng;
 use redis::Value;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,10 +13,10 @@ use std::time::Duration;
 /// A Lua script that runs a transaction's steps. Each step is two arguments: a list, and a value to
 /// append or an empty string for a read. A declared list is passed as an index into `KEYS`, and an
 /// undeclared list by name.
-const SCRIPT: &str = "local told = {} for at = 1, #ARGV, 2 do \
+const SCRIPT: &str = "local results = {} for at = 1, #ARGV, 2 do \
     local list = KEYS[tonumber(ARGV[at]) or 0] or ARGV[at] \
-    if ARGV[at + 1] == '' then table.insert(told, redis.call('get', list)) \
-    else table.insert(told, redis.call('append', list, ARGV[at + 1])) end end return told";
+    if ARGV[at + 1] == '' then table.insert(results, redis.call('get', list)) \
+    else table.insert(results, redis.call('append', list, ARGV[at + 1])) end end return results";
 
 /// State shared by the clients that record one history.
 pub struct AppendWorkload<'a> {
@@ -25,8 +25,6 @@ pub struct AppendWorkload<'a> {
     values: AtomicU64,
     answered: AtomicU64,
     stop: AtomicBool,
-    /// Whether the cluster supports `MULTI` and `EXEC`.
-    exec: bool,
     /// Whether most transactions run as scripts.
     scripts: AtomicBool,
 }
@@ -135,11 +133,11 @@ impl AppendWorkload<'_> {
         match rng.below(8) {
             0..3 => vec![append(some[0])],
             3 => vec![read(some[0])],
-            4..6 if self.exec => {
+            4..6 => {
                 let steps = some.into_iter();
                 steps.map(|list| if rng.one_in(2) { append(list) } else { read(list) }).collect()
             }
-            6 if self.exec => {
+            6 => {
                 let list = some[0];
                 vec![read(list), append(list), append(some[1]), append(list), read(list)]
             }
@@ -206,7 +204,6 @@ pub fn run_and_check(
         values: AtomicU64::new(1),
         answered: AtomicU64::new(0),
         stop: AtomicBool::new(false),
-        exec: supports_command(cluster, "exec"),
         scripts: AtomicBool::new(false),
     };
     let mut history = std::thread::scope(|scope| {

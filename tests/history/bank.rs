@@ -4,7 +4,7 @@
 
 use crate::contention::assert_quiescent;
 use crate::harness::{Client, Cluster, TIMEOUT, eventually};
-use crate::recorder::{Outcome, outcome, supports_command};
+use crate::recorder::{Outcome, outcome};
 use crate::rng::SeededRng;
 use redis::Value;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -67,7 +67,11 @@ impl Bank {
                 let moved = format!("MSET {from} {} {to} {}", a - amount, b + amount);
                 assert_eq!(self.request_line(client, &moved), Value::Okay);
                 let given = format!("DEL lock:{to} lock:{from}");
-                assert_eq!(self.request_line(client, &given), Value::Int(2), "the locks were ours");
+                assert_eq!(
+                    self.request_line(client, &given),
+                    Value::Int(2),
+                    "the transaction held the locks"
+                );
                 true
             }
             TransferMethod::Watch => {
@@ -180,8 +184,8 @@ fn run_bank(cluster: &mut Cluster, method: TransferMethod) {
             .collect();
         let more = |transfers: u64| {
             let before = bank.transfers.load(Ordering::Relaxed);
-            let what = format!("{transfers} more transfers, {method:?}");
-            eventually(&what, TIMEOUT, || {
+            let description = format!("{transfers} more transfers, {method:?}");
+            eventually(&description, TIMEOUT, || {
                 let failed = tellers.iter().any(|teller| teller.is_finished())
                     || auditors.iter().any(|auditor| auditor.is_finished());
                 let done = bank.transfers.load(Ordering::Relaxed) >= before + transfers;
@@ -214,12 +218,12 @@ fn run_bank(cluster: &mut Cluster, method: TransferMethod) {
     });
     let (transfers, retries) = (bank.transfers, bank.retries);
     println!("{method:?}: {transfers:?} transfers, {retries:?} retries, {checks:?} audits");
-    assert!(checks.iter().all(|checks| *checks > 5), "auditors looked on: {checks:?}");
+    assert!(checks.iter().all(|checks| *checks > 5), "too few audits: {checks:?}");
     for node in cluster.ids() {
         let held = cluster.connect(node).mget(&bank.accounts).expect("MGET");
         let held: Vec<i64> =
             held.into_iter().flatten().map(|held| held.parse().expect("a number")).collect();
-        assert_eq!(held, moved, "node {node} against the tellers' books");
+        assert_eq!(held, moved, "balances at node {node} differ from the clients' records");
     }
     assert_quiescent(cluster, &bank.accounts);
 }
@@ -232,8 +236,6 @@ fn transfers_with_lock_keys_preserve_balances() {
 #[test]
 fn transfers_in_transactions_preserve_balances() {
     let mut cluster = Cluster::start_in_memory();
-    if supports_command(&cluster, "exec") {
-        run_bank(&mut cluster, TransferMethod::Watch);
-        run_bank(&mut cluster, TransferMethod::Increments);
-    }
+    run_bank(&mut cluster, TransferMethod::Watch);
+    run_bank(&mut cluster, TransferMethod::Increments);
 }

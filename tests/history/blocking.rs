@@ -145,8 +145,8 @@ impl QueueOp {
 }
 
 /// Returns a recording over three keys, either on three nodes or in one partition.
-fn recording(cluster: &Cluster, kind: Kind, name: &str, is_spread: bool) -> Recording {
-    let keys = match is_spread {
+fn recording(cluster: &Cluster, kind: Kind, name: &str, is_multi_partition: bool) -> Recording {
+    let keys = match is_multi_partition {
         true => cluster.keys_everywhere(name, 1),
         false => (0..3).map(|number| format!("{{{name}}}{number}")).collect(),
     };
@@ -163,11 +163,11 @@ fn recording(cluster: &Cluster, kind: Kind, name: &str, is_spread: bool) -> Reco
 fn blocking_commands_are_linearizable() {
     let mut cluster = Cluster::start();
     for (seed, kind) in (0..).zip(KINDS) {
-        for is_spread in [true, false] {
-            let name = format!("{kind:?}:{is_spread}");
-            let recording = recording(&cluster, kind, &name, is_spread);
+        for is_multi_partition in [true, false] {
+            let name = format!("{kind:?}:{is_multi_partition}");
+            let recording = recording(&cluster, kind, &name, is_multi_partition);
             let options =
-                WorkloadOptions { queues: Some(kind), calls: 80, ..WorkloadOptions::of(&cluster) };
+                WorkloadOptions { queues: Some(kind), calls: 80, ..WorkloadOptions::default() };
             let history =
                 record(&mut cluster, &recording, &[1, 2, 3, 1, 2, 3], seed, options, |_| {});
             assert_eq!(count_unknown(&history), 0, "nothing failed");
@@ -179,11 +179,8 @@ fn blocking_commands_are_linearizable() {
 #[test]
 fn blocking_commands_are_linearizable_under_faults() {
     let mut cluster = Cluster::start_networked();
-    let options = WorkloadOptions {
-        calls: usize::MAX,
-        max_pause_us: 10_000,
-        ..WorkloadOptions::of(&cluster)
-    };
+    let options =
+        WorkloadOptions { calls: usize::MAX, max_pause_us: 10_000, ..WorkloadOptions::default() };
     let mut nemesis = Nemesis::new(12);
     for (round, kind) in (0..).zip(KINDS.into_iter().cycle()) {
         if !nemesis.has_time_left() {

@@ -56,18 +56,18 @@ pub enum CheckResult {
 /// Panics if a group is too hard to check, or if it is not linearizable. In the latter case the
 /// message lists the operations around the failure.
 #[track_caller]
-pub fn assert_linearizable(what: &str, history: &[Call]) {
+pub fn assert_linearizable(label: &str, history: &[Call]) {
     for part in split_by_keys(history) {
         match check(&part) {
             CheckResult::Linearizable(_) => {}
             CheckResult::NotLinearizable(longest) => panic!(
-                "{what}: not linearizable; {} of {} operations fit, those that do not:\n{}",
+                "{label}: not linearizable; {} of {} operations fit, those that do not:\n{}",
                 longest.len(),
                 part.len(),
                 format_failure(&part, &longest)
             ),
             CheckResult::TooHard => {
-                panic!("{what}: {} operations are too hard to judge", part.len())
+                panic!("{label}: search limit exceeded for {} operations", part.len())
             }
         }
     }
@@ -255,7 +255,7 @@ impl Search {
         for (index, call) in history.iter().enumerate() {
             events.push((call.called, 2 * index));
             if let Some((time, _)) = call.returned {
-                assert!(call.called < time, "answered before it was asked: {call:?}");
+                assert!(call.called < time, "the reply precedes the request: {call:?}");
                 events.push((time, 2 * index + 1));
             }
         }
@@ -437,12 +437,12 @@ fn corrupt(rng: &mut SeededRng, history: &mut [Call]) {
     match rng.below(3) {
         // // Copy the reply of another call.
         0 => {
-            let stolen = history[other].returned.clone().expect("it is answered").1;
-            history[at].returned.as_mut().expect("it is answered").1 = stolen;
+            let stolen = history[other].returned.clone().expect("the call has a reply").1;
+            history[at].returned.as_mut().expect("the call has a reply").1 = stolen;
         }
         // // Alter the reply's value.
         1 => {
-            let (_, ret) = history[at].returned.as_mut().expect("it is answered");
+            let (_, ret) = history[at].returned.as_mut().expect("the call has a reply");
             match ret {
                 Ret::Int(number) => *number += 1,
                 Ret::Value(value) => *value = value.map_or(Some(1), |_| None),
@@ -548,8 +548,8 @@ fn assert_witness(history: &[Call], order: &[usize]) {
         let Call { op, called, returned, .. } = &history[*index];
         match returned {
             Some((time, ret)) => {
-                assert!(store.is_valid_step(op, ret), "{op:?} does not answer {ret:?}");
-                assert!(*time > latest, "{op:?} is taken after what was called later");
+                assert!(store.is_valid_step(op, ret), "{op:?} does not return {ret:?}");
+                assert!(*time > latest, "{op:?} is ordered after an operation that started later");
             }
             None => drop(store.invoke(op)),
         }
@@ -577,7 +577,7 @@ fn history_from(lines: &[(u64, u64, u64, Op, Ret)]) -> Vec<Call> {
 #[track_caller]
 fn assert_both_checkers(expected: bool, lines: &[(u64, u64, u64, Op, Ret)]) {
     let history = history_from(lines);
-    assert_eq!(stateright_accepts(&history), expected, "the published tester");
+    assert_eq!(stateright_accepts(&history), expected, "the reference checker");
     let result = check(&history);
     assert_eq!(matches!(result, CheckResult::Linearizable(_)), expected, "{result:?}");
 }

@@ -6,7 +6,7 @@
 
 use crate::harness::{Client, Cluster, Protocol, StopOnDrop, TIMEOUT, eventually};
 use crate::nemesis::Nemesis;
-use crate::recorder::{Outcome, outcome, supports_command};
+use crate::recorder::{Outcome, outcome};
 use crate::rng::SeededRng;
 use crate::{jobs, members, workers};
 use redis::Value;
@@ -90,18 +90,10 @@ pub fn texts(value: &Value) -> Vec<String> {
     }
 }
 
-/// Runs clients for every supported collection type while `fault` runs, then checks the final
+/// Runs clients for every collection type while `fault` runs, then checks the final
 /// contents.
 fn run_and_check(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster, &dyn Fn(u64))) {
     const EACH: u16 = 3;
-    let (lists, sets) = (supports_command(cluster, "lmove"), supports_command(cluster, "smove"));
-    let (sorted, streams) =
-        (supports_command(cluster, "zpopmin"), supports_command(cluster, "xautoclaim"));
-    if !(lists || sets || sorted || streams) {
-        eprintln!("SKIPPED: no collections yet");
-        return;
-    }
-    let blocking = supports_command(cluster, "blmove");
     let keys = |kind: &str| cluster.keys_everywhere(kind, 1);
     let (moved, popped, ranked) = (keys("moved"), keys("popped"), keys("ranked"));
     let (sets_keys, scores, logs) = (keys("set"), keys("score"), keys("log"));
@@ -116,40 +108,26 @@ fn run_and_check(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster, &dyn Fn
     };
     let ports: Vec<u16> = cluster.ids().map(|id| cluster.ports(id).client).collect();
     let mut first = worker(ports[0], "first".into(), 0);
-    if streams {
-        workers::prepare(&mut first, &logs);
-    }
+    workers::prepare(&mut first, &logs);
     let notes = std::thread::scope(|scope| {
         let at_end = StopOnDrop(&shared.stop);
         let (mut jobs, mut members, mut entries) = (Vec::new(), Vec::new(), Vec::new());
         for n in 0..EACH {
             let port = ports[usize::from(n) % ports.len()];
             let worker = |kind: &str| worker(port, format!("{kind}{n}"), u64::from(n) + 1);
-            if lists {
-                let ways = [
-                    (&moved, jobs::QueueMode::Moved { blocking }),
-                    (&popped, jobs::QueueMode::Popped { blocking }),
-                ];
-                for (keys, way) in ways {
-                    let worker = worker(if keys == &moved { "m" } else { "p" });
-                    jobs.push((keys, way, scope.spawn(move || jobs::work(worker, keys, way))));
-                }
+            let queues = [
+                ("m", &moved, jobs::QueueMode::Moved),
+                ("p", &popped, jobs::QueueMode::Popped),
+                ("z", &ranked, jobs::QueueMode::Ranked),
+            ];
+            for (kind, keys, mode) in queues {
+                let worker = worker(kind);
+                jobs.push((keys, mode, scope.spawn(move || jobs::work(worker, keys, mode))));
             }
-            if sorted {
-                let (worker, way) = (worker("z"), jobs::QueueMode::Ranked { blocking });
-                let keys = &ranked;
-                jobs.push((keys, way, scope.spawn(move || jobs::work(worker, keys, way))));
-            }
-            if sets || sorted {
-                let (worker, sets_keys, scores) = (worker("s"), &sets_keys, &scores);
-                members.push(scope.spawn(move || {
-                    members::work(worker, sets.then_some(sets_keys), sorted.then_some(scores))
-                }));
-            }
-            if streams {
-                let (worker, logs) = (worker("x"), &logs);
-                entries.push(scope.spawn(move || workers::work(worker, logs)));
-            }
+            let (set_worker, sets_keys, scores) = (worker("s"), &sets_keys, &scores);
+            members.push(scope.spawn(move || members::work(set_worker, sets_keys, scores)));
+            let (stream_worker, logs) = (worker("x"), &logs);
+            entries.push(scope.spawn(move || workers::work(stream_worker, logs)));
         }
         let more = |calls: u64| {
             let before = shared.answered.load(Ordering::Relaxed);
@@ -161,7 +139,7 @@ fn run_and_check(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster, &dyn Fn
         drop(at_end);
         let jobs = jobs.into_iter();
         let jobs: Vec<_> =
-            jobs.map(|(keys, way, one)| (keys, way, one.join().expect("a client"))).collect();
+            jobs.map(|(keys, mode, one)| (keys, mode, one.join().expect("a client"))).collect();
         let members: Vec<_> =
             members.into_iter().map(|one| one.join().expect("a client")).collect();
         let entries: Vec<_> =
@@ -174,15 +152,13 @@ fn run_and_check(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster, &dyn Fn
     let (jobs, members, entries) = notes;
     for keys in [&moved, &popped, &ranked] {
         let notes: Vec<_> = jobs.iter().filter(|(of, ..)| *of == keys).collect();
-        if let Some((_, way, _)) = notes.first() {
+        if let Some((_, mode, _)) = notes.first() {
             let notes = notes.iter().map(|(_, _, notes)| notes);
-            jobs::check(&mut first, keys, *way, &notes.collect::<Vec<_>>());
+            jobs::check(&mut first, keys, *mode, &notes.collect::<Vec<_>>());
         }
     }
     members::check(&mut first, &sets_keys, &scores, &members);
-    if streams {
-        workers::check(&mut first, &logs, &entries);
-    }
+    workers::check(&mut first, &logs, &entries);
 }
 
 #[test]

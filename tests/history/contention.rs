@@ -9,7 +9,6 @@
 //! locks rather than disks.
 
 use crate::harness::{Client, Cluster, StopOnDrop, TIMEOUT, eventually};
-use crate::recorder::supports_command;
 use crate::rng::SeededRng;
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -36,13 +35,13 @@ impl Latencies {
         let per_client = clients.iter().map(Vec::len).collect();
         let mut all = clients.concat();
         all.sort_unstable();
-        assert!(!all.is_empty(), "nobody was served");
+        assert!(!all.is_empty(), "no client was served");
         Latencies { all, per_client }
     }
 
-    fn quantile(&self, share: f64) -> Duration {
+    fn quantile(&self, fraction: f64) -> Duration {
         let last = self.all.len() - 1;
-        self.all[(last as f64 * share) as usize]
+        self.all[(last as f64 * fraction) as usize]
     }
 
     fn median(&self) -> Duration {
@@ -53,9 +52,9 @@ impl Latencies {
         self.quantile(1.0)
     }
 
-    fn print(&self, what: &str) {
+    fn print(&self, label: &str) {
         println!(
-            "{what}: {} waits, median {:?}, p99 {:?}, longest {:?} ({:.1} medians); {} to {} a client",
+            "{label}: {} waits, median {:?}, p99 {:?}, longest {:?} ({:.1} medians); {} to {} a client",
             self.all.len(),
             self.median(),
             self.quantile(0.99),
@@ -67,10 +66,10 @@ impl Latencies {
     }
 
     #[track_caller]
-    fn assert_fair(&self, what: &str) {
+    fn assert_fair(&self, label: &str) {
         let bound = (self.median() * MEDIANS_MAX).max(LATENCY_ALLOWANCE);
         let longest = self.longest();
-        assert!(longest <= bound, "{what}: {longest:?}, with a median of {:?}", self.median());
+        assert!(longest <= bound, "{label}: {longest:?}, with a median of {:?}", self.median());
     }
 }
 
@@ -109,7 +108,7 @@ fn contend(
 }
 
 /// Spawns clients, spread across the nodes, that contend for their keys until stopped.
-fn crowd<'scope>(
+fn contenders<'scope>(
     scope: &'scope Scope<'scope, '_>,
     cluster: &Cluster,
     keys_of: impl Fn(usize) -> &'scope [String],
@@ -184,13 +183,10 @@ pub fn assert_quiescent(cluster: &Cluster, keys: &[String]) {
 fn no_client_starves_on_eight_hot_keys() {
     let cluster = Cluster::start_in_memory();
     let keys = cluster.keys_everywhere("wanted", 3)[..8].to_vec();
-    let mix = CommandMix {
-        exec: supports_command(&cluster, "exec"),
-        rename: supports_command(&cluster, "rename"),
-    };
+    let mix = CommandMix { exec: true, rename: true };
     let shared = Shared::new(CLIENTS);
     let waits = std::thread::scope(|scope| {
-        let threads = crowd(scope, &cluster, |_| &keys, mix, &shared);
+        let threads = contenders(scope, &cluster, |_| &keys, mix, &shared);
         shared.run(64 * 100, &threads);
         join(threads)
     });
@@ -207,8 +203,8 @@ fn single_commands_do_not_starve_under_contention() {
     let keys = cluster.keys_everywhere("crowded", 3)[..8].to_vec();
     let mix = CommandMix { exec: false, rename: false };
     let shared = Shared::new(CLIENTS + 3);
-    let (crowded, single) = std::thread::scope(|scope| {
-        let crowd = crowd(scope, &cluster, |_| &keys, mix, &shared);
+    let (contended, single) = std::thread::scope(|scope| {
+        let contenders = contenders(scope, &cluster, |_| &keys, mix, &shared);
         let singles = cluster.ids().map(|node| {
             let mut client = cluster.connect(node);
             let (keys, shared) = (&keys, &shared);
@@ -226,13 +222,13 @@ fn single_commands_do_not_starve_under_contention() {
             })
         });
         let singles: Vec<_> = singles.collect();
-        shared.run(64 * 50, &crowd);
-        (join(crowd), join(singles))
+        shared.run(64 * 50, &contenders);
+        (join(contenders), join(singles))
     });
-    crowded.print("the crowd");
+    contended.print("the contending clients");
     single.print("SETs of the same keys");
     single.assert_fair("SETs");
-    assert!(single.longest() <= 5 * crowded.longest().max(LATENCY_ALLOWANCE), "SETs fall behind");
+    assert!(single.longest() <= 5 * contended.longest().max(LATENCY_ALLOWANCE), "SETs fall behind");
     assert_quiescent(&cluster, &keys);
 }
 
@@ -246,12 +242,12 @@ fn contention_does_not_slow_transactions_on_other_keys() {
     let own: Vec<Vec<String>> = (0..CLIENTS + APART)
         .map(|n| cluster.keys_everywhere(&format!("own:{n}"), 3)[..8].to_vec())
         .collect();
-    let mix = CommandMix { exec: supports_command(&cluster, "exec"), rename: false };
+    let mix = CommandMix { exec: true, rename: false };
     let measure = |contended: bool| {
         let shared = Shared::new(CLIENTS + APART);
         std::thread::scope(|scope| {
             let keys_of = |n: usize| if contended { &wanted[..] } else { &own[n][..] };
-            let crowd = crowd(scope, &cluster, keys_of, mix, &shared);
+            let contenders = contenders(scope, &cluster, keys_of, mix, &shared);
             let apart = (0..APART).map(|n| {
                 let mut client = cluster.connect(n as u16 + 1);
                 let (keys, shared) = (&own[CLIENTS + n], &shared);
@@ -267,18 +263,18 @@ fn contention_does_not_slow_transactions_on_other_keys() {
                 })
             });
             let apart: Vec<_> = apart.collect();
-            shared.run(64 * 50, &crowd);
-            (join(crowd), join(apart))
+            shared.run(64 * 50, &contenders);
+            (join(contenders), join(apart))
         })
     };
-    let (crowd, alone) = measure(false);
-    crowd.print("a crowd with keys of its own");
-    alone.print("  transactions beside it");
-    let (crowd, beside) = measure(true);
-    crowd.print("a crowd over eight keys");
-    beside.print("  transactions beside it");
+    let (contenders, alone) = measure(false);
+    contenders.print("clients with disjoint keys");
+    alone.print("  unrelated transactions");
+    let (contenders, beside) = measure(true);
+    contenders.print("clients contending for eight keys");
+    beside.print("  unrelated transactions");
     let ratio = beside.median().as_secs_f64() / alone.median().as_secs_f64();
-    println!("  the median is {ratio:.2} of what it is beside the crowd without conflicts");
+    println!("  the median is {ratio:.2} times the median without contention");
     assert!(ratio < 10.0, "transactions on other keys take {ratio:.1} times as long");
     assert_quiescent(&cluster, &wanted);
 }

@@ -59,7 +59,7 @@ fn appenders(history: &[Txn]) -> Result<BTreeMap<(List, u64), usize>, String> {
             if let Step::Append(list, value) = step
                 && appenders.insert((*list, *value), index).is_some()
             {
-                return Err(format!("value {value} is appended twice: the history says nothing"));
+                return Err(format!("invalid history: value {value} is appended twice"));
             }
         }
     }
@@ -98,7 +98,7 @@ fn orders(
         let mut once = BTreeSet::new();
         for value in values {
             if !appenders.contains_key(&(*list, *value)) {
-                return Err(format!("list {list} holds {value}, which was refused or never asked"));
+                return Err(format!("list {list} holds {value}, which was rejected or never sent"));
             }
             if !once.insert(value) {
                 return Err(format!("list {list} holds {value} twice"));
@@ -121,7 +121,7 @@ fn check_atomic_reads(
             Step::Append(to, value) if *to == list => Some(*value),
             _ => None,
         });
-        let final_value = of_appender.next_back().expect("it appended the last one read");
+        let final_value = of_appender.next_back().expect("the writer appended the last value read");
         if appender != index && final_value != *last {
             return Err(format!(
                 "{:?} reads into the middle of {:?}",
@@ -276,8 +276,10 @@ impl Graph {
                 for (to, _) in &self.edges[node] {
                     if *to == start {
                         let mut found = vec![node];
-                        while *found.last().expect("it has a node") != start {
-                            found.push(came_from[found.last().expect("it has a node")]);
+                        while *found.last().expect("the transaction is in the graph") != start {
+                            found.push(
+                                came_from[found.last().expect("the transaction is in the graph")],
+                            );
                         }
                         found.reverse();
                         if found.len() < best.len() {
@@ -379,7 +381,7 @@ fn check_with_final_read(mut history: Vec<Txn>, lists: &[&[u64]]) -> Result<usiz
 #[test]
 fn standard_anomalies_are_detected() {
     use Step::{Append as A, Read as R};
-    let anomaly = |result: Result<usize, String>| result.expect_err("it is impossible");
+    let anomaly = |result: Result<usize, String>| result.expect_err("the history is rejected");
 
     // // Dirty write: the appends of two transactions interleave.
     let g0 = concurrent(&[&[A(0, 1), A(1, 1)], &[A(0, 2), A(1, 2)]]);

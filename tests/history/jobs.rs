@@ -16,11 +16,11 @@ const MOVED_MAX: usize = 400;
 #[derive(Clone, Copy, Debug)]
 pub enum QueueMode {
     /// Elements are only moved between lists.
-    Moved { blocking: bool },
+    Moved,
     /// Elements are moved between lists and popped.
-    Popped { blocking: bool },
+    Popped,
     /// Elements are stored in sorted sets and popped.
-    Ranked { blocking: bool },
+    Ranked,
 }
 
 /// The outcomes that one client observed.
@@ -43,11 +43,11 @@ pub fn work(mut worker: Worker<'_>, keys: &[String], mode: QueueMode) -> JobLog 
         let end = |worker: &mut Worker<'_>| *worker.rng.pick(&["LEFT", "RIGHT"]);
         let (from, to) = (end(&mut worker), end(&mut worker));
         let pushes = worker.rng.below(7) < 3;
-        let full = matches!(mode, QueueMode::Moved { .. }) && notes.pushed.len() >= MOVED_MAX;
+        let full = matches!(mode, QueueMode::Moved) && notes.pushed.len() >= MOVED_MAX;
         if pushes && !full {
             let job = worker.unique_value();
             let line = match mode {
-                QueueMode::Ranked { .. } => format!("ZADD {key} {} {job}", worker.rng.below(100)),
+                QueueMode::Ranked => format!("ZADD {key} {} {job}", worker.rng.below(100)),
                 _ => format!("{}PUSH {key} {job}", &to[..1]),
             };
             match worker.request(&line) {
@@ -60,23 +60,19 @@ pub fn work(mut worker: Worker<'_>, keys: &[String], mode: QueueMode) -> JobLog 
         }
         let choice = worker.rng.below(8);
         let (line, pops) = match mode {
-            QueueMode::Moved { blocking: true } if choice == 0 => {
+            QueueMode::Moved if choice == 0 => {
                 (format!("BLMOVE {key} {other} {from} {to} 0.1"), false)
             }
-            QueueMode::Moved { .. } => (format!("LMOVE {key} {other} {from} {to}"), false),
-            QueueMode::Popped { blocking: true } if choice == 0 => {
+            QueueMode::Moved => (format!("LMOVE {key} {other} {from} {to}"), false),
+            QueueMode::Popped if choice == 0 => {
                 (format!("B{}POP {key} {other} 0.1", &from[..1]), true)
             }
-            QueueMode::Popped { .. } if choice < 3 => (format!("RPOPLPUSH {key} {other}"), false),
-            QueueMode::Popped { .. } if choice == 3 => {
-                (format!("LMPOP 2 {key} {other} {from}"), true)
-            }
-            QueueMode::Popped { .. } => (format!("{}POP {key}", &from[..1]), true),
-            QueueMode::Ranked { blocking: true } if choice == 0 => {
-                (format!("BZPOPMIN {key} {other} 0.1"), true)
-            }
-            QueueMode::Ranked { .. } if choice < 3 => (format!("ZMPOP 2 {key} {other} MAX"), true),
-            QueueMode::Ranked { .. } => (format!("ZPOPMIN {key}"), true),
+            QueueMode::Popped if choice < 3 => (format!("RPOPLPUSH {key} {other}"), false),
+            QueueMode::Popped if choice == 3 => (format!("LMPOP 2 {key} {other} {from}"), true),
+            QueueMode::Popped => (format!("{}POP {key}", &from[..1]), true),
+            QueueMode::Ranked if choice == 0 => (format!("BZPOPMIN {key} {other} 0.1"), true),
+            QueueMode::Ranked if choice < 3 => (format!("ZMPOP 2 {key} {other} MAX"), true),
+            QueueMode::Ranked => (format!("ZPOPMIN {key}"), true),
         };
         match worker.request(&line) {
             Outcome::Answered(reply) if pops => {
@@ -100,7 +96,7 @@ pub fn check(client: &mut Worker<'_>, keys: &[String], mode: QueueMode, notes: &
     let mut found: BTreeMap<String, usize> = BTreeMap::new();
     for key in keys {
         let line = match mode {
-            QueueMode::Ranked { .. } => format!("ZRANGE {key} 0 -1"),
+            QueueMode::Ranked => format!("ZRANGE {key} 0 -1"),
             _ => format!("LRANGE {key} 0 -1"),
         };
         texts(&client.request_with_retry(&line))
@@ -121,7 +117,7 @@ pub fn check(client: &mut Worker<'_>, keys: &[String], mode: QueueMode, notes: &
     let missing: Vec<_> = pushed.iter().filter(|job| !found.contains_key(**job)).collect();
     let lost: usize = notes.iter().map(|notes| notes.unknown_pops).sum();
     println!(
-        "{mode:?}: {} pushed, {} unsure, {left} left, {} missing, {lost} pops unanswered",
+        "{mode:?}: {} pushed, {} unknown, {left} left, {} missing, {lost} pops unanswered",
         pushed.len(),
         unsure.len(),
         missing.len()

@@ -20,21 +20,14 @@ pub struct MemberLog {
 }
 
 /// Adds and moves members and increments scores until stopped.
-pub fn work(
-    mut worker: Worker<'_>,
-    sets: Option<&Vec<String>>,
-    sorted: Option<&Vec<String>>,
-) -> MemberLog {
+pub fn work(mut worker: Worker<'_>, sets: &[String], sorted: &[String]) -> MemberLog {
     let member = worker.unique_value();
     let mut notes = MemberLog { member, scores: vec![(0, 0); 3], ..MemberLog::default() };
     while worker.is_running() {
-        match (sets, sorted) {
-            (Some(sets), Some(_)) if worker.rng.one_in(2) => {
-                run_set_op(&mut worker, sets, &mut notes)
-            }
-            (_, Some(sorted)) => run_score_op(&mut worker, sorted, &mut notes),
-            (Some(sets), None) => run_set_op(&mut worker, sets, &mut notes),
-            (None, None) => break,
+        if worker.rng.one_in(2) {
+            run_set_op(&mut worker, sets, &mut notes);
+        } else {
+            run_score_op(&mut worker, sorted, &mut notes);
         }
     }
     notes

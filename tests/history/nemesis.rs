@@ -137,8 +137,8 @@ impl Nemesis {
         Duration::from_millis(20 + self.rng.below(most) as u64)
     }
 
-    fn log(&self, what: &str) {
-        println!("{:>7.3} s: {what}", self.begun.elapsed().as_secs_f64());
+    fn log(&self, event: &str) {
+        println!("{:>7.3} s: {event}", self.begun.elapsed().as_secs_f64());
     }
 
     /// Starts two faults in sequence, then ends them in random order.
@@ -184,7 +184,7 @@ fn registers_are_strictly_serialisable_under_faults() {
         let options = WorkloadOptions {
             calls: usize::MAX,
             max_pause_us: 20_000,
-            ..WorkloadOptions::of(&cluster)
+            ..WorkloadOptions::default()
         };
         let nodes = [1, 2, 3, 1, 2, 3];
         let history = record(&mut cluster, &recording, &nodes, round, options, |cluster| {
@@ -349,7 +349,7 @@ fn total_balance_is_preserved_under_faults() {
             }
             nemesis.heal(&mut cluster);
             let before = moved.load(Ordering::Relaxed);
-            eventually("transfers go on", TIMEOUT, || {
+            eventually("transfers make progress", TIMEOUT, || {
                 (moved.load(Ordering::Relaxed) > before + 50).then_some(())
             });
         }));
@@ -426,14 +426,14 @@ fn batched_transactions_apply_once_under_faults() {
             nemesis.inject_faults(&mut cluster);
         }
         nemesis.heal(&mut cluster);
-        eventually("transactions are bundled", TIMEOUT, || {
+        eventually("transactions are batched", TIMEOUT, || {
             let (_, metrics) = http(cluster.ports(1).http, "/metrics")?;
             let count = metrics
                 .lines()
                 .find_map(|line| line.strip_prefix("quorate_transactions_bundled_total "))?;
             (count != "0").then_some(())
         });
-        let held = eventually("all are read", TIMEOUT, || cluster.connect(2).mget(&keys).ok());
+        let held = eventually("all keys are read", TIMEOUT, || cluster.connect(2).mget(&keys).ok());
         assert!(held.chunks(2).all(|pair| pair[0] == pair[1]), "{held:?}");
     });
     println!("{counted:?} transactions");

@@ -283,22 +283,11 @@ fn number(value: &Value) -> Option<i64> {
     }
 }
 
-/// Returns whether the cluster supports `command`. Tests use this to enable themselves once a
-/// command is implemented.
-pub fn supports_command(cluster: &Cluster, command: &str) -> bool {
-    let reply = cluster.connect(1).query(&["COMMAND", "INFO", command]);
-    matches!(reply, Ok(Value::Array(rows)) if matches!(rows.first(), Some(Value::Array(_))))
-}
-
 /// The workload options for a recording's clients.
 #[derive(Clone, Copy, Debug)]
 pub struct WorkloadOptions {
     /// Whether to use multi-key commands, which prevent the checker from treating keys separately.
     pub multi_key: bool,
-    /// Whether to use `MULTI` and `EXEC`.
-    pub exec: bool,
-    /// Whether to use `RENAME`.
-    pub rename: bool,
     /// If set, the keys are queues of this kind instead of strings.
     pub queues: Option<Kind>,
     /// The number of calls after which a client stops.
@@ -307,13 +296,10 @@ pub struct WorkloadOptions {
     pub max_pause_us: usize,
 }
 
-impl WorkloadOptions {
-    /// Returns the default options: all commands that the cluster supports, 100 calls and no
-    /// pauses.
-    pub fn of(cluster: &Cluster) -> WorkloadOptions {
-        let (exec, rename) =
-            (supports_command(cluster, "exec"), supports_command(cluster, "rename"));
-        WorkloadOptions { multi_key: true, exec, rename, queues: None, calls: 100, max_pause_us: 0 }
+impl Default for WorkloadOptions {
+    /// Returns options for 100 calls on strings, with multi-key commands and no pauses.
+    fn default() -> WorkloadOptions {
+        WorkloadOptions { multi_key: true, queues: None, calls: 100, max_pause_us: 0 }
     }
 }
 
@@ -345,12 +331,12 @@ pub fn run_random_ops(client: &mut Recorder<'_>, mut rng: SeededRng, options: Wo
             5 | 6 => Op::Mget(some),
             7 | 8 => Op::Mset(pairs()),
             9 => Op::Msetnx(pairs()),
-            10 if options.rename && count > 1 => Op::Rename(some[0], some[1]),
-            11 if options.exec => Op::Exec {
+            10 if count > 1 => Op::Rename(some[0], some[1]),
+            11 => Op::Exec {
                 watched: Vec::new(),
                 body: vec![Op::Mget(some.clone()), Op::Mset(pairs()), Op::Incr(key)],
             },
-            12 if options.exec => {
+            12 => {
                 overwrite(client, &some);
                 continue;
             }

@@ -40,7 +40,7 @@ pub fn record(
     });
     for node in cluster.ids() {
         let mut client = recording.client(cluster, node);
-        eventually(&format!("node {node} reads everything"), TIMEOUT, || {
+        eventually(&format!("node {node} reads all keys"), TIMEOUT, || {
             client.run(Op::Mget(recording.keys()))
         });
         history.extend(client.calls);
@@ -57,7 +57,7 @@ pub fn count_unknown(history: &[Call]) -> usize {
 fn short_histories_pass_stateright() {
     const ROUNDS: u64 = 80;
     let mut cluster = Cluster::start();
-    let options = WorkloadOptions { calls: 5, ..WorkloadOptions::of(&cluster) };
+    let options = WorkloadOptions { calls: 5, ..WorkloadOptions::default() };
     for round in 0..ROUNDS {
         let keys = cluster.keys_everywhere(&format!("short:{round}"), 1);
         let recording = Recording::new(keys);
@@ -71,7 +71,7 @@ fn short_histories_pass_stateright() {
 fn single_keys_are_linearizable() {
     let mut cluster = Cluster::start();
     let recording = Recording::new(cluster.keys_everywhere("single", 3));
-    let options = WorkloadOptions { multi_key: false, calls: 400, ..WorkloadOptions::of(&cluster) };
+    let options = WorkloadOptions { multi_key: false, calls: 400, ..WorkloadOptions::default() };
     let nodes = [1, 2, 3, 1, 2, 3, 1, 2, 3];
     let history = record(&mut cluster, &recording, &nodes, 1, options, |_| {});
     assert_eq!(count_unknown(&history), 0, "nothing failed");
@@ -88,7 +88,7 @@ fn multi_key_commands_are_strictly_serialisable() {
     let mut cluster = Cluster::start();
     for seed in 0..3 {
         let recording = Recording::new(cluster.keys_everywhere(&format!("several:{seed}"), 2));
-        let options = WorkloadOptions { calls: 150, ..WorkloadOptions::of(&cluster) };
+        let options = WorkloadOptions { calls: 150, ..WorkloadOptions::default() };
         let nodes = [1, 2, 3, 1, 2, 3];
         let history = record(&mut cluster, &recording, &nodes, seed, options, |_| {});
         assert_eq!(count_unknown(&history), 0, "nothing failed");
@@ -103,7 +103,7 @@ fn pauses_leave_histories_serialisable() {
     let mut cluster = Cluster::start();
     let recording = Recording::new(cluster.keys_everywhere("paused", 2));
     let options =
-        WorkloadOptions { calls: usize::MAX, max_pause_us: 2_000, ..WorkloadOptions::of(&cluster) };
+        WorkloadOptions { calls: usize::MAX, max_pause_us: 2_000, ..WorkloadOptions::default() };
     let nodes = [1, 2, 3, 1, 2, 3];
     let history = record(&mut cluster, &recording, &nodes, 7, options, |cluster| {
         let mut rng = SeededRng::new(7);
@@ -129,11 +129,8 @@ fn a_long_pause_leaves_a_history_serialisable() {
     const PAUSE: Duration = Duration::from_millis(3_600);
     let mut cluster = Cluster::start();
     let recording = Recording::new(cluster.keys_everywhere("silent", 2));
-    let options = WorkloadOptions {
-        calls: usize::MAX,
-        max_pause_us: 10_000,
-        ..WorkloadOptions::of(&cluster)
-    };
+    let options =
+        WorkloadOptions { calls: usize::MAX, max_pause_us: 10_000, ..WorkloadOptions::default() };
     let nodes = [1, 2, 3, 1, 2, 3];
     let history = record(&mut cluster, &recording, &nodes, 11, options, |cluster| {
         recording.wait_for_replies(60);
@@ -158,7 +155,7 @@ fn keys_on_surviving_nodes_stay_serialisable() {
     let keys = [cluster.keys_on(1, "survivor", 3), cluster.keys_on(2, "survivor", 3)].concat();
     let recording = Recording::new(keys);
     let options =
-        WorkloadOptions { calls: usize::MAX, max_pause_us: 4_000, ..WorkloadOptions::of(&cluster) };
+        WorkloadOptions { calls: usize::MAX, max_pause_us: 4_000, ..WorkloadOptions::default() };
     let nodes = [1, 2, 3, 3, 3, 3];
     let history = record(&mut cluster, &recording, &nodes, 13, options, |cluster| {
         for _ in 0..3 {
@@ -166,7 +163,7 @@ fn keys_on_surviving_nodes_stay_serialisable() {
             cluster.kill(3);
             let died = Instant::now();
             recording.wait_for_replies(60);
-            println!("60 calls within {:?} of the death", died.elapsed());
+            println!("60 calls within {:?} of the failure", died.elapsed());
             cluster.spawn(3);
             cluster.wait_ready(3);
         }

@@ -14,7 +14,7 @@ impl SeededRng {
 
     /// Returns a number in `0..bound`.
     pub fn below(&mut self, bound: usize) -> usize {
-        assert!(bound > 0, "a choice among none");
+        assert!(bound > 0, "cannot choose from an empty range");
         (self.0.next_u64() % bound as u64) as usize
     }
 

@@ -35,7 +35,7 @@ struct Load {
     key_size: usize,
     value: Vec<u8>,
     end: Instant,
-    dice: Cell<u64>,
+    rng_state: Cell<u64>,
     latencies: RefCell<Histogram<u64>>,
     last_reply: Cell<Instant>,
 }
@@ -43,12 +43,12 @@ struct Load {
 impl Load {
     /// Returns a random key number. Uses xorshift64*, like Quorate's load generator.
     fn draw(&self) -> u64 {
-        let mut dice = self.dice.get();
-        dice ^= dice >> 12;
-        dice ^= dice << 25;
-        dice ^= dice >> 27;
-        self.dice.set(dice);
-        let drawn = dice.wrapping_mul(0x2545_F491_4F6C_DD1D);
+        let mut rng_state = self.rng_state.get();
+        rng_state ^= rng_state >> 12;
+        rng_state ^= rng_state << 25;
+        rng_state ^= rng_state >> 27;
+        self.rng_state.set(rng_state);
+        let drawn = rng_state.wrapping_mul(0x2545_F491_4F6C_DD1D);
         ((u128::from(drawn) * u128::from(self.keys)) >> 64) as u64
     }
 
@@ -77,7 +77,7 @@ impl Load {
 fn main() -> Result<(), Box<dyn Error>> {
     let words: Vec<String> = std::env::args().skip(1).collect();
     let [endpoint, numbers @ ..] = words.as_slice() else {
-        return Err("which endpoint?".into());
+        return Err("missing ENDPOINT argument".into());
     };
     let numbers = numbers.iter().map(|word| word.parse()).collect::<Result<Vec<u64>, _>>()?;
     let &[clients, channels, keys, key_size, value_size, millis, seed] = numbers.as_slice() else {
@@ -96,7 +96,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             key_size: (key_size as usize).max(16),
             value: vec![b'v'; value_size as usize],
             end: began + Duration::from_millis(millis),
-            dice: Cell::new((seed + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15)),
+            rng_state: Cell::new((seed + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15)),
             latencies: RefCell::new(Histogram::new_with_bounds(1, 60_000_000, 3)?),
             last_reply: Cell::new(began),
         });

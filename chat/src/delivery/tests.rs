@@ -67,16 +67,16 @@ fn run(seed: u64) -> Result<(), String> {
     let (mut stored, mut core) = (Stored::default(), Deliveries::<u64>::default());
     let mut clients: BTreeMap<SocketId, Client> = BTreeMap::new();
     let mut effects: Vec<Effect<u64>> = Vec::new();
-    // `asked` holds reads that have not been executed. `under_way` holds executed reads whose
+    // `pending` holds reads that have not been executed. `under_way` holds executed reads whose
     // results have not been returned to the core.
-    let mut asked: Vec<Effect<u64>> = Vec::new();
+    let mut pending: Vec<Effect<u64>> = Vec::new();
     let mut under_way: Vec<(Effect<u64>, RoomPosition, Option<RoomRead<u64>>)> = Vec::new();
     stored.members.extend(USERS);
     let steps = 400;
     let mut is_rung = false;
     for step in 0.. {
-        let is_calm = step >= steps;
-        if is_calm && asked.is_empty() && under_way.is_empty() {
+        let is_draining = step >= steps;
+        if is_draining && pending.is_empty() && under_way.is_empty() {
             // The system is idle. One final notification must recover everything that lost
             // notifications missed.
             if std::mem::replace(&mut is_rung, true) {
@@ -86,22 +86,22 @@ fn run(seed: u64) -> Result<(), String> {
         }
         let user = USERS[rng.usize(..USERS.len())];
         match rng.u8(..14) {
-            0..4 if !is_calm => {
+            0..4 if !is_draining => {
                 stored.push(true, None);
                 // Drop one notification in four.
                 if rng.u8(..4) > 0 {
                     core.notify("room", &mut effects);
                 }
             }
-            4..6 if !is_calm && !stored.members.remove(user) => {
+            4..6 if !is_draining && !stored.members.remove(user) => {
                 stored.members.insert(user);
                 stored.push(false, None);
             }
-            4..6 if !is_calm => {
+            4..6 if !is_draining => {
                 stored.push(false, Some(user));
                 core.notify("room", &mut effects);
             }
-            6 if !is_calm => {
+            6 if !is_draining => {
                 let (socket, had) = (step as SocketId, stored.end);
                 let had =
                     RoomPosition { log: rng.u64(..=had.log), changes: rng.u64(..=had.changes) };
@@ -109,14 +109,14 @@ fn run(seed: u64) -> Result<(), String> {
                 clients
                     .insert(socket, Client { user, had, received: Vec::new(), dismissed: false });
             }
-            7 if !is_calm => {
+            7 if !is_draining => {
                 let Some(&socket) = clients.keys().nth(rng.usize(..clients.len().max(1))) else {
                     continue;
                 };
                 core.close_all(socket, &mut effects);
                 clients.remove(&socket);
             }
-            9 if !is_calm && stored.end.log > 0 => {
+            9 if !is_draining && stored.end.log > 0 => {
                 let number = stored.end.log.saturating_sub(rng.u64(..4)).max(1);
                 if !stored.is_gone(number) {
                     stored.push(false, None);
@@ -128,8 +128,8 @@ fn run(seed: u64) -> Result<(), String> {
                 let stale = core.stale(false).into_iter();
                 stale.for_each(|(name, _)| core.notify(&name, &mut effects));
             }
-            10..12 if !asked.is_empty() => {
-                let effect = asked.swap_remove(rng.usize(..asked.len()));
+            10..12 if !pending.is_empty() => {
+                let effect = pending.swap_remove(rng.usize(..pending.len()));
                 let reading = match &effect {
                     Effect::Read(_, _, at) => Some(stored.after(*at, 5)),
                     Effect::CatchUp(_, socket, _, at) => {
@@ -162,7 +162,9 @@ fn run(seed: u64) -> Result<(), String> {
         for effect in std::mem::take(&mut effects) {
             match &effect {
                 Effect::Deliver(socket, frame) => {
-                    let client = clients.get_mut(socket).ok_or("a client that has gone hears")?;
+                    let client = clients
+                        .get_mut(socket)
+                        .ok_or("a disconnected client received a message")?;
                     client.received.push(*frame);
                 }
                 Effect::Dismiss(_, socket) => {
@@ -170,7 +172,7 @@ fn run(seed: u64) -> Result<(), String> {
                         client.dismissed = true;
                     }
                 }
-                _ => asked.push(effect),
+                _ => pending.push(effect),
             }
         }
     }
@@ -178,7 +180,7 @@ fn run(seed: u64) -> Result<(), String> {
         let is_message = |frame: &&u64| stored.entries[**frame as usize].0.place.log > 0;
         let messages: Vec<u64> = client.received.iter().filter(is_message).copied().collect();
         if !messages.is_sorted_by(|one, next| one < next) {
-            return Err(format!("client {socket} hears {messages:?}"));
+            return Err(format!("client {socket} received {messages:?}"));
         }
         if client.dismissed {
             continue;
@@ -208,7 +210,7 @@ fn run(seed: u64) -> Result<(), String> {
         let left = stored.entries.iter().rposition(|(_, left)| *left == Some(client.user));
         let left = left.ok_or("it never left")? as u64;
         if let Some(late) = client.received.iter().find(|frame| **frame > left) {
-            return Err(format!("{} left at {left} and hears {late}", client.user));
+            return Err(format!("{} left at {left} but received {late}", client.user));
         }
     }
     Ok(())

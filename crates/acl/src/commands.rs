@@ -15,7 +15,7 @@ pub(super) const CATEGORIES: [&str; 21] = [
 
 /// All Redis commands, one per line as a group and a name. Rules written for Redis may refer to any
 /// of them, even if unimplemented here.
-const REDIS_COMMANDS: &str = include_str!("../../../docs/redis-7.0-commands.txt");
+const REDIS_COMMANDS: &str = include_str!("redis-7.0-commands.txt");
 
 /// The size of the command number space. A data command's number is its code, and other commands
 /// are numbered after those.

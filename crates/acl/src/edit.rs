@@ -67,7 +67,9 @@ impl UsersEdit {
         // Only `ACL SETUSER` needs this check. Declared users were checked for size when they were
         // read.
         if matches!(self, UsersEdit::Set(_)) && users.acl_file().len() > USERS_BYTES_MAX {
-            return Err(format!("ERR the rules of all users have {USERS_BYTES_MAX} bytes at most"));
+            return Err(format!(
+                "ERR the ACL rules of all users exceed the limit of {USERS_BYTES_MAX} bytes"
+            ));
         }
         if users != *before {
             users.advance();

@@ -148,18 +148,19 @@ impl UsersLease {
 
     /// Handles a gossip message. `known` is this node's revision after it has applied any users in
     /// the message.
-    pub fn on_gossip(&mut self, from: NodeId, news: &UsersGossip, known: Revision, now: Now) {
+    pub fn on_gossip(&mut self, from: NodeId, gossip: &UsersGossip, known: Revision, now: Now) {
         let Some((settled, requested_at)) = self.others.get_mut(&from) else { return };
-        *settled = news.settled;
+        *settled = gossip.settled;
         // Ignore a request time in the future: the request was sent before the machine rebooted.
         if let Some((wall, mono)) =
-            news.answers.filter(|(_, mono)| *mono <= now.mono && news.known <= known)
+            gossip.answers.filter(|(_, mono)| *mono <= now.mono && gossip.known <= known)
         {
             *requested_at = Some(Now { wall: Millis(wall), mono });
         }
         let enough = self.others.len() + 2 - self.majority();
-        self.recovering
-            .take_if(|heard| news.known <= known && heard.insert(from) && heard.len() >= enough);
+        self.recovering.take_if(|responders| {
+            gossip.known <= known && responders.insert(from) && responders.len() >= enough
+        });
     }
 
     /// Returns whether this node counts towards a majority, and may therefore respond to requests.

@@ -46,7 +46,7 @@ fn crafted_arguments_cannot_hide_a_key() {
         allows("+@all ~*z", "get az")
             && !allows("+@all ~*z", &format!("get {}", "z".repeat(1 << 17)))
     );
-    assert!(!allows("+@all ~a (+@all ~b)", "mget a b"), "one selector has to allow all");
+    assert!(!allows("+@all ~a (+@all ~b)", "mget a b"), "a single selector must allow all keys");
 }
 
 #[test]
@@ -112,9 +112,9 @@ fn only_an_edited_declaration_changes_a_user() {
     assert_eq!(step(1, "~a", "+get"), Some(ann("~a +get")));
     assert_eq!(step(2, "~a", ""), Some(ann("~a +get")), "another node starts");
     assert_eq!(step(1, "~b", "+set"), Some(ann("~b +set")));
-    assert_eq!(step(2, "~a", ""), Some(ann("~b +set")), "it has the old file still");
-    assert_eq!(step(2, "~b", ""), Some(ann("~b +set")), "it gets the new one");
-    assert_eq!(step(2, "~a", ""), Some(ann("~a")), "the edit is taken back");
+    assert_eq!(step(2, "~a", ""), Some(ann("~b +set")), "the node still has the old file");
+    assert_eq!(step(2, "~b", ""), Some(ann("~b +set")), "the node receives the new file");
+    assert_eq!(step(2, "~a", ""), Some(ann("~a")), "the edit is reverted");
     assert_eq!(step(1, "", ""), None);
 }
 
@@ -137,7 +137,7 @@ fn file_already_loaded_elsewhere_is_not_reapplied() {
         assert!(!has_ann(1, None, UsersEdit::Saved(file(&[format!("u{n}").as_bytes()]))));
     }
     assert!(!has_ann(1, None, UsersEdit::Saved(old.clone())));
-    assert!(!has_ann(2, Some(&new), UsersEdit::Declare), "it starts with what was loaded");
+    assert!(!has_ann(2, Some(&new), UsersEdit::Declare), "the node starts with the loaded users");
     assert!(has_ann(1, Some(&new), UsersEdit::Declare), "the saved file is edited");
 }
 
@@ -178,18 +178,18 @@ fn serves_stale_users(seed: u64, speedup: u64) -> bool {
         }
         for from in (0..5).filter(|_| ms % 500 == 0) {
             nodes[from].begin_round(now(from));
-            let news = nodes[from].gossip(nodes[from].durable_revision(), Some(now(from)));
-            in_flight.extend(others(from).map(|to| (ms + below(300), from, to, news.clone())));
+            let gossip = nodes[from].gossip(nodes[from].durable_revision(), Some(now(from)));
+            in_flight.extend(others(from).map(|to| (ms + below(300), from, to, gossip.clone())));
         }
         let arrived: Vec<_> = in_flight.extract_if(.., |(due, ..)| *due <= ms).collect();
-        for (_, from, to, news) in
+        for (_, from, to, gossip) in
             arrived.into_iter().filter(|(_, from, to, _)| (side >> from ^ side >> to) & 1 == 0)
         {
-            nodes[to].mark_durable(news.known);
+            nodes[to].mark_durable(gossip.known);
             let known = nodes[to].durable_revision();
-            nodes[to].on_gossip(id(from), &news, known, now(to));
-            let answer = UsersGossip { answers: news.asks, ..nodes[to].gossip(known, None) };
-            in_flight.extend(news.asks.map(|_| (ms + below(1_500), to, from, answer)));
+            nodes[to].on_gossip(id(from), &gossip, known, now(to));
+            let answer = UsersGossip { answers: gossip.asks, ..nodes[to].gossip(known, None) };
+            in_flight.extend(gossip.asks.map(|_| (ms + below(1_500), to, from, answer)));
         }
         let next = Revision { number: acknowledged.number + 1, fingerprint: 0 };
         let (node, rollout) = change.get_or_insert_with(|| (below(5) as usize, Rollout::new(next)));
@@ -212,6 +212,6 @@ fn a_confirmed_node_has_every_acknowledged_change() {
     assert_eq!((0..100).find(|seed| serves_stale_users(*seed, 1)), None);
     assert!(
         (0..100).any(|seed| serves_stale_users(seed, 4)),
-        "a wait that is too short is noticed"
+        "the check detects a wait that is too short"
     );
 }

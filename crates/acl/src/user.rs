@@ -64,10 +64,9 @@ impl UserError {
         match self {
             UserError::Name => "Usernames can't contain spaces or null characters".into(),
             UserError::Rule(place, _, why) => format!("rule {place}: {why}"),
-            UserError::Unclosed(_) => "a selector lacks its closing parenthesis".into(),
+            UserError::Unclosed(_) => "selector is missing its closing parenthesis".into(),
             UserError::TooLarge => format!(
-                "a user has a name of 1 to {NAME_BYTES_MAX} bytes, and at most {RULES_MAX} rules of \
-                 {RULES_BYTES_MAX} bytes together"
+                "a user name must be 1 to {NAME_BYTES_MAX} bytes, with at most {RULES_MAX} rules totalling {RULES_BYTES_MAX} bytes"
             ),
         }
     }

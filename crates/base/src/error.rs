@@ -87,7 +87,11 @@ impl fmt::Display for Error {
             Error::ListenError(listen) => listen.fmt(f),
             Error::Io(tried, cause) => write!(f, "{tried}: {cause}"),
             Error::DiskFull(DiskFull { file, needed, cause }) => {
-                write!(f, "no room for {needed} more bytes of {}: {cause}", file.display())
+                write!(
+                    f,
+                    "not enough disk space to extend {} by {needed} bytes: {cause}",
+                    file.display()
+                )
             }
             Error::Corrupt(Corrupt { file, offset, problem }) => {
                 write!(f, "{} is damaged at byte {offset}: {problem}", file.display())
@@ -100,7 +104,9 @@ impl fmt::Display for ListenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ListenError { node, service, host, port, cause } = self;
         match cause.kind() {
-            io::ErrorKind::AddrInUse => write!(f, "port {port} is taken (node {node}, {service})"),
+            io::ErrorKind::AddrInUse => {
+                write!(f, "port {port} is already in use (node {node}, {service})")
+            }
             _ => write!(f, "cannot listen on {host}:{port} (node {node}, {service}): {cause}"),
         }
     }

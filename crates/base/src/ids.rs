@@ -86,7 +86,7 @@ impl TableSet {
 impl TryFrom<u8> for TableIndex {
     type Error = String;
     fn try_from(index: u8) -> Result<Self, String> {
-        TableIndex::new(index).ok_or_else(|| format!("no table {index}: tables are 0 to 15"))
+        TableIndex::new(index).ok_or_else(|| format!("invalid table {index}: must be 0 to 15"))
     }
 }
 

@@ -209,7 +209,7 @@ pub fn broken<R, T>(_rule: R, test: impl FnOnce() -> T) -> T {
 }
 
 #[cfg(feature = "testing")]
-pub use sabotage::{broken, kept};
+pub use sabotage::{broken, enabled};
 
 #[cfg(feature = "testing")]
 mod sabotage {
@@ -231,7 +231,7 @@ mod sabotage {
     }
 
     /// Returns whether the rule is enabled on this thread.
-    pub fn kept<R: PartialEq + 'static>(rule: R) -> bool {
+    pub fn enabled<R: PartialEq + 'static>(rule: R) -> bool {
         BROKEN.with_borrow(|broken| {
             let broken = broken.as_ref().and_then(|broken| broken.downcast_ref::<R>());
             broken != Some(&rule)

@@ -41,8 +41,8 @@ impl<'a> EncodedOps<'a> {
     /// # Errors
     /// Fails if the encoding is corrupt.
     pub fn decode(&self, layout: &'a mut Layout) -> Result<BatchRef<'a>, Damaged> {
-        let laid = layout.read(self.data, self.ends, self.heads);
-        laid.map_err(|what| Damaged::new(self.at, what))
+        let batch = layout.read(self.data, self.ends, self.heads);
+        batch.map_err(|problem| Damaged::new(self.at, problem))
     }
 
     /// Decodes the operations into an owned batch.

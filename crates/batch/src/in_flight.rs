@@ -217,23 +217,23 @@ impl InFlight {
         }
         let (pipeline, numbers) =
             (Pipeline::with_capacity(self.len()), Vec::with_capacity(self.len()));
-        let mut gate = Box::new(DependencyOrder { pipeline, numbers });
-        let (mut spreads, mut named) = (0, Vec::new());
+        let mut order = Box::new(DependencyOrder { pipeline, numbers });
+        let (mut transactions, mut named) = (0, Vec::new());
         for (place, turn) in self.order.iter().enumerate() {
             match turn & !MUTE {
                 IMMEDIATE => {
-                    gate.pipeline.push(None, []);
-                    gate.numbers.push(0);
+                    order.pipeline.push(None, []);
+                    order.numbers.push(0);
                 }
                 TRANSACTION => {
-                    if self.exclusive.contains(&(spreads as u32)) {
-                        gate.pipeline.push_exclusive(None);
+                    if self.exclusive.contains(&(transactions as u32)) {
+                        order.pipeline.push_exclusive(None);
                     } else {
-                        keys(spreads, &mut named);
-                        gate.pipeline.push(None, named.drain(..));
+                        keys(transactions, &mut named);
+                        order.pipeline.push(None, named.drain(..));
                     }
-                    gate.numbers.push(spreads as u32);
-                    spreads += 1;
+                    order.numbers.push(transactions as u32);
+                    transactions += 1;
                 }
                 lane => {
                     let of = &mut self.lanes[usize::from(lane)];
@@ -242,18 +242,18 @@ impl InFlight {
                     match M::scope(op.head.code) {
                         Scope::Keys => {
                             op_keys::<M>(&op, hasher, &mut named);
-                            gate.pipeline.push(Some(lane), named.drain(..));
+                            order.pipeline.push(Some(lane), named.drain(..));
                         }
                         Scope::Partition | Scope::PartitionRead => {
-                            gate.pipeline.push_exclusive(Some(lane));
+                            order.pipeline.push_exclusive(Some(lane));
                         }
                     }
                     of.places.push(place as u32);
-                    gate.numbers.push(number as u32);
+                    order.numbers.push(number as u32);
                 }
             }
         }
-        self.dependencies = Some(gate);
+        self.dependencies = Some(order);
     }
 
     /// Starts every command that may start. Returns the numbers of the transactions that the caller
@@ -261,17 +261,17 @@ impl InFlight {
     pub fn start(&mut self) -> Vec<u32> {
         let mut begun = Vec::new();
         let is_full = self.is_full();
-        let Some(gate) = &mut self.dependencies else { return begun };
-        while let Some(command) = gate.pipeline.next() {
+        let Some(order) = &mut self.dependencies else { return begun };
+        while let Some(command) = order.pipeline.next() {
             let turn = self.order[command as usize] & !MUTE;
             // An immediate reply needs no more memory, and may already have been collected.
             if is_full && turn != IMMEDIATE && command as usize != self.next_reply {
                 break;
             }
-            gate.pipeline.start(command);
-            let number = gate.numbers[command as usize];
+            order.pipeline.start(command);
+            let number = order.numbers[command as usize];
             match turn {
-                IMMEDIATE => gate.pipeline.end(command),
+                IMMEDIATE => order.pipeline.end(command),
                 TRANSACTION => begun.push(number),
                 lane => {
                     self.lanes[usize::from(lane)].queue.insert(number);
@@ -351,29 +351,29 @@ impl InFlight {
         let of = &mut self.lanes[lane];
         of.is_in_flight = false;
         self.buffered += replies.bytes.len();
-        let asked = batch.len();
+        let sent_count = batch.len();
         if of.is_whole {
             of.batch = batch;
         }
         (of.received, of.cursor) = (replies, 0);
-        let is_answered = of.received.len() == asked
+        let is_answered = of.received.len() == sent_count
             && of.received.deferred.is_empty()
             && of.received.not_leader.is_empty();
         if !is_answered || self.dependencies.is_some() {
-            self.record_results(lane, asked);
+            self.record_results(lane, sent_count);
         }
         !is_answered
     }
 
     /// Marks the answered operations of the last batch as finished and requeues the rest.
-    fn record_results(&mut self, lane: usize, asked: usize) {
+    fn record_results(&mut self, lane: usize, sent_count: usize) {
         let of = &mut self.lanes[lane];
-        for index in 0..asked {
+        for index in 0..sent_count {
             let number = if of.is_whole { index as u32 } else { of.sent[index] };
             match of.received.result(index) {
                 OpResult::Answered(_) => {
-                    if let Some(gate) = &mut self.dependencies {
-                        gate.pipeline.end(of.places[number as usize]);
+                    if let Some(order) = &mut self.dependencies {
+                        order.pipeline.end(of.places[number as usize]);
                     }
                 }
                 OpResult::NotLeader | OpResult::Deferred => {
@@ -386,8 +386,8 @@ impl InFlight {
     /// Records the reply of a started transaction.
     pub fn end(&mut self, number: u32, reply: Vec<u8>) {
         self.buffered += reply.len();
-        if let Some(gate) = &mut self.dependencies {
-            gate.pipeline.end(self.transactions[number as usize]);
+        if let Some(order) = &mut self.dependencies {
+            order.pipeline.end(self.transactions[number as usize]);
         }
         self.ended.insert(number, reply);
     }

@@ -342,8 +342,8 @@ impl<'a> BatchRef<'a> {
 
     /// Iterates over the operations in order.
     pub fn iter(&self) -> impl Iterator<Item = Op<'a>> + use<'a> {
-        let laid = *self;
-        (0..laid.len()).map(move |index| laid.op(index))
+        let layout = *self;
+        (0..layout.len()).map(move |index| layout.op(index))
     }
 
     /// Returns the operation at `index`.
@@ -416,12 +416,12 @@ pub fn put_head(out: &mut Vec<u8>, head: OpHead, args_end: u32) {
 fn read_ends(bytes: &[u8], data: usize, ends: &mut Vec<u32>) -> Result<(), &'static str> {
     let (bytes, rest) = bytes.as_chunks::<END_BYTES>();
     if !rest.is_empty() {
-        return Err("argument ends cut short");
+        return Err("truncated argument offsets");
     }
     ends.reserve_exact(bytes.len());
     ends.extend(bytes.iter().map(|end| u32::from_le_bytes(*end)));
     if !ends.is_sorted() || ends.last().map_or(0, |end| *end as usize) != data {
-        return Err("argument ends do not fit the data");
+        return Err("argument offsets do not match the data");
     }
     Ok(())
 }
@@ -429,15 +429,15 @@ fn read_ends(bytes: &[u8], data: usize, ends: &mut Vec<u32>) -> Result<(), &'sta
 fn read_heads(bytes: &[u8], ends: usize, ops: &mut Vec<OpEntry>) -> Result<(), &'static str> {
     let (bytes, rest) = bytes.as_chunks::<HEAD_BYTES>();
     if !rest.is_empty() {
-        return Err("heads cut short");
+        return Err("truncated operation headers");
     }
     ops.reserve(bytes.len());
     let mut last = 0;
     for &[c0, c1, p0, p1, table, resp3, h0, h1, h2, h3, h4, h5, h6, h7, a0, a1, a2, a3] in bytes {
         let args_end = u32::from_le_bytes([a0, a1, a2, a3]);
-        let table = TableIndex::new(table).ok_or("a table there is none of")?;
+        let table = TableIndex::new(table).ok_or("invalid table index")?;
         if args_end < last {
-            return Err("heads do not fit the arguments");
+            return Err("operation headers do not match the arguments");
         }
         last = args_end;
         let head = OpHead {
@@ -451,7 +451,7 @@ fn read_heads(bytes: &[u8], ends: usize, ops: &mut Vec<OpEntry>) -> Result<(), &
     }
     // `args_end` never decreases, so checking the last value bounds all of them.
     if last as usize != ends {
-        return Err("heads do not fit the arguments");
+        return Err("operation headers do not match the arguments");
     }
     Ok(())
 }
@@ -477,7 +477,8 @@ impl<'de> Deserialize<'de> for Batch {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (data, ends, heads): (&serde_bytes::Bytes, &serde_bytes::Bytes, &serde_bytes::Bytes) =
             Deserialize::deserialize(deserializer)?;
-        Batch::read(data, ends, heads).map_err(|what| de::Error::custom(format!("batch: {what}")))
+        Batch::read(data, ends, heads)
+            .map_err(|problem| de::Error::custom(format!("batch: {problem}")))
     }
 }
 
@@ -649,11 +650,11 @@ impl<'de> Deserialize<'de> for Replies {
                 && places.is_sorted_by(|one, next| one < next)
         };
         if !fits(&not_leader) || !fits(&deferred) {
-            return Err(de::Error::custom("replies: places of operations that there are not"));
+            return Err(de::Error::custom("replies: operation index out of range"));
         }
         let whole = ends.last().map_or(0, |end| *end as usize) == bytes.len();
         if !rest.is_empty() || !ends.is_sorted() || !whole {
-            return Err(de::Error::custom("replies: ends do not fit the bytes"));
+            return Err(de::Error::custom("replies: offsets do not match the data"));
         }
         Ok(Replies { bytes, ends, not_leader, deferred })
     }
@@ -722,8 +723,9 @@ mod tests {
             [Deferred, Answered(b"one"), NotLeader, Deferred, Answered(b""), Deferred, Deferred];
         let replies = Replies::gather(parts, |_, _| {});
         assert_eq!((replies.len(), &replies.deferred[..]), (5, &[0, 3][..]));
-        let told: Vec<OpResult<'_>> = (0..parts.len()).map(|index| replies.result(index)).collect();
-        assert_eq!(told, parts, "what is left at the end is told by the lack of a reply");
+        let results: Vec<OpResult<'_>> =
+            (0..parts.len()).map(|index| replies.result(index)).collect();
+        assert_eq!(results, parts, "trailing deferred operations have no reply");
         assert_eq!(Replies::gather([Deferred, Deferred], |_, _| {}), Replies::default());
     }
 }

@@ -236,7 +236,7 @@ pub fn check_estimated_cost<M: StateMachine>(
     if !batch.iter().any(is_costly) {
         return Ok(());
     }
-    let mut effort = TxnCost::default();
+    let mut cost = TxnCost::default();
     let mut made: BTreeMap<(TableIndex, Vec<u8>), usize> = BTreeMap::new();
     for op in batch.iter() {
         let held = |table: TableIndex, key: &[u8]| {
@@ -244,7 +244,7 @@ pub fn check_estimated_cost<M: StateMachine>(
             made.max(value(table, key))
         };
         let bytes = cost_of::<M>(&op, held);
-        effort.add(bytes)?;
+        cost.add(bytes)?;
         if M::access(op.head.code) == Access::Write {
             let mut longest = op.args.iter().map(<[u8]>::len).sum::<usize>();
             M::keys(&op, &mut |table, key| longest = longest.max(held(table, key)));

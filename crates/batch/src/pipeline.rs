@@ -83,7 +83,7 @@ impl Pipeline {
     /// Marks a ready command as started.
     pub(crate) fn start(&mut self, number: u32) {
         let ready = self.ready.remove(&number);
-        assert!(ready, "a command starts once, when it may");
+        assert!(ready, "a command starts once, when it is ready");
         self.commands[number as usize].progress = CommandProgress::Started;
         let lane = self.commands[number as usize].lane;
         if lane.is_some() {
@@ -97,7 +97,7 @@ impl Pipeline {
         assert_eq!(
             command.progress,
             CommandProgress::Started,
-            "a command ends once, after its start"
+            "a command finishes once, after it starts"
         );
         command.progress = CommandProgress::Done;
         self.release(number, |_| true);

@@ -17,11 +17,11 @@ use std::collections::BTreeMap;
 
 /// Splits a batch by Bucket. `place` returns the Bucket that executes an operation.
 pub fn split(batch: &Batch, place: impl Fn(&Op<'_>) -> usize) -> BTreeMap<usize, Batch> {
-    let mut shares: BTreeMap<usize, Batch> = BTreeMap::new();
+    let mut parts: BTreeMap<usize, Batch> = BTreeMap::new();
     for op in batch.iter() {
-        shares.entry(place(&op)).or_default().push_op(&op);
+        parts.entry(place(&op)).or_default().push_op(&op);
     }
-    shares
+    parts
 }
 
 /// Merges the replies of the Buckets that [`split`] selected. An operation that one Bucket
@@ -84,14 +84,14 @@ impl Redirect {
         batch: &Batch,
         route: impl Fn(PartitionId) -> usize,
     ) -> BTreeMap<usize, (Vec<u32>, Batch)> {
-        let mut shares: BTreeMap<usize, (Vec<u32>, Batch)> = BTreeMap::new();
+        let mut parts: BTreeMap<usize, (Vec<u32>, Batch)> = BTreeMap::new();
         for index in self.pending.drain(..) {
             let op = batch.op(index as usize);
-            let (indices, share) = shares.entry(route(op.head.partition)).or_default();
+            let (indices, part) = parts.entry(route(op.head.partition)).or_default();
             indices.push(index);
-            share.push_op(&op);
+            part.push_op(&op);
         }
-        shares
+        parts
     }
 
     /// Records the replies from one destination. Operations that again reached a non-leader become

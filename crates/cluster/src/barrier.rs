@@ -92,7 +92,7 @@ impl Hello {
             ));
         }
         if other.node == self.node {
-            return Err(format!("two processes say they are node {}", self.node));
+            return Err(format!("two processes claim to be node {}", self.node));
         }
         if other.digest != self.digest {
             return Err(self.describe_mismatch(other));
@@ -180,8 +180,8 @@ impl Barrier {
     }
 
     /// Sets a newer incarnation for this node. Must be called before the node is formed.
-    pub fn bump_incarnation(&mut self, life: Incarnation) {
-        self.own.incarnation = life;
+    pub fn bump_incarnation(&mut self, incarnation: Incarnation) {
+        self.own.incarnation = incarnation;
     }
 
     /// Starts the barrier. A single-node cluster is formed immediately.
@@ -212,7 +212,8 @@ impl Barrier {
         self.met.insert(hello.node, hello.incarnation);
         // Discard a `Ready` from an earlier incarnation. A `Ready` from this incarnation may arrive
         // before the link is reported.
-        self.ready.retain(|node, life| *node != hello.node || *life == hello.incarnation);
+        self.ready
+            .retain(|node, incarnation| *node != hello.node || *incarnation == hello.incarnation);
         if hello.formed && !self.own.formed {
             self.own.formed = true;
             effects.push(if self.was_ready { BarrierEffect::Form } else { BarrierEffect::Join });
@@ -221,8 +222,13 @@ impl Barrier {
     }
 
     /// Records a `Ready` from this incarnation of a node.
-    pub fn ready(&mut self, node: NodeId, life: Incarnation, effects: &mut Vec<BarrierEffect>) {
-        self.ready.insert(node, life);
+    pub fn ready(
+        &mut self,
+        node: NodeId,
+        incarnation: Incarnation,
+        effects: &mut Vec<BarrierEffect>,
+    ) {
+        self.ready.insert(node, incarnation);
         self.advance(effects);
     }
 
@@ -296,22 +302,22 @@ mod tests {
                     barrier.start(&mut effects);
                     self.0 = Some(barrier);
                 }
-                "meet" => {
+                "connect" => {
                     let node: u16 = args.next()?;
-                    let life: u64 = args.key("life", 1)?;
+                    let incarnation: u64 = args.key("incarnation", 1)?;
                     let formed: bool = args.key("formed", false)?;
-                    self.barrier()?.met(&hello(node, life, formed), &mut effects);
+                    self.barrier()?.met(&hello(node, incarnation, formed), &mut effects);
                 }
                 "ready" => {
                     let node: u16 = args.next()?;
-                    let life = Incarnation(args.key("life", 1)?);
-                    self.barrier()?.ready(NodeId(node), life, &mut effects);
+                    let incarnation = Incarnation(args.key("incarnation", 1)?);
+                    self.barrier()?.ready(NodeId(node), incarnation, &mut effects);
                 }
                 "lose" => {
                     let node: u16 = args.next()?;
                     self.barrier()?.on_disconnected(NodeId(node));
                 }
-                "judge" => {
+                "check" => {
                     let mut other = hello(args.key("node", 2)?, 1, false);
                     other.version = args.key("version", other.version)?;
                     other.cluster = args.key("cluster", other.cluster)?;
@@ -322,7 +328,7 @@ mod tests {
                         Err(why) => writeln!(output, "refused: {why}")?,
                     }
                 }
-                name => return Err(format!("no command {name}").into()),
+                name => return Err(format!("unknown command {name}").into()),
             }
             args.end()?;
             for effect in effects {
@@ -341,7 +347,7 @@ mod tests {
 
     #[test]
     fn scripts() {
-        for name in ["formation", "restart", "strangers"] {
+        for name in ["formation", "restart", "mismatched_peers"] {
             let path = format!("tests/golden/barrier/{name}");
             goldenscript::run(&mut BarrierRunner(None), path).unwrap();
         }

@@ -89,7 +89,7 @@ impl Challenge<'_> {
     /// stream without a response.
     pub fn receive(&mut self, received: &[u8]) -> Result<Vec<u8>, &'static str> {
         use ChallengeSide::{Dialler, Listener};
-        const NO_CHALLENGE: &str = "it begins without the challenge: does it have a `secret`?";
+        const NO_CHALLENGE: &str = "the peer sent no challenge: check that `secret` is set on it";
         let nonce = |bytes: &[u8]| bytes.try_into().map_err(|_| NO_CHALLENGE);
         match (self.side, self.nonces) {
             (Listener, None) => {
@@ -113,7 +113,7 @@ impl Challenge<'_> {
     /// Verifies a proof in constant time.
     fn verify(&mut self, side: ChallengeSide, proof: &[u8]) -> Result<(), &'static str> {
         self.is_authenticated = hmac::verify(&self.secret.0, &self.signed_by(side), proof).is_ok();
-        self.is_authenticated.then_some(()).ok_or("it does not know the secret of this cluster")
+        self.is_authenticated.then_some(()).ok_or("authentication failed: wrong cluster secret")
     }
 
     fn signed_by(&self, side: ChallengeSide) -> Vec<u8> {
@@ -142,19 +142,20 @@ mod tests {
     fn proof_is_bound_to_secret_node_nonce_and_direction() {
         let secret = ClusterSecret::new("c", b"right");
         let listen = |nonce, [first, proof]: &[Vec<u8>; 2]| {
-            let (mut listener, said) = Challenge::begin(&secret, Listener, NodeId(2), [nonce; 32]);
-            assert_eq!((said, listener.receive(first)), (vec![], Ok(vec![nonce; 32])));
+            let (mut listener, message) =
+                Challenge::begin(&secret, Listener, NodeId(2), [nonce; 32]);
+            assert_eq!((message, listener.receive(first)), (vec![], Ok(vec![nonce; 32])));
             let answer = listener.receive(proof);
             assert_eq!(listener.bytes_needed().is_none(), answer.is_ok());
             answer
         };
-        let (mut dialler, said) = dialled(&secret, 2);
-        assert!(listen(3, &said).is_err(), "replayed");
-        assert!(listen(2, &dialled(&secret, 3).1).is_err(), "passed on");
+        let (mut dialler, message) = dialled(&secret, 2);
+        assert!(listen(3, &message).is_err(), "replayed");
+        assert!(listen(2, &dialled(&secret, 3).1).is_err(), "relayed");
         assert!(listen(2, &dialled(&ClusterSecret::new("c", b"wrong"), 2).1).is_err());
         assert!(listen(2, &dialled(&ClusterSecret::new("other", b"right"), 2).1).is_err());
-        assert!(dialler.receive(&said[1]).is_err(), "reflected");
-        dialler.receive(&listen(2, &said).unwrap()).unwrap();
+        assert!(dialler.receive(&message[1]).is_err(), "reflected");
+        dialler.receive(&listen(2, &message).unwrap()).unwrap();
         assert_eq!(dialler.bytes_needed(), None);
     }
 }

@@ -1,33 +1,32 @@
-//! The link to one other node: when it stands, when it is suspected, when it is lost.
+//! The state of the link to one peer: connected, suspected or lost.
 //!
-//! Two nodes have a stream each way: the one that this node dialled and the one that the other node
-//! dialled. A node that dials this one is a stranger until it is proven to be the other node, and what
-//! a stranger says has no effect on a link that stands.
+//! A link has two streams, one dialled by each node. An inbound connection is unverified until the
+//! handshake proves that it comes from the peer. Packets on an unverified connection never affect
+//! an established link.
 //!
 //! ```text
-//!   this node                                      the other node
-//!   dial its configured address ── Hello(nonce a) ─▶ holds the introduction
-//!                               ◀─ Hello ──────────  answers
-//!   holds the introduction      ◀─ Hello(nonce b) ── dials the configured address
-//!                               ── Hello ──────────▶
-//!   names b on the stream that it dialled ─ Claim(b) ▶ knows its own nonce: a is proven
-//!   knows its own nonce: b is proven ◀─── Claim(a) ── names a on the stream that it dialled
+//!   this node                                      the peer
+//!   dials the configured address ─ Hello(nonce a) ─▶ holds the connection
+//!                                ◀─ Hello ────────── replies
+//!   holds the connection         ◀─ Hello(nonce b) ─ dials the configured address
+//!                                ── Hello ─────────▶
+//!   echoes b on its outbound stream ── Claim(b) ───▶ recognises b: a is verified
+//!   recognises a: b is verified  ◀─── Claim(a) ───── echoes a on its outbound stream
 //! ```
 //!
-//! A nonce is random and is said to the configured address alone, so only what listens there can
-//! name it on a stream of its own. A node that is asked about a nonce which is not its own says so,
-//! and the introduction is dropped. That is no authentication: who can listen at the address of a
-//! node, or on the wire, can pass for it.
+//! A nonce is random and is sent only to the configured address, so only the process listening
+//! there can echo it. A node rejects a claim for a nonce that it did not send, and the pending
+//! connection is dropped. This is not authentication: an attacker who can listen at a node's
+//! address, or read its traffic, can impersonate it.
 //!
-//! The claim is the first word on a stream after the introductions, so nothing that a node says once
-//! its link stands is in the way of the other one's proof.
+//! The claim is the first packet after the hellos, so traffic on an established link never delays
+//! the peer's verification.
 //!
-//! **Dialling.** The other node is dialled when this one begins, and again whenever the stream that was
-//! dialled is gone. An attempt that has no answer after [`DIAL_MS_MAX`] is given up. After each failure
-//! the pause before the next attempt is twice as long, from [`BACKOFF_MS_MIN`] to [`BACKOFF_MS_MAX`]; an
-//! introduction of the right node makes it short again. There is no jitter: a node has one dialler for each
-//! other node, and an attempt costs it little. Who dials this node is asked at its own address at once,
-//! whatever is left of a pause.
+//! **Dialling.** The node dials the peer at startup and whenever the outbound stream closes. An
+//! attempt times out after [`DIAL_MS_MAX`]. The backoff doubles after each failure, from
+//! [`BACKOFF_MS_MIN`] to [`BACKOFF_MS_MAX`], and a hello from the peer resets it. There is no
+//! jitter, because a node has only one dialler per peer and attempts are cheap. An inbound
+//! connection triggers an immediate dial, regardless of the remaining backoff.
 //!
 //! **Two connections.** The stream that the node with the smaller id dialled is the *data connection*.
 //! The other stream is the *control connection*, which carries pings, pongs and snapshots. Either
@@ -35,10 +34,10 @@
 //! data connection.
 //!
 //! **Suspected and lost.** Pings go out regularly, and a pong shows that both directions work. A node
-//! without a pong for an election timeout is *suspected*: requests take another way, its locks are
-//! given up, but the streams stay. If either connection delivers no packet for [`SILENCE_MS`], or ends,
-//! the node is *lost*: both streams are closed. Neither is evidence that its life has ended; only a refused
-//! connection or a newer life is.
+//! without a pong for an election timeout is *suspected*: requests are rerouted and its locks are
+//! released, but the streams stay open. If either connection closes or delivers no packet for
+//! [`SILENCE_MS`], the node is *lost* and both streams are closed. Neither state proves that its
+//! process has exited; only a refused connection or a newer incarnation does.
 //!
 //! A node that works on one long command answers no ping. Its [watchdog](crate::watchdog) sends
 //! [`LinkMessage::Busy`] on the control connection instead, and this node waits, as clients of Redis do.
@@ -398,7 +397,7 @@ impl Link {
         effects: &mut Vec<LinkEffect>,
     ) {
         self.own.incarnation = incarnation;
-        self.go_down("this node goes on in a later life", now_ms, effects);
+        self.go_down("this node started a new incarnation", now_ms, effects);
     }
 
     /// Returns this node's handshake for modification.
@@ -479,7 +478,7 @@ impl Link {
     pub fn serves_until(&self) -> u64 {
         // Subtract an eighth to allow for clock drift.
         let lease_ms = self.suspect_ms - self.suspect_ms / 8;
-        self.lease_start_ms.map_or(0, |heard| heard.saturating_add(lease_ms))
+        self.lease_start_ms.map_or(0, |start_ms| start_ms.saturating_add(lease_ms))
     }
 
     /// Extends the serving lease after a ping has confirmed a busy report from `sent_ms`. The
@@ -556,9 +555,10 @@ impl Link {
         let judged =
             self.own.check_compatible(&hello).and_then(|()| match hello.node == self.other {
                 true => Ok(()),
-                false => {
-                    Err(format!("node {} answers in place of node {}", hello.node, self.other))
-                }
+                false => Err(format!(
+                    "node {} responded at the address of node {}",
+                    hello.node, self.other
+                )),
             });
         if let Err(why) = judged {
             effects.push(LinkEffect::Close(stream));
@@ -592,8 +592,8 @@ impl Link {
         match failure {
             // The old process's streams were read to their end before this dial.
             DialFailure::ConnectionRefused => {
-                if let Some((incarnation, told @ false)) = &mut self.incarnation {
-                    *told = true;
+                if let Some((incarnation, reported @ false)) = &mut self.incarnation {
+                    *reported = true;
                     let incarnation = *incarnation;
                     // If the peer has dialled again, it is alive.
                     let dead =
@@ -609,10 +609,15 @@ impl Link {
             }
             DialFailure::Unreachable(_) => {}
             DialFailure::Garbled(address, why) => {
-                self.warn(format!("cut off {address}, for node {other}: {why}"), now_ms, effects);
+                self.warn(
+                    format!("closed connection to node {other} at {address}: {why}"),
+                    now_ms,
+                    effects,
+                );
             }
             DialFailure::Refused => {
-                let complaint = format!("node {other} refuses this node: its log says why");
+                let complaint =
+                    format!("node {other} refused this node: see its log for the reason");
                 self.warn(complaint, now_ms, effects);
             }
         }
@@ -642,7 +647,7 @@ impl Link {
             // it which incarnations it must not reuse.
             let (node, incarnation, seen) =
                 (hello.node, hello.incarnation.0, self.own.seen.incarnation.0);
-            let why = format!("node {node} has been started again since: {incarnation} < {seen}");
+            let why = format!("stale incarnation of node {node}: {incarnation} < {seen}");
             self.warn(why, now_ms, effects);
             return HandshakeResult::Stale(self.own.clone());
         }
@@ -712,10 +717,10 @@ impl Link {
                     self.revoked = abandoned;
                     effects.push(LinkEffect::Revoke);
                 }
-                while let Some(&(pong, said_ms)) = self.pongs.front()
+                while let Some(&(pong, sent_ms)) = self.pongs.front()
                     && pong <= seen
                 {
-                    self.lease_start_ms = self.lease_start_ms.max(Some(said_ms));
+                    self.lease_start_ms = self.lease_start_ms.max(Some(sent_ms));
                     self.pongs.pop_front();
                 }
                 if self.pongs.len() < PONGS_MAX {
@@ -753,7 +758,7 @@ impl Link {
         let logged_at_ms = *self.busy_since_ms.get_or_insert(ran_ms) + BUSY_LOGGED_MS;
         if self.ponged_ms < logged_at_ms && logged_at_ms <= ran_ms {
             effects.push(LinkEffect::Warn(format!(
-                "node {} has been running one command for {BUSY_LOGGED_MS} ms: its clients wait",
+                "node {} has been running one command for {BUSY_LOGGED_MS} ms: its clients are blocked",
                 self.other
             )));
         }
@@ -766,8 +771,11 @@ impl Link {
         let place = self.pending.iter().position(|held| held.hello.nonce == nonce);
         let Some(held) = place.and_then(|place| self.pending.remove(place)) else { return };
         effects.push(LinkEffect::Close(held.stream));
-        let why = "that node does not know of the introduction";
-        let complaint = format!("cut off {}, for node {}: {why}", held.from, self.other);
+        let why = "that node did not send this handshake";
+        let complaint = format!(
+            "closed connection from {} claiming to be node {}: {why}",
+            held.from, self.other
+        );
         self.warn(complaint, now_ms, effects);
     }
 
@@ -778,7 +786,7 @@ impl Link {
         let Some(held) = place.and_then(|place| self.pending.remove(place)) else { return };
         if self.up {
             // The peer dials again only after it has dropped the link.
-            self.go_down("it dialled again", now_ms, effects);
+            self.go_down("the peer reconnected", now_ms, effects);
         } else if let Some(earlier) = self.accepted.take() {
             effects.push(LinkEffect::Close(earlier.stream));
         }
@@ -864,7 +872,7 @@ impl Link {
 
     /// Returns the reason to close the link, if a connection has been silent for too long.
     fn silence(&self) -> Option<String> {
-        let is_silent = |heard_ms: u64| self.ran_ms.saturating_sub(heard_ms) >= SILENCE_MS;
+        let is_silent = |received_ms: u64| self.ran_ms.saturating_sub(received_ms) >= SILENCE_MS;
         let subject = match (is_silent(self.control_received_ms), is_silent(self.data_received_ms))
         {
             (true, true) => "",
@@ -895,7 +903,8 @@ impl Link {
         effects: &mut Vec<LinkEffect>,
     ) {
         if let Some(from) = self.unlinked_address(stream) {
-            let complaint = format!("cut off {from}, for node {}: {why}", self.other);
+            let complaint =
+                format!("closed connection from {from} claiming to be node {}: {why}", self.other);
             self.warn(complaint, now_ms, effects);
         }
         if let Some(place) = self.pending.iter().position(|held| held.stream == stream) {
@@ -954,8 +963,11 @@ impl Link {
             && let Some(held) = self.pending.pop_front()
         {
             effects.push(LinkEffect::Close(held.stream));
-            let why = "nobody confirms its introduction";
-            let complaint = format!("cut off {}, for node {}: {why}", held.from, self.other);
+            let why = "handshake was not confirmed in time";
+            let complaint = format!(
+                "closed connection from {} claiming to be node {}: {why}",
+                held.from, self.other
+            );
             self.warn(complaint, now_ms, effects);
         }
         let is_final = |since_ms: u64| self.ran_ms.saturating_sub(since_ms) >= self.suspect_ms;

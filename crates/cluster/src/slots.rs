@@ -93,7 +93,10 @@ impl SlotRanges {
     /// Divides the slots into `partitions` ranges. Panics unless `partitions` is between 1 and
     /// [`SLOTS`].
     pub fn new(partitions: u16) -> SlotRanges {
-        assert!((1..=SLOTS).contains(&partitions), "1 to {SLOTS} partitions, not {partitions}");
+        assert!(
+            (1..=SLOTS).contains(&partitions),
+            "expected 1 to {SLOTS} partitions, got {partitions}"
+        );
         SlotRanges { partitions }
     }
 
@@ -325,8 +328,8 @@ mod tests {
     /// Runs golden tests with these commands:
     ///
     /// - `slot KEY..` prints each key's slot and its hashed part.
-    /// - `ring N [KEY..]` prints the slot ranges of N partitions, or the partitions of the keys.
-    /// - `atlas N KEY CLASS..` prints the key's partition in the first tables, which have the given
+    /// - `slot_ranges N [KEY..]` prints the slot ranges of N partitions, or the partitions of the keys.
+    /// - `slot_map N KEY CLASS..` prints the key's partition in the first tables, which have the given
     ///   classes.
     struct Runner;
 
@@ -347,8 +350,9 @@ mod tests {
                         writeln!(out, "{key:?} hashes {tag:?}: {}", slot_of(key.as_bytes()).0)?;
                     }
                 }
-                "ring" => {
-                    let slot_ranges = SlotRanges::new(args.next_pos().ok_or("how many?")?.parse()?);
+                "slot_ranges" => {
+                    let slot_ranges =
+                        SlotRanges::new(args.next_pos().ok_or("missing count")?.parse()?);
                     let mut keys = false;
                     while let Some(key) = args.next_pos() {
                         keys = true;
@@ -364,9 +368,10 @@ mod tests {
                         }
                     }
                 }
-                "atlas" => {
-                    let slot_ranges = SlotRanges::new(args.next_pos().ok_or("how many?")?.parse()?);
-                    let key = args.next_pos().ok_or("which key?")?.as_bytes();
+                "slot_map" => {
+                    let slot_ranges =
+                        SlotRanges::new(args.next_pos().ok_or("missing count")?.parse()?);
+                    let key = args.next_pos().ok_or("missing key")?.as_bytes();
                     let mut classes: Vec<usize> = Vec::new();
                     while let Some(class) = args.next_pos() {
                         classes.push(class.parse()?);
@@ -386,7 +391,7 @@ mod tests {
                         )?;
                     }
                 }
-                name => return Err(format!("no command {name}").into()),
+                name => return Err(format!("unknown command {name}").into()),
             }
             args.reject_next()?;
             Ok(out)
@@ -395,7 +400,7 @@ mod tests {
 
     #[test]
     fn scripts() {
-        for script in ["keys", "ring", "atlas"] {
+        for script in ["keys", "slot_ranges", "slot_map"] {
             goldenscript::run(&mut Runner, format!("tests/golden/slots/{script}")).unwrap();
         }
     }

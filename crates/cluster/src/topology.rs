@@ -37,7 +37,7 @@ impl Placement {
     pub fn new(replicas: Vec<Vec<NodeId>>) -> Placement {
         assert!(
             replicas.iter().all(|nodes| is_valid_replica_list(nodes)),
-            "a partition has nodes, each once"
+            "a partition's nodes must be non-empty and distinct"
         );
         Placement { replicas }
     }
@@ -103,16 +103,16 @@ impl Placement {
         is_node: impl Fn(NodeId) -> bool,
     ) -> Result<(), String> {
         if self.len() != expected.len() {
-            return Err(format!("it has {} partitions, not {}", self.len(), expected.len()));
+            return Err(format!("found {} partitions, expected {}", self.len(), expected.len()));
         }
         for id in self.partitions() {
             let (nodes, copies) = (self.replicas(id), expected.replicas(id).len());
             if let Some(node) = nodes.iter().find(|node| !is_node(**node)) {
-                return Err(format!("it names node {node}, which cluster.yaml does not"));
+                return Err(format!("node {node} is not in cluster.yaml"));
             }
             if nodes.len() != copies {
                 let found = nodes.len();
-                return Err(format!("partition {id} has {found} copies in it, not {copies}"));
+                return Err(format!("partition {id} has {found} replicas, expected {copies}"));
             }
         }
         Ok(())
@@ -124,12 +124,12 @@ impl Placement {
     /// Returns a short description if the text is malformed.
     pub fn parse(text: &str) -> Result<Placement, String> {
         let node =
-            |word: &str| word.parse().map(NodeId).map_err(|_| format!("{word:?} is no node"));
+            |word: &str| word.parse().map(NodeId).map_err(|_| format!("invalid node id {word:?}"));
         let mut replicas = Vec::new();
         for (partition, nodes) in text.split_whitespace().enumerate() {
             let nodes: Vec<NodeId> = nodes.split(',').map(node).collect::<Result<_, _>>()?;
             if !is_valid_replica_list(&nodes) {
-                return Err(format!("partition {partition} is twice on a node"));
+                return Err(format!("partition {partition} has two replicas on one node"));
             }
             replicas.push(nodes);
         }
@@ -287,9 +287,10 @@ mod tests {
         let held: Vec<u16> = placement.held_by(NodeId(2)).map(|id| id.0).collect();
         assert_eq!(held, [0, 1]);
         assert_eq!((placement.len(), placement.replicas(PartitionId(3))), (3, &[][..]));
-        for (text, why) in
-            [("1,x", "\"x\" is no node"), ("1 2,2", "partition 1 is twice on a node")]
-        {
+        for (text, why) in [
+            ("1,x", "invalid node id \"x\""),
+            ("1 2,2", "partition 1 has two replicas on one node"),
+        ] {
             assert_eq!(Placement::parse(text), Err(why.to_owned()));
         }
     }
@@ -301,10 +302,10 @@ mod tests {
         };
         assert_eq!(check("4,2,1 3,2,1 2"), Ok(()), "moved");
         for (text, why) in [
-            ("1,2,3 2,3,1", "it has 2 partitions, not 3"),
-            ("1,2,3 2,3,1 5", "it names node 5, which cluster.yaml does not"),
-            ("1,2,3 2,3 3", "partition 1 has 2 copies in it, not 3"),
-            ("1,2,3 2,3,1 3,1", "partition 2 has 2 copies in it, not 1"),
+            ("1,2,3 2,3,1", "found 2 partitions, expected 3"),
+            ("1,2,3 2,3,1 5", "node 5 is not in cluster.yaml"),
+            ("1,2,3 2,3 3", "partition 1 has 2 replicas, expected 3"),
+            ("1,2,3 2,3,1 3,1", "partition 2 has 2 replicas, expected 1"),
         ] {
             assert_eq!(check(text), Err(why.to_owned()));
         }
@@ -316,8 +317,8 @@ mod tests {
         assert_eq!((topology.leader(P), topology.term(P)), (Some(NodeId(2)), Term(0)));
         assert!(topology.learn(P, NodeId(1), Term(4)));
         assert_eq!((topology.leader(P), topology.term(P)), (Some(NodeId(1)), Term(4)));
-        assert!(!topology.learn(P, NodeId(3), Term(3)), "it comes late");
-        assert!(!topology.learn(P, NodeId(1), Term(4)), "it comes twice");
+        assert!(!topology.learn(P, NodeId(3), Term(3)), "stale term");
+        assert!(!topology.learn(P, NodeId(1), Term(4)), "duplicate");
         assert_eq!((topology.leader(P), topology.epoch()), (Some(NodeId(1)), 1));
         assert!(!topology.learn(PartitionId(9), NodeId(1), Term(5)), "no such partition");
         assert_eq!(topology.leader(PartitionId(9)), None);

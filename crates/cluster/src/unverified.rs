@@ -67,7 +67,7 @@ impl UnverifiedReplicas {
         let decided: Vec<_> = self
             .undecided
             .iter()
-            .filter_map(|(&id, others)| Some((id, verdict(id, others, known)?)))
+            .filter_map(|(&id, others)| Some((id, decision(id, others, known)?)))
             .collect();
         for (id, _) in &decided {
             self.undecided.remove(id);
@@ -76,7 +76,7 @@ impl UnverifiedReplicas {
     }
 }
 
-fn verdict(
+fn decision(
     id: PartitionId,
     others: &[NodeId],
     known: &BTreeMap<NodeId, Option<BTreeSet<PartitionId>>>,
@@ -111,7 +111,7 @@ mod tests {
         let mut suspects = suspects(&[2, 3]);
         assert_eq!(suspects.decide(), []);
         suspects.on_connected(NodeId(2), Some(&[]));
-        assert_eq!(suspects.decide(), [], "one of three elects nobody");
+        assert_eq!(suspects.decide(), [], "one of three is not a quorum");
         suspects.on_connected(NodeId(9), Some(&[]));
         assert_eq!(suspects.decide(), [], "no replica of the partition");
         suspects.on_connected(NodeId(3), Some(&[PartitionId(1)]));
@@ -134,7 +134,11 @@ mod tests {
         suspects.on_connected(NodeId(2), Some(&[P]));
         suspects.on_connected(NodeId(3), Some(&[]));
         suspects.on_connected(NodeId(4), Some(&[]));
-        assert_eq!(suspects.decide(), [], "two of five elect nobody, and two suspects are too few");
+        assert_eq!(
+            suspects.decide(),
+            [],
+            "two of five are not a quorum, and two unverified replicas are too few"
+        );
         suspects.on_disconnected(NodeId(4));
         suspects.on_verified(NodeId(2), &[P]);
         assert_eq!(suspects.decide(), []);

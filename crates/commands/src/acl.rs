@@ -49,7 +49,7 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
     Doc {
         group: CommandGroup::Server,
         since,
-        complexity: "O(N) with N the number of rules",
+        complexity: "O(N), where N is the number of rules",
         summary,
         syntax,
     }
@@ -64,37 +64,37 @@ const FLAGS: u32 = NOSCRIPT | LOADING | STALE;
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "acl", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: ACL, bare: None },
-        doc: doc("6.0.0", "Holds the commands on users and their rights.", "") },
+        doc: doc("6.0.0", "Groups the subcommands for users and permissions.", "") },
 ];
 
 #[rustfmt::skip]
 const ACL: &[Spec] = &[
     Spec { name: "cat", arity: -2, flags: FLAGS, keys: NO_KEYS, run: query(AclQuery::Categories),
-        doc: doc("6.0.0", "Lists the categories, or the commands of one.", "[category]") },
+        doc: doc("6.0.0", "Lists the ACL categories, or the commands in one category.", "[category]") },
     Spec { name: "deluser", arity: -3, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::DeleteUsers),
-        doc: doc("6.0.0", "Removes users, and closes their connections on all nodes.", "username [username ...]") },
+        doc: doc("6.0.0", "Deletes users and closes their connections on all nodes.", "username [username ...]") },
     Spec { name: "dryrun", arity: -4, flags: ADMIN | FLAGS, keys: NO_KEYS, run: query(AclQuery::DryRun),
-        doc: doc("7.0.0", "Tells whether a user may run a command.", "username command [arg [arg ...]]") },
+        doc: doc("7.0.0", "Checks whether a user may run a command.", "username command [arg [arg ...]]") },
     Spec { name: "genpass", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::GeneratePassword),
-        doc: doc("6.0.0", "Makes a random password.", "[bits]") },
+        doc: doc("6.0.0", "Generates a random password.", "[bits]") },
     Spec { name: "getuser", arity: 3, flags: ADMIN | FLAGS, keys: NO_KEYS, run: query(AclQuery::User),
-        doc: doc("6.0.0", "Tells the rules of a user.", "username") },
+        doc: doc("6.0.0", "Returns a user's ACL rules.", "username") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("6.0.0", "Lists the subcommands.", "") },
     Spec { name: "list", arity: 2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: query(AclQuery::List),
-        doc: doc("6.0.0", "Tells the rules of all users, as an ACL file has them.", "") },
+        doc: doc("6.0.0", "Lists all users and their rules in ACL file format.", "") },
     Spec { name: "load", arity: 2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::Load),
-        doc: doc("6.0.0", "Replaces the users of all nodes by those that this node's files declare.", "") },
+        doc: doc("6.0.0", "Replaces the users on all nodes with those declared in this node's files.", "") },
     Spec { name: "log", arity: -2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::Log),
-        doc: doc("6.0.0", "Tells what clients of the node were denied, or forgets it.", "[count | RESET]") },
+        doc: doc("6.0.0", "Returns or clears this node's log of denied requests.", "[count | RESET]") },
     Spec { name: "save", arity: 2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::Save),
-        doc: doc("6.0.0", "Writes the users to this node's ACL file, if it has one. They are durable without that.", "") },
+        doc: doc("6.0.0", "Writes the users to this node's ACL file, if configured. Users are durable even without it.", "") },
     Spec { name: "setuser", arity: -3, flags: ADMIN | FLAGS, keys: NO_KEYS, run: Run::Acl(AclCommand::SetUser),
-        doc: doc("6.0.0", "Makes or changes a user, durably and on all nodes.", "username [rule [rule ...]]") },
+        doc: doc("6.0.0", "Creates or updates a user durably on all nodes.", "username [rule [rule ...]]") },
     Spec { name: "users", arity: 2, flags: ADMIN | FLAGS, keys: NO_KEYS, run: query(AclQuery::Names),
-        doc: doc("6.0.0", "Lists the names of the users.", "") },
+        doc: doc("6.0.0", "Lists all user names.", "") },
     Spec { name: "whoami", arity: 2, flags: FLAGS, keys: NO_KEYS, run: Run::Session(whoami),
-        doc: doc("6.0.0", "Tells the connection's user.", "") },
+        doc: doc("6.0.0", "Returns the name of the connection's user.", "") },
 ];
 
 impl AclCommand {

@@ -21,45 +21,45 @@ const SECOND: Keys = Keys { first: 2, last: 2, step: 1 };
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "debug", arity: -2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(debug),
-        doc: doc("1.0.0", "Tries things out: SLEEP holds the connection up, SET-ACTIVE-EXPIRE says whether expired keys are removed by themselves.",
+        doc: doc("1.0.0", "Provides test hooks: SLEEP pauses the connection, and SET-ACTIVE-EXPIRE toggles background removal of expired keys.",
             "SLEEP seconds | SET-ACTIVE-EXPIRE 0 | 1") },
     Spec { name: "lastsave", arity: 1, flags: LOADING | STALE | FAST | ADMINISTRATION, keys: NO_KEYS, run: Run::Session(lastsave),
         doc: doc("1.0.0", "Returns the node's start time. Writes are logged continuously, so there is no last save.", "") },
     Spec { name: "memory", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: MEMORY, bare: None },
-        doc: doc("4.0.0", "Holds the commands on memory.", "") },
+        doc: doc("4.0.0", "Groups the subcommands for memory usage.", "") },
     Spec { name: "monitor", arity: 1, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(monitor),
-        doc: doc("1.0.0", "Shows what all clients of the node ask from now on.", "") },
+        doc: doc("1.0.0", "Streams the commands that this node receives from clients.", "") },
     Spec { name: "time", arity: 1, flags: LOADING | STALE | FAST, keys: NO_KEYS, run: Run::Session(time),
-        doc: doc("2.6.0", "Tells the node's clock.", "") },
+        doc: doc("2.6.0", "Returns the node's current time.", "") },
     Spec { name: "wait", arity: 3, flags: NOSCRIPT | CONNECTION, keys: NO_KEYS, run: Run::Session(wait),
-        doc: doc("3.0.0", "Returns at once how many followers are guaranteed to have this connection's writes since its previous WAIT.", "numreplicas timeout") },
+        doc: doc("3.0.0", "Returns, without blocking, how many followers are guaranteed to have this connection's writes since its previous WAIT.", "numreplicas timeout") },
     Spec { name: "waitaof", arity: 4, flags: NOSCRIPT | CONNECTION, keys: NO_KEYS, run: Run::Session(wait_aof),
-        doc: doc("7.2.0", "Tells on how many disks the writes acknowledged so far are at least: the leader's or another's, and more.", "numlocal numreplicas timeout") },
+        doc: doc("7.2.0", "Returns lower bounds on the local and replica disk copies of the writes acknowledged so far.", "numlocal numreplicas timeout") },
 ];
 
 #[rustfmt::skip]
 const MEMORY: &[Spec] = &[
     Spec { name: "doctor", arity: 2, flags: 0, keys: NO_KEYS, run: Run::Node(memory_doctor),
-        doc: doc("4.0.0", "Says what to make of the memory in use.", "") },
+        doc: doc("4.0.0", "Returns a readable report on memory usage.", "") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(memory_help),
         doc: doc("4.0.0", "Lists the subcommands.", "") },
     Spec { name: "malloc-stats", arity: 2, flags: 0, keys: NO_KEYS, run: Run::Session(malloc_stats),
-        doc: doc("4.0.0", "Tells that the allocator keeps no figures.", "") },
+        doc: doc("4.0.0", "Reports that allocator statistics are unavailable.", "") },
     Spec { name: "purge", arity: 2, flags: 0, keys: NO_KEYS, run: Run::Session(purge),
-        doc: doc("4.0.0", "Does nothing: memory is given back as it gets free.", "") },
+        doc: doc("4.0.0", "Does nothing, because freed memory is released automatically.", "") },
     Spec { name: "stats", arity: 2, flags: 0, keys: NO_KEYS, run: Run::Node(memory_stats),
-        doc: doc("4.0.0", "Tells what memory the node's tables take.", "") },
+        doc: doc("4.0.0", "Returns the memory usage of this node's tables.", "") },
     Spec { name: "usage", arity: -3, flags: READONLY, keys: SECOND, run: data(90, memory_usage, Split::Single),
-        doc: doc("4.0.0", "Tells what memory a key and its value take.", "key [SAMPLES count]") },
+        doc: doc("4.0.0", "Returns the memory usage of a key and its value.", "key [SAMPLES count]") },
 ];
 
 fn lastsave(
     _: &mut Client,
-    facts: &NodeStats,
+    stats: &NodeStats,
     _: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> SessionAction {
-    reply.int((facts.started_at.0 / 1000) as i64);
+    reply.int((stats.started_at.0 / 1000) as i64);
     SessionAction::Continue
 }
 
@@ -74,7 +74,7 @@ fn time(client: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) 
 /// the leader, so waiting could not improve the reported guarantee.
 fn wait(
     client: &mut Client,
-    facts: &NodeStats,
+    stats: &NodeStats,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> SessionAction {
@@ -82,7 +82,7 @@ fn wait(
         (None, _) => reply.error(NOT_AN_INTEGER),
         (_, Err(error)) => reply.error(error),
         (Some(_), Ok(())) => {
-            reply.int(client.written.guarantee(client.table, facts).followers.into());
+            reply.int(client.written.guarantee(client.table, stats).followers.into());
         }
     }
     SessionAction::Continue
@@ -101,13 +101,13 @@ fn timeout(word: &[u8]) -> Result<(), &'static str> {
 /// disk is guaranteed, so both counts are 0.
 fn wait_aof(
     client: &mut Client,
-    facts: &NodeStats,
+    stats: &NodeStats,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> SessionAction {
-    let guarantee = client.written.guarantee(client.table, facts);
-    let asked = [parse_int(argv.get(1)), parse_int(argv.get(2))];
-    match (asked, timeout(argv.get(3))) {
+    let guarantee = client.written.guarantee(client.table, stats);
+    let counts = [parse_int(argv.get(1)), parse_int(argv.get(2))];
+    match (counts, timeout(argv.get(3))) {
         ([None, _], _) => reply.error(NOT_AN_INTEGER),
         ([Some(local), _], _) if !(0..=1).contains(&local) => {
             reply.error("ERR value is out of range, value must between 0 and 1");
@@ -167,9 +167,9 @@ fn debug_help(reply: &mut Reply<'_>) {
     let lines = [
         "DEBUG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         "SET-ACTIVE-EXPIRE <0|1>",
-        "    Says whether expired keys are removed by themselves.",
+        "    Enables or disables background removal of expired keys.",
         "SLEEP <seconds>",
-        "    Holds the connection up for so long.",
+        "    Pauses the connection for the given time.",
         "HELP",
         "    Prints this help.",
     ];
@@ -203,14 +203,14 @@ fn memory_stats(_: &Client, _: &NodeStats, argv: Argv<'_>, _: &mut Reply<'_>) ->
     Some(NodeQuery::Collect(show_memory_stats, argv.from(0).collect::<ArgvBuf>()))
 }
 
-fn show_memory_stats(facts: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
-    let keys: u64 = facts.tables.iter().map(|table| table.keys).sum();
+fn show_memory_stats(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
+    let keys: u64 = stats.tables.iter().map(|table| table.keys).sum();
     let figures = [
-        ("peak.allocated", facts.memory_peak),
-        ("total.allocated", facts.memory_tables),
+        ("peak.allocated", stats.memory_peak),
+        ("total.allocated", stats.memory_tables),
         ("keys.count", keys),
-        ("keys.bytes-per-key", facts.memory_tables.checked_div(keys).unwrap_or(0)),
-        ("dataset.bytes", facts.memory_tables),
+        ("keys.bytes-per-key", stats.memory_tables.checked_div(keys).unwrap_or(0)),
+        ("dataset.bytes", stats.memory_tables),
     ];
     reply.map(figures.len());
     for (name, figure) in figures {
@@ -228,15 +228,14 @@ fn memory_doctor(
     Some(NodeQuery::Collect(show_memory_doctor, argv.from(0).collect::<ArgvBuf>()))
 }
 
-fn show_memory_doctor(facts: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
-    let keys: u64 = facts.tables.iter().map(|table| table.keys).sum();
+fn show_memory_doctor(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
+    let keys: u64 = stats.tables.iter().map(|table| table.keys).sum();
     let (now, peak, max) =
-        (facts.memory_tables, facts.memory_peak, facts.settings.number("maxmemory"));
-    let mut text = format!("{keys} keys take {now} bytes; the most there ever were is {peak}.\n");
+        (stats.memory_tables, stats.memory_peak, stats.settings.number("maxmemory"));
+    let mut text = format!("{keys} keys use {now} bytes; peak usage is {peak}.\n");
     if max > 0 && now > max as u64 / 10 * 9 {
         text.push_str(&format!(
-            "That is more than nine tenths of maxmemory ({max}): writes that need memory are, or \
-             will soon be, refused.\n"
+            "Usage is above 90% of maxmemory ({max}): writes that need memory are rejected, or soon will be.\n"
         ));
     }
     reply.verbatim("txt", text.as_bytes());

@@ -26,20 +26,20 @@ const BITOP_KEYS: Keys = Keys { first: 2, last: -1, step: 1 };
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "bitcount", arity: -2, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(23, bitcount, Split::Single),
-        doc: doc("2.6.0", "O(N) with N the length counted", "Counts the bits that are set in a string or a part of it.", "key [start end [BYTE | BIT]]") },
+        doc: doc("2.6.0", "O(N), where N is the length counted", "Counts the 1 bits in a string or a range of it.", "key [start end [BYTE | BIT]]") },
     Spec { name: "bitfield", arity: -2, flags: WRITE | DENYOOM | GROWS_VALUES, keys: KEY, run: data(24, bitfield, Split::Single),
-        doc: doc("3.2.0", "O(N) with N the number of subcommands", "Reads and writes integers of any width anywhere in a string.",
+        doc: doc("3.2.0", "O(N), where N is the number of subcommands", "Reads and writes integer fields at bit offsets in a string.",
             "key [GET encoding offset | [OVERFLOW WRAP | SAT | FAIL] SET encoding offset value | INCRBY encoding offset increment ...]") },
     Spec { name: "bitfield_ro", arity: -2, flags: READONLY | FAST, keys: KEY, run: data(25, bitfield_ro, Split::Single),
-        doc: doc("6.0.0", "O(N) with N the number of subcommands", "Reads integers of any width anywhere in a string.", "key [GET encoding offset ...]") },
+        doc: doc("6.0.0", "O(N), where N is the number of subcommands", "Reads integer fields at bit offsets in a string.", "key [GET encoding offset ...]") },
     Spec { name: "bitop", arity: -4, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES, keys: BITOP_KEYS, run: data(26, bitop, Split::Gather),
-        doc: doc("2.6.0", "O(N) with N the length of the strings", "Combines strings bit by bit and stores the result.", "AND | OR | XOR | NOT destkey key [key ...]") },
+        doc: doc("2.6.0", "O(N), where N is the length of the strings", "Applies a bitwise operation to strings and stores the result.", "AND | OR | XOR | NOT destkey key [key ...]") },
     Spec { name: "bitpos", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(27, bitpos, Split::Single),
-        doc: doc("2.8.7", "O(N) with N the length searched", "Finds the first bit that is set, or clear.", "key bit [start [end [BYTE | BIT]]]") },
+        doc: doc("2.8.7", "O(N), where N is the length searched", "Returns the position of the first 1 or 0 bit in a string.", "key bit [start [end [BYTE | BIT]]]") },
     Spec { name: "getbit", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(28, getbit, Split::Single),
-        doc: doc("2.2.0", "O(1)", "Reads one bit of a string.", "key offset") },
+        doc: doc("2.2.0", "O(1)", "Returns the bit at an offset in a string.", "key offset") },
     Spec { name: "setbit", arity: 4, flags: WRITE | DENYOOM | GROWS_VALUES, keys: KEY, run: data(29, setbit, Split::Single),
-        doc: doc("2.2.0", "O(1)", "Sets or clears one bit of a string, filling up with zero bytes.", "key offset value") },
+        doc: doc("2.2.0", "O(1)", "Sets the bit at an offset in a string, padding with zero bytes if needed.", "key offset value") },
 ];
 
 const BAD_OFFSET: &str = "ERR bit offset is not an integer or out of range";

@@ -29,7 +29,7 @@ const fn doc(
     summary: &'static str,
     syntax: &'static str,
 ) -> Doc {
-    Doc { group, since, complexity: "O(N) with N the number of keys", summary, syntax }
+    Doc { group, since, complexity: "O(N), where N is the number of keys", summary, syntax }
 }
 
 /// Every argument is a key except the last, which is the timeout.
@@ -41,21 +41,21 @@ const POPS_MANY: u32 = WRITE | BLOCKING | MOVABLE_KEYS | RETURNS_VALUES;
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "blpop", arity: -3, flags: POPS, keys: KEYS_AND_TIMEOUT, run: in_steps(data(360, fallible!(blpop), Split::Gather), &steps::TAKE_FIRST),
-        doc: doc(CommandGroup::List, "2.0.0", "Takes the first element out of the first list that has any, and waits for one.", "key [key ...] timeout") },
+        doc: doc(CommandGroup::List, "2.0.0", "Pops the head of the first non-empty list, blocking while all are empty.", "key [key ...] timeout") },
     Spec { name: "brpop", arity: -3, flags: POPS, keys: KEYS_AND_TIMEOUT, run: in_steps(data(361, fallible!(brpop), Split::Gather), &steps::TAKE_LAST),
-        doc: doc(CommandGroup::List, "2.0.0", "Takes the last element out of the first list that has any, and waits for one.", "key [key ...] timeout") },
+        doc: doc(CommandGroup::List, "2.0.0", "Pops the tail of the first non-empty list, blocking while all are empty.", "key [key ...] timeout") },
     Spec { name: "blmove", arity: 6, flags: POPS | DENYOOM, keys: TWO_KEYS, run: in_steps(data(362, fallible!(blmove), Split::Gather), &steps::MOVE),
-        doc: doc(CommandGroup::List, "6.2.0", "Moves an element from an end of a list to an end of another, and waits for one.", "source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout") },
+        doc: doc(CommandGroup::List, "6.2.0", "Moves an element between the ends of two lists, blocking while the source is empty.", "source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout") },
     Spec { name: "brpoplpush", arity: 4, flags: POPS | DENYOOM, keys: TWO_KEYS, run: in_steps(data(363, fallible!(brpoplpush), Split::Gather), &steps::POP_AND_PUSH),
-        doc: doc(CommandGroup::List, "2.2.0", "Moves the last element of a list to the front of another, and waits for one.", "source destination timeout") },
+        doc: doc(CommandGroup::List, "2.2.0", "Moves the tail of one list to the head of another, blocking while the source is empty.", "source destination timeout") },
     Spec { name: "blmpop", arity: -5, flags: POPS_MANY, keys: NO_KEYS, run: in_steps(data_with_keys(364, fallible!(blmpop), Split::Gather, counted::<1>), &steps::POP_FIRST_BLOCKING),
-        doc: doc(CommandGroup::List, "7.0.0", "Takes elements out of the first list that has any, and waits for one.", "timeout numkeys key [key ...] <LEFT | RIGHT> [COUNT count]") },
+        doc: doc(CommandGroup::List, "7.0.0", "Pops elements from the first non-empty list, blocking while all are empty.", "timeout numkeys key [key ...] <LEFT | RIGHT> [COUNT count]") },
     Spec { name: "bzpopmin", arity: -3, flags: POPS | FAST, keys: KEYS_AND_TIMEOUT, run: data(365, fallible!(bzpopmin), Split::Gather),
-        doc: doc(CommandGroup::SortedSet, "5.0.0", "Takes the member with the least score out of the first sorted set that has any, and waits for one.", "key [key ...] timeout") },
+        doc: doc(CommandGroup::SortedSet, "5.0.0", "Pops the lowest-scoring member of the first non-empty sorted set, blocking while all are empty.", "key [key ...] timeout") },
     Spec { name: "bzpopmax", arity: -3, flags: POPS | FAST, keys: KEYS_AND_TIMEOUT, run: data(366, fallible!(bzpopmax), Split::Gather),
-        doc: doc(CommandGroup::SortedSet, "5.0.0", "Takes the member with the greatest score out of the first sorted set that has any, and waits for one.", "key [key ...] timeout") },
+        doc: doc(CommandGroup::SortedSet, "5.0.0", "Pops the highest-scoring member of the first non-empty sorted set, blocking while all are empty.", "key [key ...] timeout") },
     Spec { name: "bzmpop", arity: -5, flags: POPS_MANY, keys: NO_KEYS, run: data_with_keys(367, fallible!(bzmpop), Split::Gather, counted::<1>),
-        doc: doc(CommandGroup::SortedSet, "7.0.0", "Takes members out of the first sorted set that has any, and waits for one.", "timeout numkeys key [key ...] <MIN | MAX> [COUNT count]") },
+        doc: doc(CommandGroup::SortedSet, "7.0.0", "Pops members from the first non-empty sorted set, blocking while all are empty.", "timeout numkeys key [key ...] <MIN | MAX> [COUNT count]") },
 ];
 
 fn blpop(call: &mut Call<'_>) -> CommandResult {
@@ -152,7 +152,7 @@ fn bzmpop(call: &mut Call<'_>) -> CommandResult {
 /// Rejects a command that would block on too many keys.
 fn check_key_count(keys: usize) -> CommandResult {
     match keys > AWAITED_KEYS_MAX {
-        true => Err(format!("ERR a client waits for {AWAITED_KEYS_MAX} keys at most").into()),
+        true => Err(format!("ERR a client can block on at most {AWAITED_KEYS_MAX} keys").into()),
         false => Ok(()),
     }
 }
@@ -239,18 +239,18 @@ pub(super) fn parse_blocking_args(spec: &Spec, argv: Argv<'_>) -> Option<Blockin
             (all(keys, want), u32::try_from(count).unwrap_or(u32::MAX), timeout(args.get(0)).ok()?)
         }
         "xread" | "xreadgroup" => {
-            let asked = XreadRequest::read(argv, spec.name == "xreadgroup").ok()?;
-            let first = asked.first + 1;
-            let want = |at: usize| match (asked.group, argv.get(at + asked.keys)) {
+            let request = XreadRequest::read(argv, spec.name == "xreadgroup").ok()?;
+            let first = request.first + 1;
+            let want = |at: usize| match (request.group, argv.get(at + request.keys)) {
                 (Some((group, _)), b">") => Some(WaitCondition::Group(group.to_vec())),
                 // Reading a consumer's history never blocks.
                 (Some(_), _) => None,
                 (None, b"$") => Some(WaitCondition::Next),
                 (None, id) => parse_id(id, 0).ok().map(WaitCondition::After),
             };
-            let keys = (first..first + asked.keys).map(|at| Some((at, want(at)?)));
-            let count = u32::try_from(asked.count).unwrap_or(u32::MAX);
-            (keys.collect::<Option<_>>()?, count, asked.block.filter(|ms| *ms < MS_MAX)?)
+            let keys = (first..first + request.keys).map(|at| Some((at, want(at)?)));
+            let count = u32::try_from(request.count).unwrap_or(u32::MAX);
+            (keys.collect::<Option<_>>()?, count, request.block.filter(|ms| *ms < MS_MAX)?)
         }
         _ => return None,
     };

@@ -17,9 +17,9 @@ const CHANGE: OpCode = OpCode(476);
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(read catalog)", arity: 4, flags: SCRIPTING, keys: NO_KEYS, run: data(READ.0, read, Split::Partition),
-        doc: scripts::doc("7.0.0", "Reads scripts or libraries.", "") },
+        doc: scripts::doc("7.0.0", "Reads scripts or libraries from the catalog.", "") },
     Spec { name: "(change catalog)", arity: 4, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data(CHANGE.0, change, Split::Partition),
-        doc: scripts::doc("7.0.0", "Changes scripts or libraries.", "") },
+        doc: scripts::doc("7.0.0", "Updates scripts or libraries in the catalog.", "") },
 ];
 
 /// Limits on the number of stored scripts and on their total size in bytes.
@@ -153,8 +153,8 @@ fn change(call: &mut Call<'_>) {
                 catalog.put(USERS, content);
                 catalog.put(REVISION, &revision(digest).to_le_bytes());
             }
-            let kept = catalog.get(USERS).to_vec();
-            return write_reply(call, Some(&kept));
+            let stored = catalog.get(USERS).to_vec();
+            return write_reply(call, Some(&stored));
         }
         _ => is_done = false,
     }

@@ -113,9 +113,9 @@ impl Client {
 
     /// Applies a command's effect on the connection state, such as that of `SELECT` or `HELLO`, and
     /// discards the reply. A transaction uses this dry run to plan its later commands.
-    pub fn dry_run(&mut self, spec: &Spec, argv: Argv<'_>, facts: &NodeStats) {
+    pub fn dry_run(&mut self, spec: &Spec, argv: Argv<'_>, stats: &NodeStats) {
         if let Some(run) = spec.session() {
-            run(self, facts, argv, &mut Reply::new(&mut Vec::new(), false));
+            run(self, stats, argv, &mut Reply::new(&mut Vec::new(), false));
         } else if let Run::Acl(AclCommand::Hello) = spec.run
             && let Ok(options) = HelloOptions::read(argv)
         {

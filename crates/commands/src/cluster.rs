@@ -28,7 +28,7 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "cluster", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: CLUSTER, bare: None },
-        doc: doc("3.0.0", "Holds the commands on the cluster.", "") },
+        doc: doc("3.0.0", "Groups the subcommands for cluster inspection and administration.", "") },
 ];
 
 /// The flags of the backup subcommands. A backup exposes all keys, so these are in the `@admin` and
@@ -38,35 +38,35 @@ const BACKUP: u32 = READONLY | ADMIN | DANGEROUS | NO_MULTI;
 #[rustfmt::skip]
 const CLUSTER: &[Spec] = &[
     Spec { name: "countkeysinslot", arity: 3, flags: READONLY | STALE, keys: NO_KEYS, run: data(91, count_keys, Split::Slot),
-        doc: doc("3.0.0", "Counts the table's keys in a slot.", "slot") },
+        doc: doc("3.0.0", "Counts the selected table's keys in a slot.", "slot") },
     Spec { name: "getkeysinslot", arity: 4, flags: READONLY | STALE, keys: NO_KEYS, run: data(92, get_keys, Split::Slot),
-        doc: doc("3.0.0", "Names some of the table's keys in a slot.", "slot count") },
+        doc: doc("3.0.0", "Lists up to count of the selected table's keys in a slot.", "slot count") },
     Spec { name: "backup", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(94, begin_backup, Split::AllPartitions { merge: Merge::Array, locked: true, over: TableScope::AllButSkipped }),
-        doc: doc("7.0.0", "Begins a copy of all keys as they are at one moment; for each partition, returns the copy's token, its key count and the partition's number.", "name [SKIP table [table ...]]") },
+        doc: doc("7.0.0", "Starts a point-in-time backup and returns each partition's token, key count and number.", "name [SKIP table [table ...]]") },
     Spec { name: "image", arity: 5, flags: BACKUP, keys: NO_KEYS, run: data(93, image, Split::Partition),
-        doc: doc("7.0.0", "Gives the piece of a partition's copy that begins at a position; an empty one at its end.", "partition token position") },
+        doc: doc("7.0.0", "Returns the chunk of a partition's backup at a position, or an empty chunk at the end.", "partition token position") },
     Spec { name: "release", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(95, release_backup, Split::AllPartitions { merge: Merge::Status, locked: false, over: TableScope::AllButSkipped }),
-        doc: doc("7.0.0", "Gives up the copies that a backup of this name began.", "name [SKIP table [table ...]]") },
+        doc: doc("7.0.0", "Releases the snapshots held by the named backup.", "name [SKIP table [table ...]]") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "Lists the subcommands.", "") },
     Spec { name: "info", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(info),
-        doc: doc("3.0.0", "Tells how the cluster is.", "") },
+        doc: doc("3.0.0", "Returns the cluster's status.", "") },
     Spec { name: "keyslot", arity: 3, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(keyslot),
-        doc: doc("3.0.0", "Tells a key's slot.", "key") },
+        doc: doc("3.0.0", "Returns the hash slot of a key.", "key") },
     Spec { name: "myid", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(myid),
-        doc: doc("3.0.0", "Tells the node's name.", "") },
+        doc: doc("3.0.0", "Returns this node's ID.", "") },
     Spec { name: "nodes", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(nodes),
-        doc: doc("3.0.0", "Tells about the nodes, a line each.", "") },
+        doc: doc("3.0.0", "Describes the cluster's nodes, one per line.", "") },
     Spec { name: "shards", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(shards),
-        doc: doc("7.0.0", "Tells which node leads which slots, by node.", "") },
+        doc: doc("7.0.0", "Returns the slot ranges and their leaders, grouped by node.", "") },
     Spec { name: "snapshot", arity: 2, flags: ADMIN | DANGEROUS, keys: NO_KEYS, run: Run::Node(snapshot),
-        doc: doc("7.0.0", "Has the node make snapshots of the partitions it holds, and counts them.", "") },
+        doc: doc("7.0.0", "Triggers snapshots of this node's partitions and returns their count.", "") },
     Spec { name: "transfer", arity: 4, flags: ADMIN | DANGEROUS, keys: NO_KEYS, run: Run::Node(transfer),
-        doc: doc("7.0.0", "Has a partition led by a node, and tells whether this node handed it over.", "partition node") },
+        doc: doc("7.0.0", "Requests a leadership transfer to a node and returns whether this node handed over the partition.", "partition node") },
     Spec { name: "verify", arity: 4, flags: WRITE | ADMIN | NO_MULTI, keys: NO_KEYS, run: data(96, verify, Split::Partition),
-        doc: doc("7.0.0", "Has every replica of a partition work out a digest of what it holds at this place of the log.", "partition token") },
+        doc: doc("7.0.0", "Makes every replica of a partition compute a digest of its data at the same log index.", "partition token") },
     Spec { name: "slots", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(slots),
-        doc: doc("3.0.0", "Tells which node leads which slots, by slot.", "") },
+        doc: doc("3.0.0", "Returns the leader of each slot range.", "") },
 ];
 
 /// The number of hash table cells that one scan step visits.
@@ -96,7 +96,7 @@ fn verify(call: &mut Call<'_>) {
             call.tables.begin_verification(token);
             call.reply.ok();
         }
-        None => call.reply.error("ERR the token is not sixteen hexadecimal digits"),
+        None => call.reply.error("ERR invalid token: expected 16 hexadecimal digits"),
     }
 }
 
@@ -128,7 +128,7 @@ fn name(word: &[u8]) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok()
 }
 
-const NO_NAME: &str = "ERR a backup's name is sixteen hexadecimal digits";
+const NO_NAME: &str = "ERR invalid backup name: expected 16 hexadecimal digits";
 
 /// Parses the optional arguments `SKIP table [table ...]`.
 pub(super) fn skipped_tables<'a>(
@@ -164,7 +164,7 @@ fn begin_backup(call: &mut Call<'_>) {
             call.reply.int(call.partition.0.into());
         }
         None => call.reply.error(&format!(
-            "TRYAGAIN another backup is under way in partition {}",
+            "TRYAGAIN another backup is in progress in partition {}",
             call.partition
         )),
     }
@@ -178,8 +178,7 @@ fn image(call: &mut Call<'_>) {
     match call.tables.backup_piece(token, position) {
         Some(piece) => call.reply.bulk(piece),
         None => call.reply.error(&format!(
-            "NOCOPY partition {} has not this copy of the backup any more: its leader changed, \
-             the copy was left alone for too long, or it held more than limits.backup",
+            "NOCOPY partition {} no longer has this backup's snapshot: the leader changed, the client was idle too long, or the snapshot exceeded limits.backup",
             call.partition
         )),
     }
@@ -193,7 +192,7 @@ fn release_backup(call: &mut Call<'_>) {
 
 fn transfer(
     _: &Client,
-    facts: &NodeStats,
+    stats: &NodeStats,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> Option<NodeQuery> {
@@ -202,24 +201,24 @@ fn transfer(
         reply.error(NOT_AN_INTEGER);
         return None;
     };
-    if !facts.cluster.iter().any(|one| one.node == node) {
-        reply.error(&format!("ERR there is no node {node}"));
+    if !stats.cluster.iter().any(|one| one.node == node) {
+        reply.error(&format!("ERR unknown node {node}"));
         return None;
     }
     // Each storage class has its own partitions. The count is 0 during a node's first second,
     // before the statistics are filled in.
     let ranges =
-        facts.classes.iter().map(|class| if class.is_eventual { class.replicas } else { 1 });
-    let count = facts.partitions.len() * ranges.sum::<usize>();
+        stats.classes.iter().map(|class| if class.is_eventual { class.replicas } else { 1 });
+    let count = stats.partitions.len() * ranges.sum::<usize>();
     if count > 0 && usize::from(partition) >= count {
-        reply.error(&format!("ERR there is no partition {partition}: the last is {}", count - 1));
+        reply.error(&format!("ERR unknown partition {partition}: expected 0 to {}", count - 1));
         return None;
     }
     // Only the partitions of table 0 can be checked here. Other storage classes have higher
     // partition numbers.
-    let held = facts.partitions.get(usize::from(partition));
+    let held = stats.partitions.get(usize::from(partition));
     if held.is_some_and(|held| held.leader != node && !held.followers.contains(&node)) {
-        reply.error(&format!("ERR node {node} holds no copy of partition {partition}"));
+        reply.error(&format!("ERR node {node} has no replica of partition {partition}"));
         return None;
     }
     Some(NodeQuery::Broadcast(
@@ -242,25 +241,25 @@ fn keyslot(_: &mut Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>)
     SessionAction::Continue
 }
 
-fn myid(_: &mut Client, facts: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    let own = facts.cluster.iter().find(|node| node.node == facts.node);
+fn myid(_: &mut Client, stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
+    let own = stats.cluster.iter().find(|node| node.node == stats.node);
     reply.bulk(own.map_or("", |node| &node.name).as_bytes());
     SessionAction::Continue
 }
 
-fn info(_: &mut Client, facts: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
+fn info(_: &mut Client, stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     let slots = |node: &NodeInfo| -> usize {
         node.slots.iter().map(|(first, last)| usize::from(last - first) + 1).sum()
     };
-    let assigned: usize = facts.cluster.iter().map(slots).sum();
-    let served: usize = facts.cluster.iter().filter(|node| node.linked).map(slots).sum();
+    let assigned: usize = stats.cluster.iter().map(slots).sum();
+    let served: usize = stats.cluster.iter().filter(|node| node.linked).map(slots).sum();
     let text = format!(
         "cluster_state:{}\r\ncluster_slots_assigned:{assigned}\r\ncluster_slots_ok:{served}\r\n\
          cluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\ncluster_size:{}\r\n",
         if served == assigned { "ok" } else { "fail" },
         assigned - served,
-        facts.cluster.len(),
-        facts.cluster.iter().filter(|node| !node.slots.is_empty()).count(),
+        stats.cluster.len(),
+        stats.cluster.iter().filter(|node| !node.slots.is_empty()).count(),
     );
     reply.verbatim("txt", text.as_bytes());
     SessionAction::Continue
@@ -274,13 +273,13 @@ fn port_for(client: &Client, node: &NodeInfo) -> u16 {
 
 fn nodes(
     client: &mut Client,
-    facts: &NodeStats,
+    stats: &NodeStats,
     _: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> SessionAction {
     let mut text = String::new();
-    for node in &facts.cluster {
-        let flags = match (node.node == facts.node, node.linked) {
+    for node in &stats.cluster {
+        let flags = match (node.node == stats.node, node.linked) {
             (true, _) => "myself,master",
             (false, true) => "master",
             (false, false) => "master,fail",
@@ -302,9 +301,9 @@ fn nodes(
 }
 
 /// Returns the slot ranges, merging adjacent ranges that have the same leader and followers.
-fn runs(facts: &NodeStats) -> Vec<PartitionInfo> {
+fn runs(stats: &NodeStats) -> Vec<PartitionInfo> {
     let mut runs: Vec<PartitionInfo> = Vec::new();
-    for one in &facts.partitions {
+    for one in &stats.partitions {
         match runs.last_mut() {
             Some(last) if last.leader == one.leader && last.followers == one.followers => {
                 last.slots.1 = one.slots.1;
@@ -316,21 +315,21 @@ fn runs(facts: &NodeStats) -> Vec<PartitionInfo> {
 }
 
 /// Returns the nodes that replicate a slot range, leader first.
-fn replica_nodes<'a>(facts: &'a NodeStats, run: &PartitionInfo) -> Vec<&'a NodeInfo> {
+fn replica_nodes<'a>(stats: &'a NodeStats, run: &PartitionInfo) -> Vec<&'a NodeInfo> {
     let ids = std::iter::once(&run.leader).chain(&run.followers);
-    ids.filter_map(|id| facts.cluster.iter().find(|node| node.node == *id)).collect()
+    ids.filter_map(|id| stats.cluster.iter().find(|node| node.node == *id)).collect()
 }
 
 fn slots(
     client: &mut Client,
-    facts: &NodeStats,
+    stats: &NodeStats,
     _: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> SessionAction {
-    let runs = runs(facts);
+    let runs = runs(stats);
     reply.array(runs.len());
     for run in &runs {
-        let nodes = replica_nodes(facts, run);
+        let nodes = replica_nodes(stats, run);
         reply.array(2 + nodes.len());
         reply.int(run.slots.0.into());
         reply.int(run.slots.1.into());
@@ -349,12 +348,12 @@ fn slots(
 /// followers, so a node can belong to several shards.
 fn shards(
     client: &mut Client,
-    facts: &NodeStats,
+    stats: &NodeStats,
     _: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> SessionAction {
     let mut shards: Vec<(PartitionInfo, Vec<(u16, u16)>)> = Vec::new();
-    for run in runs(facts) {
+    for run in runs(stats) {
         let same = |shard: &&mut (PartitionInfo, Vec<_>)| {
             shard.0.leader == run.leader && shard.0.followers == run.followers
         };
@@ -373,7 +372,7 @@ fn shards(
             reply.int((*last).into());
         }
         reply.bulk(b"nodes");
-        let nodes = replica_nodes(facts, run);
+        let nodes = replica_nodes(stats, run);
         reply.array(nodes.len());
         for node in nodes {
             reply.map(7);

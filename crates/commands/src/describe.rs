@@ -47,9 +47,9 @@ enum KeywordKeys {
     HalfOfAll,
 }
 
-// Key specification flags, from an existence check (`LOOK`) to access that depends on the arguments
+// Key specification flags, from an existence check (`METADATA_READ`) to access that depends on the arguments
 // (`VARIES`).
-const LOOK: &[&str] = &["RO"];
+const METADATA_READ: &[&str] = &["RO"];
 const READ: &[&str] = &["RO", "access"];
 const ALTER: &[&str] = &["RW", "update"];
 const EXTEND: &[&str] = &["RW", "insert"];
@@ -106,7 +106,7 @@ fn key_specs(spec: &Spec) -> Vec<KeySpec> {
             vec![at(READ, 1, 1), store("STORE"), store("STOREDIST")]
         }
         "hstrlen" | "llen" | "scard" | "xlen" | "zcard" | "hlen" | "hexists" | "sismember" => {
-            vec![all(LOOK)]
+            vec![all(METADATA_READ)]
         }
         "hdel" | "lrem" | "ltrim" | "srem" | "zrem" | "zremrangebyscore" | "zremrangebyrank"
         | "zremrangebylex" | "xautoclaim" | "xtrim" | "xdel" | "destroy" | "delconsumer" => {
@@ -132,7 +132,7 @@ fn key_specs(spec: &Spec) -> Vec<KeySpec> {
         | "create" | "createconsumer" => vec![all(EXTEND)],
         "hincrby" | "hincrbyfloat" | "zincrby" | "hgetex" => vec![all(CHANGE)],
         "exists" | "touch" | "type" | "strlen" | "watch" | "usage" | "encoding" | "freq"
-        | "idletime" | "refcount" => vec![all(LOOK)],
+        | "idletime" | "refcount" => vec![all(METADATA_READ)],
         "del" | "unlink" => vec![all(REMOVE)],
         "append" => vec![all(EXTEND)],
         "move" | "incr" | "incrby" | "incrbyfloat" | "decr" | "decrby" | "getset" | "setbit" => {

@@ -56,16 +56,16 @@ use std::borrow::Cow;
 use write::dump_value;
 
 const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
-    let complexity = "O(N) with N the length of the value";
+    let complexity = "O(N), where N is the length of the value";
     Doc { group: CommandGroup::Generic, since, complexity, summary, syntax }
 }
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "dump", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(68, dump, Split::Single),
-        doc: doc("2.6.0", "Serialises a key's value, with a version and a checksum.", "key") },
+        doc: doc("2.6.0", "Serializes a key's value, with a version and a checksum.", "key") },
     Spec { name: "restore", arity: -4, flags: WRITE | DENYOOM | DANGEROUS | GROWS_VALUES | SCANS_VALUES, keys: KEY, run: data(70, restore, Split::Single),
-        doc: doc("2.6.0", "Makes a key of a serialised value.",
+        doc: doc("2.6.0", "Creates a key from a value serialized by DUMP.",
             "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]") },
     // Code 69 was `RESTORE` when that command accepted all formats. Logs from that time replay
     // through this spec.
@@ -115,7 +115,7 @@ fn pieces(large: &Large, bytes: usize) -> impl Iterator<Item = Vec<u8>> {
         next = large.piece(at, bytes, &mut piece);
         let payload = piece_payload(encoding, made.progress().unwrap_or(0), &piece);
         let taken = made.take(&piece);
-        assert!(taken.is_ok(), "a collection takes its own pieces: {taken:?}");
+        assert!(taken.is_ok(), "a collection must accept its own pieces: {taken:?}");
         Some(payload)
     })
 }

@@ -36,9 +36,9 @@ const POSTPONE: OpCode = OpCode(u16::MAX);
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(effect)", arity: -1, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data_with_keys(EFFECT.0, apply, Split::Gather, visit_effect_keys),
-        doc: scripts::doc("7.0.0", "Does what a script has done.", "") },
+        doc: scripts::doc("7.0.0", "Applies a write made by a script.", "") },
     Spec { name: "(growing effect)", arity: -1, flags: WRITE | DENYOOM | SCRIPTING, keys: NO_KEYS, run: data_with_keys(GROWING_EFFECT.0, apply, Split::Gather, visit_effect_keys),
-        doc: scripts::doc("7.0.0", "Does what a script has done, if there is memory for it.", "") },
+        doc: scripts::doc("7.0.0", "Applies a write made by a script, if enough memory is available.", "") },
 ];
 
 /// Appends the effect of a command that ran at `stamp`; `kind` is [`EFFECT`] or [`GROWING_EFFECT`].

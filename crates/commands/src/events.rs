@@ -171,8 +171,8 @@ pub(super) fn run_with_events(
         // Only client commands record key misses. Internal operations, which have no syntax, do
         // not.
         let is_client_command = spec.flags & READONLY != 0 && !spec.doc.syntax.is_empty();
-        if is_client_command && let Some(news) = call.tables.events_mut() {
-            news.begin(true);
+        if is_client_command && let Some(events) = call.tables.events_mut() {
+            events.begin(true);
         }
         run(call);
         return call.tables.events_mut().into_iter().for_each(KeyEventLog::end);
@@ -194,14 +194,14 @@ pub(super) fn run_with_events(
             }
         }
     }
-    if let Some(news) = call.tables.events_mut() {
-        news.begin(false);
+    if let Some(events) = call.tables.events_mut() {
+        events.begin(false);
         let read = keys.get(keys_read(spec, op.args, keys.len())).into_iter().flatten();
-        read.filter(|one| !one.existed).for_each(|one| news.record(one.table, &one.key, MISSED));
+        read.filter(|one| !one.existed).for_each(|one| events.record(one.table, &one.key, MISSED));
     }
     run(call);
-    if let Some(news) = call.tables.events_mut() {
-        news.end();
+    if let Some(events) = call.tables.events_mut() {
+        events.end();
     }
     record_events(spec, op, call, &keys);
 }
@@ -229,8 +229,8 @@ fn record_events(spec: &Spec, op: &Op<'_>, call: &mut Call<'_>, keys: &[KeyBefor
         let touched =
             keys.iter().filter(|one| call.tables.has_touched(one.table, hasher.hash(&one.key)));
         let touched: SmallVec<[&KeyBefore<'_>; 1]> = touched.collect();
-        let Some(news) = call.tables.events_mut() else { return };
-        return touched.iter().for_each(|one| news.record(one.table, &one.key, CHANGED));
+        let Some(recorder) = call.tables.events_mut() else { return };
+        return touched.iter().for_each(|one| recorder.record(one.table, &one.key, CHANGED));
     }
     let default_event = OF_CODE[usize::from(op.head.code.0)];
     let moves = matches!(spec.name, "rename" | "renamenx" | "move");
@@ -249,9 +249,9 @@ fn record_events(spec: &Spec, op: &Op<'_>, call: &mut Call<'_>, keys: &[KeyBefor
     };
     for (index, one) in keys.iter().enumerate().filter(|_| moves) {
         if is_new(call, index)
-            && let Some(news) = call.tables.events_mut()
+            && let Some(recorder) = call.tables.events_mut()
         {
-            news.record(one.table, &one.key, NEW);
+            recorder.record(one.table, &one.key, NEW);
         }
     }
     let order = (0..keys.len()).map(|at| if pushes_first { keys.len() - 1 - at } else { at });
@@ -260,14 +260,14 @@ fn record_events(spec: &Spec, op: &Op<'_>, call: &mut Call<'_>, keys: &[KeyBefor
         let exists = call.tables.has_key(*table, key, now);
         let is_new = !moves && is_new(call, index);
         let size = stream.and_then(|_| StreamSize::of(spec, call, *table, key));
-        let Some(news) = call.tables.events_mut() else { return };
-        if !news.has_touched(*table, hasher.hash(key))
+        let Some(recorder) = call.tables.events_mut() else { return };
+        if !recorder.has_touched(*table, hasher.hash(key))
             || !emits_for_duplicates && repeated.contains(&index)
         {
             continue;
         }
         if is_new {
-            news.record(*table, key, NEW);
+            recorder.record(*table, key, NEW);
         }
         let mut events = special_events(spec, op.args, index, exists).unwrap_or_else(|| {
             let deletes = !exists && (STORES.contains(&default_event) || default_event == EXPIRE);
@@ -283,9 +283,9 @@ fn record_events(spec: &Spec, op: &Op<'_>, call: &mut Call<'_>, keys: &[KeyBefor
         }
         let elsewhere = [const { event("rename_from") }, const { event("move_from") }];
         let reports_removal = events.iter().any(|one| *one == DEL || elsewhere.contains(one));
-        events.into_iter().for_each(|event| news.record(*table, key, event));
+        events.into_iter().for_each(|event| recorder.record(*table, key, event));
         if !exists && *existed && !reports_removal {
-            news.record(*table, key, DEL);
+            recorder.record(*table, key, DEL);
         }
     }
 }

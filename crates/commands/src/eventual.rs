@@ -35,39 +35,39 @@ const fn doc(complexity: &'static str, summary: &'static str, syntax: &'static s
     Doc { group: CommandGroup::String, since: "1.0.0", complexity, summary, syntax }
 }
 
-const SIBLINGS: &str = "O(N) with N the number of values";
+const SIBLINGS: &str = "O(N), where N is the number of values";
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "v.get", arity: -2, flags: READONLY, keys: KEY, run: data(450, fallible!(v_get), Split::Single),
-        doc: doc(SIBLINGS, "Returns all values of a key of an eventual table, and a context that says so.", "key [READ copies]") },
+        doc: doc(SIBLINGS, "Returns all concurrent values of a key in an eventual table, with their causal context.", "key [READ copies]") },
     Spec { name: "v.set", arity: -4, flags: WRITE | DENYOOM, keys: KEY, run: data(451, fallible!(v_set), Split::Single),
-        doc: doc(SIBLINGS, "Replaces the values that a client has seen.", "key context value [WRITE copies]") },
+        doc: doc(SIBLINGS, "Writes a value that supersedes the values covered by a causal context.", "key context value [WRITE copies]") },
     Spec { name: "v.del", arity: -3, flags: WRITE, keys: KEY, run: data(452, fallible!(v_del), Split::Single),
-        doc: doc(SIBLINGS, "Deletes the values that a client has seen.", "key context [WRITE copies]") },
+        doc: doc(SIBLINGS, "Deletes the values covered by a causal context.", "key context [WRITE copies]") },
     Spec { name: "v.merge", arity: -3, flags: WRITE | DENYOOM | ADMIN, keys: KEY, run: data(459, fallible!(v_add), Split::Single),
-        doc: Doc { group: CommandGroup::Cluster, ..doc(SIBLINGS, "Adds what a backup holds of a key of an eventual table.", "key record [MORE record ...] [PIECES]") } },
+        doc: Doc { group: CommandGroup::Cluster, ..doc(SIBLINGS, "Merges a backup record into a key of an eventual table.", "key record [MORE record ...] [PIECES]") } },
 ];
 
 /// Internal operations for replication, anti-entropy and log replay. Clients cannot call them.
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(merge)", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(453, fallible!(v_merge), Split::Single),
-        doc: doc(SIBLINGS, "Adds what another copy holds of a key.", "key record [envelope]") },
+        doc: doc(SIBLINGS, "Merges another replica's record of a key.", "key record [envelope]") },
     Spec { name: "(collect)", arity: 3, flags: WRITE | FAST, keys: KEY, run: data(460, fallible!(v_collect), Split::Single),
         doc: doc(SIBLINGS, "Removes a deleted or expired key that the watermark covers.", "key horizon") },
     Spec { name: "(summary)", arity: 3, flags: WRITE | FAST, keys: NO_KEYS, run: data(461, fallible!(v_summary), Split::Scan),
-        doc: doc("O(1)", "Advances a copy's watermark.", "summary envelope") },
+        doc: doc("O(1)", "Advances a replica's watermark.", "summary envelope") },
     Spec { name: "(old v.merge)", arity: -3, flags: WRITE, keys: KEY, run: data(458, fallible!(v_add_with_dots), Split::Single),
         doc: doc(SIBLINGS, "Replays a V.MERGE from the log of an earlier version.", "key record [PIECES]") },
     Spec { name: "(forget)", arity: 3, flags: WRITE | FAST, keys: KEY, run: data(454, fallible!(v_forget), Split::Single),
         doc: doc(SIBLINGS, "Replays the removal of a tombstone from the log of an earlier version.", "key digest") },
     Spec { name: "(leaves)", arity: 2, flags: READONLY, keys: NO_KEYS, run: data(455, fallible!(v_leaves), Split::Scan),
-        doc: doc("O(1)", "Returns the leaves of a copy's hash tree.", "digest") },
+        doc: doc("O(1)", "Returns the leaves of a replica's hash tree.", "digest") },
     Spec { name: "(leaf)", arity: 2, flags: READONLY, keys: NO_KEYS, run: data(456, fallible!(v_leaf), Split::Scan),
-        doc: doc("O(N) with N the number of keys there", "Returns the keys below a node of a copy's hash tree.", "node") },
+        doc: doc("O(N), where N is the number of keys in the subtree", "Returns the keys below a node of a replica's hash tree.", "node") },
     Spec { name: "(held)", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(457, fallible!(v_held), Split::Single),
-        doc: doc(SIBLINGS, "Returns what a copy holds of a key.", "key") },
+        doc: doc(SIBLINGS, "Returns a replica's record of a key.", "key") },
 ];
 
 /// The ordinary commands that eventual tables support. Each operates on one value per key.
@@ -122,12 +122,11 @@ fn is_blind(spec: &Spec, args: Args<'_>) -> bool {
 /// compete with concurrent writes.
 const ALWAYS_WRITES: &[&str] = &["set", "setex", "psetex", "getset", "mset"];
 
-const CONFLICT: &str = "CONFLICT the key has several values, written at the same time: V.GET shows them, and \
-                       SET or V.SET replaces them";
+const CONFLICT: &str = "CONFLICT the key has several concurrent values: read them with V.GET, or replace them with SET or V.SET";
 
 /// The error for a transaction that touches an eventual table.
 pub(super) const NO_TRANSACTION: &str =
-    "ERR EXEC needs one order of writes, which tables of mode eventual do not have";
+    "ERR EXEC is not supported on eventual tables: it requires totally ordered writes";
 
 /// Returns an error message if eventual tables do not support the command with these arguments.
 pub(super) fn refusal<'a>(spec: &Spec, args: impl Iterator<Item = &'a [u8]>) -> Option<String> {
@@ -137,7 +136,9 @@ pub(super) fn refusal<'a>(spec: &Spec, args: impl Iterator<Item = &'a [u8]>) -> 
     let is_known = ORDINARY.contains(&spec.name) || merging::MERGING.contains(&spec.name);
     (is_conditional || !is_known && !spec.name.starts_with("v.")).then(|| {
         let name = spec.name.to_uppercase();
-        format!("ERR {name} needs one order of writes, which tables of mode eventual do not have")
+        format!(
+            "ERR {name} is not supported on eventual tables: it requires totally ordered writes"
+        )
     })
 }
 
@@ -178,7 +179,7 @@ fn check_quorum(call: &Call<'_>, at: usize, word: &[u8]) -> Result<(), &'static 
         0 => Ok(()),
         2 if args.get(at).eq_ignore_ascii_case(word) => match parse_int(args.get(at + 1)) {
             Some(1..=7) => Ok(()),
-            _ => Err("ERR the number of copies is out of range: it may be 1 to 7"),
+            _ => Err("ERR replica count is out of range: expected 1 to 7"),
         },
         _ => Err(SYNTAX),
     }
@@ -203,8 +204,7 @@ pub(super) fn run(spec: &'static Spec, data: &Data, call: &mut Call<'_>, rule: S
     if rule != SiblingRule::Merged && merging::MERGING.contains(&spec.name) {
         let name = spec.name.to_uppercase();
         return call.reply.error(&format!(
-            "ERR {name} needs one order of writes, which tables of mode eventual do not have unless they have \
-             conflict: merge"
+            "ERR {name} is not supported on eventual tables without `conflict: merge`"
         ));
     }
     let Some(mut copy) = call.tables.eventual_mut().take() else { return };
@@ -235,9 +235,9 @@ fn run_on_values(
         let name = call.args.get(at);
         let key = KeyRef { table: call.table, hash: hasher.hash(name), name };
         let record = held(call, key);
-        let lives = |value: &Sibling| value.is_live(now);
-        let winner = match record.winner(rule, lives) {
-            Err(_) if is_blind(spec, call.args) => record.winner(SiblingRule::Latest, lives),
+        let is_live = |value: &Sibling| value.is_live(now);
+        let winner = match record.winner(rule, is_live) {
+            Err(_) if is_blind(spec, call.args) => record.winner(SiblingRule::Latest, is_live),
             winner => winner,
         };
         match winner {
@@ -337,7 +337,8 @@ pub const VALUES_BYTES_MAX: usize = 64 << 20;
 /// The maximum size in bytes of a record after a client write: its values plus their metadata.
 const RECORD_BYTES_MAX: usize = VALUES_BYTES_MAX + (64 << 10);
 
-const TOO_LONG: &str = "ERR the values of a key of an eventual table have 64 MiB together at most";
+const TOO_LONG: &str =
+    "ERR the values of a key in an eventual table are limited to 64 MiB in total";
 
 /// An encoded record and the time at which its last value expires.
 type RecordBytes<'a> = (&'a [u8], Option<Millis>);
@@ -432,7 +433,8 @@ fn encode_context(context: &Context, key: KeyRef<'_>, hasher: KeyHasher) -> Vec<
 
 /// Parses and validates a context from a client. An empty string is the empty context.
 fn context(word: &[u8], key: KeyRef<'_>, hasher: KeyHasher) -> Result<Context, &'static str> {
-    const NONE: &str = "ERR that is no context of this key: give the one that V.GET has answered, or an empty string";
+    const NONE: &str =
+        "ERR invalid context for this key: pass the context returned by V.GET, or an empty string";
     if word.is_empty() {
         return Ok(Context::default());
     }
@@ -449,9 +451,9 @@ fn context(word: &[u8], key: KeyRef<'_>, hasher: KeyHasher) -> Result<Context, &
 }
 
 const MERGES: &str =
-    "ERR the table merges what was written at the same time: its keys have one value each";
+    "ERR the table merges concurrent writes, so each key has one value: use the ordinary commands";
 
-const STRONG: &str = "ERR the table is strong: its keys have one value each, see GET and SET";
+const STRONG: &str = "ERR the table is strong, so each key has one value: use GET and SET";
 
 fn v_get(call: &mut Call<'_>) -> CommandResult {
     if call.tables.rule(call.table).ok_or(STRONG)? == SiblingRule::Merged {
@@ -494,8 +496,7 @@ fn replace(call: &mut Call<'_>, value: Option<Vec<u8>>) -> CommandResult {
         record.replace(&read, value.map(|value| (value, None)), (copy.replica, call.now));
         if record.siblings().len() > SIBLINGS_MAX {
             return Err(format!(
-                "ERR the key has {SIBLINGS_MAX} values already: read them with V.GET, and give its context \
-                 back"
+                "ERR the key already has {SIBLINGS_MAX} concurrent values: read them with V.GET and write with the returned context"
             )
             .into());
         }
@@ -520,7 +521,7 @@ fn admit(
         return Ok(None);
     }
     if copy.progress.is_retired(envelope.from) && enabled(Rule::RetiredWritersAreRejected) {
-        return Err("ERR the sender has been replaced by a newer copy on its node");
+        return Err("ERR the sender has been replaced by a newer replica on its node");
     }
     copy.progress.add_writer(envelope.from);
     Ok(Some(envelope))
@@ -551,7 +552,7 @@ fn v_merge(call: &mut Call<'_>) -> CommandResult {
             call.reply.int(1);
             return Ok(());
         }
-        let other = Record::read_from(received).ok_or("ERR that is no record")?;
+        let other = Record::read_from(received).ok_or("ERR invalid record")?;
         let mut record = held(call, key);
         let is_deleted = |one: &Sibling| watermark.contains(one.dot) && !record.holds(one.dot);
         let sender_is_stale = other.siblings().iter().any(is_deleted);
@@ -561,10 +562,10 @@ fn v_merge(call: &mut Call<'_>) -> CommandResult {
             && !record.seen().covers(other.seen())
             && !other.seen().covers(record.seen());
         copy.conflicts += u64::from(is_conflict);
-        let news = record.merge(&other);
+        let changed = record.merge(&other);
         let freed = !merges && record.free_expired(call.now);
-        let is_needless = was_absent && !news;
-        if (news || freed || covered) && !is_needless {
+        let is_needless = was_absent && !changed;
+        if (changed || freed || covered) && !is_needless {
             let (bytes, expires) = bytes_of(copy, key, &record);
             put(call, copy, key, (&bytes, expires), VALUE_BYTES_MAX)?;
         }
@@ -572,7 +573,7 @@ fn v_merge(call: &mut Call<'_>) -> CommandResult {
             // The sender may have missed a deletion whose tombstone is gone.
             copy.delta.write(key, &record.to_bytes());
         }
-        call.reply.int(i64::from(news));
+        call.reply.int(i64::from(changed));
         Ok(())
     })
 }
@@ -631,7 +632,7 @@ fn add_from_backup(
     let rule = call
         .tables
         .rule(call.table)
-        .ok_or("ERR the table is strong, and was eventual in the backup")?;
+        .ok_or("ERR the table is strong, but was eventual in the backup")?;
     let (other, next) = super::dump::joined(call.args, 1);
     let merges = match call.args.len() - next {
         0 => false,
@@ -639,11 +640,9 @@ fn add_from_backup(
         _ => return Err(SYNTAX.into()),
     };
     if merges != (rule == SiblingRule::Merged) {
-        return Err(
-            "ERR the table merges values, and did not in the backup, or the other way round".into(),
-        );
+        return Err("ERR the table and the backup disagree on `conflict: merge`".into());
     }
-    let other = Record::read_from(&other).ok_or("ERR that is no record")?;
+    let other = Record::read_from(&other).ok_or("ERR invalid record")?;
     let key = call.key();
     with_copy(call, |call, copy| {
         let mut record = held(call, key);
@@ -689,11 +688,11 @@ fn v_forget(call: &mut Call<'_>) -> CommandResult {
         // Keep a record that is still live by the local clock. It will be sent again to the
         // replicas that consider it expired.
         let record = Record::read_from(held).unwrap_or_default();
-        let lives = match copy.rules[key.table.index()] {
+        let is_live = match copy.rules[key.table.index()] {
             Some(SiblingRule::Merged) => record.merged(call.now).is_some(),
             _ => record.siblings().iter().any(|one| one.expires.is_none_or(|at| at > call.now)),
         };
-        let forgets = !lives && !held.is_empty() && digest == *call.args.get(1);
+        let forgets = !is_live && !held.is_empty() && digest == *call.args.get(1);
         if forgets {
             remove(call, copy, key);
         }
@@ -722,7 +721,7 @@ fn v_leaves(call: &mut Call<'_>) -> CommandResult {
 /// record.
 fn v_leaf(call: &mut Call<'_>) -> CommandResult {
     let node = parse_int(call.args.get(0)).and_then(|node| u64::try_from(node).ok());
-    let node = node.and_then(TreeNode::numbered).ok_or("ERR there is no such node")?;
+    let node = node.and_then(TreeNode::numbered).ok_or("ERR invalid hash tree node")?;
     let copy = call.tables.eventual().ok_or(STRONG)?;
     call.reply.bulk(&keys_of(call.tables, copy, node));
     Ok(())

@@ -265,9 +265,9 @@ impl Float {
         if power < 0 {
             // Scale up so that the quotient keeps enough bits. Each division by ten costs fewer
             // than four.
-            let room = MANTISSA_BITS + 2 - power * 4;
-            number = number.shift_left(room);
-            exponent = -room;
+            let shift = MANTISSA_BITS + 2 - power * 4;
+            number = number.shift_left(shift);
+            exponent = -shift;
         }
         let mut left = power.unsigned_abs();
         while left > 0 {

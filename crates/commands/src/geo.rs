@@ -34,32 +34,32 @@ const fn doc(
 const SEARCHES: u32 = READONLY | RETURNS_VALUES;
 const MAY_STORE: u32 = WRITE | DENYOOM | RETURNS_VALUES | SCANS_VALUES | MOVABLE_KEYS;
 
-const EACH: &str = "O(N) with N the number of members asked for";
+const EACH: &str = "O(N), where N is the number of members requested";
 const NEAR: &str =
-    "O(N+log(M)) with N the number of members in and around the area and M that of all";
+    "O(N+log(M)), where N is the number of members in and around the area and M the total";
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "geoadd", arity: -5, flags: WRITE | DENYOOM, keys: KEY, run: data(330, fallible!(geoadd), Split::Single),
-        doc: doc("3.2.0", "O(log(N)) for each member, with N the number of members", "Gives members their places.",
+        doc: doc("3.2.0", "O(log(N)) for each member,, where N is the number of members", "Sets the coordinates of members in a geospatial index.",
             "key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]") },
     Spec { name: "geodist", arity: -4, flags: READONLY, keys: KEY, run: data(331, fallible!(geodist), Split::Single),
-        doc: doc("3.2.0", "O(1)", "Tells how far two members are apart.", "key member1 member2 [M | KM | FT | MI]") },
+        doc: doc("3.2.0", "O(1)", "Returns the distance between two members of a geospatial index.", "key member1 member2 [M | KM | FT | MI]") },
     Spec { name: "geohash", arity: -2, flags: READONLY, keys: KEY, run: data(332, fallible!(geohash_of), Split::Single),
-        doc: doc("3.2.0", EACH, "Tells the geohashes of members.", "key [member [member ...]]") },
+        doc: doc("3.2.0", EACH, "Returns the geohashes of members.", "key [member [member ...]]") },
     Spec { name: "geopos", arity: -2, flags: READONLY, keys: KEY, run: data(333, fallible!(geopos), Split::Single),
-        doc: doc("3.2.0", EACH, "Tells the places of members.", "key [member [member ...]]") },
+        doc: doc("3.2.0", EACH, "Returns the coordinates of members.", "key [member [member ...]]") },
     Spec { name: "georadius", arity: -6, flags: MAY_STORE, keys: KEY, run: data_with_keys(334, fallible!(georadius), Split::Gather, visit_radius_keys::<5>),
-        doc: doc("3.2.0", NEAR, "Lists or stores the members that are near a place.",
+        doc: doc("3.2.0", NEAR, "Lists or stores the members within a radius of a point.",
             "key longitude latitude radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]") },
     Spec { name: "georadius_ro", arity: -6, flags: SEARCHES, keys: KEY, run: data(335, fallible!(georadius_ro), Split::Single),
-        doc: doc("3.2.10", NEAR, "Lists the members that are near a place.",
+        doc: doc("3.2.10", NEAR, "Lists the members within a radius of a point.",
             "key longitude latitude radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC]") },
     Spec { name: "georadiusbymember", arity: -5, flags: MAY_STORE, keys: KEY, run: data_with_keys(336, fallible!(georadiusbymember), Split::Gather, visit_radius_keys::<4>),
-        doc: doc("3.2.0", NEAR, "Lists or stores the members that are near one of them.",
+        doc: doc("3.2.0", NEAR, "Lists or stores the members within a radius of a given member.",
             "key member radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]") },
     Spec { name: "georadiusbymember_ro", arity: -5, flags: SEARCHES, keys: KEY, run: data(337, fallible!(georadiusbymember_ro), Split::Single),
-        doc: doc("3.2.10", NEAR, "Lists the members that are near one of them.",
+        doc: doc("3.2.10", NEAR, "Lists the members within a radius of a given member.",
             "key member radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC]") },
     Spec { name: "geosearch", arity: -7, flags: SEARCHES, keys: KEY, run: data(338, fallible!(geosearch), Split::Single),
         doc: doc("6.2.0", NEAR, "Lists the members in a circle or a box.",

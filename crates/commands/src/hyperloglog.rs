@@ -34,15 +34,15 @@ const KEY_AFTER_SUBCOMMAND: Keys = Keys { first: 2, last: 2, step: 1 };
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "pfadd", arity: -2, flags: WRITE | DENYOOM | FAST | GROWS_VALUES, keys: KEY, run: data(350, fallible!(pfadd), Split::Single),
-        doc: doc("2.8.9", "O(N) with N the number of elements", "Adds elements to a HyperLogLog.", "key [element [element ...]]") },
+        doc: doc("2.8.9", "O(N), where N is the number of elements", "Adds elements to a HyperLogLog.", "key [element [element ...]]") },
     Spec { name: "pfcount", arity: -2, flags: READONLY | SCANS_VALUES, keys: KEYS, run: data(351, fallible!(pfcount), Split::Gather),
-        doc: doc("2.8.9", "O(N) with N the number of keys", "Tells about how many different elements HyperLogLogs have together.", "key [key ...]") },
+        doc: doc("2.8.9", "O(N), where N is the number of keys", "Estimates the number of distinct elements across HyperLogLogs.", "key [key ...]") },
     Spec { name: "pfdebug", arity: 3, flags: WRITE | DENYOOM | ADMIN | GROWS_VALUES, keys: KEY_AFTER_SUBCOMMAND, run: data(352, fallible!(pfdebug), Split::Single),
-        doc: doc("2.8.9", "O(1)", "Shows how a HyperLogLog is held, or changes that.", "GETREG | DECODE | ENCODING | TODENSE key") },
+        doc: doc("2.8.9", "O(1)", "Inspects or converts the encoding of a HyperLogLog.", "GETREG | DECODE | ENCODING | TODENSE key") },
     Spec { name: "pfmerge", arity: -2, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES, keys: KEYS, run: data(353, fallible!(pfmerge), Split::Gather),
-        doc: doc("2.8.9", "O(N) with N the number of keys", "Adds what HyperLogLogs hold to one of them.", "destkey [sourcekey [sourcekey ...]]") },
+        doc: doc("2.8.9", "O(N), where N is the number of keys", "Stores the union of HyperLogLogs in the destination key.", "destkey [sourcekey [sourcekey ...]]") },
     Spec { name: "pfselftest", arity: 1, flags: ADMIN, keys: NO_KEYS, run: Run::Session(pfselftest),
-        doc: doc("2.8.9", "O(1)", "Tries out how HyperLogLogs count.", "") },
+        doc: doc("2.8.9", "O(1)", "Runs the HyperLogLog self-test.", "") },
 ];
 
 const INVALID_SKETCH: &str = "WRONGTYPE Key is not a valid HyperLogLog string value.";

@@ -5,7 +5,7 @@ use super::stats::{CommandStats, NodeStats, REDIS_VERSION, runs};
 use std::fmt::{Display, Write as _};
 
 /// Formats the requested sections. If none is named, formats all sections except `Commandstats`.
-pub(super) fn report(facts: &NodeStats, requested: Argv<'_>) -> String {
+pub(super) fn report(node_stats: &NodeStats, requested: Argv<'_>) -> String {
     let is_requested = |section: &str| {
         let names = |word: &[u8]| {
             let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
@@ -36,7 +36,7 @@ pub(super) fn report(facts: &NodeStats, requested: Argv<'_>) -> String {
             continue;
         }
         let mut section = InfoSection::default();
-        write(facts, &mut section);
+        write(node_stats, &mut section);
         if !report.is_empty() {
             report.push_str("\r\n");
         }
@@ -83,72 +83,72 @@ fn human(bytes: u64) -> String {
     }
 }
 
-fn server(facts: &NodeStats, section: &mut InfoSection) {
-    let uptime = facts.now.0.saturating_sub(facts.started_at.0) / 1000;
+fn server(stats: &NodeStats, section: &mut InfoSection) {
+    let uptime = stats.now.0.saturating_sub(stats.started_at.0) / 1000;
     section.field("redis_version", REDIS_VERSION);
     section.field("redis_mode", "standalone");
     section.field("quorate_version", env!("CARGO_PKG_VERSION"));
-    section.field("quorate_node", facts.node);
-    section.field("quorate_nodes", facts.nodes);
-    section.field("os", &facts.os);
+    section.field("quorate_node", stats.node);
+    section.field("quorate_nodes", stats.nodes);
+    section.field("os", &stats.os);
     section.field("arch_bits", usize::BITS);
-    section.field("process_id", facts.process_id);
-    section.field("run_id", &facts.run_id);
-    section.field("tcp_port", facts.port);
-    section.field("server_time_usec", facts.now.0.saturating_mul(1000));
+    section.field("process_id", stats.process_id);
+    section.field("run_id", &stats.run_id);
+    section.field("tcp_port", stats.port);
+    section.field("server_time_usec", stats.now.0.saturating_mul(1000));
     section.field("uptime_in_seconds", uptime);
     section.field("uptime_in_days", uptime / 86_400);
-    section.field("config_file", &facts.config_file);
+    section.field("config_file", &stats.config_file);
 }
 
-fn clients(facts: &NodeStats, section: &mut InfoSection) {
-    section.field("connected_clients", facts.clients_connected);
-    section.field("maxclients", facts.settings.number("maxclients"));
-    section.field("blocked_clients", facts.clients_blocked);
-    section.field("tracking_clients", facts.messages.tracking);
-    section.field("total_watched_keys", facts.keys_watched);
+fn clients(stats: &NodeStats, section: &mut InfoSection) {
+    section.field("connected_clients", stats.clients_connected);
+    section.field("maxclients", stats.settings.number("maxclients"));
+    section.field("blocked_clients", stats.clients_blocked);
+    section.field("tracking_clients", stats.messages.tracking);
+    section.field("total_watched_keys", stats.keys_watched);
 }
 
-fn memory(facts: &NodeStats, section: &mut InfoSection) {
-    section.bytes("used_memory", facts.memory_tables);
-    section.bytes("used_memory_peak", facts.memory_peak);
-    section.bytes("maxmemory", facts.settings.size("maxmemory") as u64);
-    section.field("maxmemory_policy", facts.settings.get("maxmemory-policy").unwrap_or_default());
+fn memory(stats: &NodeStats, section: &mut InfoSection) {
+    section.bytes("used_memory", stats.memory_tables);
+    section.bytes("used_memory_peak", stats.memory_peak);
+    section.bytes("maxmemory", stats.settings.size("maxmemory") as u64);
+    section.field("maxmemory_policy", stats.settings.get("maxmemory-policy").unwrap_or_default());
     section.field("mem_allocator", "mimalloc");
-    if let Some(resident) = facts.memory_resident {
+    if let Some(resident) = stats.memory_resident {
         section.bytes("used_memory_rss", resident);
     }
 }
 
-fn stats(facts: &NodeStats, section: &mut InfoSection) {
-    section.field("total_connections_received", facts.connections_total);
-    section.field("total_commands_processed", facts.commands_total);
-    section.field("instantaneous_ops_per_sec", facts.commands_per_second);
+fn stats(node_stats: &NodeStats, section: &mut InfoSection) {
+    section.field("total_connections_received", node_stats.connections_total);
+    section.field("total_commands_processed", node_stats.commands_total);
+    section.field("instantaneous_ops_per_sec", node_stats.commands_per_second);
     let kibibytes = |bytes: u64| format!("{:.2}", bytes as f64 / 1024.0);
-    section.field("instantaneous_input_kbps", kibibytes(facts.bytes_per_second.0));
-    section.field("instantaneous_output_kbps", kibibytes(facts.bytes_per_second.1));
-    section.measured("total_net_input_bytes", facts.input_bytes);
-    section.measured("total_net_output_bytes", facts.output_bytes);
-    section.field("rejected_connections", facts.connections_rejected);
-    section.measured("expired_keys", facts.expired_total);
+    section.field("instantaneous_input_kbps", kibibytes(node_stats.bytes_per_second.0));
+    section.field("instantaneous_output_kbps", kibibytes(node_stats.bytes_per_second.1));
+    section.measured("total_net_input_bytes", node_stats.input_bytes);
+    section.measured("total_net_output_bytes", node_stats.output_bytes);
+    section.field("rejected_connections", node_stats.connections_rejected);
+    section.measured("expired_keys", node_stats.expired_total);
     // Keys are never evicted. A node at its memory limit rejects writes that need more memory.
     section.field("evicted_keys", 0);
-    section.measured("keyspace_hits", facts.hits_total);
-    section.measured("keyspace_misses", facts.misses_total);
-    section.field("pubsub_channels", facts.messages.channels);
-    section.field("pubsub_patterns", facts.messages.patterns);
-    section.field("pubsubshard_channels", facts.messages.shards);
-    section.field("pubsub_messages_published", facts.messages.published);
-    section.field("pubsub_messages_delivered", facts.messages.delivered);
-    section.field("pubsub_messages_lost", facts.messages.lost);
-    section.field("tracking_total_keys", facts.messages.tracked);
-    section.measured("total_error_replies", facts.errors_total);
+    section.measured("keyspace_hits", node_stats.hits_total);
+    section.measured("keyspace_misses", node_stats.misses_total);
+    section.field("pubsub_channels", node_stats.messages.channels);
+    section.field("pubsub_patterns", node_stats.messages.patterns);
+    section.field("pubsubshard_channels", node_stats.messages.shards);
+    section.field("pubsub_messages_published", node_stats.messages.published);
+    section.field("pubsub_messages_delivered", node_stats.messages.delivered);
+    section.field("pubsub_messages_lost", node_stats.messages.lost);
+    section.field("tracking_total_keys", node_stats.messages.tracked);
+    section.measured("total_error_replies", node_stats.errors_total);
 }
 
 /// Writes the Persistence section. `aof_enabled` reports whether writes to table 0 are logged to
 /// disk.
-fn persistence(facts: &NodeStats, section: &mut InfoSection) {
-    let durability = facts.classes.first().map_or("none", |class| class.durability);
+fn persistence(stats: &NodeStats, section: &mut InfoSection) {
+    let durability = stats.classes.first().map_or("none", |class| class.durability);
     section.field("loading", 0);
     section.field("async_loading", 0);
     section.field("rdb_bgsave_in_progress", 0);
@@ -157,7 +157,7 @@ fn persistence(facts: &NodeStats, section: &mut InfoSection) {
     // A node exits if a disk write fails, so a running node always reports `ok`.
     section.field("aof_last_write_status", "ok");
     section.field("quorate_durability", durability);
-    if let Some(log) = &facts.log {
+    if let Some(log) = &stats.log {
         section.field("aof_current_size", log.bytes);
         section.field("quorate_log_segments", log.segments);
         section.field("quorate_log_bytes", log.bytes);
@@ -167,15 +167,15 @@ fn persistence(facts: &NodeStats, section: &mut InfoSection) {
     }
 }
 
-fn replication(facts: &NodeStats, section: &mut InfoSection) {
+fn replication(stats: &NodeStats, section: &mut InfoSection) {
     // To clients, the cluster appears as a single writable server.
     section.field("role", "master");
     section.field("connected_slaves", 0);
-    let Some(class) = facts.classes.first() else { return };
+    let Some(class) = stats.classes.first() else { return };
     section.field("quorate_replicas", class.replicas);
-    section.field("quorate_partitions_led", facts.led_and_held.0);
-    section.field("quorate_partitions_held", facts.led_and_held.1);
-    for (number, class) in facts.classes.iter().enumerate() {
+    section.field("quorate_partitions_led", stats.led_and_held.0);
+    section.field("quorate_partitions_held", stats.led_and_held.1);
+    for (number, class) in stats.classes.iter().enumerate() {
         let tables = runs(class.tables.iter().map(|table| u16::from(*table))).replace(", ", " ");
         let (replicas, durability) = (class.replicas, class.durability);
         let mode = if class.is_eventual { "mode=eventual," } else { "" };
@@ -184,15 +184,15 @@ fn replication(facts: &NodeStats, section: &mut InfoSection) {
     }
 }
 
-fn cpu(facts: &NodeStats, section: &mut InfoSection) {
-    if let Some((kernel, own)) = facts.cpu_seconds {
+fn cpu(stats: &NodeStats, section: &mut InfoSection) {
+    if let Some((kernel, own)) = stats.cpu_seconds {
         section.field("used_cpu_sys", format_args!("{kernel:.6}"));
         section.field("used_cpu_user", format_args!("{own:.6}"));
     }
 }
 
-fn commandstats(facts: &NodeStats, section: &mut InfoSection) {
-    for (name, CommandStats { calls, nanos, rejected, failed }) in &facts.calls {
+fn commandstats(stats: &NodeStats, section: &mut InfoSection) {
+    for (name, CommandStats { calls, nanos, rejected, failed }) in &stats.calls {
         let each = *nanos as f64 / 1000.0 / (*calls).max(1) as f64;
         let usec = nanos / 1000;
         let figures = format_args!(
@@ -203,25 +203,25 @@ fn commandstats(facts: &NodeStats, section: &mut InfoSection) {
     }
 }
 
-fn errorstats(facts: &NodeStats, section: &mut InfoSection) {
-    for (kind, count) in &facts.errors {
+fn errorstats(stats: &NodeStats, section: &mut InfoSection) {
+    for (kind, count) in &stats.errors {
         section.field(&format!("errorstat_{kind}"), format_args!("count={count}"));
     }
 }
 
-fn transactions(facts: &NodeStats, section: &mut InfoSection) {
-    let (committed, aborted, wounded) = facts.transactions;
+fn transactions(stats: &NodeStats, section: &mut InfoSection) {
+    let (committed, aborted, wounded) = stats.transactions;
     section.field("quorate_transactions_committed", committed);
     section.field("quorate_transaction_attempts_aborted", aborted);
     section.field("quorate_transaction_attempts_wounded", wounded);
-    section.field("quorate_requests_waiting_for_locks", facts.lock_waiting);
+    section.field("quorate_requests_waiting_for_locks", stats.lock_waiting);
 }
 
-fn eventual(facts: &NodeStats, section: &mut InfoSection) {
-    let (conflicts, repairs, owed, behind) = facts.eventual;
+fn eventual(stats: &NodeStats, section: &mut InfoSection) {
+    let (conflicts, repairs, hinted, behind) = stats.eventual;
     section.field("quorate_eventual_conflicts", conflicts);
     section.field("quorate_eventual_repairs", repairs);
-    section.field("quorate_eventual_keys_owed", owed);
+    section.field("quorate_eventual_keys_owed", hinted);
     section.field("quorate_eventual_behind_ms", behind);
 }
 
@@ -229,8 +229,8 @@ fn cluster(_: &NodeStats, section: &mut InfoSection) {
     section.field("cluster_enabled", 0);
 }
 
-fn keyspace(facts: &NodeStats, section: &mut InfoSection) {
-    for table in facts.tables.iter().filter(|table| table.keys > 0) {
+fn keyspace(stats: &NodeStats, section: &mut InfoSection) {
+    for table in stats.tables.iter().filter(|table| table.keys > 0) {
         let figures = format_args!("keys={},expires={}", table.keys, table.volatile);
         section.field(&format!("db{}", table.index), figures);
     }
@@ -244,7 +244,7 @@ mod tests {
     use quorate_base::ids::Millis;
 
     fn report_for(sections: &[&str]) -> String {
-        let facts = NodeStats {
+        let stats = NodeStats {
             now: Millis(90_061_500),
             commands_total: 12,
             hits_total: Some(7),
@@ -254,7 +254,7 @@ mod tests {
             ],
             ..NodeStats::default()
         };
-        report(&facts, sections.iter().collect::<ArgvBuf>().argv())
+        report(&stats, sections.iter().collect::<ArgvBuf>().argv())
     }
 
     #[test]

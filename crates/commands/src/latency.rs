@@ -26,7 +26,7 @@ const ARG_BYTES_MAX: usize = 128;
 const SAMPLES_MAX: usize = 160;
 
 const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
-    let complexity = "O(N) with N the number of entries";
+    let complexity = "O(N), where N is the number of entries";
     Doc { group: CommandGroup::Server, since, complexity, summary, syntax }
 }
 
@@ -35,31 +35,31 @@ const FLAGS: u32 = ADMIN | LOADING | STALE;
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "latency", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: LATENCY, bare: None },
-        doc: doc("2.8.13", "Holds the commands on the latency monitor.", "") },
+        doc: doc("2.8.13", "Groups the subcommands for the latency monitor.", "") },
     Spec { name: "slowlog", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: SLOWLOG, bare: None },
-        doc: doc("2.2.12", "Holds the commands on the slow log.", "") },
+        doc: doc("2.2.12", "Groups the subcommands for the slow log.", "") },
 ];
 
 #[rustfmt::skip]
 const LATENCY: &[Spec] = &[
     Spec { name: "doctor", arity: 2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_doctor),
-        doc: doc("2.8.13", "Says what to make of the samples.", "") },
+        doc: doc("2.8.13", "Returns a readable report on latency spikes.", "") },
     Spec { name: "graph", arity: 3, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_graph),
-        doc: doc("2.8.13", "Draws an event's samples.", "event") },
+        doc: doc("2.8.13", "Draws an event's latency samples as a text graph.", "event") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(latency_help),
         doc: doc("2.8.13", "Lists the subcommands.", "") },
     Spec { name: "history", arity: 3, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_history),
-        doc: doc("2.8.13", "Tells an event's samples.", "event") },
+        doc: doc("2.8.13", "Returns an event's latency samples.", "event") },
     Spec { name: "latest", arity: 2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_latest),
-        doc: doc("2.8.13", "Tells the newest sample of every event.", "") },
+        doc: doc("2.8.13", "Returns the newest latency sample of every event.", "") },
     Spec { name: "reset", arity: -2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_reset),
-        doc: doc("2.8.13", "Forgets the samples of events.", "[event [event ...]]") },
+        doc: doc("2.8.13", "Discards the latency samples of events.", "[event [event ...]]") },
 ];
 
 #[rustfmt::skip]
 const SLOWLOG: &[Spec] = &[
     Spec { name: "get", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::Node(slowlog_get),
-        doc: doc("2.2.12", "Tells the newest entries of the slow log.", "[count]") },
+        doc: doc("2.2.12", "Returns the newest entries of the slow log.", "[count]") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(slowlog_help),
         doc: doc("6.2.0", "Lists the subcommands.", "") },
     Spec { name: "len", arity: 2, flags: FLAGS, keys: NO_KEYS, run: Run::Node(slowlog_len),
@@ -313,8 +313,7 @@ impl LatencyEvents {
         }
         if text.is_empty() {
             text.push_str(
-                "No latency spike was seen. The monitor looks for those of \
-                 latency-monitor-threshold milliseconds and more; 0 turns it off.\n",
+                "No latency spikes were recorded. The monitor records events of at least latency-monitor-threshold milliseconds; 0 disables it.\n",
             );
         }
         reply.verbatim("txt", text.as_bytes());

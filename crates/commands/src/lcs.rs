@@ -13,7 +13,7 @@ const CELLS_MAX: usize = 32 << 20;
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "lcs", arity: -3, flags: READONLY | RETURNS_VALUES | SCANS_VALUES, keys: Keys { first: 1, last: 2, step: 1 }, run: data(22, lcs, Split::Gather),
-        doc: Doc { group: CommandGroup::String, since: "7.0.0", complexity: "O(N*M) with N and M the lengths of the strings",
+        doc: Doc { group: CommandGroup::String, since: "7.0.0", complexity: "O(N*M), where N and M are the lengths of the strings",
             summary: "Finds the longest common subsequence of two strings.",
             syntax: "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]" } },
 ];

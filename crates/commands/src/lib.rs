@@ -307,7 +307,7 @@ impl StateMachine for Redis {
     fn run(op: &Op<'_>, tables: &mut Tables, now: Millis, reply: &mut Vec<u8>) {
         let mut reply = Reply::new(reply, op.head.resp3);
         let Some((spec, data)) = spec::by_code(op.head.code) else {
-            return reply.error("ERR this node does not know the operation");
+            return reply.error("ERR this node does not support the operation");
         };
         let OpHead { table, hash, partition, .. } = op.head;
         let begun = reply.bytes();
@@ -326,8 +326,8 @@ impl StateMachine for Redis {
         }
     }
 
-    fn available(tables: &mut Tables, stand: WaitTarget<'_>) -> usize {
-        waits::available(tables, stand)
+    fn available(tables: &mut Tables, target: WaitTarget<'_>) -> usize {
+        waits::available(tables, target)
     }
 
     fn constant_reply(op: &Op<'_>, reply: &mut Vec<u8>) -> bool {
@@ -355,7 +355,7 @@ impl StateMachine for Redis {
         let mut reply = Reply::new(reply, op.head.resp3);
         let steps = spec::by_code(op.head.code).and_then(|(_, data)| data.steps);
         let Some(steps) = steps else {
-            return reply.error("ERR this node does not know the operation");
+            return reply.error("ERR this node does not support the operation");
         };
         (steps.conclude)(op.args, answers, &mut reply, &mut |question, code, args| {
             if let Some(Answered { op, .. }) = answers.get(question) {
@@ -431,24 +431,23 @@ pub fn refusal_text(refusal: &Refusal) -> String {
             format!("TRYAGAIN the leader of partition {partition} changed: was not executed")
         }
         Refusal::Unknown(partition) => format!(
-            "UNKNOWN the leader of partition {partition} was lost with the write under way: it may \
-             have been applied"
+            "UNKNOWN the leader of partition {partition} was lost with the write in flight: it may have been applied"
         ),
         Refusal::TooManyKeys(keys) => format!(
-            "ERR the command gathers {keys} keys at one node, where {GATHERED_KEYS_MAX} are allowed"
+            "ERR the command gathers {keys} keys on one node, but the limit is {GATHERED_KEYS_MAX}"
         ),
         Refusal::CostLimit => format!(
-            "ERR what is to be executed together goes through, or answers with, more than \
-             {TXN_COST_MAX} bytes of values, or gathers more than {TXN_ELEMENTS_MAX} \
-             elements at one node: nothing was executed"
+            "ERR the transaction is too large: it processes or returns more than {TXN_COST_MAX} bytes of \
+             values, or gathers more than {TXN_ELEMENTS_MAX} elements on one node: nothing was \
+             executed"
         ),
         Refusal::TooLong => "ERR the request or its reply is too long".into(),
         Refusal::AppliedReplyTooLarge => {
-            "UNKNOWN the write was applied, and its reply is too long to be given".into()
+            "UNKNOWN the write was applied, but its reply is too large to return".into()
         }
-        Refusal::ReplyBudgetExceeded => "TRYAGAIN the replies given beside it are too long".into(),
-        Refusal::Locked => "TRYAGAIN a transaction holds the key for too long".into(),
-        Refusal::Contention => "TRYAGAIN the transaction lost its locks too often".into(),
+        Refusal::ReplyBudgetExceeded => "TRYAGAIN the replies in the same batch are too large".into(),
+        Refusal::Locked => "TRYAGAIN timed out waiting for a key locked by a transaction".into(),
+        Refusal::Contention => "TRYAGAIN the transaction was aborted by repeated lock conflicts".into(),
         Refusal::OutOfMemory => "OOM command not allowed when used memory > 'maxmemory'.".into(),
         Refusal::Busy => "BUSY Redis is busy running a script. You can stop it with SCRIPT KILL or FUNCTION KILL.".into(),
         Refusal::Stopping => "CLUSTERDOWN the node is stopping".into(),

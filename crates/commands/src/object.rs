@@ -23,21 +23,21 @@ const KEY_AFTER_SUBCOMMAND: Keys = Keys { first: 2, last: 2, step: 1 };
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "object", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: OBJECT, bare: None },
-        doc: doc("2.2.3", "Holds the commands on how values are held.", "") },
+        doc: doc("2.2.3", "Groups the subcommands for inspecting values.", "") },
 ];
 
 #[rustfmt::skip]
 const OBJECT: &[Spec] = &[
     Spec { name: "encoding", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(62, encoding, Split::Single),
-        doc: doc("2.2.3", "Tells what a value would be encoded as by Redis.", "key") },
+        doc: doc("2.2.3", "Returns the encoding that Redis would use for a value.", "key") },
     Spec { name: "freq", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(63, freq, Split::Single),
-        doc: doc("4.0.0", "Tells how often a key is used, which is not counted.", "key") },
+        doc: doc("4.0.0", "Fails for an existing key, because access frequency is not tracked.", "key") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("6.2.0", "Lists the subcommands.", "") },
     Spec { name: "idletime", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(64, idletime, Split::Single),
-        doc: doc("2.2.3", "Tells how many seconds ago a key was last used.", "key") },
+        doc: doc("2.2.3", "Returns the seconds since a key was last accessed.", "key") },
     Spec { name: "refcount", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(65, refcount, Split::Single),
-        doc: doc("2.2.3", "Tells how many keys would share a value in Redis.", "key") },
+        doc: doc("2.2.3", "Returns the reference count that Redis would report for a value.", "key") },
 ];
 
 /// The maximum length of a string that Redis allocates together with its header (`embstr`).

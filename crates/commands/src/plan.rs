@@ -165,7 +165,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
         || swaps && rename::swapped(argv).is_some_and(|(one, two)| eventual(one) || eventual(two))
     {
         return Plan::Rejected(format!(
-            "ERR {} cannot be had of tables of mode eventual: no moment is the same for all copies",
+            "ERR {} is not supported on eventual tables: replicas share no common point in time",
             spec.name.to_uppercase()
         ));
     }
@@ -178,7 +178,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
     if data.visit_keys.is_some() && touches_eventual_table(data, argv, place) {
         let name = spec.name.to_uppercase();
         return Plan::Rejected(format!(
-            "ERR {name} cannot be had between tables of mode eventual and others"
+            "ERR {name} is not supported between eventual tables and strong tables"
         ));
     }
     let mut keys = spec.keys.positions(argv.len()).map(|at| argv.get(at));
@@ -200,8 +200,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
                 TableScope::Two => match rename::swapped(argv) {
                     Some((one, other)) if !place.slot_map.share_partitions(one, other) => {
                         return Plan::Rejected(format!(
-                            "ERR tables {one} and {other} are of different storage classes and \
-                             cannot be swapped: every key would have to move to another partition"
+                            "ERR cannot swap tables {one} and {other}: they have different storage classes"
                         ));
                     }
                     Some((one, _)) => place.slot_map.partitions_of(one),
@@ -229,10 +228,9 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
             let number = parse_int(argv.get(2)).and_then(|number| u16::try_from(number).ok());
             return match number.map(PartitionId).filter(|partition| all.contains(*partition)) {
                 Some(partition) => Plan::One(place.head_without_keys(data, partition)),
-                None => Plan::Rejected(format!(
-                    "ERR there is no such partition: they are 0 to {}",
-                    all.last()
-                )),
+                None => {
+                    Plan::Rejected(format!("ERR invalid partition: expected 0 to {}", all.last()))
+                }
             };
         }
         Split::Streams => return streams(spec, data, argv, place),
@@ -316,21 +314,21 @@ fn per_key(
     place: &RoutingContext<'_>,
 ) -> Plan {
     let step = spec.keys.step as usize;
-    let mut parts = PartsBuilder::with_capacity(argv.len() / step.max(1));
+    let mut builder = PartsBuilder::with_capacity(argv.len() / step.max(1));
     for at in spec.keys.positions(argv.len()) {
         let (head, args) = (place.head(data, argv.get(at)), argv.part(at..at + step));
-        parts.batch_for(head.partition, args.bytes()).push(head, args.from(0));
+        builder.batch_for(head.partition, args.bytes()).push(head, args.from(0));
     }
-    let (shares, layout) = parts.finish(merge);
+    let (parts, layout) = builder.finish(merge);
     if place.slot_map.is_eventual(place.table) {
         // Eventual replicas share no consistent point in time, so each key is handled
         // independently.
-        let batches = shares.into_iter().map(|(partition, share)| (partition, share.batch));
+        let batches = parts.into_iter().map(|(partition, part)| (partition, part.batch));
         return Plan::FanOut { batches: batches.collect(), layout };
     }
     let work = TxnRequest {
         mode: mode(spec),
-        parts: shares,
+        parts,
         coordinator_ops: Batch::new(),
         is_all_or_nothing: false,
     };
@@ -342,7 +340,7 @@ fn per_key(
 fn streams(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
     let writes = spec.access() == Access::Write;
     let XreadRequest { first, keys, .. } = match XreadRequest::read(argv, writes) {
-        Ok(asked) => asked,
+        Ok(request) => request,
         Err(error) => return Plan::Rejected(error.into()),
     };
     // The parsed index does not count the command name.
@@ -355,16 +353,16 @@ fn streams(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>)
     if heads.iter().all(|head| head.partition == heads[0].partition) {
         return Plan::One(heads[0]);
     }
-    let mut parts = PartsBuilder::with_capacity(heads.len());
+    let mut builder = PartsBuilder::with_capacity(heads.len());
     for (head, at) in heads.into_iter().zip(keys.clone()) {
-        let batch = parts.batch_for(head.partition, 0);
+        let batch = builder.batch_for(head.partition, 0);
         let own = [argv.get(at), argv.get(at + keys.len())];
         batch.push(head, argv.from(1).take(first - 1).chain(own));
     }
-    let (shares, layout) = parts.finish(Merge::Streams);
+    let (parts, layout) = builder.finish(Merge::Streams);
     let work = TxnRequest {
         mode: mode(spec),
-        parts: shares,
+        parts,
         coordinator_ops: Batch::new(),
         is_all_or_nothing: writes,
     };
@@ -374,15 +372,15 @@ fn streams(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>)
 /// Returns a transaction that applies all of these operations, or none if one fails. Its reply is the
 /// first error, or else the reply of the last operation.
 pub(super) fn all_or_nothing(ops: &Batch, mode: Mode) -> (TxnRequest, ReplyLayout) {
-    let mut parts = PartsBuilder::with_capacity(ops.len());
+    let mut builder = PartsBuilder::with_capacity(ops.len());
     for op in ops.iter() {
-        parts.batch_for(op.head.partition, 0).push_op(&op);
+        builder.batch_for(op.head.partition, 0).push_op(&op);
     }
-    let (shares, layout) = parts.finish(Merge::Last);
+    let (parts, layout) = builder.finish(Merge::Last);
     (
         TxnRequest {
             mode,
-            parts: shares,
+            parts,
             coordinator_ops: Batch::new(),
             is_all_or_nothing: mode == Mode::Write,
         },
@@ -393,34 +391,34 @@ pub(super) fn all_or_nothing(ops: &Batch, mode: Mode) -> (TxnRequest, ReplyLayou
 /// Groups a command's operations by partition, and remembers where each reply will be.
 struct PartsBuilder {
     /// Sorted by partition.
-    shares: Vec<(PartitionId, TxnPart)>,
+    parts: Vec<(PartitionId, TxnPart)>,
     /// One for each operation. Until `finish`, the index of the part is a partition id.
     pieces: Vec<ReplyPiece>,
 }
 
 impl PartsBuilder {
     fn with_capacity(ops: usize) -> PartsBuilder {
-        PartsBuilder { shares: Vec::with_capacity(ops.min(4)), pieces: Vec::with_capacity(ops) }
+        PartsBuilder { parts: Vec::with_capacity(ops.min(4)), pieces: Vec::with_capacity(ops) }
     }
 
     /// Returns the batch to which the caller must append the next operation, of about `bytes` bytes.
     #[inline]
     fn batch_for(&mut self, partition: PartitionId, bytes: usize) -> &mut Batch {
-        let at = self.shares.partition_point(|(id, _)| *id < partition);
-        if self.shares.get(at).is_none_or(|(id, _)| *id != partition) {
-            self.shares.insert(at, (partition, Batch::with_capacity(bytes).into()));
+        let at = self.parts.partition_point(|(id, _)| *id < partition);
+        if self.parts.get(at).is_none_or(|(id, _)| *id != partition) {
+            self.parts.insert(at, (partition, Batch::with_capacity(bytes).into()));
         }
-        let batch = &mut self.shares[at].1.batch;
+        let batch = &mut self.parts[at].1.batch;
         self.pieces.push(ReplyPiece { part: partition.0.into(), op: batch.len() as u32 });
         batch
     }
 
     fn finish(self, merge: Merge) -> (Vec<(PartitionId, TxnPart)>, ReplyLayout) {
-        let PartsBuilder { shares, mut pieces } = self;
+        let PartsBuilder { parts, mut pieces } = self;
         for piece in &mut pieces {
-            piece.part = shares.partition_point(|(id, _)| u32::from(id.0) < piece.part) as u32;
+            piece.part = parts.partition_point(|(id, _)| u32::from(id.0) < piece.part) as u32;
         }
-        (shares, ReplyLayout { merge, pieces })
+        (parts, ReplyLayout { merge, pieces })
     }
 }
 
@@ -438,10 +436,10 @@ fn gather(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) 
     Redis::keys(&coordinator_ops.op(0), &mut |table, key| {
         keys += 1;
         too_long |= key.len() > place.key_bytes_max;
-        let granule = LockKey::Key(table, key.to_vec());
+        let lock_key = LockKey::Key(table, key.to_vec());
         let partition = place.slot_map.partition_of_key(table, key);
         let claims = &mut parts.entry(partition).or_default().locks;
-        claims.push(LockRequest { key: granule, access: spec.access() });
+        claims.push(LockRequest { key: lock_key, access: spec.access() });
     });
     if too_long {
         return key_too_long(place);
@@ -452,16 +450,16 @@ fn gather(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) 
         let code = spec.read_only_code().filter(|_| keys == 1).unwrap_or(head.code);
         return Plan::One(OpHead { code, ..head });
     }
-    for share in parts.values_mut() {
-        share.locks.sort_unstable();
-        share.locks.dedup();
+    for part in parts.values_mut() {
+        part.locks.sort_unstable();
+        part.locks.dedup();
     }
     let mut mode = Mode::ReadModifyWrite;
     if let Some(steps) = data.steps {
         (steps.query)(coordinator_ops.op(0).args, &mut |key, code, args| {
             let head = OpHead { code, ..place.head(data, key) };
-            let share = parts.entry(head.partition).or_default();
-            share.batch.push(head, args.iter().copied());
+            let part = parts.entry(head.partition).or_default();
+            part.batch.push(head, args.iter().copied());
             mode = Mode::Conditional;
         });
     }
@@ -491,14 +489,14 @@ pub(super) struct ReplyPiece {
 
 impl ReplyPiece {
     pub(super) fn reply<'r>(&self, replies: &'r [Replies]) -> Option<&'r [u8]> {
-        let share = replies.get(self.part as usize)?;
+        let part = replies.get(self.part as usize)?;
         let op = self.op as usize;
-        (op < share.len()).then(|| share.get(op))
+        (op < part.len()).then(|| part.get(op))
     }
 }
 
 /// The error for a missing or malformed reply from a partition.
-pub(super) const MALFORMED_REPLY: &str = "ERR a partition's reply is missing or damaged";
+pub(super) const MALFORMED_REPLY: &str = "ERR a partition's reply is missing or malformed";
 
 impl ReplyLayout {
     /// Merges the partitions' replies into one. `replies` must be in the order of [`TxnRequest::parts`],

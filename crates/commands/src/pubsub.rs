@@ -63,27 +63,27 @@ const FLAGS: u32 = PUBSUB | LOADING | STALE;
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "psubscribe", arity: -2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Subscribe(Pattern)),
-        doc: doc("2.0.0", "O(N) where N is the number of patterns to subscribe to.", "Listens to all channels whose names match patterns.", "pattern [pattern ...]") },
+        doc: doc("2.0.0", "O(N), where N is the number of patterns to subscribe to", "Subscribes to channels by pattern.", "pattern [pattern ...]") },
     Spec { name: "publish", arity: 3, flags: FLAGS | FAST, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Publish(Channel)),
-        doc: doc("2.0.0", "O(N+M) where N is the number of clients subscribed to the receiving channel and M is the number of patterns of the cluster that begin as it does.", "Sends a message to those who listen to a channel, on all nodes.", "channel message") },
+        doc: doc("2.0.0", "O(N+M), where N is the number of subscribers to the channel and M the number of patterns in the cluster that share its prefix", "Sends a message to a channel's subscribers on all nodes.", "channel message") },
     Spec { name: "pubsub", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: SUBCOMMANDS, bare: None },
-        doc: doc("2.8.0", "Depends on subcommand.", "Holds the commands that tell of subscribers.", "") },
+        doc: doc("2.8.0", "Depends on subcommand.", "Groups the subcommands for inspecting subscriptions.", "") },
     Spec { name: "punsubscribe", arity: -1, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Unsubscribe(Pattern)),
-        doc: doc("2.0.0", "O(N) where N is the number of patterns to unsubscribe.", "Listens no more to channels by patterns.", "[pattern [pattern ...]]") },
+        doc: doc("2.0.0", "O(N), where N is the number of patterns to unsubscribe", "Unsubscribes from channel patterns.", "[pattern [pattern ...]]") },
     Spec { name: "spublish", arity: 3, flags: FLAGS | FAST, keys: KEY, run: Run::PubSub(PubSubCall::Publish(Shard)),
-        doc: doc("7.0.0", "O(N) where N is the number of clients subscribed to the receiving shard channel.", "Sends a message to those who listen to a shard channel, on all nodes.", "shardchannel message") },
+        doc: doc("7.0.0", "O(N) where N is the number of clients subscribed to the receiving shard channel.", "Sends a message to a shard channel's subscribers on all nodes.", "shardchannel message") },
     Spec { name: "ssubscribe", arity: -2, flags: FLAGS | NOSCRIPT, keys: KEYS, run: Run::PubSub(PubSubCall::Subscribe(Shard)),
-        doc: doc("7.0.0", "O(N) where N is the number of shard channels to subscribe to.", "Listens to shard channels.", "shardchannel [shardchannel ...]") },
+        doc: doc("7.0.0", "O(N) where N is the number of shard channels to subscribe to.", "Subscribes to shard channels.", "shardchannel [shardchannel ...]") },
     Spec { name: "subscribe", arity: -2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Subscribe(Channel)),
-        doc: doc("2.0.0", "O(N) where N is the number of channels to subscribe to.", "Listens to channels.", "channel [channel ...]") },
+        doc: doc("2.0.0", "O(N) where N is the number of channels to subscribe to.", "Subscribes to channels.", "channel [channel ...]") },
     Spec { name: "sunsubscribe", arity: -1, flags: FLAGS | NOSCRIPT, keys: KEYS, run: Run::PubSub(PubSubCall::Unsubscribe(Shard)),
-        doc: doc("7.0.0", "O(N) where N is the number of shard channels to unsubscribe.", "Listens no more to shard channels.", "[shardchannel [shardchannel ...]]") },
+        doc: doc("7.0.0", "O(N), where N is the number of shard channels to unsubscribe", "Unsubscribes from shard channels.", "[shardchannel [shardchannel ...]]") },
     Spec { name: "unsubscribe", arity: -1, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Unsubscribe(Channel)),
-        doc: doc("2.0.0", "O(N) where N is the number of channels to unsubscribe.", "Listens no more to channels.", "[channel [channel ...]]") },
+        doc: doc("2.0.0", "O(N), where N is the number of channels to unsubscribe", "Unsubscribes from channels.", "[channel [channel ...]]") },
 ];
 
-const COUNTS: &str = "O(N) where N is the number of requested channels.";
-const LISTS: &str = "O(N) where N is the number of active channels.";
+const COUNTS: &str = "O(N), where N is the number of requested channels";
+const LISTS: &str = "O(N), where N is the number of active channels";
 
 #[rustfmt::skip]
 const SUBCOMMANDS: &[Spec] = &[

@@ -27,16 +27,16 @@ const EVERYWHERE: Split =
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "copy", arity: -3, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES, keys: TWO_KEYS, run: data_with_keys(57, copy, Split::Gather, copy_keys),
-        doc: doc("6.2.0", "O(N) with N the length of the value", "Copies a key's value and expiry to another key.",
+        doc: doc("6.2.0", "O(N), where N is the length of the value", "Copies a key's value and expiry to another key.",
             "source destination [DB destination-db] [REPLACE]") },
     Spec { name: "move", arity: 3, flags: WRITE | FAST | GROWS_VALUES, keys: KEY, run: data_with_keys(58, move_to, Split::Gather, move_keys),
         doc: doc("1.0.0", "O(1)", "Moves a key to another table.", "key db") },
     Spec { name: "rename", arity: 3, flags: WRITE | GROWS_VALUES, keys: TWO_KEYS, run: data(59, rename, Split::Gather),
-        doc: doc("1.0.0", "O(N) with N the length of the value", "Renames a key, whatever the new name held.", "key newkey") },
+        doc: doc("1.0.0", "O(N), where N is the length of the value", "Renames a key, overwriting any key with the new name.", "key newkey") },
     Spec { name: "renamenx", arity: 3, flags: WRITE | FAST | GROWS_VALUES, keys: TWO_KEYS, run: data(60, renamenx, Split::Gather),
-        doc: doc("1.0.0", "O(N) with N the length of the value", "Renames a key if the new name is free.", "key newkey") },
+        doc: doc("1.0.0", "O(N), where N is the length of the value", "Renames a key only if the new name does not exist.", "key newkey") },
     Spec { name: "swapdb", arity: 3, flags: WRITE | FAST | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(61, swapdb, EVERYWHERE),
-        doc: doc("4.0.0", "O(N) with N the number of partitions", "Exchanges the keys of two tables at one moment.", "index1 index2") },
+        doc: doc("4.0.0", "O(N), where N is the number of partitions", "Swaps the contents of two tables atomically.", "index1 index2") },
 ];
 
 const NO_TABLE: &str = "ERR DB index is out of range";

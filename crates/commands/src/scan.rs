@@ -45,11 +45,11 @@ const SCAN: u16 = 56;
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "keys", arity: 2, flags: READONLY | DANGEROUS, keys: NO_KEYS, run: data(KEYS, keys, Split::Iterate),
-        doc: doc("1.0.0", "O(N) with N the number of keys", "Lists the keys whose names match a pattern.", "pattern") },
+        doc: doc("1.0.0", "O(N), where N is the number of keys", "Lists the keys whose names match a pattern.", "pattern") },
     Spec { name: "randomkey", arity: 1, flags: READONLY, keys: NO_KEYS, run: data(RANDOMKEY, randomkey, Split::Iterate),
-        doc: doc("1.0.0", "O(1)", "Names some key.", "") },
+        doc: doc("1.0.0", "O(1)", "Returns a random key from the selected table.", "") },
     Spec { name: "scan", arity: -2, flags: READONLY, keys: NO_KEYS, run: data(SCAN, scan, Split::Scan),
-        doc: doc("2.8.0", "O(1) a call, O(N) a whole scan with N the number of keys", "Lists the keys a few at a time.",
+        doc: doc("2.8.0", "O(1) per call, O(N) for a full scan, where N is the number of keys", "Scans the keys of the selected table with a cursor.",
             "cursor [MATCH pattern] [COUNT count] [TYPE type]") },
 ];
 
@@ -172,7 +172,7 @@ fn scan(call: &mut Call<'_>) {
                 glob::matches_counted(pattern, item.key(), false, &mut compared)
             });
             let name = item.encoding().value_type().name();
-            let is_of_type = |asked: &[u8]| asked.eq_ignore_ascii_case(name.as_bytes());
+            let is_of_type = |queried: &[u8]| queried.eq_ignore_ascii_case(name.as_bytes());
             if wanted && options.of_type.is_none_or(is_of_type) {
                 element.bulk(item.key());
                 found += 1;
@@ -316,14 +316,14 @@ enum ScanKind {
         seen: SeenKeys,
     },
     /// `RANDOMKEY`: tries the partitions in turn, starting at a random one.
-    Random { random: u64, asked: u16, answer: Option<Vec<u8>> },
+    Random { random: u64, queried: u16, answer: Option<Vec<u8>> },
 }
 
 impl ClusterScan {
     /// Creates the scan for a command with [`Split::Scan`] or [`Split::Iterate`].
     pub(super) fn new(code: OpCode, argv: Argv<'_>, place: &RoutingContext<'_>) -> ClusterScan {
         let kind = match code.0 {
-            RANDOMKEY => ScanKind::Random { random: 0, asked: 0, answer: None },
+            RANDOMKEY => ScanKind::Random { random: 0, queried: 0, answer: None },
             KEYS => ScanKind::Keys {
                 pattern: argv.get(1).to_vec(),
                 next: Some(ScanCursor::default()),
@@ -384,12 +384,12 @@ impl ClusterScan {
                     [&b"MATCH"[..], pattern, b"COUNT", count.as_bytes()].iter().collect();
                 scan((*next)?, PAGE_KEYS_MAX, options.argv())
             }
-            ScanKind::Random { random, asked, answer } => {
+            ScanKind::Random { random, queried, answer } => {
                 let count = self.partitions.count();
-                if answer.is_some() || *asked == count {
+                if answer.is_some() || *queried == count {
                     return None;
                 }
-                let partition = self.partitions.at(random % u64::from(count) + u64::from(*asked));
+                let partition = self.partitions.at(random % u64::from(count) + u64::from(*queried));
                 let args = [(*random as i64).to_string()];
                 batch.push(head(RANDOMKEY, partition), args.iter().map(String::as_bytes));
                 Some(partition)
@@ -400,8 +400,8 @@ impl ClusterScan {
     /// Processes the reply to a step.
     pub fn on_reply(&mut self, reply: &[u8]) {
         match &mut self.kind {
-            ScanKind::Random { asked, answer, .. } => {
-                *asked += 1;
+            ScanKind::Random { queried, answer, .. } => {
+                *queried += 1;
                 if reply != b"$-1\r\n" {
                     *answer = Some(reply.to_vec());
                 }
@@ -436,7 +436,7 @@ impl ClusterScan {
     fn fail(&mut self, reply: &[u8]) {
         self.kind = ScanKind::Failed(match reply {
             [b'-', ..] => reply.to_vec(),
-            _ => b"-ERR a partition's reply is missing or damaged\r\n".to_vec(),
+            _ => b"-ERR a partition's reply is missing or malformed\r\n".to_vec(),
         });
     }
 
@@ -598,12 +598,12 @@ mod tests {
 
     #[test]
     fn keys_seen_in_several_steps_are_deduplicated() {
-        let atlas = SlotMap::new(SlotRanges::new(2), |_| 0);
+        let slot_map = SlotMap::new(SlotRanges::new(2), |_| 0);
         let table = TableIndex::default();
         let argv_buf: ArgvBuf = ["keys", "*"].iter().collect();
         let hasher = KeyHasher::new(3);
         let place = RoutingContext {
-            slot_map: &atlas,
+            slot_map: &slot_map,
             hasher,
             table,
             resp3: false,

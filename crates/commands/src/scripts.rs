@@ -64,7 +64,7 @@ pub const READ_ONLY_CALL: OpCode = OpCode(473);
 pub const KILL: OpCode = OpCode(474);
 
 pub(super) const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
-    let complexity = "Depends on the scripts";
+    let complexity = "Depends on the script";
     Doc { group: CommandGroup::Scripting, since, complexity, summary, syntax }
 }
 
@@ -78,21 +78,21 @@ const fn call(callee: Callee) -> Run {
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "eval", arity: -3, flags: CALLS, keys: NO_KEYS, run: call(Callee::Source),
-        doc: doc("2.6.0", "Runs a Lua script as one step, on keys of any nodes.", "script numkeys [key [key ...]] [arg [arg ...]]") },
+        doc: doc("2.6.0", "Runs a Lua script atomically. Its keys may be on any nodes.", "script numkeys [key [key ...]] [arg [arg ...]]") },
     Spec { name: "eval_ro", arity: -3, flags: CALLS | READONLY, keys: NO_KEYS, run: call(Callee::Source),
-        doc: doc("7.0.0", "Runs a Lua script that only reads.", "script numkeys [key [key ...]] [arg [arg ...]]") },
+        doc: doc("7.0.0", "Runs a read-only Lua script.", "script numkeys [key [key ...]] [arg [arg ...]]") },
     Spec { name: "evalsha", arity: -3, flags: CALLS, keys: NO_KEYS, run: call(Callee::Digest),
-        doc: doc("2.6.0", "Runs a script that any node was given before.", "sha1 numkeys [key [key ...]] [arg [arg ...]]") },
+        doc: doc("2.6.0", "Runs a script that was loaded on any node, by its SHA-1 digest.", "sha1 numkeys [key [key ...]] [arg [arg ...]]") },
     Spec { name: "evalsha_ro", arity: -3, flags: CALLS | READONLY, keys: NO_KEYS, run: call(Callee::Digest),
-        doc: doc("7.0.0", "Runs such a script, which only reads.", "sha1 numkeys [key [key ...]] [arg [arg ...]]") },
+        doc: doc("7.0.0", "Runs a read-only script by its SHA-1 digest.", "sha1 numkeys [key [key ...]] [arg [arg ...]]") },
     Spec { name: "fcall", arity: -3, flags: CALLS, keys: NO_KEYS, run: call(Callee::Function),
-        doc: doc("7.0.0", "Runs a function as one step, on keys of any nodes.", "function numkeys [key [key ...]] [arg [arg ...]]") },
+        doc: doc("7.0.0", "Runs a function atomically. Its keys may be on any nodes.", "function numkeys [key [key ...]] [arg [arg ...]]") },
     Spec { name: "fcall_ro", arity: -3, flags: CALLS | READONLY, keys: NO_KEYS, run: call(Callee::Function),
-        doc: doc("7.0.0", "Runs a function that only reads.", "function numkeys [key [key ...]] [arg [arg ...]]") },
+        doc: doc("7.0.0", "Runs a read-only function.", "function numkeys [key [key ...]] [arg [arg ...]]") },
     Spec { name: "function", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: FUNCTION, bare: None },
-        doc: doc("7.0.0", "Holds the commands on libraries of functions.", "") },
+        doc: doc("7.0.0", "Groups the subcommands for function libraries.", "") },
     Spec { name: "script", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: SCRIPT, bare: None },
-        doc: doc("2.6.0", "Holds the commands on scripts.", "") },
+        doc: doc("2.6.0", "Groups the subcommands for scripts.", "") },
 ];
 
 #[rustfmt::skip]
@@ -100,37 +100,37 @@ const FUNCTION: &[Spec] = &[
     Spec { name: "delete", arity: 3, flags: ABOUT | WRITE, keys: NO_KEYS, run: Run::Script(ScriptCommand::DeleteLibrary),
         doc: doc("7.0.0", "Deletes a library on all nodes.", "library-name") },
     Spec { name: "dump", arity: 2, flags: ABOUT, keys: NO_KEYS, run: Run::Script(ScriptCommand::DumpLibraries),
-        doc: doc("7.0.0", "Serialises all libraries.", "") },
+        doc: doc("7.0.0", "Serializes all libraries.", "") },
     Spec { name: "flush", arity: -2, flags: ABOUT | WRITE, keys: NO_KEYS, run: Run::Script(ScriptCommand::FlushLibraries),
         doc: doc("7.0.0", "Deletes all libraries on all nodes.", "[ASYNC | SYNC]") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE | SCRIPTING, keys: NO_KEYS, run: Run::Session(function_help),
         doc: doc("7.0.0", "Lists the subcommands.", "") },
     Spec { name: "kill", arity: 2, flags: ABOUT | ALLOW_BUSY, keys: NO_KEYS, run: Run::Script(ScriptCommand::Kill { function: true }),
-        doc: doc("7.0.0", "Stops functions that run for long, on any node. They have no effect.", "") },
+        doc: doc("7.0.0", "Stops long-running functions on all nodes and discards their writes.", "") },
     Spec { name: "list", arity: -2, flags: ABOUT, keys: NO_KEYS, run: Run::Script(ScriptCommand::ListLibraries),
         doc: doc("7.0.0", "Describes the libraries.", "[LIBRARYNAME library-name-pattern] [WITHCODE]") },
     Spec { name: "load", arity: -3, flags: ABOUT | WRITE | DENYOOM, keys: NO_KEYS, run: Run::Script(ScriptCommand::LoadLibrary),
-        doc: doc("7.0.0", "Gives all nodes a library, durably.", "[REPLACE] function-code") },
+        doc: doc("7.0.0", "Loads a library durably on all nodes.", "[REPLACE] function-code") },
     Spec { name: "restore", arity: -3, flags: ABOUT | WRITE | DENYOOM, keys: NO_KEYS, run: Run::Script(ScriptCommand::RestoreLibraries),
-        doc: doc("7.0.0", "Loads serialised libraries.", "serialized-value [FLUSH | APPEND | REPLACE]") },
+        doc: doc("7.0.0", "Loads serialized libraries.", "serialized-value [FLUSH | APPEND | REPLACE]") },
     Spec { name: "stats", arity: 2, flags: ABOUT | ALLOW_BUSY, keys: NO_KEYS, run: Run::Script(ScriptCommand::Stats),
-        doc: doc("7.0.0", "Counts the functions, and names the one that runs for long on this node.", "") },
+        doc: doc("7.0.0", "Returns function counts and any long-running function on this node.", "") },
 ];
 
 #[rustfmt::skip]
 const SCRIPT: &[Spec] = &[
     Spec { name: "debug", arity: 3, flags: ABOUT, keys: NO_KEYS, run: Run::Session(debug),
-        doc: doc("3.2.0", "Takes NO: there is no debugger.", "YES | SYNC | NO") },
+        doc: doc("3.2.0", "Accepts only NO, because script debugging is not supported.", "YES | SYNC | NO") },
     Spec { name: "exists", arity: -3, flags: ABOUT, keys: NO_KEYS, run: Run::Script(ScriptCommand::Exists),
-        doc: doc("2.6.0", "Tells which of these scripts are known.", "sha1 [sha1 ...]") },
+        doc: doc("2.6.0", "Checks which of the given scripts are loaded.", "sha1 [sha1 ...]") },
     Spec { name: "flush", arity: -2, flags: ABOUT, keys: NO_KEYS, run: Run::Script(ScriptCommand::Flush),
-        doc: doc("2.6.0", "Has all nodes forget all scripts.", "[ASYNC | SYNC]") },
+        doc: doc("2.6.0", "Removes all loaded scripts from all nodes.", "[ASYNC | SYNC]") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE | SCRIPTING, keys: NO_KEYS, run: Run::Session(script_help),
         doc: doc("5.0.0", "Lists the subcommands.", "") },
     Spec { name: "kill", arity: 2, flags: ABOUT | ALLOW_BUSY, keys: NO_KEYS, run: Run::Script(ScriptCommand::Kill { function: false }),
-        doc: doc("2.6.0", "Stops scripts that run for long, on any node. They have no effect.", "") },
+        doc: doc("2.6.0", "Stops long-running scripts on all nodes and discards their writes.", "") },
     Spec { name: "load", arity: 3, flags: ABOUT | STALE, keys: NO_KEYS, run: Run::Script(ScriptCommand::Load),
-        doc: doc("2.6.0", "Makes a script known to all nodes.", "script") },
+        doc: doc("2.6.0", "Loads a script for use on all nodes.", "script") },
 ];
 
 /// Internal operations that are sent in separate batches and handled by the Bucket itself. They
@@ -138,15 +138,15 @@ const SCRIPT: &[Spec] = &[
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(call)", arity: -1, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data(CALL.0, misplaced, Split::Partition),
-        doc: doc("7.0.0", "Runs a script where its keys are led.", "") },
+        doc: doc("7.0.0", "Runs a script on the leader of its keys' partition.", "") },
     Spec { name: "(reading call)", arity: -1, flags: SCRIPTING, keys: NO_KEYS, run: data(READ_ONLY_CALL.0, misplaced, Split::Partition),
-        doc: doc("7.0.0", "Runs a script that only reads where its keys are led.", "") },
+        doc: doc("7.0.0", "Runs a read-only script on the leader of its keys' partition.", "") },
     Spec { name: "(kill)", arity: 2, flags: SCRIPTING, keys: NO_KEYS, run: data(KILL.0, misplaced, Split::Partition),
-        doc: doc("7.0.0", "Stops the script that runs for long on a node.", "") },
+        doc: doc("7.0.0", "Stops the long-running script on a node.", "") },
 ];
 
 fn misplaced(call: &mut Call<'_>) {
-    call.reply.error("ERR a script was sent together with other operations");
+    call.reply.error("ERR a script cannot be batched with other operations");
 }
 
 impl Callee {
@@ -190,7 +190,7 @@ impl ScriptCommand {
 fn debug(_: &mut Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     match argv.get(2).to_ascii_lowercase().as_slice() {
         b"no" => reply.ok(),
-        b"yes" | b"sync" => reply.error("ERR there is no debugger for scripts: use redis.log"),
+        b"yes" | b"sync" => reply.error("ERR script debugging is not supported: use redis.log"),
         _ => reply.error("ERR Use SCRIPT DEBUG YES/SYNC/NO"),
     }
     SessionAction::Continue

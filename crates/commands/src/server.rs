@@ -33,49 +33,49 @@ const FLUSH_ALL: Split =
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "command", arity: -1, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS,
         run: Run::Container { subcommands: COMMAND, bare: Some(command) },
-        doc: doc("2.8.13", "O(N) with N the number of commands", "Describes the commands; holds the commands on commands.", "") },
+        doc: doc("2.8.13", "O(N), where N is the number of commands", "Describes all commands, or runs an introspection subcommand.", "") },
     Spec { name: "config", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: CONFIG, bare: None },
-        doc: doc("2.0.0", "O(1)", "Holds the commands on the configuration.", "") },
+        doc: doc("2.0.0", "O(1)", "Groups the subcommands for configuration.", "") },
     Spec { name: "dbsize", arity: 1, flags: READONLY | FAST | KEYSPACE, keys: NO_KEYS, run: data(80, dbsize, COUNT_KEYS),
-        doc: doc("1.0.0", "O(1)", "Counts the keys of the table.", "") },
+        doc: doc("1.0.0", "O(1)", "Counts the keys in the selected table.", "") },
     Spec { name: "flushall", arity: -1, flags: WRITE | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(81, flushall, FLUSH_ALL),
-        doc: doc("1.0.0", "O(N) with N the number of keys", "Deletes the keys of all tables at one moment.", "[ASYNC | SYNC]") },
+        doc: doc("1.0.0", "O(N), where N is the number of keys", "Deletes all keys in all tables atomically.", "[ASYNC | SYNC]") },
     Spec { name: "flushdb", arity: -1, flags: WRITE | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(82, flushdb, FLUSH),
-        doc: doc("1.0.0", "O(N) with N the number of keys", "Deletes the keys of the table at one moment.", "[ASYNC | SYNC]") },
+        doc: doc("1.0.0", "O(N), where N is the number of keys", "Deletes all keys in the selected table atomically.", "[ASYNC | SYNC]") },
     Spec { name: "info", arity: -1, flags: LOADING | STALE | DANGEROUS, keys: NO_KEYS, run: Run::Node(info),
-        doc: doc("1.0.0", "O(1)", "Tells the node's figures.", "[section [section ...]]") },
+        doc: doc("1.0.0", "O(1)", "Returns this node's status and statistics.", "[section [section ...]]") },
 ];
 
 #[rustfmt::skip]
 const COMMAND: &[Spec] = &[
     Spec { name: "count", arity: 2, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(command_count),
-        doc: doc("2.8.13", "O(1)", "Counts the commands.", "") },
+        doc: doc("2.8.13", "O(1)", "Counts the supported commands.", "") },
     Spec { name: "docs", arity: -2, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(command_docs),
-        doc: doc("7.0.0", "O(N) with N the number of commands", "Documents commands.", "[command-name [command-name ...]]") },
+        doc: doc("7.0.0", "O(N), where N is the number of commands", "Returns the documentation of commands.", "[command-name [command-name ...]]") },
     Spec { name: "getkeys", arity: -4, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(getkeys),
-        doc: doc("2.8.13", "O(N) with N the number of arguments", "Picks the keys out of a command.", "command [arg [arg ...]]") },
+        doc: doc("2.8.13", "O(N), where N is the number of arguments", "Returns the key arguments of a command line.", "command [arg [arg ...]]") },
     Spec { name: "getkeysandflags", arity: -4, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(getkeysandflags),
-        doc: doc("7.0.0", "O(N) with N the number of arguments", "Picks the keys out of a command, with what is done to them.", "command [arg [arg ...]]") },
+        doc: doc("7.0.0", "O(N), where N is the number of arguments", "Returns the key arguments of a command line with their access flags.", "command [arg [arg ...]]") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(command_help),
         doc: doc("5.0.0", "O(1)", "Lists the subcommands.", "") },
     Spec { name: "info", arity: -2, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(command_info),
-        doc: doc("2.8.13", "O(N) with N the number of commands", "Describes commands.", "[command-name [command-name ...]]") },
+        doc: doc("2.8.13", "O(N), where N is the number of commands", "Returns the arity, flags and key positions of commands.", "[command-name [command-name ...]]") },
     Spec { name: "list", arity: -2, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(command_list),
-        doc: doc("7.0.0", "O(N) with N the number of commands", "Lists the commands' names.", "[FILTERBY MODULE module-name | ACLCAT category | PATTERN pattern]") },
+        doc: doc("7.0.0", "O(N), where N is the number of commands", "Lists the command names.", "[FILTERBY MODULE module-name | ACLCAT category | PATTERN pattern]") },
 ];
 
 #[rustfmt::skip]
 const CONFIG: &[Spec] = &[
     Spec { name: "get", arity: -3, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Session(config_get),
-        doc: doc("2.0.0", "O(N) with N the number of settings", "Reads settings whose names match patterns.", "parameter [parameter ...]") },
+        doc: doc("2.0.0", "O(N), where N is the number of settings", "Returns settings whose names match patterns.", "parameter [parameter ...]") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(config_help),
         doc: doc("5.0.0", "O(1)", "Lists the subcommands.", "") },
     Spec { name: "resetstat", arity: 2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(config_resetstat),
-        doc: doc("2.0.0", "O(1)", "Begins the figures of INFO anew.", "") },
+        doc: doc("2.0.0", "O(1)", "Resets the counters reported by INFO.", "") },
     Spec { name: "rewrite", arity: 2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Session(config_rewrite),
-        doc: doc("2.8.0", "O(1)", "Is refused: all nodes share one file.", "") },
+        doc: doc("2.8.0", "O(1)", "Always fails, because all nodes share one configuration file.", "") },
     Spec { name: "set", arity: -4, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(config_set),
-        doc: doc("2.0.0", "O(N) with N the number of settings", "Changes settings of this node until it stops.", "parameter value [parameter value ...]") },
+        doc: doc("2.0.0", "O(N), where N is the number of settings", "Changes settings on this node until it restarts.", "parameter value [parameter value ...]") },
 ];
 
 fn dbsize(call: &mut Call<'_>) {
@@ -120,8 +120,8 @@ fn info(_: &Client, _: &NodeStats, argv: Argv<'_>, _: &mut Reply<'_>) -> Option<
     Some(NodeQuery::Collect(show_info, argv.from(1).collect::<ArgvBuf>()))
 }
 
-fn show_info(facts: &NodeStats, sections: Argv<'_>, reply: &mut Reply<'_>) {
-    reply.verbatim("txt", info::report(facts, sections).as_bytes());
+fn show_info(stats: &NodeStats, sections: Argv<'_>, reply: &mut Reply<'_>) {
+    reply.verbatim("txt", info::report(stats, sections).as_bytes());
 }
 
 /// The maximum number of names or patterns in one `CONFIG GET`.
@@ -129,7 +129,7 @@ const CONFIG_PATTERNS_MAX: usize = 512;
 
 fn config_get(
     _: &mut Client,
-    facts: &NodeStats,
+    stats: &NodeStats,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> SessionAction {
@@ -143,7 +143,7 @@ fn config_get(
         reply.error(glob::LONG_PATTERN);
         return SessionAction::Continue;
     }
-    let settings = facts.settings.matching(patterns.into_iter());
+    let settings = stats.settings.matching(patterns.into_iter());
     reply.map(settings.len());
     for (name, value) in settings {
         reply.bulk(name);
@@ -154,7 +154,7 @@ fn config_get(
 
 fn config_set(
     _: &Client,
-    facts: &NodeStats,
+    stats: &NodeStats,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> Option<NodeQuery> {
@@ -164,7 +164,7 @@ fn config_set(
     }
     let pairs: Vec<(&[u8], &[u8])> =
         (2..argv.len()).step_by(2).map(|at| (argv.get(at), argv.get(at + 1))).collect();
-    match facts.settings.validate(&pairs) {
+    match stats.settings.validate(&pairs) {
         Ok(approved) => {
             Some(NodeQuery::Broadcast(WorkerRequest::Configure(approved), NodeReplyFormat::Ok))
         }
@@ -298,13 +298,13 @@ fn document(spec: &Spec, name: &str, reply: &mut Reply<'_>) {
     let subcommands = spec.subcommands();
     reply.bulk(name.as_bytes());
     reply.map(4 + usize::from(!syntax.is_empty()) + usize::from(!subcommands.is_empty()));
-    let facts = [
+    let stats = [
         ("summary", summary),
         ("since", since),
         ("group", group.name()),
         ("complexity", complexity),
     ];
-    for (label, text) in facts {
+    for (label, text) in stats {
         reply.bulk(label.as_bytes());
         reply.bulk(text.as_bytes());
     }

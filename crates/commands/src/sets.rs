@@ -36,44 +36,44 @@ const SCARD: OpCode = OpCode(203);
 /// The flags of the commands that combine sets, which scan their inputs.
 const COMBINES: u32 = READONLY | RETURNS_VALUES | SCANS_VALUES;
 const STORES: u32 = WRITE | DENYOOM | SCANS_VALUES;
-const ALL: &str = "O(N) with N the number of members of all sets";
+const ALL: &str = "O(N), where N is the number of members in all sets";
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "sadd", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(200, fallible!(sadd), Split::Single),
-        doc: doc("1.0.0", "O(N) with N the number of members", "Adds members to a set.", "key member [member ...]") },
+        doc: doc("1.0.0", "O(N), where N is the number of members", "Adds members to a set.", "key member [member ...]") },
     Spec { name: "sismember", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(201, fallible!(sismember), Split::Single),
-        doc: doc("1.0.0", "O(1)", "Tells whether a set has a member.", "key member") },
+        doc: doc("1.0.0", "O(1)", "Checks whether a set contains a member.", "key member") },
     Spec { name: "srem", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(202, fallible!(srem), Split::Single),
-        doc: doc("1.0.0", "O(N) with N the number of members", "Removes members from a set.", "key member [member ...]") },
+        doc: doc("1.0.0", "O(N), where N is the number of members", "Removes members from a set.", "key member [member ...]") },
     Spec { name: "scard", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(203, fallible!(scard), Split::Single),
-        doc: doc("1.0.0", "O(1)", "Tells how many members a set has.", "key") },
+        doc: doc("1.0.0", "O(1)", "Returns the number of members in a set.", "key") },
     Spec { name: "smismember", arity: -3, flags: READONLY | FAST, keys: KEY, run: data(204, fallible!(smismember), Split::Single),
-        doc: doc("6.2.0", "O(N) with N the number of members", "Tells which of several members a set has.", "key member [member ...]") },
+        doc: doc("6.2.0", "O(N), where N is the number of members", "Checks whether a set contains each of the given members.", "key member [member ...]") },
     Spec { name: "smembers", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(205, fallible!(sinter), Split::Single),
-        doc: doc("1.0.0", "O(N) with N the number of members", "Lists the members of a set.", "key") },
+        doc: doc("1.0.0", "O(N), where N is the number of members", "Lists the members of a set.", "key") },
     Spec { name: "smove", arity: 4, flags: WRITE | FAST, keys: TWO_KEYS, run: in_steps(data(206, fallible!(smove), Split::Gather), &MOVE),
         doc: doc("1.0.0", "O(1)", "Moves a member from one set to another.", "source destination member") },
     Spec { name: "spop", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(207, fallible!(spop), Split::Single),
-        doc: doc("1.0.0", "O(N) with N the number of members", "Takes members by chance out of a set.", "key [count]") },
+        doc: doc("1.0.0", "O(N), where N is the number of members", "Pops random members from a set.", "key [count]") },
     Spec { name: "srandmember", arity: -2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(208, fallible!(srandmember), Split::Single),
-        doc: doc("1.0.0", "O(N) with N the number of members", "Names members of a set by chance.", "key [count]") },
+        doc: doc("1.0.0", "O(N), where N is the number of members", "Returns random members of a set.", "key [count]") },
     Spec { name: "sinter", arity: -2, flags: COMBINES, keys: KEYS, run: data(209, fallible!(sinter), Split::Gather),
-        doc: doc("1.0.0", "O(N*M) with N the members of the smallest set and M the number of sets", "Lists the members that several sets have in common.", "key [key ...]") },
+        doc: doc("1.0.0", "O(N*M), where N is the size of the smallest set and M the number of sets", "Lists the members in the intersection of sets.", "key [key ...]") },
     Spec { name: "sintercard", arity: -3, flags: READONLY | SCANS_VALUES | MOVABLE_KEYS, keys: NO_KEYS, run: data_with_keys(210, fallible!(sintercard), Split::Gather, counted::<0>),
-        doc: doc("7.0.0", "O(N*M) with N the members of the smallest set and M the number of sets", "Counts the members that several sets have in common.", "numkeys key [key ...] [LIMIT limit]") },
+        doc: doc("7.0.0", "O(N*M), where N is the size of the smallest set and M the number of sets", "Counts the members in the intersection of sets.", "numkeys key [key ...] [LIMIT limit]") },
     Spec { name: "sinterstore", arity: -3, flags: STORES, keys: KEYS, run: data(211, fallible!(sinterstore), Split::Gather),
-        doc: doc("1.0.0", "O(N*M) with N the members of the smallest set and M the number of sets", "Stores the members that several sets have in common.", "destination key [key ...]") },
+        doc: doc("1.0.0", "O(N*M), where N is the size of the smallest set and M the number of sets", "Stores the intersection of sets.", "destination key [key ...]") },
     Spec { name: "sunion", arity: -2, flags: COMBINES, keys: KEYS, run: data(212, fallible!(sunion), Split::Gather),
-        doc: doc("1.0.0", ALL, "Lists the members of several sets.", "key [key ...]") },
+        doc: doc("1.0.0", ALL, "Lists the members in the union of sets.", "key [key ...]") },
     Spec { name: "sunionstore", arity: -3, flags: STORES, keys: KEYS, run: data(213, fallible!(sunionstore), Split::Gather),
-        doc: doc("1.0.0", ALL, "Stores the members of several sets.", "destination key [key ...]") },
+        doc: doc("1.0.0", ALL, "Stores the union of sets.", "destination key [key ...]") },
     Spec { name: "sdiff", arity: -2, flags: COMBINES, keys: KEYS, run: data(214, fallible!(sdiff), Split::Gather),
-        doc: doc("1.0.0", ALL, "Lists the members of the first set that the others do not have.", "key [key ...]") },
+        doc: doc("1.0.0", ALL, "Lists the members of the first set that are in none of the other sets.", "key [key ...]") },
     Spec { name: "sdiffstore", arity: -3, flags: STORES, keys: KEYS, run: data(215, fallible!(sdiffstore), Split::Gather),
-        doc: doc("1.0.0", ALL, "Stores the members of the first set that the others do not have.", "destination key [key ...]") },
+        doc: doc("1.0.0", ALL, "Stores the members of the first set that are in none of the other sets.", "destination key [key ...]") },
     Spec { name: "sscan", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(216, fallible!(sscan), Split::Single),
-        doc: doc("2.8.0", "O(1) a call, O(N) a whole scan", "Lists the members of a set a few at a time.", "key cursor [MATCH pattern] [COUNT count]") },
+        doc: doc("2.8.0", "O(1) per call, O(N) for a full scan", "Scans the members of a set with a cursor.", "key cursor [MATCH pattern] [COUNT count]") },
 ];
 
 fn sadd(call: &mut Call<'_>) -> CommandResult {
@@ -132,18 +132,18 @@ fn smove(call: &mut Call<'_>) -> CommandResult {
 
 /// The steps of a cross-partition `SMOVE`, which transfer only the member.
 const MOVE: Steps = Steps {
-    query: |args, ask| {
+    query: |args, emit| {
         let [from, to, member] = [0, 1, 2].map(|at| args.get(at));
-        ask(from, SCARD, &[from]);
-        ask(from, SISMEMBER, &[from, member]);
-        ask(to, SCARD, &[to]);
+        emit(from, SCARD, &[from]);
+        emit(from, SISMEMBER, &[from, member]);
+        emit(to, SCARD, &[to]);
     },
     conclude: |args, answers, reply, follows| {
         let [from, to, member] = [0, 1, 2].map(|at| args.get(at));
         let answer = |key, code| {
-            let asked =
+            let is_match =
                 |answer: &Answered<'_>| answer.op.args.get(0) == key && answer.op.head.code == code;
-            answers.iter().position(asked).map(|at| (at, answers[at].reply))
+            answers.iter().position(is_match).map(|at| (at, answers[at].reply))
         };
         let (Some((_, members)), Some((taken, is_there)), Some((put, other))) =
             (answer(from, SCARD), answer(from, SISMEMBER), answer(to, SCARD))
@@ -198,12 +198,13 @@ fn spop(call: &mut Call<'_>) -> CommandResult {
     if let Some(count) = count {
         call.reply.set(count);
     }
-    let dice = seed(call, call.now, members);
+    let random = seed(call, call.now, members);
     let reply = &mut call.reply;
     call.tables.edit_set(key, |set| {
         for nth in 0..count.unwrap_or(1) as u64 {
-            let dice = hasher.hash(&(dice ^ nth).to_le_bytes());
-            let Some(member) = set.as_ref().pick(hasher, dice).map(|member| member.to_vec()) else {
+            let random = hasher.hash(&(random ^ nth).to_le_bytes());
+            let Some(member) = set.as_ref().pick(hasher, random).map(|member| member.to_vec())
+            else {
                 return;
             };
             set.remove(&member);

@@ -51,9 +51,9 @@ const INT: i64 = i32::MAX as i64;
 const DURABILITY: &str = "persistence is set per table by `durability` in cluster.yaml";
 const NO_RDB: &str =
     "there are no RDB files: set `durability` in cluster.yaml, or run admin backup";
-const NO_REPLICAS: &str = "there are no replicas of Redis's kind";
+const NO_REPLICAS: &str = "Redis-style replication is not supported";
 const NO_EVICTION: &str = "keys are not evicted";
-const IN_FILE: &str = "it is set in cluster.yaml";
+const IN_FILE: &str = "this setting can only be changed in cluster.yaml";
 
 /// Redis's eviction policies.
 const POLICIES: &[&str] = &[
@@ -72,10 +72,13 @@ const SETTINGS: &[(&str, &str, SettingKind)] = &[
     (
         "acl-pubsub-default",
         "resetchannels",
-        Fixed("give users the rule allchannels", &Choice(&["allchannels", "resetchannels"])),
+        Fixed(
+            "grant users the allchannels rule instead",
+            &Choice(&["allchannels", "resetchannels"]),
+        ),
     ),
     ("acllog-max-len", "128", UpTo(&Number(0, i64::MAX), 10_000)),
-    ("activedefrag", "no", Fixed("there is nothing to defragment", &Switch)),
+    ("activedefrag", "no", Fixed("defragmentation is not supported", &Switch)),
     ("activerehashing", "yes", Switch),
     ("appendfsync", "everysec", Fixed(DURABILITY, &Choice(&["everysec", "always", "no"]))),
     ("appendonly", "no", Fixed(DURABILITY, &Switch)),
@@ -100,7 +103,7 @@ const SETTINGS: &[(&str, &str, SettingKind)] = &[
     ("hz", "10", Number(0, INT)),
     ("io-threads", "1", Immutable),
     ("latency-monitor-threshold", "0", Number(0, i64::MAX)),
-    ("latency-tracking", "no", Fixed("percentiles are not kept", &Switch)),
+    ("latency-tracking", "no", Fixed("latency percentiles are not tracked", &Switch)),
     ("lazyfree-lazy-eviction", "no", Switch),
     ("lazyfree-lazy-expire", "no", Switch),
     ("lazyfree-lazy-server-del", "no", Switch),
@@ -133,7 +136,7 @@ const SETTINGS: &[(&str, &str, SettingKind)] = &[
     ("stop-writes-on-bgsave-error", "no", Fixed(NO_RDB, &Switch)),
     ("stream-node-max-bytes", "4096", Bytes(0, i64::MAX)),
     ("stream-node-max-entries", "100", Number(0, i64::MAX)),
-    ("tcp-keepalive", "0", Fixed("quiet connections are not probed", &Number(0, INT))),
+    ("tcp-keepalive", "0", Fixed("TCP keepalive probes are not supported", &Number(0, INT))),
     ("timeout", "0", Number(0, INT)),
     ("tracking-table-max-keys", "1000000", Number(0, i64::MAX)),
     ("zset-max-listpack-entries", "128", Number(0, i64::MAX)),
@@ -239,17 +242,17 @@ impl Settings {
     ) -> Vec<(&'p [u8], &str)> {
         let row = |(name, value, _): &'static (&'static str, &str, SettingKind)| {
             // Redis echoes a name in the client's letter case, unless a glob pattern matched it.
-            let asked = patterns.clone().find(|pattern| {
+            let requested = patterns.clone().find(|pattern| {
                 !is_pattern(pattern) && pattern.eq_ignore_ascii_case(name.as_bytes())
             });
             let matches = |pattern: &[u8]| {
                 is_pattern(pattern) && glob::matches(pattern, name.as_bytes(), true)
             };
-            let asked = match patterns.clone().any(matches) {
+            let requested = match patterns.clone().any(matches) {
                 true => Some(name.as_bytes()),
-                false => asked,
+                false => requested,
             };
-            Some((asked?, self.value(name, value)))
+            Some((requested?, self.value(name, value)))
         };
         SETTINGS.iter().filter_map(row).collect()
     }
@@ -354,7 +357,7 @@ fn update_output_limits(value: &[u8], now: &str) -> Result<String, String> {
             let number = number.filter(|number| *number >= 0).ok_or_else(wrong)?.to_string();
             if class != "pubsub" && limits[place] != number {
                 return Err(format!(
-                    "what {class} clients leave unread is limited in cluster.yaml"
+                    "the output buffer limit for {class} clients is set in cluster.yaml"
                 ));
             }
             limits[place] = number;
@@ -408,7 +411,7 @@ fn validate(kind: SettingKind, value: &[u8], now: &str) -> Result<String, String
             None => Err("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".into()),
         },
         Text => {
-            String::from_utf8(value.to_vec()).map_err(|_| "argument must be text in UTF-8".into())
+            String::from_utf8(value.to_vec()).map_err(|_| "argument must be valid UTF-8".into())
         }
         UpTo(kind, most) => {
             let value = validate(*kind, value, now)?;

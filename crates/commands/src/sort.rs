@@ -27,7 +27,7 @@ use std::cmp::Ordering;
 use std::ops::Range;
 
 const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
-    let complexity = "O(N+M*log(M)) with N the number of elements and M that of elements told";
+    let complexity = "O(N+M*log(M)), where N is the number of elements and M the number returned";
     Doc { group: CommandGroup::Generic, since, complexity, summary, syntax }
 }
 

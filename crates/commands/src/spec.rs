@@ -786,7 +786,7 @@ const NAME_SLOTS: usize = 1024;
 /// The name index, an open-addressing hash table. A slot holds an index into `ROWS` plus one, or 0
 /// if it is empty.
 static BY_NAME: [u16; NAME_SLOTS] = {
-    assert!(ROWS_LEN * 4 <= NAME_SLOTS, "the index of names is too full: enlarge PLACES");
+    assert!(ROWS_LEN * 4 <= NAME_SLOTS, "the command name index is too full: increase PLACES");
     let mut index = [0; NAME_SLOTS];
     let mut row = 0;
     while row < ROWS_LEN {
@@ -794,7 +794,7 @@ static BY_NAME: [u16; NAME_SLOTS] = {
         let mut place = name_slot(name);
         while index[place] != 0 {
             let other = ROWS_CONST[index[place] as usize - 1].name.as_bytes();
-            assert!(!same(name, other), "a command's name is given twice");
+            assert!(!same(name, other), "duplicate command name");
             place = (place + 1) % NAME_SLOTS;
         }
         index[place] = row as u16 + 1;
@@ -844,7 +844,7 @@ const fn index_code(index: &mut [Option<&'static Spec>; CODES], spec: &'static S
     if let Some(data) = spec.operation() {
         let code = data.code.0 as usize;
         assert!(code > 0 && code < CODES, "a command's code is out of range");
-        assert!(index[code].is_none(), "a command's code is given twice");
+        assert!(index[code].is_none(), "duplicate command code");
         index[code] = Some(spec);
     }
 }
@@ -929,13 +929,16 @@ mod tests {
             let Some(data) = spec.data() else {
                 // Shard channels are declared as keys so that cluster clients can route by them.
                 let names_shards = spec.flags & PUBSUB != 0;
-                assert!(spec.keys == NO_KEYS || names_shards, "{name} has keys and no data");
+                assert!(
+                    spec.keys == NO_KEYS || names_shards,
+                    "{name} has keys but is not a data command"
+                );
                 continue;
             };
             assert_eq!(
                 (spec.flags & WRITE != 0) as u8 + (spec.flags & READONLY != 0) as u8,
                 u8::from(name != "watch"),
-                "{name} reads or writes"
+                "{name} must be a read or a write"
             );
             match data.split {
                 Split::Single => assert_eq!(spec.keys.count(9), 1, "{name}"),
@@ -973,7 +976,10 @@ mod tests {
             std::fs::write(path, &now).unwrap();
         }
         let known = std::fs::read_to_string(path).unwrap();
-        assert_eq!(now, known, "codes.txt lists the codes that batches and logs hold: append only");
+        assert_eq!(
+            now, known,
+            "codes.txt is append-only: its codes are stored in batches and logs"
+        );
     }
 
     #[test]

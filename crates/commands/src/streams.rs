@@ -41,68 +41,68 @@ const READS: u32 = BLOCKING | MOVABLE_KEYS | RETURNS_VALUES;
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "xack", arity: -4, flags: WRITE | FAST, keys: KEY, run: data(304, fallible!(groups::xack), Split::Single),
-        doc: doc("5.0.0", "O(N) with N the number of ids", "Has entries no longer pending in a group.", "key group id [id ...]") },
+        doc: doc("5.0.0", "O(N), where N is the number of IDs", "Acknowledges entries that are pending in a consumer group.", "key group id [id ...]") },
     Spec { name: "xadd", arity: -5, flags: WRITE | DENYOOM | FAST | STREAM_BLOCKS, keys: KEY, run: data(290, fallible!(xadd), Split::Single),
-        doc: doc("5.0.0", "O(1), and O(N) with N the number of entries that are trimmed", "Adds an entry to a stream.",
+        doc: doc("5.0.0", "O(1), plus O(N) to trim N entries", "Adds an entry to a stream.",
             "key [NOMKSTREAM] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]") },
     Spec { name: "xautoclaim", arity: -6, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(306, fallible!(groups::xautoclaim), Split::Single),
-        doc: doc("6.2.0", "O(1) if COUNT is small", "Gives a consumer entries that are pending for long.", "key group consumer min-idle-time start [COUNT count] [JUSTID]") },
+        doc: doc("6.2.0", "O(1) if COUNT is small", "Scans for idle pending entries and transfers them to a consumer.", "key group consumer min-idle-time start [COUNT count] [JUSTID]") },
     Spec { name: "xclaim", arity: -6, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(305, fallible!(groups::xclaim), Split::Single),
-        doc: doc("5.0.0", "O(N log(M)) with N the number of ids and M that of pending entries", "Gives a consumer entries that are pending.",
+        doc: doc("5.0.0", "O(N log(M)), where N is the number of IDs and M the number of pending entries", "Transfers the given pending entries to a consumer.",
             "key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]") },
     Spec { name: "xdel", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(291, fallible!(xdel), Split::Single),
-        doc: doc("5.0.0", "O(N) with N the number of ids", "Removes entries from a stream.", "key id [id ...]") },
+        doc: doc("5.0.0", "O(N), where N is the number of IDs", "Removes entries from a stream.", "key id [id ...]") },
     Spec { name: "xgroup", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: XGROUP, bare: None },
-        doc: doc("5.0.0", "Depends on the subcommand", "Holds the commands on consumer groups.", "") },
+        doc: doc("5.0.0", "Depends on the subcommand", "Groups the subcommands for consumer groups.", "") },
     Spec { name: "xinfo", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: XINFO, bare: None },
-        doc: doc("5.0.0", "Depends on the subcommand", "Holds the commands that tell of streams.", "") },
+        doc: doc("5.0.0", "Depends on the subcommand", "Groups the subcommands for inspecting streams.", "") },
     Spec { name: "xlen", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(292, fallible!(xlen), Split::Single),
-        doc: doc("5.0.0", "O(1)", "Tells how many entries a stream has.", "key") },
+        doc: doc("5.0.0", "O(1)", "Returns the number of entries in a stream.", "key") },
     Spec { name: "xpending", arity: -3, flags: READONLY, keys: KEY, run: data(307, fallible!(groups::xpending), Split::Single),
-        doc: doc("5.0.0", "O(N) with N the number of entries looked at", "Tells which entries are pending in a group.",
+        doc: doc("5.0.0", "O(N), where N is the number of entries examined", "Lists or summarizes the pending entries of a consumer group.",
             "key group [[IDLE min-idle-time] start end count [consumer]]") },
     Spec { name: "xrange", arity: -4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(293, fallible!(xrange), Split::Single),
-        doc: doc("5.0.0", "O(log(N)+M) with N the number of entries and M that of those returned", "Reads the entries between two ids.", "key start end [COUNT count]") },
+        doc: doc("5.0.0", "O(log(N)+M), where N is the number of entries and M the number returned", "Returns the stream entries between two IDs.", "key start end [COUNT count]") },
     Spec { name: "xread", arity: -4, flags: READONLY | READS, keys: NO_KEYS, run: data_with_keys(295, fallible!(read::xread), Split::Streams, read::visit_keys),
-        doc: doc("5.0.0", "O(N) with N the number of entries returned", "Reads the entries of streams behind ids, and may wait for them.",
+        doc: doc("5.0.0", "O(N), where N is the number of entries returned", "Returns the stream entries after the given IDs, optionally blocking until some arrive.",
             "[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]") },
     Spec { name: "xreadgroup", arity: -7, flags: WRITE | READS, keys: NO_KEYS, run: data_with_keys(303, fallible!(read::xreadgroup), Split::Streams, read::visit_keys),
-        doc: doc("5.0.0", "O(N) with N the number of entries returned", "Delivers entries of streams to a consumer of a group, and may wait for them.",
+        doc: doc("5.0.0", "O(N), where N is the number of entries returned", "Delivers stream entries to a consumer in a group, optionally blocking until some arrive.",
             "GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] id [id ...]") },
     Spec { name: "xrevrange", arity: -4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(294, fallible!(xrevrange), Split::Single),
-        doc: doc("5.0.0", "O(log(N)+M) with N the number of entries and M that of those returned", "Reads the entries between two ids, the last one first.", "key end start [COUNT count]") },
+        doc: doc("5.0.0", "O(log(N)+M), where N is the number of entries and M the number returned", "Returns the stream entries between two IDs, newest first.", "key end start [COUNT count]") },
     Spec { name: "xsetid", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(297, fallible!(xsetid), Split::Single),
-        doc: doc("5.0.0", "O(1)", "Sets what a stream remembers of its entries.", "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]") },
+        doc: doc("5.0.0", "O(1)", "Sets a stream's last ID and related metadata.", "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]") },
     Spec { name: "xtrim", arity: -4, flags: WRITE | STREAM_BLOCKS, keys: KEY, run: data(296, fallible!(xtrim), Split::Single),
-        doc: doc("5.0.0", "O(N) with N the number of entries that are trimmed", "Removes the oldest entries of a stream.", "key <MAXLEN | MINID> [= | ~] threshold [LIMIT count]") },
+        doc: doc("5.0.0", "O(N), where N is the number of entries trimmed", "Removes the oldest entries of a stream.", "key <MAXLEN | MINID> [= | ~] threshold [LIMIT count]") },
 ];
 
 #[rustfmt::skip]
 const XGROUP: &[Spec] = &[
     Spec { name: "create", arity: -5, flags: WRITE | DENYOOM, keys: KEY_AFTER_SUBCOMMAND, run: data(298, fallible!(groups::create), Split::Single),
-        doc: doc("5.0.0", "O(1)", "Creates a group.", "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]") },
+        doc: doc("5.0.0", "O(1)", "Creates a consumer group on a stream.", "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]") },
     Spec { name: "createconsumer", arity: 5, flags: WRITE | DENYOOM, keys: KEY_AFTER_SUBCOMMAND, run: data(299, fallible!(groups::create_consumer), Split::Single),
-        doc: doc("6.2.0", "O(1)", "Creates a consumer of a group.", "key group consumer") },
+        doc: doc("6.2.0", "O(1)", "Adds a consumer to a group.", "key group consumer") },
     Spec { name: "delconsumer", arity: 5, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(300, fallible!(groups::delete_consumer), Split::Single),
-        doc: doc("5.0.0", "O(N) with N the number of its pending entries", "Removes a consumer of a group.", "key group consumer") },
+        doc: doc("5.0.0", "O(N), where N is the number of the consumer's pending entries", "Removes a consumer from a group.", "key group consumer") },
     Spec { name: "destroy", arity: 4, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(301, fallible!(groups::destroy), Split::Single),
-        doc: doc("5.0.0", "O(N) with N the number of its pending entries", "Removes a group.", "key group") },
+        doc: doc("5.0.0", "O(N), where N is the number of the consumer's pending entries", "Deletes a consumer group.", "key group") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(groups::help),
         doc: doc("5.0.0", "O(1)", "Lists the subcommands.", "") },
     Spec { name: "setid", arity: -5, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(302, fallible!(groups::set_id), Split::Single),
-        doc: doc("5.0.0", "O(1)", "Sets which entries a group was delivered.", "key group <id | $> [ENTRIESREAD entries-read]") },
+        doc: doc("5.0.0", "O(1)", "Sets the ID of the last entry delivered to a group.", "key group <id | $> [ENTRIESREAD entries-read]") },
 ];
 
 #[rustfmt::skip]
 const XINFO: &[Spec] = &[
     Spec { name: "consumers", arity: 4, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(308, fallible!(info::consumers), Split::Single),
-        doc: doc("5.0.0", "O(N) with N the number of consumers", "Lists the consumers of a group.", "key group") },
+        doc: doc("5.0.0", "O(N), where N is the number of consumers", "Lists the consumers of a group.", "key group") },
     Spec { name: "groups", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(309, fallible!(info::groups), Split::Single),
-        doc: doc("5.0.0", "O(N) with N the number of groups", "Lists the groups of a stream.", "key") },
+        doc: doc("5.0.0", "O(N), where N is the number of groups", "Lists the consumer groups of a stream.", "key") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(info::help),
         doc: doc("5.0.0", "O(1)", "Lists the subcommands.", "") },
     Spec { name: "stream", arity: -3, flags: READONLY | RETURNS_VALUES, keys: KEY_AFTER_SUBCOMMAND, run: data(310, fallible!(info::stream), Split::Single),
-        doc: doc("5.0.0", "O(1)", "Tells what there is to know of a stream.", "key [FULL [COUNT count]]") },
+        doc: doc("5.0.0", "O(1)", "Describes a stream.", "key [FULL [COUNT count]]") },
 ];
 
 /// The assumed size of an entry in bytes, for estimating reply sizes.
@@ -408,11 +408,11 @@ fn xadd(call: &mut Call<'_>) -> CommandResult {
     if words == 0 || !words.is_multiple_of(2) {
         return Err(wrong_arity_text("xadd").into());
     }
-    let asked = match args.get(options.id) {
+    let requested = match args.get(options.id) {
         b"*" => None,
         word => Some(parse_partial_id(word, 0)?),
     };
-    if asked == Some((0, Some(0))) {
+    if requested == Some((0, Some(0))) {
         return Err("ERR The ID specified in XADD must be greater than 0-0".into());
     }
     let fields = (first..args.len()).step_by(2).map(|at| (args.get(at), args.get(at + 1)));
@@ -426,7 +426,7 @@ fn xadd(call: &mut Call<'_>) -> CommandResult {
                 "ERR The stream has exhausted the last possible ID, unable to add more items",
             );
         }
-        let id = match asked {
+        let id = match requested {
             None => next_id(last, now),
             Some((ms, Some(seq))) => Some(EntryId { ms, seq }),
             Some((ms, None)) if ms == last.ms => last.next().filter(|id| id.ms == ms),

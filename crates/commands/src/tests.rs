@@ -25,11 +25,11 @@ use std::fmt::Write;
 
 /// A minimal cluster: the partitions' tables and one client.
 pub(super) struct Cluster {
-    atlas: SlotMap,
+    slot_map: SlotMap,
     hasher: KeyHasher,
     partitions: Vec<Tables>,
     pub(super) client: Client,
-    facts: NodeStats,
+    stats: NodeStats,
     pub(super) now: Millis,
 }
 
@@ -38,15 +38,15 @@ impl Cluster {
         Cluster::of(SlotMap::new(SlotRanges::new(partitions), |_| 0))
     }
 
-    fn of(atlas: SlotMap) -> Cluster {
+    fn of(slot_map: SlotMap) -> Cluster {
         let hasher = KeyHasher::new(7);
         let now = Millis(1_700_000_000_000);
         Cluster {
-            partitions: atlas.all().iter().map(|_| Tables::new(hasher)).collect(),
-            atlas,
+            partitions: slot_map.all().iter().map(|_| Tables::new(hasher)).collect(),
+            slot_map,
             hasher,
             client: Client::new(9, "127.0.0.1:5000".into(), "127.0.0.1:7001".into(), now),
-            facts: NodeStats { now, ..NodeStats::default() },
+            stats: NodeStats { now, ..NodeStats::default() },
             now,
         }
     }
@@ -60,7 +60,7 @@ impl Cluster {
         let Some(spec) = resolve(argv, &mut reply) else { return (out, "refused".into()) };
         let place = RoutingContext {
             key_bytes_max: super::KEY_BYTES_MAX,
-            slot_map: &self.atlas,
+            slot_map: &self.slot_map,
             hasher: self.hasher,
             table: self.client.table,
             resp3: self.client.resp3,
@@ -77,7 +77,7 @@ impl Cluster {
                 route.push_str("refused");
             }
             Plan::Session(run) => {
-                let then = run(&mut self.client, &self.facts, argv, &mut reply);
+                let then = run(&mut self.client, &self.stats, argv, &mut reply);
                 route.push_str("session");
                 if then != SessionAction::Continue {
                     write!(route, ", then {then:?}").unwrap();
@@ -95,14 +95,14 @@ impl Cluster {
             Plan::PubSub(call) => route.push_str(&format!("messages, {call:?}")),
             Plan::Node(run) => {
                 route.push_str("node");
-                match run(&self.client, &self.facts, argv, &mut reply) {
+                match run(&self.client, &self.stats, argv, &mut reply) {
                     Some(NodeQuery::Broadcast(question, show)) => {
                         let actual = match question {
                             WorkerRequest::Clients => {
                                 WorkerResponse::Clients(vec![self.client.info()])
                             }
                             WorkerRequest::Configure(approved) => {
-                                self.facts.settings.apply(&approved);
+                                self.stats.settings.apply(&approved);
                                 WorkerResponse::Done
                             }
                             _ => WorkerResponse::Done,
@@ -110,7 +110,7 @@ impl Cluster {
                         show.reply(vec![actual], self.now, 128, &mut reply);
                     }
                     Some(NodeQuery::Collect(show, argv)) => {
-                        show(&self.facts, argv.argv(), &mut reply)
+                        show(&self.stats, argv.argv(), &mut reply)
                     }
                     Some(query) => write!(route, ", {query:?}").unwrap(),
                     None => {}
@@ -158,17 +158,17 @@ impl Cluster {
         route: &mut String,
     ) {
         write!(route, "{:?}", work.mode).unwrap();
-        for (partition, share) in &work.parts {
-            write!(route, " {partition}: {}", show(&share.batch)).unwrap();
-            for claim in &share.locks {
+        for (partition, part) in &work.parts {
+            write!(route, " {partition}: {}", show(&part.batch)).unwrap();
+            for claim in &part.locks {
                 let LockKey::Key(_, key) = &claim.key else { panic!("commands claim keys") };
                 write!(route, "[{:?} {}]", claim.access, key.escape_ascii()).unwrap();
             }
         }
         if work.mode != Mode::ReadModifyWrite {
-            let shares = work.parts.iter();
+            let parts = work.parts.iter();
             let mut replies: Vec<Replies> =
-                shares.map(|(partition, share)| self.run(*partition, &share.batch)).collect();
+                parts.map(|(partition, part)| self.run(*partition, &part.batch)).collect();
             if work.mode == Mode::Conditional {
                 replies = vec![self.conclude(work, &replies, route)];
             }
@@ -177,8 +177,8 @@ impl Cluster {
         write!(route, " script {}", show(&work.coordinator_ops)).unwrap();
         let access = Redis::access(work.coordinator_ops.head(0).code);
         let mut claimed = Vec::new();
-        for (partition, share) in &work.parts {
-            for claim in &share.locks {
+        for (partition, part) in &work.parts {
+            for claim in &part.locks {
                 let LockKey::Key(table, key) = &claim.key else { continue };
                 claimed.push((*partition, *table, key.clone()));
             }
@@ -206,8 +206,9 @@ impl Cluster {
                 break replies;
             }
             write!(route, " and {} keys", missed.len()).unwrap();
-            let place =
-                |(table, key): (_, Vec<u8>)| (self.atlas.partition_of_key(table, &key), table, key);
+            let place = |(table, key): (_, Vec<u8>)| {
+                (self.slot_map.partition_of_key(table, &key), table, key)
+            };
             claimed.extend(missed.into_iter().map(place));
         };
         layout.merge(&[replies], reply);
@@ -216,9 +217,9 @@ impl Cluster {
     /// Runs the second step of a two-step command from the query results, and returns the reply.
     fn conclude(&mut self, work: &TxnRequest, replies: &[Replies], route: &mut String) -> Replies {
         let mut answers = Vec::new();
-        for ((_, share), replies) in work.parts.iter().zip(replies) {
-            let asked = share.batch.iter().enumerate();
-            answers.extend(asked.map(|(at, op)| Answered { op, reply: replies.get(at) }));
+        for ((_, part), replies) in work.parts.iter().zip(replies) {
+            let ops = part.batch.iter().enumerate();
+            answers.extend(ops.map(|(at, op)| Answered { op, reply: replies.get(at) }));
         }
         let (mut concluded, mut follows) = (Replies::default(), BTreeMap::new());
         Redis::conclude(
@@ -245,7 +246,7 @@ impl Cluster {
             assert_eq!(op.head.partition, partition);
             assert!(Redis::knows(op.head.code));
             Redis::keys(&op, &mut |table, key| {
-                assert_eq!(self.atlas.partition_of_key(table, key), partition);
+                assert_eq!(self.slot_map.partition_of_key(table, key), partition);
             });
             tables.begin(self.now, Redis::access(op.head.code));
             Redis::run(&op, tables, self.now, &mut replies.bytes);
@@ -676,7 +677,7 @@ fn merge_rejects_malformed_replies() {
     let mut cluster = Cluster::new(8);
     let place = RoutingContext {
         key_bytes_max: super::KEY_BYTES_MAX,
-        slot_map: &cluster.atlas,
+        slot_map: &cluster.slot_map,
         hasher: cluster.hasher,
         table: cluster.client.table,
         resp3: false,
@@ -685,7 +686,7 @@ fn merge_rejects_malformed_replies() {
         let argv_buf: ArgvBuf = line.split(' ').collect();
         let spec = spec::lookup(argv_buf.argv().name()).unwrap();
         let Plan::MultiPartition { work, layout } = plan(spec, argv_buf.argv(), &place) else {
-            panic!("{line} is spread")
+            panic!("{line} spans partitions")
         };
         let answer = |bytes: &[u8]| {
             let mut replies = Replies::default();
@@ -693,12 +694,12 @@ fn merge_rejects_malformed_replies() {
             replies.push(bytes);
             replies
         };
-        let shares = work.parts.len();
+        let parts = work.parts.len();
         let lots: [Vec<Replies>; 4] = [
             Vec::new(),
-            vec![Replies::default(); shares],
-            vec![answer(b"+what?\r\n"); shares],
-            vec![answer(b":9223372036854775807\r\n"); shares],
+            vec![Replies::default(); parts],
+            vec![answer(b"+what?\r\n"); parts],
+            vec![answer(b":9223372036854775807\r\n"); parts],
         ];
         for replies in lots {
             let mut out = Vec::new();
@@ -706,7 +707,7 @@ fn merge_rejects_malformed_replies() {
             assert_eq!(out[0], b'-', "{line}: {}", out.escape_ascii());
         }
         // One partition's error is the whole command's reply.
-        let mut replies = vec![answer(b":1\r\n"); shares];
+        let mut replies = vec![answer(b":1\r\n"); parts];
         replies[1] = answer(b"-UNKNOWN outcome\r\n");
         let mut out = Vec::new();
         layout.merge(&replies, &mut Reply::new(&mut out, false));
@@ -719,7 +720,7 @@ fn merge_rejects_malformed_replies() {
 fn reply_estimate_is_small_for_few_elements_of_large_collection() {
     let bytes = |words: &[&[u8]]| {
         let Some(spec::Spec { run: spec::Run::Data(data), .. }) = spec::lookup(words[0]) else {
-            panic!("a command on data");
+            panic!("a data command");
         };
         let (partition, table) = (PartitionId(0), Default::default());
         let head = OpHead { code: data.code, partition, table, resp3: true, hash: 0 };
@@ -770,7 +771,7 @@ fn reference() -> String {
     }
     let mut groups: BTreeMap<&str, (Vec<String>, Vec<String>)> = BTreeMap::new();
     let mut theirs = Vec::new();
-    for line in include_str!("../../../docs/redis-7.0-commands.txt").lines() {
+    for line in include_str!("../../acl/src/redis-7.0-commands.txt").lines() {
         let (group, name) = line.split_once(' ').unwrap();
         theirs.push(name.to_owned());
         let (have, lack) = groups.entry(group).or_default();
@@ -781,16 +782,16 @@ fn reference() -> String {
         }
     }
     let mut page = String::from(
-        "# Commands\n\nEvery command of Redis 7.0, and whether Quorate has it. This page is made \
+        "# Commands\n\nThis page lists every Redis 7.0 command and whether Quorate supports it. It is generated \
          from the command table\n(`UPDATE_GOLDENFILES=1 cargo test -p quorate-commands the_commands_page`).\n",
     );
     for (group, (have, lack)) in groups {
         page += &format!("\n## {group}\n");
         if !have.is_empty() {
-            page += &format!("\n| command | what it does |\n| --- | --- |\n{}\n", have.join("\n"));
+            page += &format!("\n| Command | Description |\n| --- | --- |\n{}\n", have.join("\n"));
         }
         if !lack.is_empty() {
-            page += &format!("\nNot there: {}\n", lack.join(", "));
+            page += &format!("\nNot supported: {}\n", lack.join(", "));
         }
     }
     let more: Vec<String> = ours
@@ -799,20 +800,20 @@ fn reference() -> String {
         .map(|name| format!("`{}`", name.to_uppercase()))
         .collect();
     if !more.is_empty() {
-        page += &format!("\n## Beyond Redis 7.0\n\n{}\n", more.join(", "));
+        page += &format!("\n## Commands not in Redis 7.0\n\n{}\n", more.join(", "));
     }
     page
 }
 
 #[test]
 fn the_commands_page_matches_the_command_table() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/commands.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/commands.md");
     let page = reference();
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         std::fs::write(path, &page).unwrap();
     }
     let known = std::fs::read_to_string(path).unwrap_or_default();
-    assert_eq!(known, page, "docs/commands.md is made from the table: make it anew");
+    assert_eq!(known, page, "docs/reference/commands.md is stale: set UPDATE_GOLDENFILES=1");
 }
 
 /// An expensive pattern shortens a step's page, but no key is skipped.
@@ -851,17 +852,17 @@ fn a_transaction_plans_in_proportion_to_its_commands() {
         }
         let place = RoutingContext {
             key_bytes_max: super::KEY_BYTES_MAX,
-            slot_map: &cluster.atlas,
+            slot_map: &cluster.slot_map,
             hasher: cluster.hasher,
             table: cluster.client.table,
             resp3: false,
         };
         let watching = WatchedKeys::default();
-        let Exec::Run(work, _) = queue.plan(&cluster.client, &cluster.facts, &watching, &place)
+        let Exec::Run(work, _) = queue.plan(&cluster.client, &cluster.stats, &watching, &place)
         else {
-            panic!("it is planned");
+            panic!("the command is planned");
         };
-        let claims = work.parts.iter().map(|(_, share)| share.batch.len() + share.locks.len());
+        let claims = work.parts.iter().map(|(_, part)| part.batch.len() + part.locks.len());
         claims.sum::<usize>() + work.coordinator_ops.len()
     };
     for commands in [
@@ -885,22 +886,22 @@ fn a_transaction_plans_in_proportion_to_its_commands() {
 #[test]
 fn bitfield_may_extend_past_the_maximum_bit_offset() {
     let mut cluster = Cluster::new(1);
-    let mut say = |line: &str| {
+    let mut send = |line: &str| {
         let (reply, _) = cluster.execute(&line.split(' ').collect::<Vec<_>>());
         String::from_utf8_lossy(&reply).into_owned()
     };
     let refused = "-ERR bit offset is not an integer or out of range\r\n";
-    assert_eq!(say("BITFIELD b SET u8 4294967295 255"), "*1\r\n:0\r\n");
-    assert_eq!(say("STRLEN b"), ":536870913\r\n");
+    assert_eq!(send("BITFIELD b SET u8 4294967295 255"), "*1\r\n:0\r\n");
+    assert_eq!(send("STRLEN b"), ":536870913\r\n");
     assert_eq!(
-        say("BITFIELD b GET u8 4294967295 INCRBY i64 4294967295 0"),
+        send("BITFIELD b GET u8 4294967295 INCRBY i64 4294967295 0"),
         "*2\r\n:255\r\n:-72057594037927936\r\n"
     );
-    assert_eq!(say("BITFIELD b SET u8 4294967296 1"), refused);
-    assert_eq!(say("BITFIELD b GET u8 #536870912"), refused);
-    assert_eq!(say("GETBIT b 4294967296"), refused);
+    assert_eq!(send("BITFIELD b SET u8 4294967296 1"), refused);
+    assert_eq!(send("BITFIELD b GET u8 #536870912"), refused);
+    assert_eq!(send("GETBIT b 4294967296"), refused);
     assert_eq!(
-        say("APPEND b x"),
+        send("APPEND b x"),
         "-ERR string exceeds maximum allowed size (proto-max-bulk-len)\r\n"
     );
 }
@@ -908,34 +909,34 @@ fn bitfield_may_extend_past_the_maximum_bit_offset() {
 #[test]
 fn small_requests_cannot_produce_unbounded_output() {
     let mut cluster = Cluster::new(1);
-    let mut ask = |words: &[&[u8]]| {
+    let mut send = |words: &[&[u8]]| {
         let reply = cluster.execute(words).0;
         String::from_utf8_lossy(&reply[..reply.len().min(80)]).trim_end().to_owned()
     };
     let too_long = "-ERR the request or its reply is too long";
     let (long, many) = (vec![b'x'; 1 << 20], "-200");
-    ask(&[b"hset", b"hash", b"f", &long]);
-    ask(&[b"sadd", b"set", &long]);
-    ask(&[b"zadd", b"sorted", b"1", &long]);
-    ask(&[b"set", b"value", &long]);
-    ask(&[&[&b"rpush"[..], b"list"], &[&b"value"[..]; 200][..]].concat());
-    assert_eq!(ask(&[b"hrandfield", b"hash", many.as_bytes(), b"withvalues"]), too_long);
-    assert_eq!(ask(&[b"srandmember", b"set", many.as_bytes()]), too_long);
-    assert_eq!(ask(&[b"zrandmember", b"sorted", many.as_bytes()]), too_long);
-    assert_eq!(ask(&[&[&b"hmget"[..], b"hash"], &[&b"f"[..]; 200][..]].concat()), too_long);
-    assert_eq!(ask(&[&[&b"mget"[..]], &[&b"value"[..]; 200][..]].concat()), too_long);
-    ask(&[b"set", b"a value", &long]);
-    assert_eq!(ask(&[b"sort", b"list", b"by", b"nosort", b"get", b"a *"]), too_long);
-    assert_eq!(ask(&[b"sort", b"list", b"by", b"a *", b"alpha", b"store", b"to"]), too_long);
+    send(&[b"hset", b"hash", b"f", &long]);
+    send(&[b"sadd", b"set", &long]);
+    send(&[b"zadd", b"sorted", b"1", &long]);
+    send(&[b"set", b"value", &long]);
+    send(&[&[&b"rpush"[..], b"list"], &[&b"value"[..]; 200][..]].concat());
+    assert_eq!(send(&[b"hrandfield", b"hash", many.as_bytes(), b"withvalues"]), too_long);
+    assert_eq!(send(&[b"srandmember", b"set", many.as_bytes()]), too_long);
+    assert_eq!(send(&[b"zrandmember", b"sorted", many.as_bytes()]), too_long);
+    assert_eq!(send(&[&[&b"hmget"[..], b"hash"], &[&b"f"[..]; 200][..]].concat()), too_long);
+    assert_eq!(send(&[&[&b"mget"[..]], &[&b"value"[..]; 200][..]].concat()), too_long);
+    send(&[b"set", b"a value", &long]);
+    assert_eq!(send(&[b"sort", b"list", b"by", b"nosort", b"get", b"a *"]), too_long);
+    assert_eq!(send(&[b"sort", b"list", b"by", b"a *", b"alpha", b"store", b"to"]), too_long);
 
     // Each `SORT` multiplies the list's length by 1000. The rejected third one must leave the key
     // unchanged.
-    ask(&[b"rpush", b"bomb", b"x"]);
+    send(&[b"rpush", b"bomb", b"x"]);
     let gets = [&b"get"[..], b"#"].repeat(1000);
     let sort =
         [&[&b"sort"[..], b"bomb", b"by", b"nosort"], &gets[..], &[b"store", b"bomb"]].concat();
-    assert_eq!([ask(&sort), ask(&sort), ask(&sort)], [":1000", ":1000000", too_long]);
-    assert_eq!(ask(&[b"llen", b"bomb"]), ":1000000");
+    assert_eq!([send(&sort), send(&sort), send(&sort)], [":1000", ":1000000", too_long]);
+    assert_eq!(send(&[b"llen", b"bomb"]), ":1000000");
 }
 
 /// Each of these commands would read 20,000 members, or 1 MiB, for each of 20,000 arguments.
@@ -943,20 +944,20 @@ fn small_requests_cannot_produce_unbounded_output() {
 fn many_source_keys_do_not_multiply_the_work() {
     const MANY: usize = 20_000;
     let mut cluster = Cluster::new(1);
-    let mut ask = |line: String| reply_of(&mut cluster, line.trim_end()).trim_end().to_owned();
+    let mut send = |line: String| reply_of(&mut cluster, line.trim_end()).trim_end().to_owned();
     let numbered = |prefix: &str| (0..MANY).map(|n| format!("{prefix}{n} ")).collect::<String>();
-    ask(format!("sadd set {}", numbered("m")));
-    ask(format!("pfadd sketch {}", numbered("m")));
-    ask("sadd one m7".into());
-    ask("setbit bits 8388607 1".into());
-    ask("xadd stream 1 f v".into());
+    send(format!("sadd set {}", numbered("m")));
+    send(format!("pfadd sketch {}", numbered("m")));
+    send("sadd one m7".into());
+    send("setbit bits 8388607 1".into());
+    send("xadd stream 1 f v".into());
     let (sets, absent) = ("set ".repeat(MANY), numbered("absent"));
-    assert_eq!(ask(format!("sintercard {MANY} {sets}")), ":20000");
-    assert_eq!(ask(format!("sunionstore to {sets}")), ":20000");
-    assert_eq!(ask(format!("sdiffstore to {sets}")), ":0");
-    assert_eq!(ask(format!("sdiffstore to set one {absent}")), ":19999");
-    assert_eq!(ask(format!("zdiffstore to {} set one {absent}", MANY + 2)), ":19999");
-    assert_eq!(ask(format!("pfcount {}", "sketch ".repeat(MANY))), ask("pfcount sketch".into()));
+    assert_eq!(send(format!("sintercard {MANY} {sets}")), ":20000");
+    assert_eq!(send(format!("sunionstore to {sets}")), ":20000");
+    assert_eq!(send(format!("sdiffstore to {sets}")), ":0");
+    assert_eq!(send(format!("sdiffstore to set one {absent}")), ":19999");
+    assert_eq!(send(format!("zdiffstore to {} set one {absent}", MANY + 2)), ":19999");
+    assert_eq!(send(format!("pfcount {}", "sketch ".repeat(MANY))), send("pfcount sketch".into()));
     for (operation, sources, ones) in [
         ("or", "bits ".repeat(MANY), ":1"),
         ("and", "bits ".repeat(MANY), ":1"),
@@ -964,29 +965,29 @@ fn many_source_keys_do_not_multiply_the_work() {
         ("xor", "bits ".repeat(MANY + 1), ":1"),
         ("and", format!("bits {absent}"), ":0"),
     ] {
-        assert_eq!(ask(format!("bitop {operation} to {sources}")), ":1048576");
-        assert_eq!(ask("bitcount to".into()), ones, "{operation}");
+        assert_eq!(send(format!("bitop {operation} to {sources}")), ":1048576");
+        assert_eq!(send("bitcount to".into()), ones, "{operation}");
     }
     let refused = "-ERR this command accepts the same key at most 16 times";
-    assert_eq!(ask(format!("zunionstore to 16 {}", "one ".repeat(16))), ":1");
-    assert_eq!(ask(format!("zunionstore to 17 {}", "one ".repeat(17))), refused);
-    assert_eq!(ask(format!("xread streams {}{}", "stream ".repeat(17), "0 ".repeat(17))), refused);
+    assert_eq!(send(format!("zunionstore to 16 {}", "one ".repeat(16))), ":1");
+    assert_eq!(send(format!("zunionstore to 17 {}", "one ".repeat(17))), refused);
+    assert_eq!(send(format!("xread streams {}{}", "stream ".repeat(17), "0 ".repeat(17))), refused);
 }
 
 /// Each of the first four commands would copy 1 MiB a million times.
 #[test]
 fn repeats_of_a_large_element_do_not_multiply_the_work() {
     let mut cluster = Cluster::new(1);
-    let mut ask = |line: String| reply_of(&mut cluster, line.trim_end());
+    let mut send = |line: String| reply_of(&mut cluster, line.trim_end());
     let (large, fields) = ("x".repeat(1 << 20), "f ".repeat(1_000_000));
-    ask(format!("hset hash f {large}"));
-    ask(format!("sadd set {large}"));
-    assert!(ask(format!("hexpire hash 1000 fields 1000000 {fields}")).starts_with("*1000000"));
-    assert!(ask(format!("hgetex hash ex 2000 fields 1000000 {fields}")).starts_with('-'));
-    assert!(ask("hrandfield hash -1000000 withvalues".into()).starts_with('-'));
-    assert!(ask("srandmember set -1000000".into()).starts_with('-'));
+    send(format!("hset hash f {large}"));
+    send(format!("sadd set {large}"));
+    assert!(send(format!("hexpire hash 1000 fields 1000000 {fields}")).starts_with("*1000000"));
+    assert!(send(format!("hgetex hash ex 2000 fields 1000000 {fields}")).starts_with('-'));
+    assert!(send("hrandfield hash -1000000 withvalues".into()).starts_with('-'));
+    assert!(send("srandmember set -1000000".into()).starts_with('-'));
     for name in ["info", "docs"] {
-        let reply = ask(format!("command {name} {}", "client ".repeat(1025)));
+        let reply = send(format!("command {name} {}", "client ".repeat(1025)));
         assert!(reply.contains("at most 1024"), "{name}");
     }
 }
@@ -994,17 +995,17 @@ fn repeats_of_a_large_element_do_not_multiply_the_work() {
 #[test]
 fn patterns_and_prefixes_are_bounded() {
     let mut cluster = Cluster::new(1);
-    let mut ask = |line: String| reply_of(&mut cluster, line.trim_end());
+    let mut send = |line: String| reply_of(&mut cluster, line.trim_end());
     let long = "*".repeat(1025);
     for command in ["config get", "command list filterby pattern"] {
         assert_eq!(
-            ask(format!("{command} {long}")),
+            send(format!("{command} {long}")),
             "-ERR the pattern is longer than 1024 bytes\r\n"
         );
     }
-    assert!(ask(format!("config get {}", "* ".repeat(513))).starts_with("-ERR CONFIG GET takes"));
-    ask(format!("rpush list {}", "x ".repeat(200)));
-    let sorted = ask(format!("sort list by *->{}", "f".repeat(1 << 20)));
+    assert!(send(format!("config get {}", "* ".repeat(513))).starts_with("-ERR CONFIG GET takes"));
+    send(format!("rpush list {}", "x ".repeat(200)));
+    let sorted = send(format!("sort list by *->{}", "f".repeat(1 << 20)));
     assert_eq!(sorted, "-ERR the request or its reply is too long\r\n");
 
     let prefixes = (0..1025).flat_map(|n| ["prefix".to_owned(), format!("{n}:")]);

@@ -58,16 +58,16 @@ const CONTROL: u32 = NOSCRIPT | LOADING | STALE | FAST | ALLOW_BUSY;
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "discard", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Discard),
-        doc: doc("2.0.0", "Forgets the queued commands.", "") },
+        doc: doc("2.0.0", "Aborts the transaction and drops its queued commands.", "") },
     Spec { name: "exec", arity: 1, flags: NOSCRIPT | LOADING | STALE | SKIP_SLOWLOG, keys: NO_KEYS, run: Run::Control(Control::Exec),
-        doc: doc("1.2.0", "Executes the queued commands, all or none.", "") },
+        doc: doc("1.2.0", "Executes the queued commands atomically.", "") },
     Spec { name: "multi", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Multi),
-        doc: doc("1.2.0", "Queues the commands that follow.", "") },
+        doc: doc("1.2.0", "Starts queuing commands for a transaction.", "") },
     Spec { name: "unwatch", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Unwatch(Data { code: UNWATCH, run: unwatch, split: Split::Slot, visit_keys: None, steps: None })),
-        doc: doc("2.2.0", "Forgets the watched keys.", "") },
+        doc: doc("2.2.0", "Stops watching all keys.", "") },
     Spec { name: "watch", arity: -2, flags: CONTROL, keys: KEYS,
         run: Run::Control(Control::Watch(Data { code: OpCode(400), run: versions, split: Split::PerKey(Merge::Array), visit_keys: None, steps: None })),
-        doc: doc("2.2.0", "Lets the next EXEC fail if one of the keys has changed by then.", "key [key ...]") },
+        doc: doc("2.2.0", "Watches keys, so that the next EXEC aborts if any of them changes.", "key [key ...]") },
 ];
 
 /// The opcode of the operation that releases a client's watches.
@@ -89,7 +89,7 @@ fn versions(call: &mut Call<'_>) {
             for (hash, version) in versions {
                 call.tables.watches_mut().unwatch(call.table, hash, version);
             }
-            return call.reply.error("ERR too many keys are watched");
+            return call.reply.error("ERR too many watched keys");
         };
         versions.push((hash, version));
     }
@@ -141,8 +141,7 @@ impl WatchedKeys {
         let bytes = self.bytes + new.iter().map(|key| key.len()).sum::<usize>();
         if self.keys.len() + new.len() > CLIENT_WATCHED_MAX || bytes > CLIENT_WATCHED_BYTES_MAX {
             return Err(format!(
-                "ERR a client can watch {CLIENT_WATCHED_MAX} keys of {CLIENT_WATCHED_BYTES_MAX} \
-                 bytes together"
+                "ERR a client can watch at most {CLIENT_WATCHED_MAX} keys, of {CLIENT_WATCHED_BYTES_MAX} bytes in total"
             ));
         }
         Ok(std::iter::once(argv.name()).chain(new).collect())
@@ -327,7 +326,7 @@ impl Queue {
     pub fn plan(
         self,
         client: &Client,
-        facts: &NodeStats,
+        stats: &NodeStats,
         watching: &WatchedKeys,
         place: &RoutingContext<'_>,
     ) -> Exec {
@@ -341,7 +340,7 @@ impl Queue {
         let mut draft = ExecBuilder::default();
         for (spec, argv_buf) in self.commands {
             let place = RoutingContext { table: client.table, resp3: client.resp3, ..*place };
-            client.dry_run(spec, argv_buf.argv(), facts);
+            client.dry_run(spec, argv_buf.argv(), stats);
             draft.add(spec, argv_buf, &place);
         }
         draft.finish(watching, place.slot_map)
@@ -461,11 +460,11 @@ impl ExecBuilder {
         let (claims, touched) = (&mut self.locks, &mut self.touched);
         Redis::keys(&op, &mut |table, key| {
             let partition = place.slot_map.partition_of_key(table, key);
-            let granule = LockKey::Key(table, key.to_vec());
+            let lock_key = LockKey::Key(table, key.to_vec());
             claims
                 .entry(partition)
                 .or_default()
-                .push(LockRequest { key: granule, access: spec.access() });
+                .push(LockRequest { key: lock_key, access: spec.access() });
             if spec.access() == Access::Write {
                 touched.touch(exists(table, key, place), key);
             }
@@ -486,8 +485,8 @@ impl ExecBuilder {
                 DraftStep::Data(Merge::Status, Vec::new())
             }
             Plan::MultiPartition { work, layout } => {
-                let shares = work.parts.into_iter().map(|(id, share)| (id, share.batch));
-                self.add_batches(shares.collect(), layout)
+                let parts = work.parts.into_iter().map(|(id, part)| (id, part.batch));
+                self.add_batches(parts.collect(), layout)
             }
             Plan::FanOut { batches, layout } => self.add_batches(batches, layout),
             Plan::Session(_)
@@ -510,7 +509,7 @@ impl ExecBuilder {
         place: &RoutingContext<'_>,
     ) -> DraftStep {
         let (table, touched) = (place.table, &mut self.touched);
-        let mut ask = |head: OpHead, key: Option<&[u8]>| {
+        let mut push_op = |head: OpHead, key: Option<&[u8]>| {
             let batch = &mut self.parts.entry(head.partition).or_default().batch;
             batch.push(head, key);
             (head.partition, batch.len() as u32 - 1)
@@ -520,14 +519,14 @@ impl ExecBuilder {
             let partitions = place.partitions();
             let partitions = partitions.iter().filter(|_| emptied == 0);
             let count = |partition| OpHead { partition, hash: 0, ..place.head(&data, b"") };
-            partitions.map(|partition| ask(count(partition), None)).collect()
+            partitions.map(|partition| push_op(count(partition), None)).collect()
         });
         let (mut plus, mut minus) = (Vec::new(), Vec::new());
         for key in touched.take_since(table) {
-            let (partition, at) = ask(exists(table, &key, place), Some(&key));
+            let (partition, at) = push_op(exists(table, &key, place), Some(&key));
             plus.push((partition, at));
-            let asked = ExistsCheck { before: false, partition, place: at, emptied };
-            let last = touched.keys.insert((table, key), asked);
+            let check = ExistsCheck { before: false, partition, place: at, emptied };
+            let last = touched.keys.insert((table, key), check);
             minus.extend(last.filter(|last| last.emptied == emptied));
         }
         DraftStep::KeyCount { table, base, plus, minus, late: (spec, argv_buf) }
@@ -540,9 +539,9 @@ impl ExecBuilder {
                 self.whole.entry(head.partition).or_default().push(*head, argv.from(1));
             }
             Plan::MultiPartition { work, .. } => {
-                for (id, share) in &work.parts {
+                for (id, part) in &work.parts {
                     let batch = self.whole.entry(*id).or_default();
-                    share.batch.iter().for_each(|op| batch.push_op(&op));
+                    part.batch.iter().for_each(|op| batch.push_op(&op));
                 }
             }
             _ => {}
@@ -551,22 +550,22 @@ impl ExecBuilder {
 
     /// Returns each partition's lock requests and whole-partition operations for a
     /// read-modify-write transaction.
-    fn gathered(&mut self, atlas: &SlotMap) -> BTreeMap<PartitionId, TxnPart> {
-        let mut shares: BTreeMap<PartitionId, TxnPart> = BTreeMap::new();
+    fn gathered(&mut self, slot_map: &SlotMap) -> BTreeMap<PartitionId, TxnPart> {
+        let mut parts: BTreeMap<PartitionId, TxnPart> = BTreeMap::new();
         for (id, mut locks) in std::mem::take(&mut self.locks) {
             if self.touched.swapped {
                 // After `SWAPDB`, a key name may refer to another table's key, so lock the name in
                 // every table that could be swapped in.
-                locks = locks.iter().flat_map(|claim| in_all_tables(claim, atlas)).collect();
+                locks = locks.iter().flat_map(|claim| in_all_tables(claim, slot_map)).collect();
             }
             locks.sort_unstable();
             locks.dedup();
-            shares.insert(id, TxnPart { locks, ..TxnPart::default() });
+            parts.insert(id, TxnPart { locks, ..TxnPart::default() });
         }
         for (id, batch) in std::mem::take(&mut self.whole) {
-            shares.entry(id).or_default().batch = batch;
+            parts.entry(id).or_default().batch = batch;
         }
-        shares
+        parts
     }
 
     /// Appends one command's batches to the transaction parts, and returns the new locations of its
@@ -578,9 +577,9 @@ impl ExecBuilder {
     ) -> DraftStep {
         let mut places = Vec::with_capacity(batches.len());
         for (id, batch) in batches {
-            let share = &mut self.parts.entry(id).or_default().batch;
-            places.push((id, share.len() as u32));
-            batch.iter().for_each(|op| share.push_op(&op));
+            let part = &mut self.parts.entry(id).or_default().batch;
+            places.push((id, part.len() as u32));
+            batch.iter().for_each(|op| part.push_op(&op));
         }
         let place = |piece: &ReplyPiece| {
             let (id, first) = places[piece.part as usize];
@@ -589,17 +588,17 @@ impl ExecBuilder {
         DraftStep::Data(layout.merge, layout.pieces.iter().map(place).collect())
     }
 
-    fn finish(mut self, watching: &WatchedKeys, atlas: &SlotMap) -> Exec {
+    fn finish(mut self, watching: &WatchedKeys, slot_map: &SlotMap) -> Exec {
         let counts = self.steps.iter().any(|step| matches!(step, DraftStep::KeyCount { .. }));
         let mut before = BTreeMap::new();
         if self.gathers {
-            self.parts = self.gathered(atlas);
+            self.parts = self.gathered(slot_map);
         } else if counts {
             for (id, mut batch) in std::mem::take(&mut self.touched.before) {
-                let share = self.parts.entry(id).or_default();
+                let txn_part = self.parts.entry(id).or_default();
                 before.insert(id, batch.len() as u32);
-                share.batch.iter().for_each(|op| batch.push_op(&op));
-                share.batch = batch;
+                txn_part.batch.iter().for_each(|op| batch.push_op(&op));
+                txn_part.batch = batch;
             }
         }
         for (id, watched) in watching.watched() {
@@ -628,15 +627,15 @@ impl ExecBuilder {
                 Step::Deferred(spec, argv_buf)
             }
             DraftStep::KeyCount { table, base, plus, minus, .. } => {
-                let asked = |asked: ExistsCheck| match asked.before {
-                    true => first((asked.partition, asked.place)),
-                    false => piece((asked.partition, asked.place)),
+                let check = |check: ExistsCheck| match check.before {
+                    true => first((check.partition, check.place)),
+                    false => piece((check.partition, check.place)),
                 };
                 Step::KeyCount(KeyCount {
                     table,
                     base: base.map(|counts| counts.into_iter().map(piece).collect()),
                     plus: plus.into_iter().map(piece).collect(),
-                    minus: minus.into_iter().map(asked).collect(),
+                    minus: minus.into_iter().map(check).collect(),
                 })
             }
         };
@@ -655,9 +654,9 @@ impl ExecBuilder {
 
 /// Returns write lock requests for the same key name in every table that shares its table's
 /// partitions.
-fn in_all_tables(claim: &LockRequest, atlas: &SlotMap) -> Vec<LockRequest> {
+fn in_all_tables(claim: &LockRequest, slot_map: &SlotMap) -> Vec<LockRequest> {
     let LockKey::Key(own, key) = &claim.key else { return Vec::new() };
-    let tables = TableIndex::all().filter(|table| atlas.share_partitions(*own, *table));
+    let tables = TableIndex::all().filter(|table| slot_map.share_partitions(*own, *table));
     let claim =
         |table| LockRequest { key: LockKey::Key(table, key.clone()), access: Access::Write };
     tables.map(claim).collect()
@@ -673,15 +672,15 @@ fn exists(table: TableIndex, key: &[u8], place: &RoutingContext<'_>) -> OpHead {
 impl KeyCountTracker {
     /// Records that a key may be written. The first write also adds an `EXISTS` check that runs
     /// before all commands.
-    fn touch(&mut self, asks: OpHead, key: &[u8]) {
+    fn touch(&mut self, head: OpHead, key: &[u8]) {
         let KeyCountTracker { keys, before, since, .. } = self;
-        let (table, partition) = (asks.table, asks.partition);
+        let (table, partition) = (head.table, head.partition);
         if !since.entry(table).or_default().insert(key.to_vec()) {
             return;
         }
         keys.entry((table, key.to_vec())).or_insert_with(|| {
             let batch = before.entry(partition).or_default();
-            batch.push(asks, [key]);
+            batch.push(head, [key]);
             ExistsCheck { before: true, partition, place: batch.len() as u32 - 1, emptied: 0 }
         });
     }

@@ -23,16 +23,16 @@ use quorate_store::waiters::{ALL, WaitTarget, Waiter};
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
     Spec { name: "(empty)", arity: 3, flags: READONLY, keys: KEY, run: data(378, guard, Split::Single),
-        doc: doc("Fails unless a key has nothing for a blocked client.") },
+        doc: doc("Fails if a key has data for a blocked client.") },
     Spec { name: "(wait)", arity: 3, flags: READONLY, keys: KEY, run: data(379, wait, Split::Single),
-        doc: doc("Has a client wait for a key.") },
+        doc: doc("Registers a blocked client on a key.") },
 ];
 
 const fn doc(summary: &'static str) -> Doc {
     Doc {
         group: CommandGroup::Generic,
         since: "7.0.0",
-        complexity: "O(log n)",
+        complexity: "O(log(N))",
         summary,
         syntax: "",
     }
@@ -194,28 +194,28 @@ fn wait(call: &mut Call<'_>) {
     let mut want = call.args.get(1);
     let Some((step, waiter, place)) = read(&mut want) else { return call.reply.error(SYNTAX) };
     let (table, hash, key) = (call.table, call.hash, call.args.get(0));
-    let mut stand = WaitTarget { table, hash, key, want, place };
+    let mut target = WaitTarget { table, hash, key, want, place };
     let now = call.now;
     match step {
         QueueStep::Wait => {
             let after;
             if decode_condition(want) == Some(WaitCondition::Next) {
-                let stream = call.tables.stream(key_of(stand)).unwrap_or_default();
+                let stream = call.tables.stream(key_of(target)).unwrap_or_default();
                 let last = stream.map_or(EntryId::MIN, |stream| stream.log().last_id());
                 after = WaitCondition::After(last).bytes();
-                stand.want = &after;
+                target.want = &after;
             }
             // Wake a first-time waiter at once if the key has the wrong type, so that it gets the
             // error.
-            let is_wrong = place == 0 && try_available(call.tables, stand).is_none();
-            let Some(place) = call.tables.waiters_mut().wait(waiter, stand, now) else {
-                return call.reply.error("ERR too many clients wait");
+            let is_wrong = place == 0 && try_available(call.tables, target).is_none();
+            let Some(place) = call.tables.waiters_mut().wait(waiter, target, now) else {
+                return call.reply.error("ERR too many blocked clients");
             };
             call.tables.serve_waiters(available);
             let status = if call.tables.waiters_mut().take_notification(waiter) || is_wrong {
                 KeyStatus::Woken
-            } else if available(call.tables, stand) > 0 {
-                call.tables.waiters_mut().note_behind(waiter, WaitTarget { place, ..stand });
+            } else if available(call.tables, target) > 0 {
+                call.tables.waiters_mut().note_behind(waiter, WaitTarget { place, ..target });
                 KeyStatus::Behind
             } else if call.tables.has_expired() {
                 KeyStatus::Expired
@@ -225,17 +225,17 @@ fn wait(call: &mut Call<'_>) {
             call.reply.array(3);
             call.reply.int(place.cast_signed());
             call.reply.int(status as i64);
-            call.reply.bulk(stand.want);
+            call.reply.bulk(target.want);
         }
         QueueStep::Take(elements) => {
-            call.tables.waiters_mut().take(waiter, stand, elements, now);
+            call.tables.waiters_mut().take(waiter, target, elements, now);
             // Report whether the stream exists, because a blocked group reader gets a different
             // error if it was deleted.
-            let is_there = matches!(call.tables.stream(key_of(stand)), Ok(Some(_)));
+            let is_there = matches!(call.tables.stream(key_of(target)), Ok(Some(_)));
             call.reply.int(i64::from(is_there));
         }
         QueueStep::Leave => {
-            call.tables.waiters_mut().leave(waiter, stand);
+            call.tables.waiters_mut().leave(waiter, target);
             call.reply.ok();
         }
     }
@@ -270,8 +270,8 @@ pub(crate) fn parse_wait_reply(reply: &[u8]) -> Option<WaitReply> {
 }
 
 /// Returns how many clients with this wait condition the key can serve.
-pub(super) fn available(tables: &mut Tables, stand: WaitTarget<'_>) -> usize {
-    try_available(tables, stand).unwrap_or(0)
+pub(super) fn available(tables: &mut Tables, target: WaitTarget<'_>) -> usize {
+    try_available(tables, target).unwrap_or(0)
 }
 
 /// The maximum number of undelivered entries counted for a consumer group. Each entry may wake one
@@ -280,9 +280,9 @@ const ENTRIES_COUNTED_MAX: usize = 64;
 
 /// Like [`available`], but returns `None` if the condition can never be met, for example because
 /// the key has the wrong type.
-fn try_available(tables: &mut Tables, stand: WaitTarget<'_>) -> Option<usize> {
-    let key = key_of(stand);
-    match decode_condition(stand.want)? {
+fn try_available(tables: &mut Tables, target: WaitTarget<'_>) -> Option<usize> {
+    let key = key_of(target);
+    match decode_condition(target.want)? {
         WaitCondition::List => tables.list(key).ok().map(ListRef::len),
         WaitCondition::SortedSet => tables.sorted_set(key).ok().map(|set| set.len()),
         WaitCondition::Next => None,
@@ -301,6 +301,6 @@ fn try_available(tables: &mut Tables, stand: WaitTarget<'_>) -> Option<usize> {
     }
 }
 
-fn key_of(stand: WaitTarget<'_>) -> KeyRef<'_> {
-    KeyRef { table: stand.table, hash: stand.hash, name: stand.key }
+fn key_of(target: WaitTarget<'_>) -> KeyRef<'_> {
+    KeyRef { table: target.table, hash: target.hash, name: target.key }
 }

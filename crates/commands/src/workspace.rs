@@ -37,7 +37,7 @@ const RETAINED_KEYS_MAX: usize = 256;
 const RETAINED_BYTES_MAX: usize = 1 << 20;
 
 const EVENTUAL: &str =
-    "ERR scripts cannot be had of tables of mode eventual: no moment is the same for all copies";
+    "ERR scripts are not supported on eventual tables: replicas share no common point in time";
 
 /// The reason why a script run must abort.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -228,14 +228,14 @@ impl Workspace {
         spec: &Spec,
         op: &Op<'_>,
         stamp: Millis,
-        room: usize,
+        budget: usize,
         reply: &mut Vec<u8>,
     ) -> Result<bool, AbortReason> {
         let (access, begun) = (spec.access(), reply.len());
         if access == Access::Write && spec.flags & GROWS_VALUES != 0 {
             let held = self.scratch.value_bytes(op.head.table, op.head.hash, op.args.get(0));
             let growth = Redis::growth(op, &mut || held);
-            if growth > room.saturating_sub(self.grown) && self.kind == Some(GROWING_EFFECT) {
+            if growth > budget.saturating_sub(self.grown) && self.kind == Some(GROWING_EFFECT) {
                 Redis::refuse(&Refusal::OutOfMemory, reply);
                 return Ok(false);
             }

@@ -48,11 +48,11 @@ impl WrittenTables {
 
     /// Returns the guarantee that all writes since the previous call meet. Without such writes, it
     /// repeats the previous result. Without any writes, it describes the `selected` table.
-    pub(super) fn guarantee(&mut self, selected: TableIndex, facts: &NodeStats) -> WriteGuarantee {
+    pub(super) fn guarantee(&mut self, selected: TableIndex, stats: &NodeStats) -> WriteGuarantee {
         if !self.recent.is_empty() {
             self.reported = std::mem::take(&mut self.recent);
         }
-        let of = |table: TableIndex| facts.guarantees[table.index()];
+        let of = |table: TableIndex| stats.guarantees[table.index()];
         let weakest = self.reported.iter().map(of).reduce(|a, b| WriteGuarantee {
             followers: a.followers.min(b.followers),
             is_logged: a.is_logged && b.is_logged,

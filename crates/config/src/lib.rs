@@ -108,7 +108,7 @@ pub struct Config {
     /// The address that listeners bind to. Defaults to the node's host.
     pub bind: Option<String>,
     /// The number of worker threads that serve keys on each node.
-    pub arbiters: usize,
+    pub threads: usize,
     /// The limits on resources that clients can consume.
     pub limits: Limits,
     /// The authentication and TLS settings.
@@ -184,8 +184,8 @@ impl Config {
     /// Reads and validates a configuration file.
     pub fn load(path: &Path) -> Result<Config> {
         let bytes = read_bounded(path, "cluster.yaml")?;
-        let text =
-            String::from_utf8(bytes).map_err(|_| unreadable(path, "it is not text in UTF-8"))?;
+        let text = String::from_utf8(bytes)
+            .map_err(|_| unreadable(path, "the file is not valid UTF-8"))?;
         let config = Config::parse(&path.display().to_string(), &text)?;
         // Store the absolute path, because that is the form that Redis reports.
         let file = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
@@ -204,14 +204,14 @@ impl Config {
     pub fn local(nodes: u16, base: u16) -> Result<Config> {
         if nodes == 0 || usize::from(nodes) > NODES_MAX {
             return Err(Error::Arguments(format!(
-                "--nodes {nodes} is out of range; it may be 1 to {NODES_MAX}"
+                "--nodes {nodes} is out of range; expected 1 to {NODES_MAX}"
             )));
         }
         let highest = u32::from(base) + 200 + u32::from(nodes);
         if highest > u32::from(u16::MAX) {
             return Err(Error::Arguments(format!(
-                "--port {base} is too high: {nodes} nodes use ports up to {highest}; it may be up \
-                 to {}",
+                "--port {base} is too high: {nodes} nodes use ports up to {highest}; the maximum \
+                 is {}",
                 u16::MAX - 200 - nodes
             )));
         }
@@ -234,7 +234,7 @@ impl Config {
             data: PathBuf::from(DATA),
             replication: Replication::default(),
             bind: None,
-            arbiters: 1,
+            threads: 1,
             limits: Limits::default(),
             security: Security::default(),
             log_level: LevelFilter::Info,
@@ -369,13 +369,13 @@ impl Config {
     ///
     /// The text is part of the on-disk format, so it is spelled out here.
     pub fn layout(&self) -> Vec<(&'static str, String)> {
-        let kept = |class: &Class| class.durability != Durability::None;
-        if !self.classes().iter().any(kept) {
+        let is_durable = |class: &Class| class.durability != Durability::None;
+        if !self.classes().iter().any(is_durable) {
             return Vec::new();
         }
         let nodes = self.nodes.iter().map(|node| node.id.to_string());
         let classes = self.classes().iter().map(|class| {
-            let place = if kept(class) { "disk" } else { "memory" };
+            let place = if is_durable(class) { "disk" } else { "memory" };
             format!("{},{},{place}", class.mode.name(), class.replicas)
         });
         // Tables that merge concurrent writes store values in a different format.
@@ -408,7 +408,7 @@ fn read_bounded(path: &Path, kind: &str) -> Result<Vec<u8>> {
         .map_err(|cause| unreadable(path, cause))?;
     if read as u64 > FILE_BYTES_MAX {
         let kilobytes = FILE_BYTES_MAX >> 10;
-        return Err(unreadable(path, format!("it has more than {kilobytes} KiB, no {kind} has")));
+        return Err(unreadable(path, format!("the {kind} is larger than {kilobytes} KiB")));
     }
     Ok(bytes)
 }
@@ -449,10 +449,10 @@ fn default_worker_threads() -> usize {
     (cores - 1).clamp(1, WORKER_THREADS_MAX)
 }
 
-const _: () = assert!(TABLES == 16, "messages say that tables are 0 to 15");
+const _: () = assert!(TABLES == 16, "error messages assume tables 0 to 15");
 const _: () = assert!(
     CLASSES_MAX * (PARTITIONS_MAX as usize) <= u16::MAX as usize,
-    "the partitions of all classes have a number each"
+    "partition ids of all classes must fit in a u16"
 );
 
 #[cfg(test)]

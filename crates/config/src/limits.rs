@@ -43,7 +43,7 @@ pub struct Limits {
     /// backup's point in time. Default: 1 GiB.
     pub backup: usize,
     /// The maximum time that a client may leave its replies unread. Default: 300 s.
-    pub unread: Duration,
+    pub output_timeout: Duration,
     /// The maximum time that a request waits for keys locked by a transaction. Default: 5 s.
     pub lock_wait: Duration,
     /// The maximum time that a request waits for a partition to have a leader. With 0, the request
@@ -75,7 +75,7 @@ impl Default for Limits {
             peer_queue: 1 << 30,
             backup: 1 << 30,
             idle: Duration::ZERO,
-            unread: Duration::from_secs(300),
+            output_timeout: Duration::from_secs(300),
             lock_wait: Duration::from_secs(5),
             failover_wait: Duration::from_secs(5),
             script_memory: 256 << 20,

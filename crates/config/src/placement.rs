@@ -125,11 +125,15 @@ impl Config {
     /// It is the first partition of the first class that ranks highest by being strong, then having
     /// a log, then replica count. None of these can change while data exists.
     pub fn catalog(&self) -> PartitionId {
-        let strength = |id: &PartitionId| {
+        let durability_rank = |id: &PartitionId| {
             let class = self.class_of(*id);
             (!class.is_eventual(), class.durability != Durability::None, class.replicas)
         };
-        (0..self.groups()).rev().map(PartitionId).max_by_key(strength).unwrap_or(PartitionId(0))
+        (0..self.groups())
+            .rev()
+            .map(PartitionId)
+            .max_by_key(durability_rank)
+            .unwrap_or(PartitionId(0))
     }
 
     /// Returns the other replicas of an eventual table's partition. Empty for a strong partition.

@@ -22,7 +22,7 @@ const LEVELS: [(&str, LevelFilter); 6] = [
     ("trace", LevelFilter::Trace),
 ];
 
-/// The upper bound for the `idle` and `unread` timeouts: 24 days, in seconds.
+/// The upper bound for the `idle` and `output_timeout` timeouts: 24 days, in seconds.
 const TIMEOUT_SECONDS_MAX: u64 = 24 * 86_400;
 
 /// The maximum length of a cluster or table name.
@@ -43,7 +43,7 @@ pub(super) fn config(text: &str) -> Result<Config, YamlError> {
             "http_table",
             "replication",
             "limits",
-            "arbiters",
+            "threads",
             "bind",
             "log",
             "users",
@@ -84,7 +84,7 @@ pub(super) fn config(text: &str) -> Result<Config, YamlError> {
         Some(field) => limits(field)?,
         None => Limits::default(),
     };
-    let arbiters = match root.get("arbiters") {
+    let threads = match root.get("threads") {
         Some(field) => field.number(1..=WORKER_THREADS_MAX)?,
         None => super::default_worker_threads(),
     };
@@ -93,7 +93,8 @@ pub(super) fn config(text: &str) -> Result<Config, YamlError> {
             let bind = field.text()?;
             if bind.parse::<IpAddr>().is_err() {
                 return Err(field.error(format!(
-                    "{bind:?} is no address; write one of this machine's, or 0.0.0.0 for all"
+                    "invalid address {bind:?}; use a local IP address, or 0.0.0.0 for all \
+                     interfaces"
                 )));
             }
             Some(bind.to_owned())
@@ -109,11 +110,11 @@ pub(super) fn config(text: &str) -> Result<Config, YamlError> {
     };
     let security = super::security::security(&root, &nodes)?;
     let classes = Classes::of(&tables);
-    let most = u16::MAX / classes.count() as u16;
-    if let Some(field) = root.get("partitions").filter(|_| partitions > most) {
+    let max_partitions = u16::MAX / classes.count() as u16;
+    if let Some(field) = root.get("partitions").filter(|_| partitions > max_partitions) {
         return Err(field.error(format!(
-            "the tables are kept in {} ways, where an eventual one counts one more than its copies: there may be {most} \
-             partitions at most",
+            "too many for {} storage classes (an eventual class counts as its replicas plus \
+             one); the maximum is {max_partitions}",
             classes.count()
         )));
     }
@@ -127,7 +128,7 @@ pub(super) fn config(text: &str) -> Result<Config, YamlError> {
         data,
         replication,
         bind,
-        arbiters,
+        threads,
         limits,
         security,
         log_level,
@@ -142,10 +143,9 @@ fn nodes(list: &Field<'_>) -> Result<Vec<Node>, YamlError> {
         return Err(list.error("is empty; list at least one node"));
     }
     if entries.len() > NODES_MAX {
-        return Err(list.error(format!(
-            "{} nodes are too many; there may be 1 to {NODES_MAX}",
-            entries.len()
-        )));
+        return Err(
+            list.error(format!("{} nodes are too many; the maximum is {NODES_MAX}", entries.len()))
+        );
     }
     let mut nodes: Vec<Node> = Vec::with_capacity(entries.len());
     for entry in entries {
@@ -159,12 +159,12 @@ fn nodes(list: &Field<'_>) -> Result<Vec<Node>, YamlError> {
 
 /// Reads one node. `earlier` holds the nodes listed before it, to detect duplicate IDs and ports.
 fn node(section: &Section<'_>, earlier: &[Node]) -> Result<Node, YamlError> {
-    let field = section.require("id", "give the node a number of its own, from 1")?;
+    let field = section.require("id", "set a unique node id, starting at 1")?;
     let id = NodeId(field.number(1..=u16::MAX)?);
     if earlier.iter().any(|node| node.id == id) {
-        return Err(field.error(format!("id {id} is already used; give each node its own")));
+        return Err(field.error(format!("id {id} is already used; node ids must be unique")));
     }
-    let host = host(&section.require("host", "write the name or address others reach it at")?)?;
+    let host = host(&section.require("host", "set the node's host name or IP address")?)?;
     let mut ports = Vec::new();
     let mut port = |field: Field<'_>| {
         let port = field.number(1..=u16::MAX)?;
@@ -175,19 +175,19 @@ fn node(section: &Section<'_>, earlier: &[Node]) -> Result<Node, YamlError> {
         let mut used = here.flat_map(|node| all(node).map(|port| (node.id, port)));
         if let Some((user, _)) = used.find(|(_, used)| *used == port) {
             return Err(field.error(format!(
-                "port {port} is already used by node {user}; give each node ports of its own"
+                "port {port} is already used by node {user}; nodes on one host need different \
+                 ports"
             )));
         }
         if ports.contains(&port) {
             return Err(field.error(format!(
-                "port {port} is already used by node {id}; give each service a port of its own"
+                "port {port} is already used by node {id}; each service needs a different port"
             )));
         }
         ports.push(port);
         Ok(port)
     };
-    let mut needed =
-        |service: Service| port(section.require(service.name(), "write the port it listens on")?);
+    let mut needed = |service: Service| port(section.require(service.name(), "set a port number")?);
     let (client, peer, http) =
         (needed(Service::Client)?, needed(Service::Peer)?, needed(Service::Http)?);
     let tls_client = section.get("tls_client").map(port).transpose()?;
@@ -200,8 +200,8 @@ fn host(field: &Field<'_>) -> Result<String, YamlError> {
     if let Ok(address) = host.parse::<IpAddr>() {
         if address.is_unspecified() || address.is_multicast() {
             return Err(field.error(format!(
-                "{host} cannot be connected to; write the name or address others reach the node \
-                 at (and `bind: {host}` to listen on all addresses)"
+                "{host} is not a reachable address; set the node's host name or IP address (and \
+                 `bind: {host}` to listen on all addresses)"
             )));
         }
         return Ok(host.to_owned());
@@ -213,7 +213,7 @@ fn host(field: &Field<'_>) -> Result<String, YamlError> {
     // Do not accept a malformed IP address, such as 127.0.0.256, as a host name.
     let numeric = host.bytes().all(|b| b.is_ascii_digit() || b == b'.');
     if host.len() > 253 || numeric || !host.split('.').all(label) {
-        return Err(field.error(format!("{host:?} is neither a host name nor an address")));
+        return Err(field.error(format!("{host:?} is not a valid host name or IP address")));
     }
     Ok(host.to_ascii_lowercase())
 }
@@ -222,12 +222,18 @@ fn host(field: &Field<'_>) -> Result<String, YamlError> {
 fn data(field: &Field<'_>) -> Result<PathBuf, YamlError> {
     let path = field.text()?;
     if path.is_empty() || path.contains('\0') {
-        return Err(field.error(format!("{path:?} is no path; name a folder, such as {DATA}")));
+        return Err(field.error(format!(
+            "{path:?} is not a valid path; set a directory, such as \
+                     {DATA}"
+        )));
     }
     // A shell would expand `~` to the home directory, but here it would create a directory named
     // `~`.
     if path.starts_with('~') {
-        return Err(field.error(format!("{path:?} is taken as it is; write the whole path")));
+        return Err(field.error(format!(
+            "{path:?} starts with ~, which is not expanded; use an \
+                     absolute path"
+        )));
     }
     Ok(PathBuf::from(path))
 }
@@ -246,9 +252,9 @@ fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<
             "read",
             "write",
         ])?;
-        let field = section.require("index", "say which of the tables 0 to 15 it is")?;
+        let field = section.require("index", "set a table number from 0 to 15")?;
         let number = field.number(0..=TABLES as u8 - 1)?;
-        let index = TableIndex::new(number).ok_or_else(|| field.error("there is no such table"))?;
+        let index = TableIndex::new(number).ok_or_else(|| field.error("no such table"))?;
         if listed.contains(&index) {
             return Err(field.error(format!("table {index} is already listed; list each once")));
         }
@@ -259,7 +265,8 @@ fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<
                 let same = |table: &&Table| table.name.as_ref() == Some(&name);
                 if let Some(Table { index, .. }) = tables.iter().find(same) {
                     return Err(field.error(format!(
-                        "the name \"{name}\" is already used by table {index}; give each its own"
+                        "the name \"{name}\" is already used by table {index}; table names must \
+                     be unique"
                     )));
                 }
                 Some(name)
@@ -270,14 +277,14 @@ fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<
         let conflict = match section.get("conflict") {
             None => Conflict::Siblings,
             Some(field) if !class.is_eventual() => {
-                return Err(field.error("only eventual tables have it; set mode: eventual"));
+                return Err(field.error("applies only to eventual tables; set mode: eventual"));
             }
             Some(field) => field.word(&Conflict::ALL.map(|rule| (rule.name(), rule)))?,
         };
         let copies = |name| match section.get(name) {
             None => Ok(1),
             Some(field) if !class.is_eventual() => {
-                Err(field.error("only eventual tables have it; set mode: eventual"))
+                Err(field.error("applies only to eventual tables; set mode: eventual"))
             }
             Some(field) => field.number(1..=class.replicas),
         };
@@ -291,12 +298,12 @@ fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<
 fn table_reference(field: &Field<'_>, tables: &[Table]) -> Result<TableIndex, YamlError> {
     let Ok(name) = field.text() else {
         let number = field.number(0..=TABLES as u8 - 1)?;
-        return TableIndex::new(number).ok_or_else(|| field.error("there is no such table"));
+        return TableIndex::new(number).ok_or_else(|| field.error("no such table"));
     };
     let named = tables.iter().find(|table| table.name.as_deref() == Some(name));
     named.map(|table| table.index).ok_or_else(|| {
         field.error(format!(
-            "no table has the name {name:?}; write one that `tables` gives, or a number from 0 to 15"
+            "no table has the name {name:?}; use a name from `tables`, or a number from 0 to 15"
         ))
     })
 }
@@ -370,13 +377,13 @@ fn replication(field: Field<'_>) -> Result<Replication, YamlError> {
     }
     // The log is compacted in whole segments. With less than one segment between `retain` and
     // `snapshot_after`, a snapshot could free nothing, and the next one would be due immediately.
-    let least = replication.retain + replication.segment;
+    let minimum = replication.retain + replication.segment;
     if let Some(field) = snapshot_after.or(retain).or(segment)
-        && replication.snapshot_after < least
+        && replication.snapshot_after < minimum
     {
         return Err(field.error(format!(
-            "snapshots after {} bytes of log cannot be, with {} retained and segments of {}; make \
-             snapshot_after {least} bytes or more",
+            "snapshot_after ({}) is less than retain ({}) plus segment ({}); set it to at least \
+             {minimum} bytes",
             replication.snapshot_after, replication.retain, replication.segment
         )));
     }
@@ -398,7 +405,7 @@ fn limits(field: Field<'_>) -> Result<Limits, YamlError> {
         "peer_queue",
         "backup",
         "idle",
-        "unread",
+        "output_timeout",
         "lock_wait",
         "failover_wait",
         "script_memory",
@@ -437,8 +444,8 @@ fn limits(field: Field<'_>) -> Result<Limits, YamlError> {
     if let Some(field) = section.get("idle") {
         limits.idle = field.duration(Duration::ZERO..=Duration::from_secs(TIMEOUT_SECONDS_MAX))?;
     }
-    if let Some(field) = section.get("unread") {
-        limits.unread =
+    if let Some(field) = section.get("output_timeout") {
+        limits.output_timeout =
             field.duration(Duration::from_millis(1)..=Duration::from_secs(TIMEOUT_SECONDS_MAX))?;
     }
     if let Some(field) = section.get("connections") {
@@ -447,19 +454,19 @@ fn limits(field: Field<'_>) -> Result<Limits, YamlError> {
     // The queue must hold concurrent requests from several clients, and far more than the
     // unacknowledged entries in flight to followers. Otherwise a healthy peer could be mistaken for
     // a hung one.
-    let least = (4 * limits.value).max(2 * limits.transaction);
+    let minimum = (4 * limits.value).max(2 * limits.transaction);
     match section.get("peer_queue") {
         Some(field) => {
             limits.peer_queue = field.bytes(16 << 20..=1 << 40)?;
-            if limits.peer_queue < least {
+            if limits.peer_queue < minimum {
                 return Err(field.error(format!(
-                    "{} bytes are too few with limits.value at {} and limits.transaction at {}; \
-                     make it {least} bytes or more, four values and two transactions",
+                    "{} bytes is less than 4 times limits.value ({}) or twice limits.transaction \
+                     ({}); set it to at least {minimum} bytes",
                     limits.peer_queue, limits.value, limits.transaction
                 )));
             }
         }
-        None => limits.peer_queue = limits.peer_queue.max(least),
+        None => limits.peer_queue = limits.peer_queue.max(minimum),
     }
     if let Some(field) = section.get("backup") {
         // The minimum leaves ample space for the backup chunks of all partitions.
@@ -491,8 +498,8 @@ fn name(field: &Field<'_>) -> Result<String, YamlError> {
     let good = name.starts_with(|c: char| c.is_ascii_alphabetic()) && name.bytes().all(rest);
     if !good || name.len() > NAME_MAX {
         return Err(field.error(format!(
-            "{name:?} is no name; begin with a letter and go on with letters, digits, -, _ or ., \
-             {NAME_MAX} at most"
+            "{name:?} is not a valid name; use up to {NAME_MAX} letters, digits, -, _ or ., \
+             starting with a letter"
         )));
     }
     Ok(name.to_owned())

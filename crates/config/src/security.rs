@@ -73,7 +73,7 @@ impl Secret {
         };
         while bytes.pop_if(|last| matches!(last, b'\n' | b'\r')).is_some() {}
         match bytes.is_empty() {
-            true => Err(Error::Config(format!("{self:?} should hold a secret, and holds nothing"))),
+            true => Err(Error::Config(format!("{self:?} is empty; expected a secret"))),
             false => Ok(bytes),
         }
     }
@@ -86,7 +86,8 @@ impl Secret {
     pub fn read_key(&self, field: &str) -> Result<Vec<u8>> {
         Some(self.read()?).filter(|key| key.len() >= KEY_BYTES_MIN).ok_or_else(|| {
             Error::Config(format!(
-                "{field}: {self:?} has fewer than {KEY_BYTES_MIN} bytes; make one with `openssl rand -hex 32`"
+                "{field}: {self:?} has fewer than {KEY_BYTES_MIN} bytes; generate a key with \
+                 `openssl rand -hex 32`"
             ))
         })
     }
@@ -172,9 +173,9 @@ impl Security {
         }
         match users.values().map(|user| user.line().len()).sum::<usize>() {
             ..=USERS_BYTES_MAX => Ok(users),
-            _ => Err(Error::Config(format!(
-                "the rules of all users may have {USERS_BYTES_MAX} bytes"
-            ))),
+            _ => {
+                Err(Error::Config(format!("the rules of all users exceed {USERS_BYTES_MAX} bytes")))
+            }
         }
     }
 
@@ -182,9 +183,7 @@ impl Security {
     pub fn warnings(&self) -> Vec<String> {
         let insecure = "`insecure: true`: any host that reaches an open port can read, write and stop this node";
         let in_clear = self.plaintext_fields.iter().map(|field| {
-            format!(
-                "{field} has a secret in the clear; give it as {{ file: PATH }} or {{ env: NAME }}"
-            )
+            format!("{field} contains a plaintext secret; use {{ file: PATH }} or {{ env: NAME }}")
         });
         self.insecure.then(|| insecure.to_owned()).into_iter().chain(in_clear).collect()
     }
@@ -198,7 +197,7 @@ fn read_acl_file(file: &Path) -> Result<UserMap> {
         let user = match (words.next(), words.next()) {
             (None | Some([b'#', ..]), _) => continue,
             (Some(b"user"), Some(name)) => User::new(name).and_then(|user| user.with(words)),
-            _ => return Err(refused("a line has the form `user NAME RULE ...`")),
+            _ => return Err(refused("expected a line of the form `user NAME RULE ...`")),
         };
         let user = user.map_err(|error| refused(&error.without_secrets()))?;
         if users.insert(user.name().clone(), Arc::new(user)).is_some() {
@@ -230,20 +229,20 @@ impl Config {
         let mut missing = String::new();
         if !needs_certificates && !users.contains_key(DEFAULT) {
             missing +=
-                "\n  requirepass: { file: password.txt }   so that clients log in (or `users`)";
+                "\n  requirepass: { file: password.txt }   authenticates clients (or `users`)";
         } else if !needs_certificates && let Some(user) = users.values().find(is_open) {
             let name = user.name().escape_ascii();
             missing += &format!("\n  a password, or the rule -@admin, for the user {name}");
         }
         if self.nodes.len() > 1 && security.secret.is_none() && !tls.is_some_and(|tls| tls.peers) {
-            missing += "\n  secret: { file: secret.txt }          so that nodes know each other (or `tls`)";
+            missing += "\n  secret: { file: secret.txt }          authenticates peers (or `tls`)";
         }
         if missing.is_empty() || !self.is_exposed(node) {
             return Ok(());
         }
         Err(Error::Config(format!(
-            "node {} would listen on {} and let any host in. Add to {}:{missing}\n\
-             or, if the network itself keeps strangers out:\n  insecure: true",
+            "node {} would listen on {} without authentication. Add to {}:{missing}\n\
+             or, on a trusted network:\n  insecure: true",
             node.id,
             self.bind.as_ref().unwrap_or(&node.host),
             self.file.as_deref().unwrap_or(Path::new("the configuration")).display(),

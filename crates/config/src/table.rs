@@ -149,7 +149,7 @@ impl Class {
         };
         let plural = if nodes == 1 { "" } else { "s" };
         Err(format!(
-            "{replicas} is out of range; in a cluster of {nodes} node{plural} it may be {right}"
+            "{replicas} is out of range; in a cluster of {nodes} node{plural} it must be {right}"
         ))
     }
 
@@ -158,9 +158,11 @@ impl Class {
         // Without a log, a follower that loses acknowledged entries could elect a leader that never
         // had them.
         if self.mode == Mode::Strong && self.replicas > 1 && self.durability == Durability::None {
-            return Err("durability none keeps no log, and acknowledged writes of replicated \
-                        tables need one; use sync or interval, or 1 replica"
-                .to_owned());
+            return Err(
+                "replicated strong tables need a log, which durability none disables; use \
+                     sync or interval, or 1 replica"
+                    .to_owned(),
+            );
         }
         Ok(self)
     }

@@ -26,8 +26,8 @@ fn commented_sample_settings_equal_the_defaults() {
         line.contains(':') && !name.is_empty() && !name.contains(' ')
     };
     // The security settings are examples, not defaults.
-    let (head, rest) = text.split_once("# Who may come in").expect("a section");
-    let (security, tail) = rest.split_once("\n\n").expect("its end");
+    let (head, rest) = text.split_once("# Authentication").expect("a section");
+    let (security, tail) = rest.split_once("\n\n").expect("the end of the section");
     let examples = security.lines().filter_map(|line| line.strip_prefix("# "));
     let examples = examples.filter(|line| setting(line) || line.starts_with("  "));
     let examples: Vec<_> =
@@ -38,7 +38,7 @@ fn commented_sample_settings_equal_the_defaults() {
         .concat()
         .lines()
         .filter(|line| *line != "# tables:")
-        .filter(|line| !line.starts_with("# bind") && !line.starts_with("# arbiters"))
+        .filter(|line| !line.starts_with("# bind") && !line.starts_with("# threads"))
         .map(|line| match line.strip_prefix("# ") {
             Some(rest) if setting(rest) => format!("{rest}\n"),
             _ => format!("{line}\n"),
@@ -58,11 +58,11 @@ fn local_cluster_derives_ports_from_the_base() {
     assert_eq!((node.client, node.peer, node.http), (7002, 7102, 7202));
     assert!(config.node(NodeId(4)).is_none());
     let refused = |nodes, base| Config::local(nodes, base).expect_err("refused").to_string();
-    assert_eq!(refused(0, 7000), "--nodes 0 is out of range; it may be 1 to 64");
-    assert_eq!(refused(65, 7000), "--nodes 65 is out of range; it may be 1 to 64");
+    assert_eq!(refused(0, 7000), "--nodes 0 is out of range; expected 1 to 64");
+    assert_eq!(refused(65, 7000), "--nodes 65 is out of range; expected 1 to 64");
     assert_eq!(
         refused(3, 65333),
-        "--port 65333 is too high: 3 nodes use ports up to 65536; it may be up to 65332"
+        "--port 65333 is too high: 3 nodes use ports up to 65536; the maximum is 65332"
     );
     assert!(Config::local(3, 65332).is_ok());
 }
@@ -81,17 +81,17 @@ fn a_local_cluster_has_the_class_it_is_given() {
     let problem = |nodes, replicas, durability| class(nodes, replicas, durability).unwrap_err();
     assert_eq!(
         problem(3, Some(5), None),
-        "--replicas: 5 is out of range; in a cluster of 3 nodes it may be 1 or 3"
+        "--replicas: 5 is out of range; in a cluster of 3 nodes it must be 1 or 3"
     );
     assert_eq!(
         problem(3, None, Some(Durability::None)),
-        "--durability: durability none keeps no log, and acknowledged writes of replicated tables \
-         need one; use sync or interval, or 1 replica"
+        "--durability: replicated strong tables need a log, which durability none disables; use \
+         sync or interval, or 1 replica"
     );
 }
 
 #[test]
-fn classes_are_ordered_by_strength() {
+fn classes_are_ordered_by_durability() {
     assert!(Durability::None < Durability::Interval && Durability::Interval < Durability::Sync);
     let class = |replicas, durability| Class { mode: Mode::Strong, replicas, durability };
     assert!(class(1, Durability::None) < class(1, Durability::Sync));
@@ -107,7 +107,7 @@ fn digest_covers_only_shared_settings() {
 
     let same = Config {
         bind: Some("0.0.0.0".to_owned()),
-        arbiters: 9,
+        threads: 9,
         limits: Limits { key: 1, ..Limits::default() },
         log_level: LevelFilter::Trace,
         data: "elsewhere".into(),
@@ -116,7 +116,7 @@ fn digest_covers_only_shared_settings() {
     };
     assert_eq!(same.digest("1 2 3"), digest);
 
-    assert_ne!(local(3).digest("1 2 1"), digest, "placed in another way");
+    assert_ne!(local(3).digest("1 2 1"), digest, "different placement");
     assert_ne!(local(2).digest("1 2 3"), digest);
     assert_ne!(Config { partitions: 13, ..local(3) }.digest("1 2 3"), digest);
     for change in [
@@ -167,15 +167,15 @@ fn layout_covers_only_data_placement() {
     moved.data = "elsewhere".into();
     assert_eq!(moved.layout(), layout);
     let weaker = local(3).with_class(None, Some(Durability::Interval)).expect("valid");
-    assert_eq!(weaker.layout(), layout, "the same partitions at the same places");
+    assert_eq!(weaker.layout(), layout, "same partitions and placement");
 
     assert_ne!(local(5).layout(), layout);
     assert_ne!(Config { partitions: 13, ..local(3) }.layout(), layout);
     let cache = local(3).with_class(Some(1), Some(Durability::None)).expect("valid");
-    assert_eq!(cache.layout(), [], "nothing lies anywhere");
+    assert_eq!(cache.layout(), [], "nothing is stored on disk");
     assert_ne!(local(3).with_class(Some(1), None).expect("valid").layout(), layout);
     let interval = Class { durability: Durability::Interval, ..local(3).classes()[0] };
-    assert_ne!(with_table(3, interval).layout(), layout, "table 3 has partitions of its own");
+    assert_ne!(with_table(3, interval).layout(), layout, "table 3 has separate partitions");
     assert_ne!(with_table(3, interval).layout(), with_table(4, interval).layout());
 }
 

@@ -81,7 +81,7 @@ impl Tree {
             Value::Fraction(value) => value.to_string(),
             Value::Text(value) => format!("{value:?}"),
             Value::List(_) => "a list".to_owned(),
-            Value::Map(_) => "a group of fields".to_owned(),
+            Value::Map(_) => "a mapping".to_owned(),
         }
     }
 }
@@ -159,6 +159,14 @@ impl<'de> Visitor<'de> for AnyValue {
     }
 }
 
+/// Former field names that are still accepted, as `(old, new)`.
+const ALIASES: [(&str, &str); 2] = [("arbiters", "threads"), ("unread", "output_timeout")];
+
+/// Returns the current name of a field that may be written under a former name.
+fn current_name(key: &str) -> &str {
+    ALIASES.iter().find(|(old, _)| *old == key).map_or(key, |(_, new)| new)
+}
+
 /// A YAML mapping that contains only known field names.
 pub(super) struct Section<'a> {
     path: String,
@@ -175,16 +183,16 @@ impl<'a> Section<'a> {
 
     /// Returns the named field. A field with a null value counts as absent.
     pub(super) fn get(&self, name: &str) -> Option<Field<'a>> {
-        let (_, tree) = self.fields.iter().find(|(key, _)| key.value == name)?;
+        let (key, tree) = self.fields.iter().find(|(key, _)| current_name(&key.value) == name)?;
         if matches!(tree.value, Value::Null) {
             return None;
         }
-        Some(Field { path: join(&self.path, name), tree, is_secret: self.is_secret })
+        Some(Field { path: join(&self.path, &key.value), tree, is_secret: self.is_secret })
     }
 
     /// Returns whether the field is present, even with a null value.
     pub(super) fn contains(&self, name: &str) -> bool {
-        self.fields.iter().any(|(key, _)| key.value == name)
+        self.fields.iter().any(|(key, _)| current_name(&key.value) == name)
     }
 
     /// Returns a required field. If it is missing, the error includes `hint` as a hint.
@@ -223,11 +231,11 @@ impl<'a> Field<'a> {
     }
 
     fn found(&self) -> String {
-        if self.is_secret { "something else".to_owned() } else { self.tree.kind() }
+        if self.is_secret { "another value (hidden)".to_owned() } else { self.tree.kind() }
     }
 
-    fn expected(&self, what: &str) -> YamlError {
-        self.error(format!("expected {what}, found {}", self.found()))
+    fn expected(&self, description: &str) -> YamlError {
+        self.error(format!("expected {description}, found {}", self.found()))
     }
 
     /// Reads the value as a mapping, rejecting any field not in `known`.
@@ -236,17 +244,21 @@ impl<'a> Field<'a> {
             return Err(self.expected("fields of the form `name: value`"));
         };
         for (key, _) in fields {
-            if known.contains(&key.value.as_str()) {
+            let name = current_name(&key.value);
+            let problem = if !known.contains(&name) {
+                match nearest(&key.value, known) {
+                    Some(name) => format!("unknown field; did you mean \"{name}\"?"),
+                    None => format!("unknown field; expected one of: {}", known.join(", ")),
+                }
+            } else if name != key.value && fields.iter().any(|(other, _)| other.value == name) {
+                format!("is the former name of \"{name}\", which is also set; remove one of them")
+            } else {
                 continue;
-            }
-            let hint = match nearest(&key.value, known) {
-                Some(name) => format!("did you mean \"{name}\"?"),
-                None => format!("known here: {}", known.join(", ")),
             };
             return Err(YamlError {
                 place: YamlLocation::of(key.referenced),
                 path: if self.is_secret { self.path } else { join(&self.path, &key.value) },
-                problem: format!("unknown field; {hint}"),
+                problem,
             });
         }
         Ok(Section { path: self.path, place: self.tree.place, fields, is_secret: self.is_secret })
@@ -269,10 +281,9 @@ impl<'a> Field<'a> {
     pub(super) fn text(&self) -> Result<&'a str, YamlError> {
         match &self.tree.value {
             Value::Text(text) => Ok(text),
-            Value::Bool(_) | Value::Number(_) | Value::Fraction(_) => Err(self.error(format!(
-                "expected text, found {}; quote it if that is meant",
-                self.found()
-            ))),
+            Value::Bool(_) | Value::Number(_) | Value::Fraction(_) => {
+                Err(self.error(format!("expected text, found {}; put it in quotes", self.found())))
+            }
             _ => Err(self.expected("text")),
         }
     }
@@ -310,7 +321,7 @@ impl<'a> Field<'a> {
         match T::try_from(number) {
             Ok(number) if range.contains(&number) => Ok(number),
             _ => Err(self.error(format!(
-                "{number} is out of range; it may be {} to {}",
+                "{number} is out of range; expected {} to {}",
                 range.start(),
                 range.end()
             ))),
@@ -328,7 +339,7 @@ impl<'a> Field<'a> {
         match T::try_from(bytes) {
             Ok(bytes) if range.contains(&bytes) => Ok(bytes),
             _ => Err(self.error(format!(
-                "{bytes} bytes are out of range; it may be {} to {} bytes",
+                "{bytes} bytes is out of range; expected {} to {} bytes",
                 range.start(),
                 range.end()
             ))),
@@ -342,7 +353,7 @@ impl<'a> Field<'a> {
         let duration = Duration::from_millis(ms);
         if !range.contains(&duration) {
             return Err(self.error(format!(
-                "{ms} ms is out of range; it may be {} to {} ms",
+                "{ms} ms is out of range; expected {} to {} ms",
                 range.start().as_millis(),
                 range.end().as_millis()
             )));
@@ -351,7 +362,7 @@ impl<'a> Field<'a> {
     }
 
     /// Reads an integer with an optional unit suffix. A bare integer is in the first of `units`.
-    fn quantity(&self, units: &[(&str, u64)], what: &str) -> Result<u64, YamlError> {
+    fn quantity(&self, units: &[(&str, u64)], description: &str) -> Result<u64, YamlError> {
         let found = match &self.tree.value {
             Value::Number(number) => u64::try_from(*number).ok(),
             Value::Text(text) => {
@@ -362,7 +373,7 @@ impl<'a> Field<'a> {
             }
             _ => None,
         };
-        found.ok_or_else(|| self.expected(what))
+        found.ok_or_else(|| self.expected(description))
     }
 }
 
@@ -375,8 +386,8 @@ fn join(path: &str, name: &str) -> String {
 
 /// Returns the known name closest to a mistyped one, if any is close enough to suggest.
 fn nearest<'k>(name: &str, known: &[&'k str]) -> Option<&'k str> {
-    let (far, best) = known.iter().map(|known| (distance(name, known), *known)).min()?;
-    (far <= 1 + best.len() / 4).then_some(best)
+    let (edits, best) = known.iter().map(|known| (distance(name, known), *known)).min()?;
+    (edits <= 1 + best.len() / 4).then_some(best)
 }
 
 /// Returns the edit distance between two names (Levenshtein, 1966).

@@ -109,7 +109,9 @@ impl Group {
         for (expected, (index, payload)) in (fetch.low..fetch.high).zip(entries) {
             let (entry, before) = read_entry(*index, payload)?;
             if *index != expected || append.entries.last().is_some_and(|last| last.term != before) {
-                return Err(format!("entry {index} on disk does not follow the one before it"));
+                return Err(format!(
+                    "entry {index} on disk is not contiguous with the previous entry"
+                ));
             }
             if append.entries.is_empty() {
                 append.log_term = before;

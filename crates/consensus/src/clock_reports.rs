@@ -69,7 +69,7 @@ impl ClockReports {
     /// Returns the `context` for an acknowledgement sent to `to` at `mono`: a reply if `to` has a
     /// pending request, otherwise empty.
     pub(crate) fn reply(&mut self, to: ReplicaId, mono: u64) -> Bytes {
-        if self.requester.take_if(|asker| *asker == to).is_none() {
+        if self.requester.take_if(|requester| *requester == to).is_none() {
             return Bytes::new();
         }
         let mut answer = vec![REPLY];
@@ -131,9 +131,9 @@ mod tests {
         let mut follower = ClockReports::default();
         follower.set_local(own);
         follower.on_request(replica(1), &leader.request());
-        assert!(follower.reply(replica(7), mono).is_empty(), "it was not asked by that one");
+        assert!(follower.reply(replica(7), mono).is_empty(), "that replica sent no request");
         let answer = follower.reply(replica(1), mono);
-        assert!(follower.reply(replica(1), mono).is_empty(), "it was asked once");
+        assert!(follower.reply(replica(1), mono).is_empty(), "only one request was sent");
         leader.reported(replica(node), &answer);
     }
 

@@ -20,7 +20,7 @@ impl Group {
             return;
         }
         if let Err(e) = self.raw.campaign() {
-            ::log::debug!(target: "raft", "replica {} cannot stand for election: {e}", self.id);
+            ::log::debug!(target: "raft", "replica {} cannot campaign: {e}", self.id);
         }
         self.after_raft_call();
     }
@@ -175,10 +175,10 @@ impl Group {
             && let Some(to) = best
             && self.transfer(to)
         {
-            ::log::warn!(target: "raft", "replica {}: its disk hangs, replica {to} is asked to lead", self.id);
+            ::log::warn!(target: "raft", "replica {}: disk stalled, transferring leadership to replica {to}", self.id);
             return true;
         }
-        ::log::warn!(target: "raft", "replica {}: its disk hangs, it stops leading", self.id);
+        ::log::warn!(target: "raft", "replica {}: disk stalled, stepping down", self.id);
         self.lease.revoke();
         let term = self.raw.raft.term;
         self.raw.raft.become_follower(term, 0);

@@ -175,7 +175,7 @@ impl Lease {
         now: Now,
         transferring: bool,
     ) -> Option<ReadIndexTicket> {
-        let at = self.in_flight.iter().position(|(asked, _)| *asked == ticket)?;
+        let at = self.in_flight.iter().position(|(requested, _)| *requested == ticket)?;
         let (_, sent_at) = self.in_flight[at];
         self.in_flight.drain(..=at);
         let sent_at = if enabled(GroupRule::LeaseStartsAtRequest) { sent_at } else { now };

@@ -245,9 +245,9 @@ impl Group {
     /// may be new output.
     pub fn tick(&mut self, now: Now) -> bool {
         self.advance_clock(now);
-        let asked = self.send_deferred_read_index();
+        let requested = self.send_deferred_read_index();
         if !self.ticks.due(self.now.mono) {
-            return asked;
+            return requested;
         }
         if self.step_down_if_disk_stalled() {
             return true;
@@ -263,12 +263,12 @@ impl Group {
         let is_early =
             heartbeat_due && !self.ticks.count().is_multiple_of(raft.heartbeat_timeout());
         if election_due && !self.may_campaign() || is_early {
-            return asked;
+            return requested;
         }
         let ticked = self.raw.tick();
         self.after_raft_call();
         let concluded = self.finish_member_change();
-        asked || ticked || concluded
+        requested || ticked || concluded
     }
 
     /// Evicts applied entries from memory, retaining the newest for slightly lagging replicas.

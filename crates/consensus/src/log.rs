@@ -60,17 +60,17 @@ pub(crate) fn read_entry(index: u64, payload: &Bytes) -> Result<(Entry, u64), St
         Some(u64::from_le_bytes(payload.get(at..at + 8)?.try_into().ok()?))
     };
     let (Some(kind), Some(term), Some(before)) = (payload.first(), number(1), number(9)) else {
-        return Err(format!("entry {index} is logged with {} bytes", payload.len()));
+        return Err(format!("log entry {index} is too short: {} bytes", payload.len()));
     };
     let entry_type = match *kind {
         KIND_NORMAL => EntryType::EntryNormal,
         KIND_MEMBERS | KIND_FORCED => EntryType::EntryConfChangeV2,
-        other => return Err(format!("entry {index} is logged with the unknown kind {other}")),
+        other => return Err(format!("log entry {index} has unknown kind {other}")),
     };
     let data = payload.slice(HEADER_BYTES..);
     let entry = Entry { entry_type, index, term, data, ..Entry::default() };
     if term == 0 || before > term {
-        return Err(format!("entry {index} is logged with term {term} after term {before}"));
+        return Err(format!("log entry {index} has term {term} after term {before}"));
     }
     Ok((entry, before))
 }

@@ -121,7 +121,7 @@ impl TryFrom<&ConfState> for Members {
     /// voter awaiting demotion, or a joint configuration with auto-leave.
     fn try_from(state: &ConfState) -> Result<Members, String> {
         if !state.learners_next.is_empty() || state.auto_leave {
-            return Err("a joint configuration of another kind".into());
+            return Err("unsupported joint configuration".into());
         }
         let sorted = |list: &[u64]| {
             let mut list: Vec<ReplicaId> = list.iter().map(|id| ReplicaId(*id)).collect();
@@ -140,7 +140,7 @@ impl TryFrom<&ConfState> for Members {
         };
         if members.voters.is_empty() || !is_set(&members.voters) || !is_set(&members.outgoing) {
             let Members { voters, learners, outgoing } = members;
-            return Err(format!("a configuration of {voters:?}, {learners:?}, {outgoing:?}"));
+            return Err(format!("invalid configuration {voters:?}, {learners:?}, {outgoing:?}"));
         }
         Ok(members)
     }

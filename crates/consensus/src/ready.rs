@@ -170,7 +170,7 @@ impl Group {
     fn change_members(&mut self, entry: &Entry, out: &mut Output) {
         let change = ConfChangeV2::parse_from_bytes(&entry.data).ok();
         let Some(change) = change.filter(members::is_known) else {
-            ::log::error!(target: "raft", "replica {}: entry {} is no change of members", self.id, entry.index);
+            ::log::error!(target: "raft", "replica {}: entry {} is not a valid membership change", self.id, entry.index);
             return;
         };
         let members = match self.raw.apply_conf_change(&change) {
@@ -180,7 +180,7 @@ impl Group {
         let members = match members {
             Ok(members) => members,
             Err(e) => {
-                ::log::error!(target: "raft", "replica {}: no change of members at {}: {e}", self.id, entry.index);
+                ::log::error!(target: "raft", "replica {}: membership change at entry {} failed: {e}", self.id, entry.index);
                 return;
             }
         };
@@ -273,7 +273,7 @@ impl Group {
             let bytes = match wire::write(&message) {
                 Ok(bytes) => bytes,
                 Err(e) => {
-                    ::log::error!(target: "raft", "replica {}: no message to {to}: {e}", self.id);
+                    ::log::error!(target: "raft", "replica {}: cannot encode message to {to}: {e}", self.id);
                     continue;
                 }
             };

@@ -38,7 +38,7 @@ impl Group {
         let snapshot = recovered.snapshot.as_ref();
         let (mut log, left_out) = Log::recover(first, snapshot, &recovered.entries)?;
         if let Some(index) = left_out {
-            ::log::info!(target: "raft", "replica {}: entries from {index} on were replaced, left out", setup.id);
+            ::log::info!(target: "raft", "replica {}: skipping overwritten entries from index {index}", setup.id);
         }
         let applied = snapshot.map_or(0, |meta| meta.index);
         let changes = changes_of_members(&log, applied);
@@ -100,7 +100,10 @@ impl Group {
     ///
     /// Fails without changing anything if the raft crate rejects the state.
     pub fn rename(&mut self, setup: &GroupConfig) -> Result<(), String> {
-        assert!(self.held.is_empty() && self.released.is_empty(), "a replica that spoke is bound");
+        assert!(
+            self.held.is_empty() && self.released.is_empty(),
+            "a restarted replica honours its follower lease"
+        );
         let log = self.raw.store().clone();
         self.raw = RawNode::new(&setup.config(self.applied_index()), log, &bridge::logger())
             .map_err(|e| format!("replica {}: {e}", setup.id))?;
@@ -142,10 +145,10 @@ fn read_state(recovered: &Recovered, log: &Log, commit: u64) -> Result<HardState
     let mut state = HardState::default();
     if let Some(bytes) = &recovered.state {
         let Some((term, vote)) = bytes.split_first_chunk::<8>() else {
-            return Err(format!("a state of {} bytes", bytes.len()));
+            return Err(format!("invalid hard state of {} bytes", bytes.len()));
         };
         let Ok(vote) = <[u8; 8]>::try_from(vote) else {
-            return Err(format!("a state of {} bytes", bytes.len()));
+            return Err(format!("invalid hard state of {} bytes", bytes.len()));
         };
         state.term = u64::from_le_bytes(*term);
         state.vote = u64::from_le_bytes(vote);

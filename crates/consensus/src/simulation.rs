@@ -418,7 +418,7 @@ impl World {
         let Some(group) = node.group.as_mut() else { return };
         let mut out = Output::default();
         group.drive(clocks, &mut out);
-        assert!(!group.has_output(), "a drive brings out everything");
+        assert!(!group.has_output(), "one drive emits all output");
         let (id, term, incarnation) = (node.id, group.term(), node.incarnation);
         if group.role() == Role::Leader {
             let leader = *self.leaders.entry(term).or_insert(id);
@@ -432,9 +432,9 @@ impl World {
         }
         if let Some(ticket) = out.confirmed {
             let state = node.state;
-            node.reads.retain(|(waits_for, told)| {
+            node.reads.retain(|(waits_for, reported)| {
                 let answered = *waits_for <= ticket;
-                assert!(!answered || state.index >= *told, "{id}: a confirmed read is stale");
+                assert!(!answered || state.index >= *reported, "{id}: a confirmed read is stale");
                 self.ticket_reads += u64::from(answered);
                 !answered
             });
@@ -650,7 +650,7 @@ impl World {
         while let Some(entry) = node.to_apply.pop_front() {
             node.state.apply(&entry);
             let (_, state) = self.committed[entry.index as usize - 1];
-            assert_eq!(node.state, state, "{}: another state at {}", node.id, entry.index);
+            assert_eq!(node.state, state, "{}: state diverges at {}", node.id, entry.index);
             let position = Position { term: entry.term, index: entry.index };
             if node.proposed.remove(&position) {
                 self.acknowledged = self.acknowledged.max(entry.index);
@@ -931,7 +931,7 @@ impl World {
 
     fn check_healed(&mut self) {
         let leader = self.leader();
-        assert!(leader.is_some(), "nobody serves");
+        assert!(leader.is_some(), "no replica is serving");
         let leader = leader.unwrap();
         let node = &self.nodes[&leader];
         let group = node.group.as_ref().unwrap();
@@ -942,7 +942,7 @@ impl World {
         let end = node.state.index;
         assert!(end >= self.acknowledged);
         let members = &self.members.1;
-        assert!(!members.is_joint(), "{members:?} is not left");
+        assert!(!members.is_joint(), "still in joint configuration {members:?}");
         if self.plan.disks {
             let ids: Vec<ReplicaId> = self.nodes.values().map(|node| node.id).collect();
             assert_eq!(*members, Members::of(ids), "every replica was replaced");
@@ -970,7 +970,7 @@ fn check_committed(committed: &mut Vec<(u64, State)>, id: ReplicaId, entry: &Com
         Some(known) => assert_eq!(
             *known,
             (entry.term, state),
-            "{id}: another entry is committed at {}",
+            "{id}: a different entry is committed at {}",
             entry.index
         ),
         None => committed.push((entry.term, state)),
@@ -1034,7 +1034,7 @@ fn group_serves_after_repeated_disk_loss() {
             broken(GroupRule::ReplacedInOneChange, || simulate_disks(0..40))
         })
     };
-    assert!(one_voter_more().is_err(), "nothing noticed");
+    assert!(one_voter_more().is_err(), "no violation detected");
 }
 
 /// Simulates each seed and returns the total event counts.
@@ -1087,7 +1087,7 @@ fn simulation_detects_broken_rules() {
         std::panic::catch_unwind(|| broken(*rule, || simulate_all(seeds))).is_err()
     };
     let unnoticed: Vec<GroupRule> = rules.into_iter().filter(|rule| !noticed(rule)).collect();
-    assert!(unnoticed.is_empty(), "nothing noticed the absence of {unnoticed:?}");
+    assert!(unnoticed.is_empty(), "no test detected the disabled rules {unnoticed:?}");
 }
 
 /// Runs a range of seeds: `QUORATE_SEEDS=1000..9000 cargo test -p quorate-consensus hunt --

@@ -91,7 +91,7 @@ impl Group {
         match stepped {
             // `StepPeerNotFound` means a response from a removed replica.
             Ok(()) | Err(raft::Error::StepPeerNotFound) => Ok(()),
-            Err(e) => Err(format!("a message of replica {from}: {e}")),
+            Err(e) => Err(format!("message from replica {from}: {e}")),
         }
     }
 
@@ -114,8 +114,8 @@ impl Group {
         match std::iter::once(before).chain(entries).find(differs) {
             None => Ok(()),
             Some((index, _)) => Err(format!(
-                "its group has lost entry {index}, which is committed here: stop this node, move \
-                 its data directory away and start it, so that it begins anew from the others"
+                "the Raft group has lost entry {index}, which is committed here: stop this node, move \
+                 its data directory away and restart it to resync from the other replicas"
             )),
         }
     }

@@ -446,23 +446,23 @@ fn a_pause_is_one_tick() {
 #[test]
 fn lease_starts_when_request_is_sent() {
     let mut cluster = Cluster::with_leader(3);
-    let asked = cluster.mono;
-    assert_eq!(cluster[1].lease_until(at(asked)), 0);
+    let requested = cluster.mono;
+    assert_eq!(cluster[1].lease_until(at(requested)), 0);
     assert_eq!(cluster[2].request_read_index(at(1_000)), None);
-    cluster[1].request_read_index(at(asked));
+    cluster[1].request_read_index(at(requested));
     cluster.mono += 30;
     cluster.run_until_idle();
     let length = cluster.replicas[&1].setup.lease_ms();
-    assert_eq!(cluster[1].lease_until(at(asked)), asked + length);
-    assert!(cluster[1].holds_lease(at(asked + length - 1)));
-    assert!(!cluster[1].holds_lease(at(asked + length)));
+    assert_eq!(cluster[1].lease_until(at(requested)), requested + length);
+    assert!(cluster[1].holds_lease(at(requested + length - 1)));
+    assert!(!cluster[1].holds_lease(at(requested + length)));
     // An isolated leader cannot renew its lease.
     cluster.isolate(1);
     cluster.mono += 100;
     let mono = cluster.mono;
     cluster[1].request_read_index(at(mono));
     cluster.run_until_idle();
-    assert_eq!(cluster[1].lease_until(at(asked)), asked + length);
+    assert_eq!(cluster[1].lease_until(at(requested)), requested + length);
 }
 
 /// Pauses the leader's virtual machine for three seconds. The monotonic clock misses the pause, but
@@ -473,12 +473,12 @@ fn lease_starts_when_request_is_sent() {
 fn lease_ends_when_clocks_drift_apart() {
     let paused = |ahead: i64| {
         let mut cluster = Cluster::with_leader(3);
-        let asked = at(cluster.mono);
-        cluster[1].request_read_index(asked);
+        let requested = at(cluster.mono);
+        cluster[1].request_read_index(requested);
         cluster.run_until_idle();
-        assert!(cluster[1].holds_lease(asked));
-        let wall = Millis((asked.wall.0 as i64 + ahead) as u64);
-        let held = cluster[1].holds_lease(Now { wall, ..asked });
+        assert!(cluster[1].holds_lease(requested));
+        let wall = Millis((requested.wall.0 as i64 + ahead) as u64);
+        let held = cluster[1].holds_lease(Now { wall, ..requested });
         // The next lease measures drift from the new readings.
         cluster.mono += 20;
         let now = Now { wall, mono: cluster.mono };
@@ -1084,7 +1084,7 @@ fn replica_with_lost_log_tail_rejoins_under_new_id() {
     write(&mut cluster, 1, b"b");
     let lost = cluster.replica(2).entries.pop().unwrap();
     cluster.restart(2);
-    assert_eq!(cluster[2].last_index() + 1, lost.0, "b is acknowledged by what forgot it");
+    assert_eq!(cluster[2].last_index() + 1, lost.0, "b was acknowledged by a replica that lost it");
 
     let renamed = ReplicaId::new(NodeId(2), 5);
     let setup = GroupConfig { id: renamed, ..cluster.replica(2).setup.clone() };
@@ -1241,11 +1241,11 @@ fn a_damaged_log_is_refused() {
         let recovered = Recovered { state: state.map(Bytes::from_static), snapshot: None, entries };
         Group::new(&setup, recovered, 0).err().unwrap()
     };
-    assert_eq!(recover(None, b"short"), "entry 1 is logged with 5 bytes");
-    assert_eq!(recover(None, &[9; 20]), "entry 1 is logged with the unknown kind 9");
-    assert_eq!(recover(None, &[0; 20]), "entry 1 is logged with term 0 after term 0");
+    assert_eq!(recover(None, b"short"), "log entry 1 is too short: 5 bytes");
+    assert_eq!(recover(None, &[9; 20]), "log entry 1 has unknown kind 9");
+    assert_eq!(recover(None, &[0; 20]), "log entry 1 has term 0 after term 0");
     let entry: &[u8] = &[0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-    assert_eq!(recover(Some(b"odd"), entry), "a state of 3 bytes");
+    assert_eq!(recover(Some(b"odd"), entry), "invalid hard state of 3 bytes");
 }
 
 #[test]
@@ -1287,9 +1287,9 @@ fn messages_that_would_panic_raft_are_rejected() {
         step(&mut cluster, 2, &sent).unwrap_err()
     };
     assert!(refused(MessageType::MsgAppend, |m| m.to = 9).contains("is for replica"));
-    assert!(refused(MessageType::MsgAppend, |m| m.from = m.to).contains("nobody else"));
+    assert!(refused(MessageType::MsgAppend, |m| m.from = m.to).contains("invalid sender"));
     assert!(refused(MessageType::MsgAppend, |m| m.term = 0).contains("no term"));
-    assert!(refused(MessageType::MsgAppend, |m| m.index = u64::MAX).contains("no group reaches"));
+    assert!(refused(MessageType::MsgAppend, |m| m.index = u64::MAX).contains("out of range"));
     assert!(refused(MessageType::MsgAppend, |m| m.request_snapshot = 1).contains("requests"));
     assert!(refused(MessageType::MsgHeartbeat, |m| m.commit = 99).contains("were lost here"));
     assert!(
@@ -1297,7 +1297,7 @@ fn messages_that_would_panic_raft_are_rejected() {
             .contains("cannot follow")
     );
     for kind in [MessageType::MsgPropose, MessageType::MsgReadIndex, MessageType::MsgHup] {
-        assert!(refused(kind, |_| {}).contains("does not travel"));
+        assert!(refused(kind, |_| {}).contains("is a local message type"));
     }
     assert!(refused(MessageType::MsgSnapshot, |_| {}).contains("of index 0"));
     assert!(
@@ -1305,14 +1305,14 @@ fn messages_that_would_panic_raft_are_rejected() {
             m.mut_snapshot().mut_metadata().index = 5;
             m.mut_snapshot().mut_metadata().term = 1;
         })
-        .contains("a configuration of []")
+        .contains("invalid configuration []")
     );
     let mono = cluster.mono;
     assert!(
         cluster[2]
             .step(&Bytes::from_static(b"\xff\xff garbage"), at(mono))
             .unwrap_err()
-            .contains("none of raft's")
+            .contains("invalid Raft message")
     );
 }
 
@@ -1427,12 +1427,12 @@ fn a_leader_waits_for_busy_followers() {
 fn node_death_affects_only_its_followers() {
     let mut cluster = Cluster::with_leader(3);
     cluster.run(200);
-    assert!(!cluster[1].leader_is_dead(NodeId(1)), "a leader knows better");
+    assert!(!cluster[1].leader_is_dead(NodeId(1)), "a leader ignores the report");
     assert!(!cluster[3].leader_is_dead(NodeId(2)), "a follower died");
     cluster.isolate(3);
     cluster[3].campaign();
     cluster.run_until_idle();
-    assert_eq!(cluster[3].role(), Role::Follower, "the promise binds");
+    assert_eq!(cluster[3].role(), Role::Follower, "the follower lease still holds");
     assert!(cluster[3].leader_is_dead(NodeId(1)));
     assert!(!cluster[3].leader_is_dead(NodeId(1)), "once");
 }

@@ -112,14 +112,14 @@ pub(crate) fn read(bytes: &Bytes, receiver: &Receiver) -> Result<Option<Message>
     let message = match CompactHeartbeat::read(bytes) {
         Some(message) => message,
         None => Message::parse_from_carllerche_bytes(bytes)
-            .map_err(|e| format!("a message of {} bytes is none of raft's: {e}", bytes.len()))?,
+            .map_err(|e| format!("invalid Raft message of {} bytes: {e}", bytes.len()))?,
     };
     let to = ReplicaId(message.to);
     if to.node() == receiver.id.node() && to < receiver.id {
         return Ok(None);
     }
     check(&message, receiver).map_err(|why| {
-        format!("{:?} of replica {}: {why}", message.msg_type, ReplicaId(message.from))
+        format!("{:?} from replica {}: {why}", message.msg_type, ReplicaId(message.from))
     })?;
     Ok(Some(message))
 }
@@ -129,7 +129,7 @@ fn check(message: &Message, receiver: &Receiver) -> Result<(), String> {
         return Err(format!("is for replica {}", ReplicaId(message.to)));
     }
     if message.from == 0 || message.from == receiver.id.0 {
-        return Err("comes from nobody else".into());
+        return Err("has an invalid sender".into());
     }
     // The raft crate treats term 0 as a local message.
     if message.term == 0 {
@@ -144,7 +144,7 @@ fn check(message: &Message, receiver: &Receiver) -> Result<(), String> {
         message.reject_hint,
     ];
     if numbers.iter().any(|number| *number >= NUMBER_MAX) {
-        return Err("has a number that no group reaches".into());
+        return Err("has a term or index out of range".into());
     }
     if message.request_snapshot != 0 {
         return Err("requests a snapshot, which replicas never do".into());
@@ -161,7 +161,7 @@ fn check(message: &Message, receiver: &Receiver) -> Result<(), String> {
         | MessageType::MsgRequestPreVoteResponse
         | MessageType::MsgTimeoutNow => Ok(()),
         // Proposals and reads are never forwarded, and the remaining types are local to a replica.
-        _ => Err("does not travel".into()),
+        _ => Err("is a local message type".into()),
     }
 }
 
@@ -207,7 +207,10 @@ fn check_snapshot(message: &Message, receiver: &Receiver) -> Result<(), String> 
         return Err(format!("holds a snapshot of index {}", metadata.index));
     }
     if metadata.term == 0 || metadata.term > message.term {
-        return Err(format!("of term {} holds one of {}", message.term, metadata.term));
+        return Err(format!(
+            "has term {} but holds a snapshot of term {}",
+            message.term, metadata.term
+        ));
     }
     let members = Members::try_from(metadata.get_conf_state())?;
     if !members.contains(receiver.id) {
@@ -231,7 +234,7 @@ mod tests {
             let message = heartbeat(msg_type);
             let bytes = write(&message).unwrap();
             assert_eq!(bytes.len(), HEARTBEAT_BYTES);
-            assert!(Message::parse_from_bytes(&bytes).is_err(), "it is no message of protobuf's");
+            assert!(Message::parse_from_bytes(&bytes).is_err(), "invalid protobuf encoding");
             assert_eq!(read(&bytes, &receiver), Ok(Some(message)));
             assert!(read(&bytes.slice(..HEARTBEAT_BYTES - 1), &receiver).is_err());
             assert!(read(&[&bytes[..], &[0]].concat().into(), &receiver).is_err());

@@ -96,7 +96,7 @@ pub struct Outcome {
     /// The time from the end of the warm-up to the last reply.
     pub elapsed: Duration,
     /// The statistics of all replies received in that time.
-    pub tally: LoadStats,
+    pub stats: LoadStats,
 }
 
 /// The reason that a run failed. Variants that concern one target carry its address.
@@ -127,15 +127,12 @@ impl fmt::Display for LoadError {
             Self::NotReady(target, answer) => write!(f, "{target} is not ready: {answer}"),
             Self::Lost(target, error) => write!(f, "lost the connection to {target}: {error}"),
             Self::TimedOut(target) => {
-                write!(f, "{target} has not answered for {} s", TIMEOUT.as_secs())
+                write!(f, "{target} has not replied for {} s", TIMEOUT.as_secs())
             }
             Self::NotResp(target, error) => write!(f, "cannot read {target}'s replies: {error}"),
             Self::UnexpectedReply(target) => write!(f, "{target} sent more replies than requests"),
             Self::PrefillFailed(errors, first) => {
-                write!(
-                    f,
-                    "{errors} keys could not be written beforehand, the first because: {first}"
-                )
+                write!(f, "{errors} keys could not be prefilled; first error: {first}")
             }
             Self::Io(error) => write!(f, "cannot run the generator: {error}"),
         }
@@ -155,12 +152,12 @@ impl Load {
     pub fn fill(&self) -> Result<Outcome, LoadError> {
         let pipeline = self.workload.pipeline.max(FILL_PIPELINE_MIN);
         let workload = Workload { pipeline, ..self.workload.clone() };
-        let supply = self.shares(workload.keys).map(|keys| Requests::filling(&workload, keys));
+        let supply = self.split_range(workload.keys).map(|keys| Requests::filling(&workload, keys));
         let until = Until::Requests(workload.keys);
         let outcome =
             self.drive(supply.collect(), Duration::ZERO, until, |_, _| ControlFlow::Continue(()))?;
-        match &outcome.tally.first_error {
-            Some(error) => Err(LoadError::PrefillFailed(outcome.tally.errors, error.clone())),
+        match &outcome.stats.first_error {
+            Some(error) => Err(LoadError::PrefillFailed(outcome.stats.errors, error.clone())),
             None => Ok(outcome),
         }
     }
@@ -177,7 +174,7 @@ impl Load {
     }
 
     /// Divides `0..total` among the threads as evenly as possible.
-    fn shares(&self, total: u64) -> impl Iterator<Item = Range<u64>> + use<> {
+    fn split_range(&self, total: u64) -> impl Iterator<Item = Range<u64>> + use<> {
         let threads = self.threads as u64;
         let bound =
             move |thread| (u128::from(total) * u128::from(thread) / u128::from(threads)) as u64;
@@ -212,9 +209,10 @@ impl Load {
         let (reports, inbox) = mpsc::channel();
         thread::scope(|scope| {
             let mut threads = Vec::new();
-            let mut shares = self.shares(requests.unwrap_or_default());
+            let mut split_range = self.split_range(requests.unwrap_or_default());
             for (supply, connections) in supply.into_iter().zip(connections) {
-                let left = shares.next().filter(|_| requests.is_some()).map(|s| s.end - s.start);
+                let left =
+                    split_range.next().filter(|_| requests.is_some()).map(|s| s.end - s.start);
                 let reports = reports.clone();
                 let worker = Worker::new(connections, supply, origin, end, left, reports, &abort)
                     .map_err(LoadError::Io)?;
@@ -235,8 +233,8 @@ impl Load {
             }
             // Drop this sender, so that the channel closes when the last worker exits.
             drop(reports);
-            let tally = collect(&inbox, self.threads, |second, tally| {
-                if on_second(second, tally).is_break() {
+            let stats = collect(&inbox, self.threads, |second, stats| {
+                if on_second(second, stats).is_break() {
                     abort.store(true, Ordering::Relaxed);
                 }
             });
@@ -247,7 +245,7 @@ impl Load {
                     Err(panic) => std::panic::resume_unwind(panic),
                 }
             }
-            Ok(Outcome { elapsed: last_reply - origin, tally })
+            Ok(Outcome { elapsed: last_reply - origin, stats })
         })
     }
 }
@@ -262,15 +260,15 @@ fn collect(
     let mut total = LoadStats::default();
     let mut open: BTreeMap<u64, (usize, LoadStats)> = BTreeMap::new();
     for report in inbox {
-        total.add(&report.tally);
+        total.add(&report.stats);
         if !report.whole {
             continue;
         }
-        let (reported, tally) = open.entry(report.second).or_default();
+        let (reported, stats) = open.entry(report.second).or_default();
         *reported += 1;
-        tally.add(&report.tally);
+        stats.add(&report.stats);
         if *reported == workers {
-            on_second(report.second, tally);
+            on_second(report.second, stats);
             open.remove(&report.second);
         }
     }
@@ -287,7 +285,7 @@ fn dial(target: &str, dialler: &Dialler) -> Result<Channel<TcpStream>, LoadError
     let address = target
         .rsplit_once(':')
         .and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
-    let address = address.ok_or_else(|| io::Error::other("give HOST:PORT"));
+    let address = address.ok_or_else(|| io::Error::other("expected HOST:PORT"));
     let channel = address.and_then(|(host, port)| dialler.log_in(host, port, TIMEOUT));
     channel.map_err(|error| LoadError::Unreachable(target.to_owned(), error))
 }

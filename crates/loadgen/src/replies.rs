@@ -30,7 +30,7 @@ pub struct NotResp {
 
 impl fmt::Display for NotResp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "byte '{}' does not belong in a RESP2 reply", self.byte.escape_ascii())
+        write!(f, "unexpected byte '{}' in a RESP2 reply", self.byte.escape_ascii())
     }
 }
 
@@ -153,8 +153,8 @@ impl Replies {
     }
 
     fn keep_error_text(&mut self, piece: &[u8]) {
-        let room = ERROR_TEXT_BYTES_MAX - self.error.len();
-        self.error.extend_from_slice(&piece[..piece.len().min(room)]);
+        let remaining = ERROR_TEXT_BYTES_MAX - self.error.len();
+        self.error.extend_from_slice(&piece[..piece.len().min(remaining)]);
     }
 
     fn finish_error(&mut self, scanned: &mut Scanned) {

@@ -95,14 +95,14 @@ impl FromStr for Mix {
             let (name, weight) = part.split_once(':').unwrap_or((part, "1"));
             let Some(kind) = Kind::MIXED.into_iter().find(|kind| kind.name() == name.trim()) else {
                 return Err(format!(
-                    "no kind '{name}'; there are {}",
+                    "unknown request kind '{name}'; expected one of {}",
                     Kind::MIXED.map(Kind::name).join(", ")
                 ));
             };
             let weight: u16 = weight
                 .trim()
                 .parse()
-                .map_err(|_| format!("the weight of '{name}' is a number from 0 to 65535"))?;
+                .map_err(|_| format!("the weight of '{name}' must be a number from 0 to 65535"))?;
             if mix.iter().any(|&(other, _)| other == kind) {
                 return Err(format!("'{name}' appears twice"));
             }
@@ -154,7 +154,7 @@ impl FromStr for Pattern {
 impl Pattern {
     fn push(&mut self, words: &[&str]) -> Result<(), String> {
         if words.is_empty() {
-            return Err("a command has a name".to_owned());
+            return Err("the command is empty".to_owned());
         }
         let Self { bytes, numbers, commands } = self;
         *commands += 1;
@@ -173,8 +173,12 @@ impl Pattern {
                             .map(Number::Below),
                     }
                 });
-                let number =
-                    number.ok_or_else(|| format!("'{word}' is to have {{}} or {{100}}"))?;
+                let number = number.ok_or_else(|| {
+                    format!(
+                        "invalid placeholder in '{word}'; expected {{}} \
+                     or {{100}}"
+                    )
+                })?;
                 encoded.extend_from_slice(before.as_bytes());
                 inside.push((encoded.len(), number));
                 encoded.extend_from_slice(&[b'0'; KEY_DIGITS]);
@@ -284,7 +288,7 @@ impl Template {
             Kind::Set => ("SET", 1, true),
             Kind::MultiPut => ("MSET", workload.multi, true),
             Kind::MultiGet => ("MGET", workload.multi, false),
-            Kind::Command => unreachable!("no mix has a command of the caller's own"),
+            Kind::Command => unreachable!("a mix never contains a custom command"),
         };
         let words = 1 + keys * if valued { 2 } else { 1 };
         let mut bytes = format!("*{words}\r\n${}\r\n{name}\r\n", name.len()).into_bytes();
@@ -353,7 +357,7 @@ impl Requests {
 
     fn new(workload: &Workload, keys: Keys, rng: XorShiftRng) -> Self {
         assert!((1..=KEYS_MAX).contains(&workload.keys), "a key has {KEY_DIGITS} digits");
-        assert!(workload.key_size >= KEY_SIZE_MIN, "a key has {KEY_SIZE_MIN} bytes at least");
+        assert!(workload.key_size >= KEY_SIZE_MIN, "keys must be at least {KEY_SIZE_MIN} bytes");
         let mut weights = 0;
         let mut templates = Vec::new();
         for &(kind, weight) in &workload.mix.0 {
@@ -409,7 +413,7 @@ impl Requests {
                     let mut drawn =
                         several.iter().filter(|template| draw < template.cumulative_weight);
                     let Some(template) = drawn.next() else {
-                        unreachable!("a draw below the sum of the weights falls on some kind")
+                        unreachable!("a value below the total weight selects a kind")
                     };
                     kinds[template.kind as usize] += 1;
                     let begin = self.bytes.len();
@@ -563,12 +567,12 @@ mod tests {
     fn a_limit_cuts_a_batch_short() {
         for mix in ["set", "get,set"] {
             let mut requests = Requests::drawn(&workload(mix, 10, 8), XorShiftRng::new(1, 0));
-            let mut asked =
+            let mut next_batch =
                 |limit| requests.next_batch(limit).map(|batch| batch.kinds.iter().sum::<u32>());
-            assert_eq!(asked(100), Some(8));
-            assert_eq!(asked(3), Some(3));
-            assert_eq!(asked(0), None);
-            assert_eq!(asked(100), Some(8));
+            assert_eq!(next_batch(100), Some(8));
+            assert_eq!(next_batch(3), Some(3));
+            assert_eq!(next_batch(0), None);
+            assert_eq!(next_batch(100), Some(8));
         }
     }
 
@@ -591,7 +595,7 @@ mod tests {
         let mut kinds = ByKind::<u32>::default();
         let mut keys = [0u32; 10];
         for _ in 0..1000 {
-            let batch = requests.next_batch(u64::MAX).expect("without end");
+            let batch = requests.next_batch(u64::MAX).expect("unlimited requests");
             kinds.iter_mut().zip(batch.kinds).for_each(|(sum, more)| *sum += more);
             let text = String::from_utf8_lossy(batch.bytes).into_owned();
             for rest in text.split("key:").skip(1) {

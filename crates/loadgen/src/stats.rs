@@ -56,7 +56,7 @@ impl LoadStats {
             self.first_error.clone_from(&other.first_error);
         }
         let added = self.latency.add(&other.latency);
-        assert!(added.is_ok(), "all tallies' histograms have the same bounds");
+        assert!(added.is_ok(), "all histograms have the same bounds");
     }
 
     /// Returns the number of completed requests.
@@ -100,9 +100,9 @@ mod tests {
 
     #[test]
     fn empty_and_extreme_latencies_are_reported() {
-        let mut tally = LoadStats::default();
-        assert_eq!(tally.latency_micros(0.99), 0);
-        tally.record([1, 0, 0, 0, 0], Duration::from_secs(36_000));
-        assert!(tally.latency_micros(1.0) >= LATENCY_MICROS_MAX);
+        let mut stats = LoadStats::default();
+        assert_eq!(stats.latency_micros(0.99), 0);
+        stats.record([1, 0, 0, 0, 0], Duration::from_secs(36_000));
+        assert!(stats.latency_micros(1.0) >= LATENCY_MICROS_MAX);
     }
 }

@@ -67,8 +67,8 @@ fn sends_exactly_the_requested_count() {
         scope.spawn(|| serve(&listener, 3, b"+OK\r\n", set_bytes(8)));
         load.run(|_, _| ControlFlow::Continue(())).expect("the server answers")
     });
-    assert_eq!(outcome.tally.kinds, ByKind::from([0, 1001, 0, 0, 0]));
-    assert_eq!(outcome.tally.errors, 0);
+    assert_eq!(outcome.stats.kinds, ByKind::from([0, 1001, 0, 0, 0]));
+    assert_eq!(outcome.stats.errors, 0);
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn prefill_writes_every_key_or_reports_the_first_error() {
     thread::scope(|scope| {
         scope.spawn(|| serve(&listener, 2, b"+OK\r\n", set_bytes(8)));
         let filled = load.fill().expect("the server answers");
-        assert_eq!(filled.tally.of(Kind::Set), 1000);
+        assert_eq!(filled.stats.of(Kind::Set), 1000);
     });
     let refused = thread::scope(|scope| {
         scope.spawn(|| serve(&listener, 2, b"-OOM full\r\n", set_bytes(8)));
@@ -94,10 +94,10 @@ fn counts_errors_and_keeps_the_first() {
         scope.spawn(|| serve(&listener, 1, b"-ERR no\r\n", set_bytes(8)));
         sets(address, 1, Until::Requests(10))
             .run(|_, _| ControlFlow::Continue(()))
-            .expect("errors are answers")
+            .expect("error replies do not fail the run")
     });
-    assert_eq!((outcome.tally.operations(), outcome.tally.errors), (10, 10));
-    assert_eq!(outcome.tally.first_error.as_deref(), Some("ERR no"));
+    assert_eq!((outcome.stats.operations(), outcome.stats.errors), (10, 10));
+    assert_eq!(outcome.stats.first_error.as_deref(), Some("ERR no"));
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn a_batch_larger_than_the_socket_arrives_whole() {
         scope.spawn(|| serve(&listener, 2, b"+OK\r\n", set_bytes(value_size)));
         load.run(|_, _| ControlFlow::Continue(())).expect("the server answers")
     });
-    assert_eq!(outcome.tally.operations(), 40);
+    assert_eq!(outcome.stats.operations(), 40);
 }
 
 #[test]
@@ -122,14 +122,14 @@ fn warm_up_is_excluded_and_full_seconds_are_reported() {
     let mut reported = Vec::new();
     let outcome = thread::scope(|scope| {
         scope.spawn(|| serve(&listener, 1, b"+OK\r\n", set_bytes(8)));
-        let on_second = |second, tally: &LoadStats| {
-            reported.push((second, tally.operations()));
+        let on_second = |second, stats: &LoadStats| {
+            reported.push((second, stats.operations()));
             ControlFlow::Continue(())
         };
-        load.run(on_second).expect("it answers")
+        load.run(on_second).expect("the server replies")
     });
-    assert_eq!(reported.len(), 1, "the partial second is not told: {reported:?}");
-    assert!(reported[0].0 == 1 && (1..outcome.tally.operations()).contains(&reported[0].1));
+    assert_eq!(reported.len(), 1, "the partial second is not reported: {reported:?}");
+    assert!(reported[0].0 == 1 && (1..outcome.stats.operations()).contains(&reported[0].1));
     assert!(outcome.elapsed >= Duration::from_millis(1050));
 }
 
@@ -153,7 +153,7 @@ fn too_many_replies_end_the_load() {
         scope.spawn(|| serve(&listener, 1, b"+OK\r\n+OK\r\n", set_bytes(8)));
         sets(address, 1, Until::Requests(100))
             .run(|_, _| ControlFlow::Continue(()))
-            .expect_err("more than asked")
+            .expect_err("more replies than requests")
     });
     assert!(matches!(unasked, LoadError::UnexpectedReply(_)), "{unasked}");
 }
@@ -166,12 +166,12 @@ fn probe_distinguishes_down_from_loading() {
         let answer = b"-LOADING waiting for nodes 2, 3\r\n";
         let exists_bytes = "*2\r\n$6\r\nEXISTS\r\n$16\r\nkey:000000000000\r\n".len();
         scope.spawn(move || serve(&listener, 1, answer, exists_bytes));
-        load.probe().expect_err("it loads")
+        load.probe().expect_err("the server is loading")
     });
     let expected = format!("{address} is not ready: LOADING waiting for nodes 2, 3");
     assert_eq!(loading.to_string(), expected);
     // The listener has been closed.
-    let down = load.probe().expect_err("nobody listens");
+    let down = load.probe().expect_err("no listener");
     assert!(down.to_string().starts_with(&format!("cannot reach {address}: ")), "{down}");
 }
 
@@ -179,9 +179,9 @@ fn probe_distinguishes_down_from_loading() {
 fn second_is_reported_after_all_workers_finish_it() {
     let (reports, inbox) = mpsc::channel();
     let report = |second, whole, gets| {
-        let mut tally = LoadStats::default();
-        tally.record([gets, 0, 0, 0, 0], Duration::from_micros(1));
-        reports.send(Report { second, whole, tally }).expect("the inbox is open");
+        let mut stats = LoadStats::default();
+        stats.record([gets, 0, 0, 0, 0], Duration::from_micros(1));
+        reports.send(Report { second, whole, stats }).expect("the inbox is open");
     };
     report(1, true, 1);
     report(2, true, 10);
@@ -189,7 +189,7 @@ fn second_is_reported_after_all_workers_finish_it() {
     report(2, false, 1000);
     drop(reports);
     let mut reported = Vec::new();
-    let total = collect(&inbox, 2, |second, tally| reported.push((second, tally.operations())));
+    let total = collect(&inbox, 2, |second, stats| reported.push((second, stats.operations())));
     assert_eq!(reported, [(1, 101)]);
     assert_eq!(total.operations(), 1111);
 }

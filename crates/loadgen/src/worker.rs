@@ -32,7 +32,7 @@ pub(super) struct Report {
     pub(super) second: u64,
     /// Whether the report covers a full second.
     pub(super) whole: bool,
-    pub(super) tally: LoadStats,
+    pub(super) stats: LoadStats,
 }
 
 /// A client connection, which has at most one batch in flight.
@@ -88,7 +88,7 @@ pub(super) struct Worker<'a> {
     busy: usize,
     second: u64,
     second_ends: Instant,
-    tally: LoadStats,
+    stats: LoadStats,
     last_reply: Instant,
 }
 
@@ -120,7 +120,7 @@ impl<'a> Worker<'a> {
             busy: 0,
             second: 1,
             second_ends: origin + SECOND,
-            tally: LoadStats::default(),
+            stats: LoadStats::default(),
             last_reply: origin,
         })
     }
@@ -240,10 +240,10 @@ impl<'a> Worker<'a> {
             return;
         }
         self.last_reply = now;
-        self.tally.record(connection.kinds, now - sent_at);
+        self.stats.record(connection.kinds, now - sent_at);
         if errors > 0 {
             let text = connection.replies.take_first_error();
-            self.tally.record_errors(errors, text);
+            self.stats.record_errors(errors, text);
         }
     }
 
@@ -256,9 +256,9 @@ impl<'a> Worker<'a> {
     }
 
     fn report(&mut self, whole: bool) {
-        let tally = mem::take(&mut self.tally);
+        let stats = mem::take(&mut self.stats);
         // Ignore a send error: if the collector has exited, the report is not needed.
-        let _ = self.reports.send(Report { second: self.second, whole, tally });
+        let _ = self.reports.send(Report { second: self.second, whole, stats });
     }
 
     fn silent_target(&self) -> String {

@@ -76,7 +76,7 @@ pub fn init(level: LevelFilter, clock: fn() -> quorate_base::ids::Millis) -> Res
         .map_err(|error| error.to_string())?;
     // Set the level globally rather than in the dispatcher, so that it can change at runtime.
     log::set_max_level(level);
-    QUEUE.set(queue).map_err(|_| "the process has a logger already".to_owned())?;
+    QUEUE.set(queue).map_err(|_| "a logger is already installed".to_owned())?;
     // Duplicate the handle, because a thread that is blocked on a write may hold the standard
     // handle's lock.
     let out: Box<dyn Write + Send> = match io::stderr().as_fd().try_clone_to_owned() {
@@ -89,7 +89,7 @@ pub fn init(level: LevelFilter, clock: fn() -> quorate_base::ids::Millis) -> Res
             Writer::new(out).run(lines.iter(), queue, &drop_notice);
         }
     };
-    writer.spawn(writing).map_err(|error| format!("cannot start the log's writer: {error}"))?;
+    writer.spawn(writing).map_err(|error| format!("cannot start the logging thread: {error}"))?;
     std::panic::set_hook(Box::new(|panic| {
         let trace = std::backtrace::Backtrace::capture();
         let trace = match trace.status() {
@@ -300,7 +300,7 @@ mod tests {
     struct Stream(Rc<RefCell<(usize, Vec<u8>)>>);
 
     impl Stream {
-        fn give_room(&self, bytes: usize) {
+        fn set_capacity(&self, bytes: usize) {
             self.0.borrow_mut().0 = bytes;
         }
 
@@ -311,12 +311,12 @@ mod tests {
 
     impl Write for Stream {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            let (room, text) = &mut *self.0.borrow_mut();
-            let taken = bytes.len().min(*room);
+            let (capacity, text) = &mut *self.0.borrow_mut();
+            let taken = bytes.len().min(*capacity);
             if taken == 0 {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            *room -= taken;
+            *capacity -= taken;
             text.extend_from_slice(&bytes[..taken]);
             Ok(taken)
         }
@@ -338,12 +338,12 @@ mod tests {
         // a half lines.
         ["one", "two", "three", "four"].iter().for_each(|line| queue.offer((*line).to_owned()));
         assert_eq!(dropped(&queue), 1);
-        stream.give_room("1 dropped\none\ntw".len());
+        stream.set_capacity("1 dropped\none\ntw".len());
         writer.run(lines.try_iter(), &queue, &drop_notice);
         assert_eq!((stream.text().as_str(), dropped(&queue)), ("1 dropped\none\ntw", 3));
 
         // Once the stream recovers, the notice starts on a new line.
-        stream.give_room(1 << 20);
+        stream.set_capacity(1 << 20);
         queue.offer("x".repeat(LINE_BYTES_MAX + 1));
         writer.run(lines.try_iter(), &queue, &drop_notice);
         let cut = "x".repeat(LINE_BYTES_MAX);

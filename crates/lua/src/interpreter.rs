@@ -184,7 +184,7 @@ impl LuaRuntime {
     fn new(hash_seed: u64) -> LuaRuntime {
         let mut state = LuaState::new(hash_seed);
         let built = state.enter(None, usize::MAX, sandbox::build);
-        assert!(built.is_ok(), "without a host and a limit, nothing interrupts the building");
+        assert!(built.is_ok(), "setup cannot be interrupted without a host or a limit");
         LuaRuntime {
             used_after_collection: state.budget().used(),
             state,

@@ -409,7 +409,10 @@ impl Stack<'_> {
 
     /// Pops the top value and stores it at index `at`.
     pub(crate) fn replace(&mut self, at: i32) {
-        assert!(!self.is_pinned(at) || self.kind(at) != LuaType::String, "a pinned string stays");
+        assert!(
+            !self.is_pinned(at) || self.kind(at) != LuaType::String,
+            "a pinned string is never collected"
+        );
         // SAFETY: the state is alive, and this call cannot jump.
         unsafe { ffi::lua_replace(self.state, at) }
     }

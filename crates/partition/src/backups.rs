@@ -17,7 +17,7 @@ impl<M: StateMachine> Partition<M> {
             Some(true) => self.backup_pulled = mono,
             Some(false) if mono.saturating_sub(self.backup_pulled) < BACKUP_IDLE_TIMEOUT_MS => {}
             Some(false) => {
-                log::info!(target: "backup", "partition {}: nobody pulls the copy", self.id);
+                log::info!(target: "backup", "partition {}: backup aborted, client is idle", self.id);
                 self.replica.abandon_backup();
             }
         }

@@ -160,7 +160,7 @@ pub struct Bucket<M> {
     /// The memory budget: the number of bytes by which the node's tables may grow. At zero,
     /// operations that need memory are rejected. An operation that enlarges a value by more than
     /// the budget is rejected too.
-    room: usize,
+    memory_budget: usize,
     /// Whether expired items are removed in the background, rather than only on access.
     expires_actively: bool,
     /// Whether any client subscribes to keyspace events.
@@ -219,7 +219,7 @@ impl<M: StateMachine> Bucket<M> {
             timeout_clock: TimeoutClock::default(),
             copies: EventualReplicas::default(),
             reply_bytes_max: REPLY_BYTES_MAX,
-            room: usize::MAX,
+            memory_budget: usize::MAX,
             expires_actively: true,
             events_enabled: false,
             thresholds: Thresholds::default(),
@@ -265,8 +265,8 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     /// Sets the number of bytes by which the node's tables may grow.
-    pub fn allow_growth(&mut self, room: usize) {
-        self.room = room;
+    pub fn allow_growth(&mut self, memory_budget: usize) {
+        self.memory_budget = memory_budget;
     }
 
     /// Sets the reply size in bytes at which a batch stops, overriding [`REPLY_BYTES_MAX`].
@@ -275,12 +275,12 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     /// Sets whether any client subscribes to keyspace events.
-    pub fn set_events_enabled(&mut self, heard: bool) {
-        if heard != std::mem::replace(&mut self.events_enabled, heard) {
+    pub fn set_events_enabled(&mut self, enabled: bool) {
+        if enabled != std::mem::replace(&mut self.events_enabled, enabled) {
             self.partitions
                 .iter_mut()
                 .flatten()
-                .for_each(|partition| partition.set_events_enabled(heard));
+                .for_each(|partition| partition.set_events_enabled(enabled));
         }
     }
 
@@ -312,7 +312,7 @@ impl<M: StateMachine> Bucket<M> {
     /// Returns whether the memory budget is exhausted. Operations that need memory are then
     /// rejected.
     pub fn is_full(&self) -> bool {
-        self.room == 0
+        self.memory_budget == 0
     }
 
     /// Sets the log growth in bytes after which a partition takes a snapshot.
@@ -333,7 +333,7 @@ impl<M: StateMachine> Bucket<M> {
             partitions.map(|partition| partition.check_backup_timeout(now.mono)).sum();
         if held > self.backup_bytes_max {
             let max = self.backup_bytes_max;
-            log::warn!(target: "backup", "the copies hold {held} bytes of {max}: given up");
+            log::warn!(target: "backup", "backup aborted: {held} bytes buffered, limit is {max}");
             self.partitions.iter_mut().flatten().for_each(Partition::abandon_backup);
         }
     }
@@ -373,21 +373,21 @@ impl<M: StateMachine> Bucket<M> {
         let parked = self.parking.next();
         let mut holes = 0;
         let (mut late, mut waits) = (0_usize, ReplySizeEstimator::default());
-        let mut effort = 0_usize;
+        let mut cost = 0_usize;
         for (index, op) in batch.iter().enumerate() {
             let id = self.local_replica_for(op.head.partition);
             let waiter = OpWaiter { parked, index: index as u32 };
             match self.partitions.get_mut(id.index()) {
                 Some(Some(partition))
-                    if self.room < usize::MAX
+                    if self.memory_budget < usize::MAX
                         && M::grows(op.head.code)
                         && partition.is_led_here()
-                        && !try_reserve_memory(&mut self.room, partition, &op) =>
+                        && !try_reserve_memory(&mut self.memory_budget, partition, &op) =>
                 {
                     M::refuse(&Refusal::OutOfMemory, &mut replies.bytes);
                 }
                 Some(Some(partition)) => {
-                    effort = effort.saturating_add(partition.cost(&op));
+                    cost = cost.saturating_add(partition.cost(&op));
                     let took = partition.execute(&op, now, waiter, &mut replies.bytes);
                     let touched = partition.has_ready();
                     match took {
@@ -421,7 +421,7 @@ impl<M: StateMachine> Bucket<M> {
                 break;
             }
             replies.end();
-            if effort > BATCH_COST_MAX {
+            if cost > BATCH_COST_MAX {
                 break;
             }
         }
@@ -494,12 +494,12 @@ impl<M: StateMachine> Bucket<M> {
             if let Some(answer) = partition.fail_fast_reply(&message) {
                 return out.effects.push(answer);
             }
-            if self.room < usize::MAX && partition.is_led_here() {
-                match partition.needs_memory(&message, self.room, now) {
+            if self.memory_budget < usize::MAX && partition.is_led_here() {
+                match partition.needs_memory(&message, self.memory_budget, now) {
                     // Reserve the bytes until the next measurement. Leave at least 1, because 0
                     // means that memory is full.
                     Ok(0) => {}
-                    Ok(bytes) => self.room = (self.room - bytes).max(1),
+                    Ok(bytes) => self.memory_budget = (self.memory_budget - bytes).max(1),
                     Err(txn) => {
                         let full = ToCoordinator::OutOfMemory { txn };
                         out.effects.push(PartitionEffect::Coordinator(txn.node, full));
@@ -551,8 +551,8 @@ impl<M: StateMachine> Bucket<M> {
             return Ok(());
         }
         let Some(Some(partition)) = self.partitions.get_mut(to.index()) else { return Ok(()) };
-        let Some(journal) = partition.journal_mut() else { return Ok(()) };
-        journal.group_mut().step(message, now)?;
+        let Some(pipeline) = partition.pipeline_mut() else { return Ok(()) };
+        pipeline.group_mut().step(message, now)?;
         // Most heartbeat responses only update the leader's record of the follower, and need no
         // ready cycle.
         if partition.can_make_progress() {
@@ -564,9 +564,9 @@ impl<M: StateMachine> Bucket<M> {
     /// Notifies a partition's raft group that its WAL writes up to `number` are persisted.
     pub fn persisted(&mut self, id: PartitionId, number: u64) {
         if let Some(Some(partition)) = self.partitions.get_mut(id.index())
-            && let Some(journal) = partition.journal_mut()
+            && let Some(pipeline) = partition.pipeline_mut()
         {
-            journal.group_mut().persisted(number);
+            pipeline.group_mut().persisted(number);
             self.mark_dirty(id);
         }
     }
@@ -579,8 +579,8 @@ impl<M: StateMachine> Bucket<M> {
         entries: &[(u64, Bytes)],
         out: &mut Outbox,
     ) {
-        if let Some(journal) = self.partition_mut(id).and_then(Partition::journal_mut)
-            && let Err(why) = journal.group_mut().fetched(fetch, entries)
+        if let Some(pipeline) = self.partition_mut(id).and_then(Partition::pipeline_mut)
+            && let Err(why) = pipeline.group_mut().fetched(fetch, entries)
         {
             out.fatal = Some(format!("partition {id}: {why}"));
         }
@@ -637,7 +637,7 @@ impl<M: StateMachine> Bucket<M> {
             let Some(id) = self.dirty.pop() else { return };
             self.is_dirty[id.index()] = false;
             let Some(Some(partition)) = self.partitions.get_mut(id.index()) else { continue };
-            if partition.journal().is_none() {
+            if partition.pipeline().is_none() {
                 partition.wake(now, &mut out.effects);
                 partition.take_events(&mut out.events);
                 continue;
@@ -659,8 +659,8 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Returns whether the next flush will propose any mutation.
     pub fn has_open_entry(&self) -> bool {
-        let mut journals = self.dirty.iter().filter_map(|id| self.partition(*id)?.journal());
-        journals.any(|journal| journal.has_open_entry())
+        let mut journals = self.dirty.iter().filter_map(|id| self.partition(*id)?.pipeline());
+        journals.any(|pipeline| pipeline.has_open_entry())
     }
 
     /// Moves the output of a ready cycle to the outbox, and delivers the results of completed
@@ -703,12 +703,12 @@ impl<M: StateMachine> Bucket<M> {
         turn.replies.bytes.shrink_to(REPLY_BYTES_RETAINED);
         match turn.leadership_change.take() {
             Some(true) => {
-                let lives: Vec<_> =
+                let incarnations: Vec<_> =
                     self.liveness.incarnations.iter().map(|(n, l)| (*n, *l)).collect();
                 if let Some(Some(partition)) = self.partitions.get_mut(id.index()) {
-                    lives
-                        .iter()
-                        .for_each(|(node, life)| partition.record_incarnation(*node, *life));
+                    incarnations.iter().for_each(|(node, incarnation)| {
+                        partition.record_incarnation(*node, *incarnation)
+                    });
                     for node in &self.liveness.suspected {
                         partition.set_waiters_suspected(*node, true);
                     }
@@ -740,13 +740,13 @@ impl<M: StateMachine> Bucket<M> {
                 continue;
             }
             let Some(partition) = &mut self.partitions[index] else { continue };
-            let Some(journal) = partition.journal_mut() else { continue };
-            let ticked = journal.group_mut().tick(now);
-            let has_marks = journal.tick_markers();
+            let Some(pipeline) = partition.pipeline_mut() else { continue };
+            let ticked = pipeline.group_mut().tick(now);
+            let has_marks = pipeline.tick_markers();
             // A deposed leader needs ready cycles to time out its pending entries.
             if has_marks
-                || ticked && journal.group().has_output()
-                || !journal.leads() && !journal.is_idle()
+                || ticked && pipeline.group().has_output()
+                || !pipeline.leads() && !pipeline.is_idle()
             {
                 self.mark_dirty(PartitionId(index as u16));
             }
@@ -766,7 +766,7 @@ impl<M: StateMachine> Bucket<M> {
             let of_it = (id, NodeId(0))..=(id, NodeId(u16::MAX));
             let generations = self.generations.range(of_it);
             partition.replace_members(generations.map(|((_, node), number)| (*node, *number)));
-            if partition.snapshot_is_due(self.snapshot_after, now.mono, self.room == 0) {
+            if partition.snapshot_is_due(self.snapshot_after, now.mono, self.memory_budget == 0) {
                 partition.request_snapshot(&mut self.snapshot_requests);
                 let orders = self.snapshot_requests.drain(..);
                 out.snapshot_requests
@@ -861,19 +861,19 @@ impl<M: StateMachine> Bucket<M> {
 /// that add no more than their own arguments reserve nothing; memory usage is measured ten times
 /// per second.
 fn try_reserve_memory<M: StateMachine>(
-    room: &mut usize,
+    memory_budget: &mut usize,
     partition: &Partition<M>,
     op: &Op<'_>,
 ) -> bool {
-    if *room > 0 && M::max_growth(op) > 0 {
+    if *memory_budget > 0 && M::max_growth(op) > 0 {
         let growth = partition.growth(op);
-        if growth > *room {
+        if growth > *memory_budget {
             return false;
         }
         // Leave at least 1, because 0 means that memory is full.
-        *room = (*room - growth).max(1);
+        *memory_budget = (*memory_budget - growth).max(1);
     }
-    *room > 0
+    *memory_budget > 0
 }
 
 #[cfg(test)]

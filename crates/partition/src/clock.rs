@@ -227,8 +227,8 @@ mod tests {
     fn clock_keeps_running_after_a_fast_previous_leader() {
         let after = || {
             let (mut stamps, fast) = (HybridClock::default(), START + 30_000);
-            for beat in 0..50 {
-                stamps.follow(Millis(fast + beat * 10), 1_000 + beat * 10);
+            for tick in 0..50 {
+                stamps.follow(Millis(fast + tick * 10), 1_000 + tick * 10);
             }
             // After a second without contact, this node becomes leader.
             let first = stamps.next(at(START + 1_500, 2_490), Millis(fast + 490));

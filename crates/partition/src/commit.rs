@@ -54,7 +54,7 @@ impl<M: StateMachine> Partition<M> {
         message: ToPartition,
         ticket: Ticket,
         now: Now,
-        neighbours: &Liveness,
+        liveness: &Liveness,
         effects: &mut Vec<PartitionEffect>,
     ) {
         if !self.is_led_here() && !matches!(message, ToPartition::FollowerRead(_)) {
@@ -67,13 +67,15 @@ impl<M: StateMachine> Partition<M> {
         };
         // Reject requests from a suspected node. Had they arrived before the suspicion, their locks
         // would have been released.
-        if let Some(txn) = begins.filter(|txn| neighbours.suspected.contains(&txn.node)) {
+        if let Some(txn) = begins.filter(|txn| liveness.suspected.contains(&txn.node)) {
             return self.refuse(txn, effects);
         }
         match message {
             ToPartition::Lock(lock) => self.on_lock(lock, ticket, now, effects),
             ToPartition::Extend(lock, term) => self.on_extend((lock, term), ticket, now, effects),
-            ToPartition::FollowerRead(referral) => self.follower_reads.push((*referral, now.mono)),
+            ToPartition::FollowerRead(follower_read) => {
+                self.follower_reads.push((*follower_read, now.mono))
+            }
             ToPartition::Busy { txn } => self.on_busy(txn),
             ToPartition::Prepare(prepare) => self.on_prepare(prepare, ticket, now, effects),
             ToPartition::Decide(decide) => self.on_decide(decide, now, effects),
@@ -87,21 +89,21 @@ impl<M: StateMachine> Partition<M> {
             }
             ToPartition::Lost { txn } => {
                 if self.replica.intents().contains_key(&txn) {
-                    self.query_status(txn, neighbours, effects);
+                    self.query_status(txn, liveness, effects);
                 }
             }
             ToPartition::QueryStatus { txn, requester } => {
-                self.on_inquire(txn, requester, now, neighbours, effects);
+                self.on_inquire(txn, requester, now, liveness, effects);
             }
             ToPartition::Status { txn, from, status } => {
-                self.on_status(txn, Some(from), status, now, neighbours, effects);
+                self.on_status(txn, Some(from), status, now, liveness, effects);
             }
             ToPartition::CoordinatorStatus { txn, status } => {
                 let unlogged = self.held.get(&txn).is_some_and(|held| held.unlogged.is_some());
                 if unlogged && status != TxnStatus::Undecided {
                     self.release(txn, effects);
                 }
-                self.on_status(txn, None, status, now, neighbours, effects);
+                self.on_status(txn, None, status, now, liveness, effects);
             }
             ToPartition::Applied { floors, txns, from } => {
                 self.on_applied(floors, txns, from, now, effects)
@@ -139,13 +141,13 @@ impl<M: StateMachine> Partition<M> {
     fn when_applied<T>(
         &mut self,
         defer: fn(T, u64) -> Deferred,
-        what: T,
+        message: T,
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let fence = self.journal.as_ref().map_or(0, |journal| journal.proposed());
-        let deferred = defer(what, fence);
-        match self.journal.as_ref().is_some_and(|journal| !journal.has_resolved(fence)) {
+        let fence = self.pipeline.as_ref().map_or(0, |pipeline| pipeline.proposed());
+        let deferred = defer(message, fence);
+        match self.pipeline.as_ref().is_some_and(|pipeline| !pipeline.has_resolved(fence)) {
             true if enabled(Rule::GrantsWaitForProposed) => self.deferred.push(deferred),
             _ => self.proceed(deferred, now, effects),
         }
@@ -175,11 +177,11 @@ impl<M: StateMachine> Partition<M> {
             return;
         }
         for deferred in std::mem::take(&mut self.deferred) {
-            let ready = self.journal.as_mut().is_none_or(|journal| match &deferred {
+            let ready = self.pipeline.as_mut().is_none_or(|pipeline| match &deferred {
                 Deferred::Grant(_, fence) | Deferred::Prepare(_, fence) => {
-                    journal.has_resolved(*fence)
+                    pipeline.has_resolved(*fence)
                 }
-                Deferred::Confirm(_, _, asked) => journal.is_confirmed(*asked),
+                Deferred::Confirm(_, _, requested) => pipeline.is_confirmed(*requested),
             });
             match ready {
                 true => self.proceed(deferred, now, effects),
@@ -198,12 +200,12 @@ impl<M: StateMachine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
     ) {
         let synced = self.must_sync(&mutation);
-        match &mut self.journal {
-            Some(journal) => {
+        match &mut self.pipeline {
+            Some(pipeline) => {
                 if synced {
-                    journal.sync();
+                    pipeline.sync();
                 }
-                journal.propose(mutation, completion);
+                pipeline.propose(mutation, completion);
             }
             None => {
                 let stamp = self.timestamp(now);
@@ -245,29 +247,29 @@ impl<M: StateMachine> Partition<M> {
                 _ => self.vote_against(txn, effects),
             },
             Completion::Decide(decide) => {
-                let Some(verdict) = self.finish_if_decided(decide.txn, applied, effects) else {
+                let Some(decision) = self.finish_if_decided(decide.txn, applied, effects) else {
                     return;
                 };
                 if decide.deciding {
-                    self.send_decided(decide.txn, verdict, effects);
+                    self.send_decided(decide.txn, decision, effects);
                 } else if decide.decision == Decision::Commit {
                     self.confirm_commit(decide.txn, decide.primary, effects);
                 }
             }
             // If a vote reached the log first, there is no decision yet, and the participant
             // retries.
-            Completion::SendDecision { txn, asker } => {
+            Completion::SendDecision { txn, requester } => {
                 let Some(stands) = self.finish_if_decided(txn, applied, effects) else { return };
-                self.send_decision(txn, stands, asker, effects);
+                self.send_decision(txn, stands, requester, effects);
             }
-            Completion::Poll { txn, asker } => {
+            Completion::Poll { txn, requester } => {
                 let stands = self.finish_if_decided(txn, applied, effects).map(TxnStatus::from);
-                let Some(knowledge) = stands.or(self.replica.txn_status(txn)) else { return };
-                self.answer_poll(txn, asker, knowledge, effects);
+                let Some(status) = stands.or(self.replica.txn_status(txn)) else { return };
+                self.answer_poll(txn, requester, status, effects);
             }
-            Completion::SendStatus { txn, asker } => {
+            Completion::SendStatus { txn, requester } => {
                 let Some(stands) = self.finish_if_decided(txn, applied, effects) else { return };
-                self.send_status(txn, asker, stands.into(), effects);
+                self.send_status(txn, requester, stands.into(), effects);
             }
         }
     }

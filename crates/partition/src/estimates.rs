@@ -95,15 +95,16 @@ impl<M: StateMachine> Partition<M> {
     /// Returns whether the values of a transaction batch cannot be measured yet, because writes to
     /// them are proposed but not applied.
     pub(super) fn awaits_values(&mut self, prepare: &Prepare) -> bool {
-        let (Some(batch), Some(journal)) = (value_dependent_batch::<M>(prepare), &mut self.journal)
+        let (Some(batch), Some(pipeline)) =
+            (value_dependent_batch::<M>(prepare), &mut self.pipeline)
         else {
             return false;
         };
         let mut awaits = false;
         for op in batch.iter() {
             M::keys(&op, &mut |table, key| {
-                let prospect = journal.pending_value(self.replica.tables().key(table, key));
-                awaits |= !matches!(prospect, PendingValue::Applied);
+                let pending = pipeline.pending_value(self.replica.tables().key(table, key));
+                awaits |= !matches!(pending, PendingValue::Applied);
             });
         }
         awaits
@@ -159,7 +160,7 @@ impl<M: StateMachine> Partition<M> {
             > TXN_REPLY_BYTES_MAX / prepare.participants.len().max(1)
     }
 
-    /// Estimates how many bytes of the memory budget `room` a message needs for operations that
+    /// Estimates how many bytes of the memory budget `budget` a message needs for operations that
     /// enlarge values.
     ///
     /// # Errors
@@ -169,27 +170,27 @@ impl<M: StateMachine> Partition<M> {
     pub fn needs_memory(
         &mut self,
         message: &ToPartition,
-        room: usize,
+        budget: usize,
         now: Now,
     ) -> Result<usize, TxnId> {
-        let grows = |share: &TxnPart, txn: TxnId| {
-            let stretching = share.batch.iter().filter(|op| M::max_growth(op) > 0);
+        let grows = |part: &TxnPart, txn: TxnId| {
+            let stretching = part.batch.iter().filter(|op| M::max_growth(op) > 0);
             let bytes = stretching.map(|op| self.growth(&op)).fold(0, usize::saturating_add);
-            let lacks = room == 0 && share.batch.heads().any(|head| M::grows(head.code));
-            if lacks || bytes > room { Err(txn) } else { Ok(bytes) }
+            let lacks = budget == 0 && part.batch.heads().any(|head| M::grows(head.code));
+            if lacks || bytes > budget { Err(txn) } else { Ok(bytes) }
         };
         match message {
             ToPartition::Lock(lock) => grows(&lock.part, lock.txn),
             ToPartition::Prepare(prepare) => {
                 let images = match &prepare.work {
-                    Prepared::Share(share) => return grows(share, prepare.txn),
+                    Prepared::Share(part) => return grows(part, prepare.txn),
                     Prepared::Images(images) | Prepared::Whole(_, images) => images,
                 };
                 let bytes = |images: &[KeyState]| -> usize {
                     let held = images.iter().filter_map(|image| image.held.as_ref());
                     held.map(|held| held.value.bytes()).sum()
                 };
-                if bytes(images) <= room {
+                if bytes(images) <= budget {
                     return Ok(0);
                 }
                 let claim = |image: &KeyState| LockRequest {
@@ -199,7 +200,7 @@ impl<M: StateMachine> Partition<M> {
                 let claims: Vec<LockRequest> = images.iter().map(claim).collect();
                 let stamp = self.timestamp(now);
                 let before = self.replica.key_snapshots(&claims, stamp);
-                match bytes(images).saturating_sub(bytes(&before)) > room {
+                match bytes(images).saturating_sub(bytes(&before)) > budget {
                     true => Err(prepare.txn),
                     false => Ok(0),
                 }
@@ -213,9 +214,9 @@ impl<M: StateMachine> Partition<M> {
     ///
     /// As with [`Partition::needs_memory`], no state is recorded.
     pub(crate) fn exceeds_cost_limit(&self, message: &ToPartition) -> Option<TxnId> {
-        let (txn, share) = message.part()?;
+        let (txn, part) = message.part()?;
         let tables = self.replica.tables();
-        let foreseen = check_estimated_cost::<M>(&share.batch, |table, key| {
+        let foreseen = check_estimated_cost::<M>(&part.batch, |table, key| {
             tables.value_bytes(table, tables.hasher().hash(key), key)
         });
         foreseen.is_err().then_some(txn)

@@ -70,10 +70,10 @@ impl FromStr for TxnArg {
         let name = word.strip_prefix('t').ok_or("a transaction is t1, t1/2, t1@3 or t1@3.2")?;
         let (name, of) = name.split_once('@').unwrap_or((name, "2"));
         let (sequence, attempt) = name.split_once('/').unwrap_or((name, "1"));
-        let (node, life) = of.split_once('.').unwrap_or((of, "1"));
+        let (node, number) = of.split_once('.').unwrap_or((of, "1"));
         Ok(TxnArg(TxnId {
             node: NodeId(node.parse()?),
-            incarnation: Incarnation(life.parse()?),
+            incarnation: Incarnation(number.parse()?),
             sequence: sequence.parse()?,
             attempt: attempt.parse()?,
         }))
@@ -87,7 +87,7 @@ fn name(txn: TxnId) -> String {
     let of = match (node.0, incarnation.0) {
         (2, 1) => String::new(),
         (node, 1) => format!("@{node}"),
-        (node, life) => format!("@{node}.{life}"),
+        (node, number) => format!("@{node}.{number}"),
     };
     format!("t{sequence}{attempt}{of}")
 }
@@ -111,13 +111,13 @@ impl FromStr for DecisionArg {
         match word {
             "commit" => Ok(DecisionArg(Decision::Commit)),
             "abort" => Ok(DecisionArg(Decision::Abort)),
-            _ => Err("a verdict is commit or abort".into()),
+            _ => Err("a decision is commit or abort".into()),
         }
     }
 }
 
-fn ended(verdict: Decision) -> &'static str {
-    match verdict {
+fn ended(decision: Decision) -> &'static str {
+    match decision {
         Decision::Commit => "committed",
         Decision::Abort => "aborted",
     }
@@ -133,13 +133,13 @@ impl FromStr for TxnStatusArg {
             "committed" => Ok(TxnStatusArg(TxnStatus::Committed)),
             "aborted" => Ok(TxnStatusArg(TxnStatus::Aborted)),
             "undecided" => Ok(TxnStatusArg(TxnStatus::Undecided)),
-            _ => Err("known is committed, aborted or undecided".into()),
+            _ => Err("a status is committed, aborted or undecided".into()),
         }
     }
 }
 
-fn known(knowledge: TxnStatus) -> &'static str {
-    match knowledge {
+fn known(status: TxnStatus) -> &'static str {
+    match status {
         TxnStatus::Committed => "committed",
         TxnStatus::Aborted => "aborted",
         TxnStatus::Undecided => "undecided",
@@ -153,7 +153,8 @@ fn push(
     partition: PartitionId,
     words: &[&str],
 ) -> Result<(), Failure> {
-    let (command, args) = words.split_first().ok_or("an operation is a command and its words")?;
+    let (command, args) =
+        words.split_first().ok_or("an operation is a command and its arguments")?;
     let code = code(&command.to_lowercase());
     let args: Vec<Vec<u8>> = args.iter().map(|word| bytes_of(word)).collect::<Result<_, _>>()?;
     let hash = match args.first() {
@@ -227,8 +228,8 @@ fn read_reply(bytes: &[u8]) -> Option<(String, &[u8])> {
 fn part(part: OpResult<'_>) -> String {
     match part {
         OpResult::Answered(bytes) => reply(bytes),
-        OpResult::NotLeader => "not led here".to_owned(),
-        OpResult::Deferred => "left, to be asked again".to_owned(),
+        OpResult::NotLeader => "not leader".to_owned(),
+        OpResult::Deferred => "deferred, to be resent".to_owned(),
     }
 }
 
@@ -240,19 +241,19 @@ fn answers(replies: &Replies) -> String {
 /// partition.
 fn claims_from(words: &str) -> Result<Vec<LockRequest>, Failure> {
     let claim = |word: &str| -> Result<LockRequest, Failure> {
-        let (access, key) = word.split_once('.').ok_or("a claim is r.KEY or w.KEY")?;
+        let (access, key) = word.split_once('.').ok_or("a lock request is r.KEY or w.KEY")?;
         let access = if access == "w" { Access::Write } else { Access::Read };
-        let granule = match key {
+        let lock_key = match key {
             "whole" => LockKey::Whole,
             key => LockKey::Key(TableIndex::default(), key.into()),
         };
-        Ok(LockRequest { key: granule, access })
+        Ok(LockRequest { key: lock_key, access })
     };
     words.split_whitespace().map(claim).collect()
 }
 
-fn granule(granule: &LockKey) -> String {
-    match granule {
+fn lock_key(lock_key: &LockKey) -> String {
+    match lock_key {
         LockKey::Whole => "the whole partition".to_owned(),
         LockKey::Key(_, key) => text(key),
     }
@@ -260,7 +261,7 @@ fn granule(granule: &LockKey) -> String {
 
 fn claim(claim: &LockRequest) -> String {
     let access = if claim.access == Access::Write { "write" } else { "read" };
-    format!("{} to {access}", granule(&claim.key))
+    format!("{} to {access}", lock_key(&claim.key))
 }
 
 fn claims(claims: &[LockRequest]) -> String {
@@ -297,7 +298,7 @@ fn partitions_from(words: &str) -> Result<Vec<PartitionId>, Failure> {
     words.split_whitespace().map(|word| Ok(PartitionId(word.parse()?))).collect()
 }
 
-fn share(
+fn part_from(
     args: &mut Args<'_>,
     own: PartitionId,
     hasher: KeyHasher,
@@ -320,7 +321,7 @@ fn share(
 /// Parses a prepare and returns it with its lock requests.
 ///
 /// ```text
-/// TXN "OPERATION".. [primary=ID] [with="ID.."] [life=LIFE] [term=TERM] [age=TIME] [below=SEQUENCE]
+/// TXN "OPERATION".. [primary=ID] [with="ID.."] [incarnation=LIFE] [term=TERM] [age=TIME] [below=SEQUENCE]
 ///     [images="KEY=VALUE.."] [claims="w.KEY.."] [watched="KEY.."] [synced=true] [voters=COUNT]
 /// ```
 fn prepare_from(
@@ -339,20 +340,20 @@ fn prepare_from(
     let term: u64 = args.key("term", 0)?;
     let images = images_from(&args.key("images", String::new())?);
     let (primary_incarnation, done_below) =
-        (Incarnation(args.key("life", 1)?), args.key("below", 0)?);
+        (Incarnation(args.key("incarnation", 1)?), args.key("below", 0)?);
     let (synced, voters) = (args.key("synced", false)?, args.key("voters", 0)?);
     let is_direct = args.key("direct", false)?;
     let pinned = Some(quorate_base::ids::Millis(args.key("pinned", 0)?));
-    let mut share = share(args, own, hasher, versions)?;
-    share.locks.extend(images.iter().map(|image| LockRequest {
+    let mut part = part_from(args, own, hasher, versions)?;
+    part.locks.extend(images.iter().map(|image| LockRequest {
         key: LockKey::Key(image.table, image.key.clone()),
         access: Access::Write,
     }));
-    let claims = locks_for_part::<Redis>(&share);
-    let work = match (images.is_empty(), share.batch.is_empty()) {
-        (true, _) => Prepared::Share(share),
+    let claims = locks_for_part::<Redis>(&part);
+    let work = match (images.is_empty(), part.batch.is_empty()) {
+        (true, _) => Prepared::Share(part),
         (false, true) => Prepared::Images(images),
-        (false, false) => Prepared::Whole(share.batch, images),
+        (false, false) => Prepared::Whole(part.batch, images),
     };
     let prepare = Prepare {
         txn,
@@ -422,7 +423,7 @@ fn effect(effect: &PartitionEffect) -> String {
             format!("to client {} of node {}: the key is empty", waiter.client, waiter.node)
         }
         PartitionEffect::Wake(waiter) => {
-            format!("to client {} of node {}: it may come", waiter.client, waiter.node)
+            format!("to client {} of node {}: wake up", waiter.client, waiter.node)
         }
     }
 }
@@ -443,13 +444,13 @@ fn to_coordinator(message: &ToCoordinator) -> String {
             format!("{} votes yes, replies {}", name(*txn), answers(replies))
         }
         ToCoordinator::Voted { txn, vote: None, .. } => format!("{} votes no", name(*txn)),
-        ToCoordinator::Changed { txn } => format!("{} has lost a watched key", name(*txn)),
+        ToCoordinator::Changed { txn } => format!("{} failed: watched key changed", name(*txn)),
         ToCoordinator::OutOfMemory { txn } => {
-            format!("{} needs memory that there is not", name(*txn))
+            format!("{} failed: out of memory", name(*txn))
         }
-        ToCoordinator::CostLimit { txn } => format!("{} asks for too much", name(*txn)),
-        ToCoordinator::Busy { txn } => format!("{} meets a busy script", name(*txn)),
-        ToCoordinator::Stuck { txn } => format!("{} meets an intent in doubt", name(*txn)),
+        ToCoordinator::CostLimit { txn } => format!("{} failed: cost limit exceeded", name(*txn)),
+        ToCoordinator::Busy { txn } => format!("{} is blocked by a busy script", name(*txn)),
+        ToCoordinator::Stuck { txn } => format!("{} is blocked by an intent in doubt", name(*txn)),
         ToCoordinator::LargeReplies { txn } => format!("{} may have long replies", name(*txn)),
         ToCoordinator::Expiring { txn } => format!("{} needs a timestamp", name(*txn)),
         ToCoordinator::Pending { txn, .. } => format!("the poll of {} has arrived", name(*txn)),
@@ -457,7 +458,7 @@ fn to_coordinator(message: &ToCoordinator) -> String {
             format!("{} is decided: {}", name(*txn), ended(*decision))
         }
         ToCoordinator::NotLeader { txn, partition } => {
-            format!("{} was not taken by p{partition}", name(*txn))
+            format!("{} was not accepted by p{partition}", name(*txn))
         }
         ToCoordinator::Confirmed { txn, held: true, .. } => {
             format!("{} held its locks", name(*txn))
@@ -467,7 +468,7 @@ fn to_coordinator(message: &ToCoordinator) -> String {
         }
         ToCoordinator::Wound { txn } => format!("{} is wounded", name(*txn)),
         ToCoordinator::QueryStatus { txn, requester } => {
-            format!("p{requester} asks what became of {}", name(*txn))
+            format!("p{requester} queries the status of {}", name(*txn))
         }
     }
 }
@@ -478,22 +479,22 @@ fn to_partition(message: &ToPartition) -> String {
             format!("{} {} at p{primary}", name(*txn), ended(*decision))
         }
         ToPartition::Resolve { txn, requester, primary_incarnation } => {
-            let life = match *primary_incarnation {
+            let incarnation = match *primary_incarnation {
                 Incarnation::REPLICATED => String::new(),
-                Incarnation(life) => format!(" in life {life} of your node"),
+                Incarnation(incarnation) => format!(" (primary incarnation {incarnation})"),
             };
-            format!("p{requester} asks its primary what became of {}{life}", name(*txn))
+            format!("p{requester} requests resolution of {}{incarnation}", name(*txn))
         }
         ToPartition::Poll { txn, .. } => format!("vote on {} now", name(*txn)),
         ToPartition::Polled { txn, from, status } => {
-            format!("the log of p{from} says of {}: {}", name(*txn), known(*status))
+            format!("poll result from p{from} for {}: {}", name(*txn), known(*status))
         }
         ToPartition::Lost { txn } => format!("the outcome of {} was lost", name(*txn)),
         ToPartition::QueryStatus { txn, requester } => {
-            format!("p{requester} asks a participant what it knows of {}", name(*txn))
+            format!("p{requester} queries a participant for the status of {}", name(*txn))
         }
         ToPartition::Status { txn, from, status } => {
-            format!("p{from} knows of {}: {}", name(*txn), known(*status))
+            format!("status from p{from} for {}: {}", name(*txn), known(*status))
         }
         ToPartition::Applied { floors, txns, from } => {
             let floors = floors.iter().map(|floor| format!("all below t{}", floor.sequence));
@@ -502,14 +503,14 @@ fn to_partition(message: &ToPartition) -> String {
         ToPartition::Votes { txns, from } => format!("p{from} votes for {}", names(txns)),
         ToPartition::Lock(lock) => format!("lock {}", name(lock.txn)),
         ToPartition::Extend(lock, _) => format!("lock more for {}", name(lock.txn)),
-        ToPartition::FollowerRead(referral) => {
-            format!("show the keys of {}", name(referral.lock.txn))
+        ToPartition::FollowerRead(follower_read) => {
+            format!("read the locked keys of {}", name(follower_read.lock.txn))
         }
         ToPartition::Busy { txn } => format!("{} is busy", name(*txn)),
         ToPartition::Prepare(prepare) => format!("prepare {}", name(prepare.txn)),
         ToPartition::Confirm { txn, .. } => format!("confirm {}", name(*txn)),
         ToPartition::CoordinatorStatus { txn, status } => {
-            format!("the Coordinator knows of {}: {}", name(*txn), known(*status))
+            format!("status from the Coordinator for {}: {}", name(*txn), known(*status))
         }
     }
 }
@@ -517,24 +518,24 @@ fn to_partition(message: &ToPartition) -> String {
 fn to_locks(message: &ToLocks) -> String {
     match message {
         ToLocks::Acquire(acquire) => {
-            let who = acquire.owner.map_or("an operation".to_owned(), name);
+            let owner = acquire.owner.map_or("an operation".to_owned(), name);
             let held = match acquire.holders.is_empty() {
                 true => String::new(),
                 false => {
                     let holders = acquire.holders.iter();
                     let held = holders
-                        .map(|(what, held)| format!("{} by {}", granule(what), name(held.txn)));
+                        .map(|(what, held)| format!("{} by {}", lock_key(what), name(held.txn)));
                     format!("; held: {}", list(held))
                 }
             };
-            format!("request {}, {who} wants {}{held}", acquire.ticket.0, claims(&acquire.locks))
+            format!("request {}, {owner} wants {}{held}", acquire.ticket.0, claims(&acquire.locks))
         }
-        ToLocks::Cancel { ticket, .. } => format!("request {} is given up", ticket.0),
-        ToLocks::Released { granules, txn, .. } => {
-            format!("{} releases {}", name(*txn), list(granules.iter().map(granule)))
+        ToLocks::Cancel { ticket, .. } => format!("request {} is cancelled", ticket.0),
+        ToLocks::Released { lock_keys, txn, .. } => {
+            format!("{} releases {}", name(*txn), list(lock_keys.iter().map(lock_key)))
         }
-        ToLocks::Uncontended { granules, .. } => {
-            format!("nothing waits for {}", list(granules.iter().map(granule)))
+        ToLocks::Uncontended { lock_keys, .. } => {
+            format!("nothing waits for {}", list(lock_keys.iter().map(lock_key)))
         }
     }
 }

@@ -219,20 +219,22 @@ impl Liveness {
         self.unreachable.insert(node);
         self.ended.insert((node, incarnation));
         // Keep only the latest incarnation. Earlier ones are recognised by their smaller numbers.
-        self.ended.retain(|(other, life)| *other != node || *life >= incarnation);
+        self.ended.retain(|(other, ended)| *other != node || *ended >= incarnation);
     }
 
     /// Returns whether this incarnation of the node is known to have exited.
     pub fn has_exited(&self, node: NodeId, incarnation: Incarnation) -> bool {
-        self.incarnations.get(&node).is_some_and(|life| *life > incarnation)
+        self.incarnations.get(&node).is_some_and(|latest| *latest > incarnation)
             || self.ended.contains(&(node, incarnation))
     }
 
     /// Returns whether `primary` has lost its decisions, because it is an in-memory partition and
-    /// incarnation `primary_life` of its node has exited.
-    fn primary_lost_state(&self, primary: PartitionId, primary_life: Incarnation) -> bool {
-        primary_life != Incarnation::REPLICATED
-            && self.leader_of(primary).is_some_and(|home| self.has_exited(home, primary_life))
+    /// incarnation `primary_incarnation` of its node has exited.
+    fn primary_lost_state(&self, primary: PartitionId, primary_incarnation: Incarnation) -> bool {
+        primary_incarnation != Incarnation::REPLICATED
+            && self
+                .leader_of(primary)
+                .is_some_and(|home| self.has_exited(home, primary_incarnation))
     }
 }
 
@@ -305,7 +307,7 @@ pub struct Partition<M> {
     clock: u64,
     replica: Replica<M>,
     /// The proposal pipeline and raft group. `None` for an unreplicated in-memory partition.
-    journal: Option<Box<ProposalPipeline>>,
+    pipeline: Option<Box<ProposalPipeline>>,
     locks: LockTable,
     held: TxnMap<LockOwner>,
     queued: BTreeMap<Ticket, QueuedRequest>,
@@ -350,11 +352,11 @@ pub struct Partition<M> {
 impl<M: StateMachine> Partition<M> {
     /// Switches to a later incarnation of this node. Call this only before the node has served
     /// requests in its initial incarnation.
-    pub fn bump_incarnation(&mut self, life: Incarnation) {
-        self.incarnation = life;
-        if self.journal.is_none() {
-            self.term = Term(life.0);
-            self.replica.reset_watches(life);
+    pub fn bump_incarnation(&mut self, incarnation: Incarnation) {
+        self.incarnation = incarnation;
+        if self.pipeline.is_none() {
+            self.term = Term(incarnation.0);
+            self.replica.reset_watches(incarnation);
         }
     }
 
@@ -362,13 +364,13 @@ impl<M: StateMachine> Partition<M> {
     pub fn new(
         id: PartitionId,
         node: NodeId,
-        life: Incarnation,
+        incarnation: Incarnation,
         hasher: KeyHasher,
     ) -> Partition<M> {
         let mut replica = Replica::new(id, hasher);
-        replica.reset_watches(life);
+        replica.reset_watches(incarnation);
         replica.linger(LINGER);
-        Partition::from_parts(id, node, life, replica, None)
+        Partition::from_parts(id, node, incarnation, replica, None)
     }
 
     /// Creates a replicated partition from recovered state. It is a follower until its raft group
@@ -376,11 +378,17 @@ impl<M: StateMachine> Partition<M> {
     pub fn replicated(
         id: PartitionId,
         node: NodeId,
-        life: Incarnation,
+        incarnation: Incarnation,
         replica: Replica<M>,
         group: Group,
     ) -> Partition<M> {
-        Partition::from_parts(id, node, life, replica, Some(Box::new(ProposalPipeline::new(group))))
+        Partition::from_parts(
+            id,
+            node,
+            incarnation,
+            replica,
+            Some(Box::new(ProposalPipeline::new(group))),
+        )
     }
 
     fn from_parts(
@@ -388,7 +396,7 @@ impl<M: StateMachine> Partition<M> {
         node: NodeId,
         incarnation: Incarnation,
         replica: Replica<M>,
-        journal: Option<Box<ProposalPipeline>>,
+        pipeline: Option<Box<ProposalPipeline>>,
     ) -> Partition<M> {
         Partition {
             id,
@@ -398,7 +406,7 @@ impl<M: StateMachine> Partition<M> {
             term: Term(incarnation.0),
             clock: 0,
             replica,
-            journal,
+            pipeline,
             locks: LockTable::default(),
             held: TxnMap::default(),
             queued: BTreeMap::new(),
@@ -440,19 +448,19 @@ impl<M: StateMachine> Partition<M> {
     }
 
     /// Returns the proposal pipeline and its raft group, or `None` for an in-memory partition.
-    pub fn journal(&self) -> Option<&ProposalPipeline> {
-        self.journal.as_deref()
+    pub fn pipeline(&self) -> Option<&ProposalPipeline> {
+        self.pipeline.as_deref()
     }
 
     /// Returns the proposal pipeline mutably, or `None` for an in-memory partition.
-    pub(crate) fn journal_mut(&mut self) -> Option<&mut ProposalPipeline> {
-        self.journal.as_deref_mut()
+    pub(crate) fn pipeline_mut(&mut self) -> Option<&mut ProposalPipeline> {
+        self.pipeline.as_deref_mut()
     }
 
     /// Returns whether this node is the leader and is ready to serve requests.
     #[inline]
     pub fn is_led_here(&self) -> bool {
-        self.journal.as_ref().is_none_or(|journal| journal.leads())
+        self.pipeline.as_ref().is_none_or(|pipeline| pipeline.leads())
     }
 
     /// Returns the latest leader term known to this node.
@@ -474,7 +482,7 @@ impl<M: StateMachine> Partition<M> {
             && self.intent_timers.is_empty()
             && self.replica.intents().is_empty()
             && self.replica.outcomes().is_empty()
-            && self.journal.as_ref().is_none_or(|journal| journal.is_idle())
+            && self.pipeline.as_ref().is_none_or(|pipeline| pipeline.is_idle())
     }
 
     /// Runs a single operation, or proposes it on behalf of `waiter`. Returns [`ExecuteStatus::Blocked`] if
@@ -517,7 +525,7 @@ impl<M: StateMachine> Partition<M> {
     ) -> ExecuteStatus {
         let reads = M::access(op.head.code) == Access::Read;
         let stamp = self.timestamp(now);
-        let Some(journal) = &mut self.journal else {
+        let Some(pipeline) = &mut self.pipeline else {
             match reads {
                 true => self.replica.read(op, stamp, reply),
                 false => self.replica.run(op, stamp, reply),
@@ -532,7 +540,7 @@ impl<M: StateMachine> Partition<M> {
             }
             return ExecuteStatus::Done;
         };
-        if reads && (may_overtake || journal.backlog() == 0) && journal.may_read(now, waiter) {
+        if reads && (may_overtake || pipeline.backlog() == 0) && pipeline.may_read(now, waiter) {
             let start = reply.len();
             self.replica.clear_expired();
             self.replica.read(op, stamp, reply);
@@ -543,8 +551,8 @@ impl<M: StateMachine> Partition<M> {
             // before any client observes it.
             reply.truncate(start);
         }
-        journal.propose(Mutation::Run(*op), Completion::Reply(waiter));
-        if let Some((pending, proposed)) = journal.pending() {
+        pipeline.propose(Mutation::Run(*op), Completion::Reply(waiter));
+        if let Some((pending, proposed)) = pipeline.pending() {
             pending.note::<M>(op, self.replica.tables().hasher(), proposed);
         }
         ExecuteStatus::Proposed
@@ -570,15 +578,15 @@ impl<M: StateMachine> Partition<M> {
     }
 
     /// Sets whether any client subscribes to keyspace events.
-    pub fn set_events_enabled(&mut self, heard: bool) {
-        self.events_enabled = heard;
+    pub fn set_events_enabled(&mut self, enabled: bool) {
+        self.events_enabled = enabled;
         self.update_event_recording();
     }
 
     /// Records keyspace events only if there are subscribers and this node is the leader.
     fn update_event_recording(&mut self) {
-        let heard = self.events_enabled && self.is_led_here();
-        self.replica.tables_mut().record_events(heard);
+        let enabled = self.events_enabled && self.is_led_here();
+        self.replica.tables_mut().record_events(enabled);
     }
 
     /// Emits change notifications for keys that prepared transactions will write. The writes are
@@ -589,12 +597,12 @@ impl<M: StateMachine> Partition<M> {
         }
         let intents = self.replica.intents().iter().filter(|(_, intent)| !intent.is_applied());
         let claims: Vec<LockRequest> = intents.flat_map(|(_, intent)| intent.claims()).collect();
-        let Some(news) = self.replica.tables_mut().events_mut() else { return };
-        for LockRequest { key: granule, access } in claims {
-            match granule {
+        let Some(events) = self.replica.tables_mut().events_mut() else { return };
+        for LockRequest { key: lock_key, access } in claims {
+            match lock_key {
                 _ if access == Access::Read => {}
-                LockKey::Key(table, key) => news.record(table, &key, CHANGED),
-                LockKey::Whole => news.record_table_change(TableIndex::default()),
+                LockKey::Key(table, key) => events.record(table, &key, CHANGED),
+                LockKey::Whole => events.record_table_change(TableIndex::default()),
             }
         }
     }
@@ -602,10 +610,10 @@ impl<M: StateMachine> Partition<M> {
     /// Appends to `events` the keyspace events recorded since the last call.
     #[inline]
     pub(crate) fn take_events(&mut self, events: &mut Vec<KeyEvent>) {
-        if let Some(news) = self.replica.tables_mut().events_mut()
-            && !news.is_empty()
+        if let Some(recorded) = self.replica.tables_mut().events_mut()
+            && !recorded.is_empty()
         {
-            events.append(&mut news.take());
+            events.append(&mut recorded.take());
         }
     }
 
@@ -677,7 +685,7 @@ impl<M: StateMachine> Partition<M> {
     /// Returns whether the backlog of unapplied proposals is long enough to pause background
     /// removals.
     pub(crate) fn has_long_backlog(&self) -> bool {
-        self.journal.as_ref().is_some_and(|journal| journal.backlog() > EXPIRE_BACKLOG_MAX)
+        self.pipeline.as_ref().is_some_and(|pipeline| pipeline.backlog() > EXPIRE_BACKLOG_MAX)
     }
 
     /// Returns the number of active expiry steps needed to scan all keys once.
@@ -715,10 +723,10 @@ impl<M: StateMachine> Partition<M> {
             }
             for _ in 0..self.replica.tables().expiry_steps(table, &key, stamp) {
                 let mutation = Mutation::Expire(table, &key);
-                removed += usize::from(match &mut self.journal {
-                    Some(journal) => {
-                        journal.propose(mutation, Completion::Nothing);
-                        if let Some((pending, proposed)) = journal.pending() {
+                removed += usize::from(match &mut self.pipeline {
+                    Some(pipeline) => {
+                        pipeline.propose(mutation, Completion::Nothing);
+                        if let Some((pending, proposed)) = pipeline.pending() {
                             pending.mark_unknown(
                                 table,
                                 self.replica.tables().hasher().hash(&key),
@@ -849,10 +857,10 @@ impl<M: StateMachine> Partition<M> {
             self.hybrid_clock.advance_past(Millis(stamped.saturating_add(UNSYNCED_MS)));
         }
         self.update_event_recording();
-        if let Some(news) = self.replica.tables_mut().events_mut() {
+        if let Some(events) = self.replica.tables_mut().events_mut() {
             // The previous leader may have left events unsent, so report that any key may have
             // changed.
-            news.record_table_change(TableIndex::default());
+            events.record_table_change(TableIndex::default());
         }
         // Watch versions from different terms must never be equal.
         self.replica.reset_watches(Incarnation(term.0 << 12));
@@ -979,16 +987,16 @@ impl<M: StateMachine> Partition<M> {
             }
         }
         if !contended.is_empty() {
-            let (partition, granules) = (self.id, contended);
-            effects.push(PartitionEffect::Locks(ToLocks::Released { partition, granules, txn }));
+            let (partition, lock_keys) = (self.id, contended);
+            effects.push(PartitionEffect::Locks(ToLocks::Released { partition, lock_keys, txn }));
         }
         self.report_uncontended(uncontended, effects);
     }
 
     fn report_uncontended(&self, uncontended: Vec<LockKey>, effects: &mut Vec<PartitionEffect>) {
         if !uncontended.is_empty() {
-            let (partition, granules) = (self.id, uncontended);
-            effects.push(PartitionEffect::Locks(ToLocks::Uncontended { partition, granules }));
+            let (partition, lock_keys) = (self.id, uncontended);
+            effects.push(PartitionEffect::Locks(ToLocks::Uncontended { partition, lock_keys }));
         }
     }
 }

@@ -72,14 +72,14 @@ pub(crate) enum Completion {
         /// The transaction.
         txn: TxnId,
         /// The participant that requested the decision.
-        asker: PartitionId,
+        requester: PartitionId,
     },
     /// Answers a poll with the final decision or the logged vote.
     Poll {
         /// The transaction.
         txn: TxnId,
         /// The polling primary, or `None` if the Coordinator is polling.
-        asker: Option<PartitionId>,
+        requester: Option<PartitionId>,
     },
     /// Sends the final decision to a participant that queries its peers because the primary is
     /// lost.
@@ -87,7 +87,7 @@ pub(crate) enum Completion {
         /// The transaction.
         txn: TxnId,
         /// The participant that sent the query.
-        asker: PartitionId,
+        requester: PartitionId,
     },
 }
 
@@ -282,10 +282,10 @@ impl ProposalPipeline {
             Mutation::Run(op) => self.writer.run(&op),
             Mutation::Expire(table, key) => self.writer.expire(table, key),
             Mutation::Prepare(prepare, claims) => self.writer.prepare(&prepare, claims),
-            Mutation::Decide(txn, verdict) => self.writer.decide(txn, verdict),
+            Mutation::Decide(txn, decision) => self.writer.decide(txn, decision),
             Mutation::Applied(txns, from) => self.writer.applied(&txns, from),
             Mutation::Floors(floors, from) => self.writer.low_watermarks(&floors, from),
-            Mutation::Began(node, life) => self.writer.new_incarnation(node, life),
+            Mutation::Began(node, incarnation) => self.writer.new_incarnation(node, incarnation),
         }
         self.completions.push(completion);
     }
@@ -390,17 +390,17 @@ impl ProposalPipeline {
     #[inline]
     pub(super) fn read_mode(&mut self, now: Now) -> ReadMode {
         let until = self.group.lease_until(now);
-        let asks = until < now.mono + RENEW_BELOW_MS;
-        let asked = asks.then(|| self.group.request_read_index(now)).flatten();
+        let should_renew = until < now.mono + RENEW_BELOW_MS;
+        let ticket = should_renew.then(|| self.group.request_read_index(now)).flatten();
         match self.group.holds_lease(now) || !enabled(Rule::ReadsNeedLease) {
             true => ReadMode::Lease,
-            false => asked.map_or(ReadMode::None, ReadMode::ReadIndex),
+            false => ticket.map_or(ReadMode::None, ReadMode::ReadIndex),
         }
     }
 
-    /// Returns whether a quorum has confirmed this leader since the request `asked` was made.
-    pub fn is_confirmed(&self, asked: ReadIndexTicket) -> bool {
-        self.confirmed >= Some(asked)
+    /// Returns whether a quorum has confirmed this leader since the request `ticket` was made.
+    pub fn is_confirmed(&self, ticket: ReadIndexTicket) -> bool {
+        self.confirmed >= Some(ticket)
     }
 
     /// Proposes the open entry to raft. Returns the entry's completions if it was rejected.
@@ -454,13 +454,13 @@ impl<M: StateMachine> Partition<M> {
             // A follower proposes nothing, so it needs no new timestamp.
             false => self.replica.last_timestamp(),
         };
-        let Some(journal) = &mut self.journal else { return Ok(()) };
-        let unproposed = journal.propose_entry(stamp, now.mono);
+        let Some(pipeline) = &mut self.pipeline else { return Ok(()) };
+        let unproposed = pipeline.propose_entry(stamp, now.mono);
         self.reject_unproposed(unproposed, effects, turn);
         let mut output = std::mem::take(&mut turn.output);
         let result = self.drive(now, &mut output, effects, turn);
         turn.output = output;
-        if let Some(ProposalPipeline { unlocked, resolved, .. }) = self.journal.as_deref_mut() {
+        if let Some(ProposalPipeline { unlocked, resolved, .. }) = self.pipeline.as_deref_mut() {
             while unlocked.pop_front_if(|(proposed, _)| proposed <= resolved).is_some() {}
         }
         self.send_votes(effects);
@@ -476,7 +476,7 @@ impl<M: StateMachine> Partition<M> {
         if leap >= CLOCK_JUMP_WARN_MS {
             log::warn!(
                 target: "clock",
-                "partition {}: by this node's clock nobody led for {} s, keys expire accordingly",
+                "partition {}: no leader for {} s by this node's clock, advancing expiry time",
                 self.id,
                 leap / 1_000
             );
@@ -487,10 +487,10 @@ impl<M: StateMachine> Partition<M> {
     pub(crate) fn has_ready(&self) -> bool {
         self.has_ready_waiters()
             || self.replica().tables().has_events()
-            || self.journal.as_ref().is_some_and(|journal| {
-                !journal.writer.is_empty()
-                    || journal.markers_are_due()
-                    || journal.group.has_output()
+            || self.pipeline.as_ref().is_some_and(|pipeline| {
+                !pipeline.writer.is_empty()
+                    || pipeline.markers_are_due()
+                    || pipeline.group.has_output()
             })
     }
 
@@ -507,24 +507,24 @@ impl<M: StateMachine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
         turn: &mut ReadyOutput,
     ) -> Result<(), String> {
-        let Some(journal) = &mut self.journal else { return Ok(()) };
-        journal.group.set_clock_reading(self.hybrid_clock.known());
-        journal.group.drive(now, output);
+        let Some(pipeline) = &mut self.pipeline else { return Ok(()) };
+        pipeline.group.set_clock_reading(self.hybrid_clock.known());
+        pipeline.group.drive(now, output);
         turn.messages.append(&mut output.messages);
-        journal.confirmed = journal.confirmed.max(output.confirmed);
+        pipeline.confirmed = pipeline.confirmed.max(output.confirmed);
         if let Some(members) = &output.members {
             // Skip a joint configuration: another change follows when it ends.
             if !members.is_joint() {
                 let voters: Vec<String> = members.voters.iter().map(ToString::to_string).collect();
                 let voters = voters.join(", ");
-                log::info!(target: "raft", "partition {}: replicas {voters} vote", self.id);
+                log::info!(target: "raft", "partition {}: replicas {voters} are now voters", self.id);
             }
             turn.members.extend(members.voters.iter().chain(&members.learners));
             // The offered snapshot has the old membership. A new member would reject it, and other
             // replicas would not learn of that member from it. A replica that needs a snapshot
             // requests a new one. None is needed otherwise, because a restart replays the
             // membership changes from the log.
-            journal.group.withdraw_snapshot();
+            pipeline.group.withdraw_snapshot();
         }
         turn.snapshot_requests.extend(output.snapshots.drain(..).map(ToSnapshotStore::Send));
         if !output.wants_snapshot.is_empty() {
@@ -541,16 +541,16 @@ impl<M: StateMachine> Partition<M> {
         for entry in &committed {
             self.apply(entry.index, entry.term, &entry.data, effects, turn)?;
         }
-        if let (Some(last), Some(journal)) = (committed.last(), &mut self.journal) {
-            journal.group.applied(last.index);
+        if let (Some(last), Some(pipeline)) = (committed.last(), &mut self.pipeline) {
+            pipeline.group.applied(last.index);
             // A leader has logged this node's current incarnation, so its timestamps from then on
             // are recent.
-            if !journal.leads && self.replica.incarnation_of(self.node) >= Some(self.incarnation) {
+            if !pipeline.leads && self.replica.incarnation_of(self.node) >= Some(self.incarnation) {
                 // An election commits an entry without a timestamp, and possibly old entries.
                 // Following those would put this partition's clock behind the clocks of other
                 // partitions.
                 let is_recent = self.replica.last_timestamp() > stamped
-                    && last.term == journal.group.term()
+                    && last.term == pipeline.group.term()
                     && !last.data.is_empty();
                 if is_recent || self.hybrid_clock.known().is_none() {
                     self.hybrid_clock.follow(self.replica.last_timestamp(), now.mono);
@@ -572,17 +572,17 @@ impl<M: StateMachine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
         turn: &mut ReadyOutput,
     ) -> Result<(), String> {
-        let Some(journal) = &mut self.journal else { return Ok(()) };
+        let Some(pipeline) = &mut self.pipeline else { return Ok(()) };
         let (mut own, mut marks) = (None, Vec::new());
-        while let Some(flight) = journal.in_flight.front()
+        while let Some(flight) = pipeline.in_flight.front()
             && flight.position.index <= index
         {
-            let Some(flight) = journal.in_flight.pop_front() else { break };
-            journal.resolved += flight.rejected;
+            let Some(flight) = pipeline.in_flight.pop_front() else { break };
+            pipeline.resolved += flight.rejected;
             if flight.position == (Position { term, index }) {
                 (own, marks) = (Some(flight.completions), flight.marks);
             } else {
-                journal.resolved += flight.completions.len() as u64;
+                pipeline.resolved += flight.completions.len() as u64;
                 fail_completions(flight.completions, OpOutcome::LeadershipLost, turn);
             }
         }
@@ -629,8 +629,8 @@ impl<M: StateMachine> Partition<M> {
         drop(others);
         answers.clear();
         turn.answers = answers;
-        if let Some(journal) = &mut self.journal {
-            journal.resolved += settled;
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.resolved += settled;
         }
         Ok(())
     }
@@ -642,40 +642,40 @@ impl<M: StateMachine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
         turn: &mut ReadyOutput,
     ) {
-        let Some(journal) = &mut self.journal else { return };
-        let term = Term(journal.group.term());
-        let may_serve = journal.group.is_serving()
-            || !enabled(Rule::LeadersApplyFirst) && journal.group.role() == Role::Leader;
-        let leads = journal.leads;
+        let Some(pipeline) = &mut self.pipeline else { return };
+        let term = Term(pipeline.group.term());
+        let may_serve = pipeline.group.is_serving()
+            || !enabled(Rule::LeadersApplyFirst) && pipeline.group.role() == Role::Leader;
+        let leads = pipeline.leads;
         let serves = may_serve && (leads || self.try_init_clock(now));
-        let Some(journal) = &mut self.journal else { return };
-        let deposed = journal.leads && (!serves || term != self.term);
-        if deposed {
-            journal.leads = false;
-            let unproposed = std::mem::take(&mut journal.completions);
-            journal.writer = EntryWriter::new();
-            journal.markers.clear();
-            journal.unlocked.clear();
+        let Some(pipeline) = &mut self.pipeline else { return };
+        let lost_leadership = pipeline.leads && (!serves || term != self.term);
+        if lost_leadership {
+            pipeline.leads = false;
+            let unproposed = std::mem::take(&mut pipeline.completions);
+            pipeline.writer = EntryWriter::new();
+            pipeline.markers.clear();
+            pipeline.unlocked.clear();
             turn.leadership_change = Some(false);
             self.step_down(effects);
             self.reject_unproposed(unproposed, effects, turn);
         }
-        let Some(journal) = &mut self.journal else { return };
-        if serves && !journal.leads {
-            journal.leads = true;
+        let Some(pipeline) = &mut self.pipeline else { return };
+        if serves && !pipeline.leads {
+            pipeline.leads = true;
             // Every proposal of an earlier term is either applied by now or can never commit,
             // because entries of this term will replace it.
-            for flight in journal.in_flight.drain(..) {
+            for flight in pipeline.in_flight.drain(..) {
                 fail_completions(flight.completions, OpOutcome::LeadershipLost, turn);
             }
-            (journal.proposed, journal.resolved) = (0, 0);
-            journal.confirmed = None;
-            journal.pending = None;
+            (pipeline.proposed, pipeline.resolved) = (0, 0);
+            pipeline.confirmed = None;
+            pipeline.pending = None;
             turn.leadership_change = Some(true);
             turn.leader = Some((self.node, term));
             self.become_leader(term, now);
         } else if !serves
-            && let Some(leader) = journal.group.leader()
+            && let Some(leader) = pipeline.group.leader()
             && leader.node() != self.node
             && term > self.term
         {
@@ -687,7 +687,7 @@ impl<M: StateMachine> Partition<M> {
     /// Returns whether a new leader can start issuing timestamps. It can if its own clock is
     /// initialised, if a voter has reported the time, or if no voter knows the time.
     fn try_init_clock(&mut self, now: Now) -> bool {
-        let Some(journal) = &self.journal else { return true };
+        let Some(pipeline) = &self.pipeline else { return true };
         let nothing_stamped = self.replica.last_timestamp() == Millis(0);
         if self.hybrid_clock.known().is_some()
             || nothing_stamped
@@ -695,7 +695,7 @@ impl<M: StateMachine> Partition<M> {
         {
             return true;
         }
-        match journal.group.reported_time() {
+        match pipeline.group.reported_time() {
             ReportedTime::Time(stamp) => {
                 self.hybrid_clock.follow(stamp.max(self.replica.last_timestamp()), now.mono);
                 true
@@ -712,10 +712,10 @@ impl<M: StateMachine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
         turn: &mut ReadyOutput,
     ) {
-        if let Some(journal) = &mut self.journal {
-            match journal.in_flight.back_mut() {
+        if let Some(pipeline) = &mut self.pipeline {
+            match pipeline.in_flight.back_mut() {
                 Some(flight) => flight.rejected += completions.len() as u64,
-                None => journal.resolved += completions.len() as u64,
+                None => pipeline.resolved += completions.len() as u64,
             }
         }
         for completion in completions {
@@ -749,16 +749,16 @@ impl<M: StateMachine> Partition<M> {
     /// Reports an unknown outcome for entries that this node proposed before losing leadership and
     /// that have timed out.
     fn time_out_proposals(&mut self, mono: u64, turn: &mut ReadyOutput) {
-        let Some(journal) = &mut self.journal else { return };
-        if journal.leads {
+        let Some(pipeline) = &mut self.pipeline else { return };
+        if pipeline.leads {
             return;
         }
         // The group may commit nothing for a long time, or may never commit an entry at this index.
-        while let Some(flight) = journal.in_flight.front()
+        while let Some(flight) = pipeline.in_flight.front()
             && flight.since.saturating_add(UNKNOWN_AFTER_MS) <= mono
-            && let Some(flight) = journal.in_flight.pop_front()
+            && let Some(flight) = pipeline.in_flight.pop_front()
         {
-            journal.resolved += flight.completions.len() as u64 + flight.rejected;
+            pipeline.resolved += flight.completions.len() as u64 + flight.rejected;
             fail_completions(flight.completions, OpOutcome::Unknown, turn);
         }
     }

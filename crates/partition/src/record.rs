@@ -54,7 +54,7 @@ pub struct OutcomeMarker {
     /// The transaction.
     pub txn: TxnId,
     /// Whether the transaction committed or aborted.
-    pub verdict: Decision,
+    pub decision: Decision,
     /// Whether the entry with this marker must be synced before it is acknowledged.
     pub synced: bool,
     /// The participants to notify once the marker is logged. This field is not encoded.
@@ -164,23 +164,23 @@ impl EntryWriter {
 
     /// Appends a prepare, which creates an intent that keeps `claims` locked.
     pub fn prepare(&mut self, prepare: &Prepare, claims: &[LockRequest]) {
-        if let Prepared::Share(share) = &prepare.work {
+        if let Prepared::Share(part) = &prepare.work {
             // Watched keys are included in `claims`. Their versions were checked earlier and need
             // not be logged.
             self.section(SectionKind::Share, |out| {
-                prepared_part::put(out, prepare, &share.batch, claims)
+                prepared_part::put(out, prepare, &part.batch, claims)
             });
             return;
         }
         self.section(SectionKind::Prepare, |out| {
             let written = rmp_serde::encode::write(out, &(prepare, claims));
-            assert!(written.is_ok(), "a prepare is of types that can be written, to memory");
+            assert!(written.is_ok(), "serializing to memory cannot fail");
         });
     }
 
     /// Appends the decision to commit or abort a transaction.
-    pub fn decide(&mut self, txn: TxnId, verdict: Decision) {
-        self.section(SectionKind::Decide, |out| put_outcome(out, txn, verdict));
+    pub fn decide(&mut self, txn: TxnId, decision: Decision) {
+        self.section(SectionKind::Decide, |out| put_outcome(out, txn, decision));
     }
 
     /// Appends a participant's confirmation that it has logged these commits.
@@ -202,10 +202,10 @@ impl EntryWriter {
 
     /// Appends a node's new incarnation. Transactions of its earlier incarnations can then no
     /// longer prepare.
-    pub fn new_incarnation(&mut self, node: NodeId, life: Incarnation) {
+    pub fn new_incarnation(&mut self, node: NodeId, incarnation: Incarnation) {
         self.section(SectionKind::Began, |out| {
             out.extend_from_slice(&node.0.to_le_bytes());
-            out.extend_from_slice(&life.0.to_le_bytes());
+            out.extend_from_slice(&incarnation.0.to_le_bytes());
         });
     }
 
@@ -230,7 +230,7 @@ impl EntryWriter {
         if !marks.is_empty() {
             entry.push(SectionKind::Marks as u8);
             entry.extend_from_slice(&(marks_bytes as u32).to_le_bytes());
-            marks.iter().for_each(|mark| put_outcome(&mut entry, mark.txn, mark.verdict));
+            marks.iter().for_each(|mark| put_outcome(&mut entry, mark.txn, mark.decision));
         }
         entry.extend_from_slice(&self.sections);
         self.sections.clear();
@@ -307,11 +307,14 @@ impl<'a> Entry<'a> {
     pub fn read(entry: &'a [u8]) -> Result<Entry<'a>, Damaged> {
         let Some((&[version, ref stamp @ ..], _)) = entry.split_first_chunk::<PREFIX_BYTES>()
         else {
-            return Err(Damaged::new(0, "an entry cut short"));
+            return Err(Damaged::new(0, "truncated entry"));
         };
         let version = version & !SYNCED;
         if version != VERSION && version != LEGACY_VERSION {
-            return Err(Damaged::new(0, format!("entry version {version}, not {VERSION}")));
+            return Err(Damaged::new(
+                0,
+                format!("unsupported entry version {version}, expected {VERSION}"),
+            ));
         }
         Ok(Entry { entry, at: PREFIX_BYTES, stamp: Millis(u64::from_le_bytes(*stamp)) })
     }
@@ -333,13 +336,15 @@ impl<'a> Entry<'a> {
         if rest.is_empty() {
             return Ok(None);
         }
-        let damaged = |what: &str| Damaged::new(at, what);
+        let damaged = |problem: &str| Damaged::new(at, problem);
         let Some((&[kind, ref bytes @ ..], rest)) = rest.split_first_chunk::<SECTION_BYTES>()
         else {
-            return Err(damaged("a section cut short"));
+            return Err(damaged("truncated section"));
         };
         let bytes = u32::from_le_bytes(*bytes) as usize;
-        let content = rest.get(..bytes).ok_or_else(|| damaged("a section past the end"))?;
+        let content = rest
+            .get(..bytes)
+            .ok_or_else(|| damaged("section extends past the end of the entry"))?;
         self.at = at + SECTION_BYTES + bytes;
         let section = match kind {
             kind if kind == SectionKind::Runs as u8 => {
@@ -348,7 +353,7 @@ impl<'a> Entry<'a> {
             kind if kind == SectionKind::Expire as u8 => read_expire(content),
             kind if kind == SectionKind::Prepare as u8 => read_prepare(content),
             kind if kind == SectionKind::Decide as u8 => {
-                read_outcome(content).map(|(txn, verdict)| Section::Decide(txn, verdict))
+                read_outcome(content).map(|(txn, decision)| Section::Decide(txn, decision))
             }
             kind if kind == SectionKind::Marks as u8 => read_markers(content),
             kind if kind == SectionKind::Applied as u8 => {
@@ -361,9 +366,9 @@ impl<'a> Entry<'a> {
             kind if kind == SectionKind::Share as u8 => {
                 PreparedPart::read(content, at).map(Section::Share)
             }
-            kind => return Err(damaged(&format!("a section of unknown kind {kind}"))),
+            kind => return Err(damaged(&format!("unknown section kind {kind}"))),
         };
-        section.map(Some).ok_or_else(|| damaged(&format!("a section of kind {kind} without sense")))
+        section.map(Some).ok_or_else(|| damaged(&format!("malformed section of kind {kind}")))
     }
 }
 
@@ -383,19 +388,19 @@ fn read_markers(content: &[u8]) -> Option<Section<'_>> {
     is_whole.then_some(Section::Marks(OutcomeMarkers(marks)))
 }
 
-fn put_outcome(out: &mut Vec<u8>, txn: TxnId, verdict: Decision) {
+fn put_outcome(out: &mut Vec<u8>, txn: TxnId, decision: Decision) {
     put_txn(out, txn);
-    out.push(u8::from(verdict == Decision::Commit));
+    out.push(u8::from(decision == Decision::Commit));
 }
 
 fn read_outcome(content: &[u8]) -> Option<(TxnId, Decision)> {
     let (txn, rest) = read_txn(content)?;
-    let verdict = match rest {
+    let decision = match rest {
         [0] => Decision::Abort,
         [1] => Decision::Commit,
         _ => return None,
     };
-    Some((txn, verdict))
+    Some((txn, decision))
 }
 
 fn read_confirmations(content: &[u8]) -> Option<(Vec<TxnId>, PartitionId)> {
@@ -410,9 +415,9 @@ fn read_confirmations(content: &[u8]) -> Option<(Vec<TxnId>, PartitionId)> {
 }
 
 fn read_began(content: &[u8]) -> Option<Section<'_>> {
-    let (node, life) = content.split_first_chunk::<2>()?;
-    let life = Incarnation(u64::from_le_bytes(life.try_into().ok()?));
-    Some(Section::Began(NodeId(u16::from_le_bytes(*node)), life))
+    let (node, incarnation) = content.split_first_chunk::<2>()?;
+    let incarnation = Incarnation(u64::from_le_bytes(incarnation.try_into().ok()?));
+    Some(Section::Began(NodeId(u16::from_le_bytes(*node)), incarnation))
 }
 
 #[cfg(test)]

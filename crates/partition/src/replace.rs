@@ -15,8 +15,10 @@ impl<M: StateMachine> Partition<M> {
     /// the leader.
     pub(crate) fn replace_members(&mut self, mut generations: impl Iterator<Item = (NodeId, u32)>) {
         let id = self.id;
-        let Some(journal) = self.journal.as_mut().filter(|journal| journal.leads()) else { return };
-        let group = journal.group_mut();
+        let Some(pipeline) = self.pipeline.as_mut().filter(|pipeline| pipeline.leads()) else {
+            return;
+        };
+        let group = pipeline.group_mut();
         let next = generations
             .find_map(|(node, generation)| group.replacement(ReplicaId::new(node, generation)));
         let Some(change) = next else { return };
@@ -26,7 +28,7 @@ impl<M: StateMachine> Partition<M> {
         }
         match change {
             MemberChange::AddLearner(new) => {
-                log::info!(target: "raft", "partition {id}: replica {new} begins to learn");
+                log::info!(target: "raft", "partition {id}: replica {new} added as a learner");
             }
             MemberChange::Replace { old, new } => {
                 log::info!(target: "raft", "partition {id}: replica {new} replaces {old}");

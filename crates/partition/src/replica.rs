@@ -121,8 +121,8 @@ const READS_BYTES_MAX: usize = 64 << 20;
 /// exceeds it is replaced by an error.
 const REPLIES_BYTES_MAX: usize = 1 << 31;
 
-const CONTRADICTED: &str = "the abort of a commit that is applied here, for another partition has lost what \
-    it had logged; move this node's directory away, and it is filled from the others";
+const CONTRADICTED: &str = "abort of a transaction already applied here, because another partition \
+    lost log entries; move this node's data directory away to resync from the other replicas";
 
 /// The reply buffer capacity in bytes that is retained for the next entry.
 pub(crate) const REPLY_BYTES_RETAINED: usize = 1 << 20;
@@ -320,10 +320,10 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Starts a new epoch of watch versions. Discards all existing watches and blocked clients.
-    pub(crate) fn reset_watches(&mut self, life: Incarnation) {
+    pub(crate) fn reset_watches(&mut self, incarnation: Incarnation) {
         *self.tables.waiters_mut() = Waiters::default();
-        *self.tables.watches_mut() = Watches::new(life);
-        self.tables.reset_backups(life);
+        *self.tables.watches_mut() = Watches::new(incarnation);
+        self.tables.reset_backups(incarnation);
     }
 
     /// Discards watches that have not been used recently.
@@ -430,23 +430,23 @@ impl<M: StateMachine> Replica<M> {
                     let ApplyResults { replies, layout, waiting, .. } = answers;
                     let ops = runs.decode(layout)?;
                     if !M::knows_all(ops.heads(0, ops.len())) {
-                        return Err(Damaged::new(at, "an operation that is not known"));
+                        return Err(Damaged::new(at, "unknown operation"));
                     }
                     self.run_all(ops, stamp, leads.then_some(*waiting), replies);
                     continue;
                 }
                 Section::Expire(table, key) => Mutation::Expire(table, key),
-                Section::Share(share) => {
-                    let ops = share.ops.decode(&mut answers.layout)?;
+                Section::Share(part) => {
+                    let ops = part.ops.decode(&mut answers.layout)?;
                     if !M::knows_all(ops.heads(0, ops.len())) {
-                        return Err(Damaged::new(at, "an operation that is not known"));
+                        return Err(Damaged::new(at, "unknown operation"));
                     }
                     self.stamp = self.stamp.max(stamp);
                     let applied = self.prepare_part(
-                        share.head,
-                        share.participants(),
-                        share.locks,
-                        (ops, share.ops_bytes),
+                        part.head,
+                        part.participants(),
+                        part.locks,
+                        (ops, part.ops_bytes),
                         leads,
                     );
                     answers.applied.push(applied);
@@ -454,7 +454,7 @@ impl<M: StateMachine> Replica<M> {
                 }
                 Section::Prepare(prepare, claims) => {
                     if !prepare.work.is_known::<M>() {
-                        return Err(Damaged::new(at, "an operation that is not known"));
+                        return Err(Damaged::new(at, "unknown operation"));
                     }
                     self.stamp = self.stamp.max(stamp);
                     answers.applied.push(self.prepare(*prepare, &claims));
@@ -463,15 +463,15 @@ impl<M: StateMachine> Replica<M> {
                 Section::Marks(marks) => {
                     self.stamp = self.stamp.max(stamp);
                     self.prefetch_intents(marks.iter().map(|(txn, _)| txn));
-                    if !marks.iter().all(|(txn, verdict)| self.apply_outcome(txn, verdict)) {
+                    if !marks.iter().all(|(txn, decision)| self.apply_outcome(txn, decision)) {
                         return Err(Damaged::new(at, CONTRADICTED));
                     }
                     continue;
                 }
-                Section::Decide(txn, verdict) => Mutation::Decide(txn, verdict),
+                Section::Decide(txn, decision) => Mutation::Decide(txn, decision),
                 Section::Applied(txns, from) => Mutation::Applied(txns, from),
                 Section::Floors(floors, from) => Mutation::Floors(floors, from),
-                Section::Began(node, life) => Mutation::Began(node, life),
+                Section::Began(node, incarnation) => Mutation::Began(node, incarnation),
             };
             answers.applied.push(self.apply(mutation, stamp, &mut Vec::new()));
         }
@@ -570,7 +570,7 @@ impl<M: StateMachine> Replica<M> {
                 Applied::Done
             }
             Mutation::Prepare(prepare, claims) => self.prepare(*prepare, claims),
-            Mutation::Decide(txn, verdict) => self.decide(txn, verdict),
+            Mutation::Decide(txn, decision) => self.decide(txn, decision),
             Mutation::Applied(txns, from) => {
                 txns.into_iter().for_each(|txn| self.outcomes.confirm(txn, from));
                 Applied::Done
@@ -579,8 +579,8 @@ impl<M: StateMachine> Replica<M> {
                 floors.into_iter().for_each(|floor| self.outcomes.confirm_below(floor, from));
                 Applied::Done
             }
-            Mutation::Began(node, life) => {
-                self.finished.done_below(node, life, 0);
+            Mutation::Began(node, incarnation) => {
+                self.finished.done_below(node, incarnation, 0);
                 Applied::Done
             }
         }

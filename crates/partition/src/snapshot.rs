@@ -131,12 +131,12 @@ impl<M: StateMachine> Restorer<M> {
     pub fn finish(self) -> Result<Replica<M>, Damaged> {
         let end = self.bytes();
         if let Some(key) = self.unreadable.first() {
-            return Err(Damaged { at: end, what: key.to_string() });
+            return Err(Damaged { at: end, problem: key.to_string() });
         }
         match self {
             Restorer { damaged: Some(damaged), .. } => Err(damaged),
             Restorer { ended: true, replica: Some(replica), .. } => Ok(replica),
-            _ => Err(Damaged { at: end, what: "a snapshot that breaks off".into() }),
+            _ => Err(Damaged { at: end, problem: "truncated snapshot".into() }),
         }
     }
 
@@ -171,8 +171,8 @@ impl<M: StateMachine> Restorer<M> {
         Ok(())
     }
 
-    fn wrong<T>(&self, what: impl Into<String>) -> Result<T, Damaged> {
-        Err(Damaged { at: self.at, what: what.into() })
+    fn wrong<T>(&self, problem: impl Into<String>) -> Result<T, Damaged> {
+        Err(Damaged { at: self.at, problem: problem.into() })
     }
 
     /// Returns the size of the prefix or block at the start of `bytes`, or a lower bound if its
@@ -187,7 +187,7 @@ impl<M: StateMachine> Restorer<M> {
         };
         let length = u32::from_le_bytes(*length) as usize;
         if length > BLOCK_BYTES_MAX {
-            return self.wrong("a block longer than there can be");
+            return self.wrong("block exceeds the maximum length");
         }
         Ok(BLOCK_BYTES + length)
     }
@@ -203,28 +203,27 @@ impl<M: StateMachine> Restorer<M> {
         if self.at == 0 {
             return match unit.split_first_chunk() {
                 Some((&MAGIC, [VERSION])) => Ok(()),
-                Some((&MAGIC, [version])) => {
-                    self.wrong(format!("snapshot version {version}, not {VERSION}"))
-                }
-                _ => self.wrong("no snapshot"),
+                Some((&MAGIC, [version])) => self
+                    .wrong(format!("unsupported snapshot version {version}, expected {VERSION}")),
+                _ => self.wrong("not a snapshot"),
             };
         }
         let Some((&[kind, _, _, _, _, ref sum @ ..], content)) =
             unit.split_first_chunk::<BLOCK_BYTES>()
         else {
-            return self.wrong("a block cut short");
+            return self.wrong("truncated block");
         };
         if pages::checksum(kind, content) != u32::from_le_bytes(*sum) {
-            return self.wrong("a block whose checksum is wrong");
+            return self.wrong("block checksum mismatch");
         }
         if self.ended {
-            return self.wrong("a block after the end");
+            return self.wrong("block after the end marker");
         }
         let Some(kind) = BlockKind::read(kind) else {
-            return self.wrong(format!("a block of unknown kind {kind}"));
+            return self.wrong(format!("unknown block kind {kind}"));
         };
         if (kind == BlockKind::Head) != self.head.is_none() {
-            return self.wrong("a head in the wrong place");
+            return self.wrong("misplaced snapshot header");
         }
         let understood = match kind {
             BlockKind::Head => self.on_head(content),
@@ -236,13 +235,16 @@ impl<M: StateMachine> Restorer<M> {
             BlockKind::Watermark => self.on_state(|replica| replica.restore_progress(content)),
             BlockKind::Ends => self.on_state(|replica| replica.restore_finished(content)),
         };
-        understood.map_or_else(|what| self.wrong(what), Ok)
+        understood.map_or_else(|problem| self.wrong(problem), Ok)
     }
 
     fn on_head(&mut self, content: &[u8]) -> Result<(), String> {
         let head: SnapshotHead = read_value(content)?;
         if head.partition != self.id {
-            return Err(format!("a snapshot of partition {}, not {}", head.partition, self.id));
+            return Err(format!(
+                "snapshot is for partition {}, expected {}",
+                head.partition, self.id
+            ));
         }
         // The tables are allocated from these counts, so check them against the stream length
         // first.
@@ -280,7 +282,7 @@ impl<M: StateMachine> Restorer<M> {
         let (wanted, restored) = (self.head.as_ref().map(|head| head.items), self.restored);
         let count: u64 = restored.iter().sum();
         if wanted != Some(restored) || count != items || !self.pages.is_whole() {
-            return Err(format!("{count} items of {items}"));
+            return Err(format!("found {count} items, expected {items}"));
         }
         self.ended = true;
         Ok(())
@@ -294,7 +296,7 @@ fn restore_into<'a>(
 ) -> impl FnMut(PagedItem<'_>) -> Result<(), String> + 'a {
     |item| {
         if !tables.restore(&item) {
-            return Err("an item that was there before".into());
+            return Err("duplicate item".into());
         }
         restored[item.table.index()] += 1;
         Ok(())

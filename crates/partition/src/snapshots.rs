@@ -174,9 +174,9 @@ impl<M: StateMachine> Partition<M> {
     /// offers that snapshot to followers.
     pub fn recovered_from(&mut self, meta: SnapshotMeta, bytes: u64) {
         self.snapshots.bytes = bytes;
-        if let Some(journal) = &mut self.journal {
+        if let Some(pipeline) = &mut self.pipeline {
             let token = token(&meta);
-            journal.group_mut().offer_snapshot(meta, token);
+            pipeline.group_mut().offer_snapshot(meta, token);
         }
     }
 
@@ -192,7 +192,7 @@ impl<M: StateMachine> Partition<M> {
     pub(crate) fn snapshot_is_due(&self, after: u64, mono: u64, scarce: bool) -> bool {
         // Even with a small log limit, snapshots must not write more bytes than the log does.
         let worth = self.snapshots.bytes;
-        self.journal.is_some()
+        self.pipeline.is_some()
             && (self.snapshots.since >= after.max(worth).max(1)
                 || self.log_is_mostly_obsolete(mono, scarce))
             && self.snapshots.not_before <= mono
@@ -209,7 +209,7 @@ impl<M: StateMachine> Partition<M> {
 
     /// Requests a snapshot, unless one is already requested or in progress.
     pub(crate) fn request_snapshot(&mut self, requests: &mut Vec<ToSnapshotStore>) {
-        if self.journal.is_some()
+        if self.pipeline.is_some()
             && !self.snapshots.requested
             && self.snapshots.in_progress.is_none()
         {
@@ -244,8 +244,8 @@ impl<M: StateMachine> Partition<M> {
                 self.snapshots.not_before = now.mono + RETRY_AFTER_MS;
             }
             FromSnapshotStore::Sent { to, arrived } => {
-                if let Some(journal) = &mut self.journal {
-                    journal.group_mut().report_snapshot(to, arrived);
+                if let Some(pipeline) = &mut self.pipeline {
+                    pipeline.group_mut().report_snapshot(to, arrived);
                 }
             }
             FromSnapshotStore::ReceivedSnapshot(arrived) => self.snapshot_arrived(arrived, now),
@@ -255,7 +255,7 @@ impl<M: StateMachine> Partition<M> {
 
     fn begin_snapshot(&mut self, requests: &mut Vec<ToSnapshotStore>) {
         self.snapshots.requested = false;
-        let meta = self.journal.as_ref().and_then(|journal| journal.group().snapshot_meta());
+        let meta = self.pipeline.as_ref().and_then(|pipeline| pipeline.group().snapshot_meta());
         let Some(meta) = meta else { return requests.push(ToSnapshotStore::Abandon) };
         let mut piece = Vec::with_capacity(PIECE_BYTES);
         self.replica.begin_snapshot(&mut piece);
@@ -288,7 +288,7 @@ impl<M: StateMachine> Partition<M> {
         (self.snapshots.bytes, self.snapshots.completed_at) = (bytes, mono);
         self.snapshots.since = self.snapshots.since.saturating_sub(since);
         let index = meta.index;
-        let group = self.journal.as_mut()?.group_mut();
+        let group = self.pipeline.as_mut()?.group_mut();
         group.compact(index, bytes);
         // A snapshot with an outdated membership can compact the log, but must not be sent to
         // followers.
@@ -311,8 +311,8 @@ impl<M: StateMachine> Partition<M> {
     /// the snapshot.
     fn snapshot_arrived(&mut self, arrived: Box<ReceivedSnapshot<M>>, now: Now) {
         let id = self.id;
-        let Some(journal) = &mut self.journal else { return };
-        match journal.group_mut().step(&arrived.message, now) {
+        let Some(pipeline) = &mut self.pipeline else { return };
+        match pipeline.group_mut().step(&arrived.message, now) {
             Ok(()) => self.snapshots.arrived = Some(arrived),
             Err(why) => log::warn!(target: "raft", "partition {id}: {why}"),
         }
@@ -330,22 +330,22 @@ impl<M: StateMachine> Partition<M> {
         let index = incoming.meta.index;
         let arrived = self.snapshots.arrived.take().filter(|arrived| arrived.meta.index == index);
         let Some(arrived) = arrived else {
-            return Err(format!("partition {}: snapshot {index} has not arrived", self.id));
+            return Err(format!("partition {}: snapshot {index} has not been received", self.id));
         };
         self.abort_snapshot(&mut turn.snapshot_requests);
         let ReceivedSnapshot { meta, replica, bytes, .. } = *arrived;
         self.replica = replica;
         (self.snapshots.since, self.snapshots.bytes) = (0, bytes);
-        log::info!(target: "raft", "partition {} goes on from a snapshot of entry {index}", self.id);
-        let Some(journal) = &mut self.journal else { return Ok(()) };
+        log::info!(target: "raft", "partition {}: installed snapshot at index {index}", self.id);
+        let Some(pipeline) = &mut self.pipeline else { return Ok(()) };
         // The snapshot may or may not include the entries that this node proposed as an earlier
         // leader.
-        while journal.in_flight.front().is_some_and(|flight| flight.position.index <= index) {
-            let Some(flight) = journal.in_flight.pop_front() else { break };
+        while pipeline.in_flight.front().is_some_and(|flight| flight.position.index <= index) {
+            let Some(flight) = pipeline.in_flight.pop_front() else { break };
             fail_completions(flight.completions, OpOutcome::Unknown, turn);
         }
         let token = token(&meta);
-        journal.group_mut().offer_snapshot(meta, token);
+        pipeline.group_mut().offer_snapshot(meta, token);
         Ok(())
     }
 

@@ -31,23 +31,24 @@ pub(super) struct StatusQuery {
 impl StatusQuery {
     /// Discards the "undecided" answers if a participant's node has exited or restarted. That
     /// participant may have sent a commit to another one just before it failed.
-    fn refresh(&mut self, intent: &Intent, neighbours: &Liveness) {
-        let life = |participant: &PartitionId| {
-            let home = neighbours.leader_of(*participant)?;
-            let life = neighbours.incarnations.get(&home).copied().unwrap_or_default();
-            Some((life, neighbours.has_exited(home, life)))
+    fn refresh(&mut self, intent: &Intent, liveness: &Liveness) {
+        let incarnation = |participant: &PartitionId| {
+            let home = liveness.leader_of(*participant)?;
+            let incarnation = liveness.incarnations.get(&home).copied().unwrap_or_default();
+            Some((incarnation, liveness.has_exited(home, incarnation)))
         };
-        let lives = intent.participants.iter().map(|one| life(one).unwrap_or_default()).collect();
-        if self.incarnations != lives && enabled(Rule::LossesReopenInquiries) {
+        let incarnations =
+            intent.participants.iter().map(|one| incarnation(one).unwrap_or_default()).collect();
+        if self.incarnations != incarnations && enabled(Rule::LossesReopenInquiries) {
             self.answers.retain(|_, answer| *answer != TxnStatus::Undecided);
-            self.incarnations = lives;
+            self.incarnations = incarnations;
         }
     }
 
     /// Returns whether the Coordinator has given a final answer, so that it has no further outcome
     /// to announce.
     fn has_final_coordinator_answer(&self) -> bool {
-        self.coordinator.is_some_and(|told| told != TxnStatus::Undecided)
+        self.coordinator.is_some_and(|status| status != TxnStatus::Undecided)
     }
 }
 
@@ -57,22 +58,22 @@ impl<M: StateMachine> Partition<M> {
     pub(super) fn no_outcome_can_arrive(
         &mut self,
         txn: TxnId,
-        neighbours: &Liveness,
+        liveness: &Liveness,
         effects: &mut Vec<PartitionEffect>,
     ) -> bool {
         if !enabled(Rule::UndecidedIsLast) {
             return true;
         }
         let Some(intent) = self.replica.intents().get(&txn) else { return true };
-        if !neighbours.primary_lost_state(intent.primary, intent.primary_life) {
+        if !liveness.primary_lost_state(intent.primary, intent.primary_incarnation) {
             return false;
         }
         match self.status_queries.get(&txn) {
-            Some(inquiry) if inquiry.has_final_coordinator_answer() => true,
-            _ if neighbours.has_exited(txn.node, txn.incarnation) => true,
+            Some(query) if query.has_final_coordinator_answer() => true,
+            _ if liveness.has_exited(txn.node, txn.incarnation) => true,
             Some(_) => false,
             None => {
-                self.query_status(txn, neighbours, effects);
+                self.query_status(txn, liveness, effects);
                 false
             }
         }
@@ -82,17 +83,17 @@ impl<M: StateMachine> Partition<M> {
         &mut self,
         txn: TxnId,
         from: Option<PartitionId>,
-        knowledge: TxnStatus,
+        status: TxnStatus,
         now: Now,
-        neighbours: &Liveness,
+        liveness: &Liveness,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let Some(inquiry) = self.status_queries.get_mut(&txn) else { return };
+        let Some(query) = self.status_queries.get_mut(&txn) else { return };
         match from {
-            Some(partition) => drop(inquiry.answers.insert(partition, knowledge)),
-            None => inquiry.coordinator = Some(knowledge),
+            Some(partition) => drop(query.answers.insert(partition, status)),
+            None => query.coordinator = Some(status),
         }
-        self.conclude(txn, now, neighbours, effects);
+        self.conclude(txn, now, liveness, effects);
     }
 
     /// Queries the other participants and the Coordinator for the outcome of a transaction whose
@@ -100,24 +101,23 @@ impl<M: StateMachine> Partition<M> {
     pub(super) fn query_status(
         &mut self,
         txn: TxnId,
-        neighbours: &Liveness,
+        liveness: &Liveness,
         effects: &mut Vec<PartitionEffect>,
     ) {
         let Some(intent) = self.replica.intents().get(&txn) else { return };
-        let inquiry = self.status_queries.entry(txn).or_default();
-        inquiry.refresh(intent, neighbours);
+        let query = self.status_queries.entry(txn).or_default();
+        query.refresh(intent, liveness);
         for &participant in &intent.participants {
-            let asked = participant != self.id && participant != intent.primary;
-            if asked && !inquiry.answers.contains_key(&participant) {
-                let ask = ToPartition::QueryStatus { txn, requester: self.id };
-                effects.push(PartitionEffect::Partition(participant, ask));
+            let is_queried = participant != self.id && participant != intent.primary;
+            if is_queried && !query.answers.contains_key(&participant) {
+                let request = ToPartition::QueryStatus { txn, requester: self.id };
+                effects.push(PartitionEffect::Partition(participant, request));
             }
         }
-        if !inquiry.has_final_coordinator_answer()
-            && !neighbours.has_exited(txn.node, txn.incarnation)
+        if !query.has_final_coordinator_answer() && !liveness.has_exited(txn.node, txn.incarnation)
         {
-            let ask = ToCoordinator::QueryStatus { txn, requester: self.id };
-            effects.push(PartitionEffect::Coordinator(txn.node, ask));
+            let request = ToCoordinator::QueryStatus { txn, requester: self.id };
+            effects.push(PartitionEffect::Coordinator(txn.node, request));
         }
     }
 
@@ -128,23 +128,23 @@ impl<M: StateMachine> Partition<M> {
         &mut self,
         txn: TxnId,
         now: Now,
-        neighbours: &Liveness,
+        liveness: &Liveness,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let Some(inquiry) = self.status_queries.get_mut(&txn) else { return };
+        let Some(query) = self.status_queries.get_mut(&txn) else { return };
         let Some(intent) = self.replica.intents().get(&txn) else { return };
-        inquiry.refresh(intent, neighbours);
-        let committed = inquiry.coordinator == Some(TxnStatus::Committed)
-            || inquiry.answers.values().any(|answer| *answer == TxnStatus::Committed);
-        let coordinator = inquiry.has_final_coordinator_answer()
-            || neighbours.has_exited(txn.node, txn.incarnation);
+        query.refresh(intent, liveness);
+        let committed = query.coordinator == Some(TxnStatus::Committed)
+            || query.answers.values().any(|answer| *answer == TxnStatus::Committed);
+        let coordinator =
+            query.has_final_coordinator_answer() || liveness.has_exited(txn.node, txn.incarnation);
         let answered = intent.participants.iter().all(|participant| {
             *participant == self.id
                 || *participant == intent.primary
-                || inquiry.answers.contains_key(participant)
-                || neighbours.leader_of(*participant).is_some_and(|home| {
-                    let life = neighbours.incarnations.get(&home).copied().unwrap_or_default();
-                    neighbours.has_exited(home, life)
+                || query.answers.contains_key(participant)
+                || liveness.leader_of(*participant).is_some_and(|home| {
+                    let incarnation = liveness.incarnations.get(&home).copied().unwrap_or_default();
+                    liveness.has_exited(home, incarnation)
                 })
         });
         if committed {

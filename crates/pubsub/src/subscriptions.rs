@@ -74,7 +74,7 @@ impl Subscriptions {
         let (mut bytes, mut patterns) = (self.bytes, 0);
         for name in names {
             if name.len() > CHANNEL_BYTES_MAX {
-                return Err(format!("ERR a channel's name has {CHANNEL_BYTES_MAX} bytes at most"));
+                return Err(format!("ERR channel name exceeds {CHANNEL_BYTES_MAX} bytes"));
             }
             if !self.topics.contains(&(kind, name.into())) {
                 bytes += name.len() + TOPIC_BYTES;
@@ -83,8 +83,8 @@ impl Subscriptions {
         }
         if bytes > CLIENT_BYTES_MAX {
             return Err(format!(
-                "ERR a client can subscribe to names of {CLIENT_BYTES_MAX} bytes, with {TOPIC_BYTES} \
-                 for each beside its own"
+                "ERR subscriptions exceed the limit of {CLIENT_BYTES_MAX} bytes per client (each \
+                 counts as its name plus {TOPIC_BYTES} bytes)"
             ));
         }
         if kind != TopicKind::Pattern {
@@ -92,16 +92,12 @@ impl Subscriptions {
         }
         if self.patterns + patterns > CLIENT_PATTERNS_MAX {
             return Err(
-                "ERR the client has too many patterns, or too long ones: messages are compared \
-                        with each"
-                    .into(),
+                "ERR too many patterns for this client: use fewer or shorter patterns".into()
             );
         }
         if all_patterns + patterns > PATTERNS_MAX {
             return Err(
-                "ERR the clients of the cluster have too many patterns: messages are compared \
-                        with each"
-                    .into(),
+                "ERR too many patterns in the cluster: use fewer or shorter patterns".into()
             );
         }
         Ok(())

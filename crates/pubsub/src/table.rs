@@ -208,7 +208,7 @@ impl<L> SubscriptionTable<L> {
                 }
                 reached.clients += u64::from(there.clients);
                 match reached.nodes.iter_mut().find(|(known, _)| *known == node) {
-                    Some((_, arbiters)) => *arbiters |= bit,
+                    Some((_, workers)) => *workers |= bit,
                     None => reached.nodes.push((node, bit)),
                 }
             }
@@ -320,7 +320,7 @@ impl<L> SubscriptionTable<L> {
 
     /// Applies a subscription update from another worker thread, of this node or another.
     pub fn apply_update(&mut self, node: NodeId, update: &SubscriptionUpdate) {
-        let place = WorkerId { node, worker: update.arbiter };
+        let place = WorkerId { node, worker: update.worker };
         if place == self.own {
             return;
         }

@@ -78,11 +78,11 @@ impl World {
             node.announcements.join(UpdateRecipient::Node(NodeId(to)));
             let parts = node.exchange.full_sync();
             let last = parts.len() - 1;
-            let told = parts.into_iter().enumerate().map(|(part, audiences)| {
+            let updates = parts.into_iter().enumerate().map(|(part, audiences)| {
                 let (begins, ends) = (part == 0, part == last);
                 let number = if ends { node.announcements.last() } else { 0 };
-                let announcement = SubscriptionUpdate {
-                    arbiter: 0,
+                let update = SubscriptionUpdate {
+                    worker: 0,
                     number,
                     begins,
                     ends,
@@ -90,9 +90,9 @@ impl World {
                     audiences,
                     settings: None,
                 };
-                NodeMessage::Announced(announcement)
+                NodeMessage::Announced(update)
             });
-            self.links.insert((from, to), Some(told.collect()));
+            self.links.insert((from, to), Some(updates.collect()));
         }
     }
 
@@ -156,19 +156,21 @@ impl World {
         let audiences = node.exchange.take_changes();
         let number = node.announcements.next_number();
         let (begins, ends, asks, settings) = (false, false, false, None);
-        let announcement =
-            SubscriptionUpdate { arbiter: 0, number, begins, ends, asks, audiences, settings };
+        let update =
+            SubscriptionUpdate { worker: 0, number, begins, ends, asks, audiences, settings };
         for to in (0..NODES).filter(|to| *to != at) {
-            self.send(at, to, NodeMessage::Announced(announcement.clone()));
+            self.send(at, to, NodeMessage::Announced(update.clone()));
         }
     }
 
     fn confirm(&mut self, at: u16) {
         let node = &mut self.nodes[usize::from(at)];
         let announcements = &node.announcements;
-        let heard = |(_, _, number): &mut (u64, &[u8], u64)| announcements.is_acknowledged(*number);
-        let heard: Vec<_> = node.waiting.extract_if(.., heard).collect();
-        node.confirmed.extend(heard.into_iter().map(|(client, channel, _)| (client, channel)));
+        let acknowledged =
+            |(_, _, number): &mut (u64, &[u8], u64)| announcements.is_acknowledged(*number);
+        let acknowledged: Vec<_> = node.waiting.extract_if(.., acknowledged).collect();
+        node.confirmed
+            .extend(acknowledged.into_iter().map(|(client, channel, _)| (client, channel)));
     }
 
     fn publish(&mut self, at: u16) {
@@ -210,12 +212,12 @@ impl World {
         let Some(spoken) = link.pop_front() else { return false };
         let node = &mut self.nodes[usize::from(to)];
         match spoken {
-            NodeMessage::Announced(announcement) => {
-                node.exchange.apply_update(NodeId(from), &announcement);
-                if announcement.ends {
+            NodeMessage::Announced(update) => {
+                node.exchange.apply_update(NodeId(from), &update);
+                if update.ends {
                     self.synced.insert((from, to));
                 }
-                self.send(to, from, NodeMessage::Known(announcement.number));
+                self.send(to, from, NodeMessage::Known(update.number));
             }
             NodeMessage::Known(number) => {
                 node.announcements.acknowledge(UpdateRecipient::Node(NodeId(from)), number);
@@ -273,7 +275,7 @@ impl World {
             let all: usize = self.nodes.iter().map(here).sum();
             for node in &self.nodes {
                 let known = node.exchange.clients_of(TopicKind::Channel, channel);
-                assert_eq!(known, all as u64, "registries are whole again");
+                assert_eq!(known, all as u64, "subscription tables have converged");
             }
         }
     }
@@ -306,6 +308,9 @@ fn messages_after_confirmation_are_delivered_once_in_order() {
 fn every_broken_rule_is_detected() {
     for rule in MessageRule::ALL {
         let run = || broken(rule, || run(0..200));
-        assert!(std::panic::catch_unwind(run).is_err(), "{rule:?} was not missed");
+        assert!(
+            std::panic::catch_unwind(run).is_err(),
+            "no test detected the disabled rule {rule:?}"
+        );
     }
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscriptionUpdate {
     /// The index of the sending worker thread on its node.
-    pub arbiter: u16,
+    pub worker: u16,
     /// The sequence number that acknowledgements refer to. It is 0 in all but the last message of a
     /// multi-part update.
     pub number: u64,
@@ -140,14 +140,14 @@ mod tests {
         let (near, far) = (UpdateRecipient::Worker(1), UpdateRecipient::Node(NodeId(2)));
         let mut announcements = UpdateAcks::default();
         let alone = announcements.next_number();
-        assert!(announcements.is_acknowledged(alone), "there is nobody to tell");
+        assert!(announcements.is_acknowledged(alone), "there are no peers to notify");
         announcements.join(near);
         announcements.join(far);
         let number = announcements.next_number();
         announcements.acknowledge(near, number);
         assert!(!announcements.is_acknowledged(number));
         announcements.suspect(far, true);
-        assert!(announcements.is_acknowledged(number), "a node that hangs holds up no subscriber");
+        assert!(announcements.is_acknowledged(number), "a stalled node must not block subscribers");
         announcements.suspect(far, false);
         assert!(!announcements.is_acknowledged(number));
         announcements.acknowledge(far, number - 1);

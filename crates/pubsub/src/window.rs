@@ -134,9 +134,9 @@ mod tests {
     #[test]
     fn gap_is_reported_on_request_even_if_window_is_full() {
         let mut window = full();
-        assert!(!window.take_gap(false), "there is no room");
+        assert!(!window.take_gap(false), "the window is full");
         assert!(window.take_gap(true));
-        assert!(!window.take_gap(true), "it knows");
+        assert!(!window.take_gap(true), "already reported");
         assert_eq!(window.send(MIB, 1), None);
         assert!(window.take_gap(true), "that is a new one");
     }

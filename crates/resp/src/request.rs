@@ -135,7 +135,7 @@ impl RequestParser {
     /// Adjusts the parser's offsets after the caller has removed `count` bytes from the front of
     /// the buffer. `count` must be at most [`RequestParser::consumed`].
     pub fn discard(&mut self, count: usize) {
-        assert!(count <= self.start, "a request that is being read keeps its bytes");
+        assert!(count <= self.start, "a partially parsed request keeps its bytes");
         self.start -= count;
         self.at -= count;
         self.searched = self.searched.saturating_sub(count);

@@ -29,10 +29,10 @@ pub enum ReplyError {
 impl fmt::Display for ReplyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ReplyError::Type(byte) => write!(f, "no reply begins with {:?}", *byte as char),
-            ReplyError::Number => f.write_str("a length or number in the reply is none"),
-            ReplyError::Depth => f.write_str("the reply is nested too deep"),
-            ReplyError::Short => f.write_str("the reply is cut short"),
+            ReplyError::Type(byte) => write!(f, "invalid reply type byte {:?}", *byte as char),
+            ReplyError::Number => f.write_str("invalid length or number in the reply"),
+            ReplyError::Depth => f.write_str("the reply is nested too deeply"),
+            ReplyError::Short => f.write_str("the reply is truncated"),
         }
     }
 }

@@ -114,13 +114,13 @@ impl PredictedKeys {
         let strong = calls.ops().iter().filter(|op| !place.slot_map.is_eventual(op.head.table));
         let keys = strong.flat_map(|op| self.keys(&op).map(move |key| (op.head.table, key)));
         let keys = keys.filter(|(_, key)| key.len() <= place.key_bytes_max).take(SCRIPT_KEYS_MAX);
-        let (mut shares, access) = (BTreeMap::<PartitionId, TxnPart>::new(), Job::access(calls));
+        let (mut parts, access) = (BTreeMap::<PartitionId, TxnPart>::new(), Job::access(calls));
         for (table, key) in keys.collect::<BTreeSet<_>>() {
             let claims =
-                &mut shares.entry(place.slot_map.partition_of_key(table, key)).or_default().locks;
+                &mut parts.entry(place.slot_map.partition_of_key(table, key)).or_default().locks;
             claims.push(LockRequest { key: LockKey::Key(table, key.to_vec()), access });
         }
-        shares
+        parts
     }
 
     /// Returns the sorted hashes of the declared and predicted keys, used to detect conflicts
@@ -240,7 +240,7 @@ pub struct GroupSplit<T> {
 /// | No leader | Calls that declare a key of the partition; and, if there are any, the remaining calls |
 /// | Locked, after a short wait | Calls that are connected by shared keys |
 /// | Any other | None |
-pub fn split<T>(group: CallGroup<T>, refusal: &Refusal, atlas: &SlotMap) -> GroupSplit<T> {
+pub fn split<T>(group: CallGroup<T>, refusal: &Refusal, slot_map: &SlotMap) -> GroupSplit<T> {
     let CallGroup { clients, waits_together: has_waited } = group;
     if clients.len() == 1 {
         return GroupSplit { retried: Vec::new(), refused: clients };
@@ -251,7 +251,7 @@ pub fn split<T>(group: CallGroup<T>, refusal: &Refusal, atlas: &SlotMap) -> Grou
     match refusal {
         Refusal::NoLeader(partition) => {
             let blocked: Vec<_> = rest
-                .extract_if(.., |one| declares_key_in(&one.calls.ops().op(0), *partition, atlas))
+                .extract_if(.., |one| declares_key_in(&one.calls.ops().op(0), *partition, slot_map))
                 .collect();
             if !blocked.is_empty() {
                 let clients = std::mem::take(&mut rest);
@@ -276,10 +276,10 @@ pub fn split<T>(group: CallGroup<T>, refusal: &Refusal, atlas: &SlotMap) -> Grou
 }
 
 /// Returns whether a call declares a key of `partition`, and so cannot run without that partition.
-pub fn declares_key_in(call: &Op<'_>, partition: PartitionId, atlas: &SlotMap) -> bool {
+pub fn declares_key_in(call: &Op<'_>, partition: PartitionId, slot_map: &SlotMap) -> bool {
     let table = call.head.table;
-    !atlas.is_eventual(table)
-        && ScriptCall::declared(call).any(|key| atlas.partition_of_key(table, key) == partition)
+    !slot_map.is_eventual(table)
+        && ScriptCall::declared(call).any(|key| slot_map.partition_of_key(table, key) == partition)
 }
 
 /// Groups clients that share a key, directly or through other clients.
@@ -319,14 +319,14 @@ mod tests {
     /// Splits a group and describes the result. In `clients`, spaces separate clients, commas separate
     /// calls, and each letter is a declared key. `!` marks a group that waits together.
     fn split_of(clients: &str, waits_together: bool, refusal: &Refusal) -> String {
-        let (atlas, hasher) = (SlotMap::new(SlotRanges::new(1024), |_| 0), KeyHasher::new(1));
+        let (slot_map, hasher) = (SlotMap::new(SlotRanges::new(1024), |_| 0), KeyHasher::new(1));
         let table = TableIndex::default();
         let place =
-            RoutingContext { slot_map: &atlas, hasher, table, resp3: false, key_bytes_max: 9 };
+            RoutingContext { slot_map: &slot_map, hasher, table, resp3: false, key_bytes_max: 9 };
         let (text, flags) = (Default::default(), ScriptFlags::default());
         let program = Program { sha: Sha::of(b""), text, function: None, flags };
         let eval = (spec::lookup(b"eval").unwrap(), Callee::Source);
-        let passengers = clients.split(' ').map(|client| {
+        let queued = clients.split(' ').map(|client| {
             let mut calls = CallList::default();
             for keys in client.split(',') {
                 let count = keys.len().to_string();
@@ -340,8 +340,8 @@ mod tests {
                 client,
             }
         });
-        let group = CallGroup { clients: passengers.collect(), waits_together };
-        let GroupSplit { retried, refused } = split(group, refusal, &atlas);
+        let group = CallGroup { clients: queued.collect(), waits_together };
+        let GroupSplit { retried, refused } = split(group, refusal, &slot_map);
         let names =
             |all: &[QueuedCall<&str>]| Vec::from_iter(all.iter().map(|one| one.client)).join(" ");
         let retried = retried.iter().map(|group| {
@@ -352,8 +352,8 @@ mod tests {
 
     #[test]
     fn missing_leader_fails_only_the_calls_that_need_it() {
-        let atlas = SlotMap::new(SlotRanges::new(1024), |_| 0);
-        let dead = Refusal::NoLeader(atlas.partition_of_key(TableIndex::default(), b"x"));
+        let slot_map = SlotMap::new(SlotRanges::new(1024), |_| 0);
+        let dead = Refusal::NoLeader(slot_map.partition_of_key(TableIndex::default(), b"x"));
         assert_eq!(split_of("a ax b x a,x", false, &dead), "[a b][ax x]! refused: a,x");
         assert_eq!(split_of("a ax x", true, &dead), "[a] refused: ax x");
         // The key was not declared, so any call may be the cause.

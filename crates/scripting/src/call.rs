@@ -266,8 +266,8 @@ impl CallResult<'_> {
             [NEEDS_LOCKS] => CallResult::NeedsLocks,
             [NEEDS_TEXT] => CallResult::NeedsText,
             [HAS_NOTICES, rest @ ..] => {
-                let (notices, reply) =
-                    split_length_prefixed(rest).unwrap_or((b"", b"-ERR a damaged answer\r\n"));
+                let (notices, reply) = split_length_prefixed(rest)
+                    .unwrap_or((b"", b"-ERR malformed script result\r\n"));
                 CallResult::Reply(reply, Notices(notices))
             }
             reply => CallResult::Reply(reply, Notices(b"")),

@@ -141,7 +141,7 @@ impl<'a> ScriptHost<'a> {
         }
         let longest = self.limits.value;
         if bytes > longest && argv.from(0).any(|word| word.len() > longest) {
-            return Err(format!("ERR an argument has {longest} bytes at most"));
+            return Err(format!("ERR an argument exceeds the limit of {longest} bytes"));
         }
         Ok(spec)
     }

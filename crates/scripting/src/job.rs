@@ -129,16 +129,16 @@ impl Job {
     pub fn watch(
         calls: &CallList,
         watched: Vec<(PartitionId, Watched)>,
-        shares: &mut BTreeMap<PartitionId, TxnPart>,
+        parts: &mut BTreeMap<PartitionId, TxnPart>,
     ) {
         let access = Job::access(calls);
         for (partition, watched) in watched {
-            let share = shares.entry(partition).or_default();
-            share.locks.push(LockRequest {
+            let part = parts.entry(partition).or_default();
+            part.locks.push(LockRequest {
                 key: LockKey::Key(watched.table, watched.key.clone()),
                 access,
             });
-            share.watched.push(watched);
+            part.watched.push(watched);
         }
     }
 
@@ -293,8 +293,7 @@ impl Job {
             (self.is_fresh, self.has_guessed) = (false, self.mode.may_guess);
             if self.done.rounds >= ROUNDS_MAX {
                 self.stop(format!(
-                    "ERR the script has found keys that it does not declare {ROUNDS_MAX} times, one \
-                     after the other: it had no effect"
+                    "ERR the script discovered undeclared keys in {ROUNDS_MAX} consecutive rounds; declare them in KEYS: it had no effect"
                 ));
             }
             return JobStep::Keys(self.locked.take_missing());

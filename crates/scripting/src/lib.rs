@@ -94,7 +94,7 @@ pub(crate) const SOURCE_BYTES_MAX: usize = 1 << 20;
 const CALLERS_MAX: usize = 256;
 
 const WRITES_TOO_SLOW: &[u8] =
-    b"ERR the script's writes would keep every replica busy for seconds: it had no effect";
+    b"ERR the script's writes would block every replica for seconds: it had no effect";
 
 /// The services that a run needs from the thread that executes it.
 pub trait RunContext {
@@ -212,7 +212,9 @@ impl Evaluator {
         context: &mut dyn RunContext,
         out: &mut Vec<u8>,
     ) -> Result<(), RetryReason> {
-        let Some(call) = ScriptCall::read(op) else { return self.fail(b"ERR a damaged call", out) };
+        let Some(call) = ScriptCall::read(op) else {
+            return self.fail(b"ERR malformed script call", out);
+        };
         if call.needs_memory() && source.memory_budget() == 0 {
             return self.fail(host::NO_MEMORY.as_bytes(), out);
         }
@@ -311,7 +313,10 @@ fn size_limit_error(written: usize) -> String {
 
 fn check_source_size(source: &[u8]) -> Result<&[u8], Vec<u8>> {
     match source.len() > SOURCE_BYTES_MAX {
-        true => Err(format!("ERR a script has {SOURCE_BYTES_MAX} bytes at most").into_bytes()),
+        true => {
+            Err(format!("ERR the script exceeds the limit of {SOURCE_BYTES_MAX} bytes")
+                .into_bytes())
+        }
         false => Ok(source),
     }
 }

@@ -132,7 +132,7 @@ impl Libraries {
             bytes += library.text.len() + library.described_bytes();
             if bytes > LIBRARIES_BYTES_MAX || all.functions.len() > FUNCTIONS_MAX {
                 let most = format!("{FUNCTIONS_MAX} functions and {LIBRARIES_BYTES_MAX} bytes");
-                return Err(format!("ERR all libraries together have {most} at most").into());
+                return Err(format!("ERR the libraries exceed the total limit of {most}").into());
             }
         }
         Ok(all)
@@ -158,8 +158,8 @@ impl Libraries {
             text: text.into(),
         };
         if library.described_bytes() > DESCRIBED_BYTES_MAX {
-            let most = format!("{DESCRIBED_BYTES_MAX} bytes at most");
-            return Err(format!("ERR the names and descriptions of a library have {most}").into());
+            let most = format!("{DESCRIBED_BYTES_MAX} bytes");
+            return Err(format!("ERR a library's names and descriptions exceed {most}").into());
         }
         Ok(library)
     }

@@ -134,7 +134,7 @@ impl LockedKeys {
     pub(super) fn add_round(&mut self, shown: Vec<LockedRead>, has_run: bool) {
         let (before, is_first) = (self.latest, self.first_received == u64::MAX);
         let is_common = shown.is_sorted_by(|one, other| one.timestamp == other.timestamp);
-        shown.into_iter().for_each(|showing| self.add_read(showing));
+        shown.into_iter().for_each(|locked_read| self.add_read(locked_read));
         let has_advanced = self.latest > before;
         if has_advanced {
             self.latest_received = self.last_received;
@@ -146,7 +146,7 @@ impl LockedKeys {
     }
 
     /// Adds one partition's response to a request for missing keys.
-    fn add_read(&mut self, showing: LockedRead) {
+    fn add_read(&mut self, locked_read: LockedRead) {
         let LockedRead {
             partition,
             is_whole,
@@ -155,7 +155,7 @@ impl LockedKeys {
             is_consistent,
             snapshots,
             replies,
-        } = showing;
+        } = locked_read;
         self.is_consistent &= is_consistent;
         (self.first_received, self.last_received) =
             (self.first_received.min(received_at), self.last_received.max(received_at));
@@ -163,8 +163,8 @@ impl LockedKeys {
         if is_whole {
             self.whole.insert(partition, timestamp);
         }
-        let asked = self.pending_table_reads.remove(&partition).unwrap_or_default();
-        for (index, op) in asked.iter().enumerate().take(replies.len()) {
+        let pending = self.pending_table_reads.remove(&partition).unwrap_or_default();
+        for (index, op) in pending.iter().enumerate().take(replies.len()) {
             self.table_replies.insert(bytes_of(&op), replies.get(index).to_vec());
         }
         for KeyState { table, key, held, .. } in snapshots {
@@ -255,13 +255,13 @@ impl LockedKeys {
         self.opened.clear();
         let missing = std::mem::take(&mut self.missing);
         // The placeholders for missing keys are at the end of `keys`.
-        let claims = missing.values().flat_map(|share| &share.locks);
+        let claims = missing.values().flat_map(|part| &part.locks);
         let held = self.keys.len() - claims.filter(|claim| claim.key != LockKey::Whole).count();
         self.name_bytes -= self.keys.drain(held..).map(|key| key.name.len()).sum::<usize>();
         self.index.retain(|at| *at < held);
-        let asks = missing.iter().filter(|(_, share)| !share.batch.is_empty());
+        let reads = missing.iter().filter(|(_, part)| !part.batch.is_empty());
         self.pending_table_reads =
-            asks.map(|(partition, share)| (*partition, share.batch.clone())).collect();
+            reads.map(|(partition, part)| (*partition, part.batch.clone())).collect();
         missing
     }
 
@@ -330,8 +330,7 @@ impl KeySource for LockedKeySource<'_, '_> {
     fn open_whole(&mut self, partition: PartitionId) -> Option<Millis> {
         let stamp = self.0.whole.get(&partition).copied();
         // Do not lock a whole table for a run that is already speculating about a key.
-        let is_whole =
-            |share: &TxnPart| share.locks.iter().all(|claim| claim.key == LockKey::Whole);
+        let is_whole = |part: &TxnPart| part.locks.iter().all(|claim| claim.key == LockKey::Whole);
         if stamp.is_none() && self.0.missing.values().next().is_none_or(is_whole) {
             self.0.add_missing(partition, LockKey::Whole);
         }

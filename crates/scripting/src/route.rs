@@ -35,12 +35,12 @@ pub enum Site {
 pub fn next_group(
     (calls, first): (&CallList, usize),
     predicted: &PredictedKeys,
-    atlas: &SlotMap,
+    slot_map: &SlotMap,
     route_of: impl Fn(PartitionId) -> PartitionRoute,
 ) -> (Option<Site>, usize) {
     let site_of = |op: Op<'_>| {
-        let keys = predicted.keys(&op).filter(|_| !atlas.is_eventual(op.head.table));
-        let partitions = keys.map(|key| atlas.partition_of_key(op.head.table, key));
+        let keys = predicted.keys(&op).filter(|_| !slot_map.is_eventual(op.head.table));
+        let partitions = keys.map(|key| slot_map.partition_of_key(op.head.table, key));
         let mut sites =
             partitions.map(|id| route_of(id).unlogged_in.map_or(Site::Leader(id), Site::Bucket));
         let site = sites.next().unwrap_or(Site::Anywhere);

@@ -32,15 +32,15 @@ impl World {
     fn is_converged(&self, id: PartitionId) -> bool {
         let replicas = || self.buckets.iter().flatten().filter_map(|bucket| bucket.partition(id));
         let applied: BTreeSet<u64> = replicas()
-            .filter_map(|partition| partition.journal())
-            .map(|journal| journal.group().applied_index())
+            .filter_map(|partition| partition.pipeline())
+            .map(|pipeline| pipeline.group().applied_index())
             .collect();
         applied.len() <= 1 && replicas().any(Partition::is_led_here)
     }
 
     pub(super) fn describe_pending(&self) -> String {
         let open = self.requests.iter().filter(|request| request.outcome == Outcome::Open).count();
-        let mut report = format!("not at rest: {open} requests open");
+        let mut report = format!("not quiescent: {open} requests open");
         for partition in self.buckets.iter().flatten().flat_map(Bucket::partitions) {
             if !partition.is_idle() {
                 report += &format!("\n{partition:?}");
@@ -131,7 +131,7 @@ impl World {
                     return Err(format!("acknowledged and lost: {request:?}"));
                 }
                 Outcome::Done if applied == 1 && !claimed => {
-                    return Err(format!("applied unseen: {request:?}"));
+                    return Err(format!("applied but never observed: {request:?}"));
                 }
                 Outcome::Refused if applied == 1 => {
                     return Err(format!("refused and applied: {request:?}"));
@@ -181,7 +181,10 @@ impl World {
         for request in done() {
             for (&key, seen) in request.seen.iter().filter(|(key, _)| self.must_survive(**key)) {
                 if !lists[key].starts_with(seen) {
-                    return Err(format!("saw what never was: {request:?} of {:?}", lists[key]));
+                    return Err(format!(
+                        "read a state that never existed: {request:?} of {:?}",
+                        lists[key]
+                    ));
                 }
                 if let Some(last) = seen.last() {
                     edge(*last, request.tag);
@@ -196,11 +199,11 @@ impl World {
         }
         // Pipelined commands on the same key must take effect in the order in which they were sent.
         for pipeline in &self.pipelines {
-            let asked = pipeline.requests.iter().map(|request| &self.requests[*request]);
-            let asked: Vec<&Request> =
-                asked.filter(|r| r.outcome == Outcome::Done && !is_lost(r)).collect();
-            for (index, one) in asked.iter().enumerate() {
-                for later in &asked[index + 1..] {
+            let submitted = pipeline.requests.iter().map(|request| &self.requests[*request]);
+            let submitted: Vec<&Request> =
+                submitted.filter(|r| r.outcome == Outcome::Done && !is_lost(r)).collect();
+            for (index, one) in submitted.iter().enumerate() {
+                for later in &submitted[index + 1..] {
                     let must_survive =
                         |key: &usize| later.keys.contains(key) && self.must_survive(*key);
                     if one.keys.iter().any(must_survive) {

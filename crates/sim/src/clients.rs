@@ -79,7 +79,7 @@ impl Request {
         if self.attempt.replace(txn) != Some(txn) {
             self.shown.clear();
         }
-        for image in shown.into_iter().flat_map(|showing| showing.snapshots) {
+        for image in shown.into_iter().flat_map(|read| read.snapshots) {
             let key = self.keys.iter().find(|key| key_name(**key) == image.key).unwrap();
             let value = image.held.map(|held| held.value).unwrap_or_default();
             let ValueBuf::Encoded(_, list) = value else { panic!("a list is a string") };
@@ -89,14 +89,14 @@ impl Request {
         if let Some(key) = self.keys.iter().find(|key| !self.shown.contains_key(key)) {
             return NextStep::Extend([part_for_key(*key)].into());
         }
-        let shares = txn_request(&self.keys, APPEND, self.tag, &[]).parts;
-        NextStep::Commit(shares.into_iter().map(|(id, share)| (id, share.batch)).collect())
+        let parts = txn_request(&self.keys, APPEND, self.tag, &[]).parts;
+        NextStep::Commit(parts.into_iter().map(|(id, part)| (id, part.batch)).collect())
     }
 }
 
 fn part_for_key(key: usize) -> (PartitionId, TxnPart) {
-    let granule = LockKey::Key(TableIndex::default(), key_name(key));
-    let locks = vec![LockRequest { key: granule, access: Access::Write }];
+    let lock_key = LockKey::Key(TableIndex::default(), key_name(key));
+    let locks = vec![LockRequest { key: lock_key, access: Access::Write }];
     (partition_of(key), TxnPart { locks, ..TxnPart::default() })
 }
 
@@ -190,9 +190,9 @@ impl World {
 
     /// Sends several clients' transactions to a Coordinator in one message. Returns the index of
     /// the first request.
-    pub(super) fn submit_burst(&mut self, node: usize, asked: &[(Vec<usize>, OpCode)]) -> usize {
+    pub(super) fn submit_burst(&mut self, node: usize, commands: &[(Vec<usize>, OpCode)]) -> usize {
         let first = self.requests.len();
-        let arrivals = asked.iter().zip(first as u32..).map(|((keys, code), tag)| {
+        let arrivals = commands.iter().zip(first as u32..).map(|((keys, code), tag)| {
             self.requests.push(Request::begun(tag, keys.clone(), *code, self.step, node));
             (ClientId(tag.into()), txn_request(keys, *code, tag, &[]))
         });
@@ -288,8 +288,8 @@ impl World {
         }
         let mut words = bytes.chunks(4).map(|word| u32::from_le_bytes(word.try_into().unwrap()));
         for key in keys {
-            let told = (words.next(), words.next());
-            let (Some(word), Some(length)) = told else {
+            let parsed = (words.next(), words.next());
+            let (Some(word), Some(length)) = parsed else {
                 self.violation = Some(format!("not answered: {request:?}"));
                 return;
             };

@@ -249,13 +249,14 @@ impl EventualWorld {
         if let Some((key, dot)) =
             replica.held.difference(&held).find(|one| !self.removed.contains(one))
         {
-            self.violation.get_or_insert(format!("copy {at} lost write {dot} of key {key}"));
+            self.violation.get_or_insert(format!("replica {at} lost write {dot} of key {key}"));
         }
         let is_flushed = |one| replica.prepared.is_none() && self.flushed.contains(one);
         if let Some((key, dot)) =
             held.iter().find(|one| replica.forbidden.contains(one) || is_flushed(*one))
         {
-            self.violation.get_or_insert(format!("write {dot} of key {key} returned at copy {at}"));
+            self.violation
+                .get_or_insert(format!("write {dot} of key {key} was resurrected at replica {at}"));
         }
         self.written.extend(&held);
         replica.held = held;
@@ -333,17 +334,17 @@ impl EventualWorld {
         let bucket = &mut self.replicas[at].bucket;
         let mut all = bucket.collect_garbage(now);
         all.extend(bucket.replication_messages(now));
-        for told in all {
-            let (mut batch, to) = (Batch::new(), (told.to, told.envelope));
+        for message in all {
+            let (mut batch, to) = (Batch::new(), (message.to, message.envelope));
             messages::push_all(
                 &mut batch,
                 to,
-                &told.records,
-                &told.collected,
-                told.summary.as_deref(),
+                &message.records,
+                &message.collected,
+                message.summary.as_deref(),
             );
             self.messages += 1;
-            self.request(at, told.to.index(), Waiter::Message(told.number), batch);
+            self.request(at, message.to.index(), Waiter::Message(message.number), batch);
         }
         for (round, request) in self.replicas[at].bucket.repair_requests(now) {
             let to = round.between.1;
@@ -549,26 +550,26 @@ impl EventualWorld {
             let replica = &self.replicas[at];
             if replica.held != self.replicas[0].held {
                 return Err(format!(
-                    "copy {at} has {:?}, not {:?}",
+                    "replica {at} has {:?}, expected {:?}",
                     replica.held, self.replicas[0].held
                 ));
             }
             let (left, held) =
                 (replica.tables().deleted(TableIndex::default()), replica.held.len());
             if left > 0 {
-                return Err(format!("copy {at} has not collected {left} tombstones"));
+                return Err(format!("replica {at} has not collected {left} tombstones"));
             }
             let shows_all = !self.has_expiries || replica.ahead <= HOUR;
             let shown: usize = (0..KEYS).map(|key| self.read_key(at, key).1.len()).sum();
             if shows_all && shown != held {
-                return Err(format!("copy {at} shows {shown} of its {held} values"));
+                return Err(format!("replica {at} shows {shown} of its {held} values"));
             }
         }
         let before = self.messages;
         self.work(4, 1_000);
         match self.messages - before {
             0 => Ok(()),
-            more => Err(format!("idle copies sent {more} messages")),
+            more => Err(format!("idle replicas sent {more} messages")),
         }
     }
 }
@@ -578,7 +579,7 @@ pub(super) fn run_seeds(seeds: std::ops::Range<u64>) -> Result<(), String> {
     for seed in seeds {
         EventualWorld::new(seed)
             .run()
-            .map_err(|violation| format!("copies, seed {seed}: {violation}"))?;
+            .map_err(|violation| format!("eventual, seed {seed}: {violation}"))?;
     }
     Ok(())
 }
@@ -610,15 +611,15 @@ pub(super) fn value_is_relayed_by_replica_that_expired_it() -> Result<(), String
     world.work(10, 2_000);
     world.cut.remove(&(0, 2));
     world.work(10, 2_000);
-    let (told, (context, values)) = (world.read_key(0, 0).0, world.read_key(2, 0));
-    if context != told || !values.is_empty() {
-        return Err(format!("copy 2 has not heard of the value alone: {values:?}"));
+    let (message, (context, values)) = (world.read_key(0, 0).0, world.read_key(2, 0));
+    if context != message || !values.is_empty() {
+        return Err(format!("replica 2 should hold only the value: {values:?}"));
     }
     world.cut.clear();
     world.work(20, 2_000);
     match (1..REPLICAS).all(|at| world.read_key(at, 0).1 == BTreeSet::from([5])) {
         true => Ok(()),
-        false => Err("a value was taken by a clock that is ahead".into()),
+        false => Err("a fast clock removed a value".into()),
     }
 }
 
@@ -641,7 +642,7 @@ pub(super) fn late_write_arrives_from_lost_replica() -> Result<(), String> {
     world.quiesce();
     match world.read_key(2, 0).1 == BTreeSet::from([1]) {
         true => world.check(),
-        false => Err("a late write of a lost copy removed the replicated value".into()),
+        false => Err("a late write from a lost replica removed the replicated value".into()),
     }
 }
 

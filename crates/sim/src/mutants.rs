@@ -146,7 +146,7 @@ fn is_detected<R: std::fmt::Debug + Copy + std::panic::RefUnwindSafe + 'static>(
 fn every_broken_rule_is_detected() {
     let undetected: Vec<Rule> =
         Rule::ALL.into_iter().filter(|rule| !is_detected(*rule, &caught_by(*rule))).collect();
-    assert!(undetected.is_empty(), "nothing noticed the absence of {undetected:?}");
+    assert!(undetected.is_empty(), "no test detected the disabled rules {undetected:?}");
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn broken_consensus_rules_are_detected() {
     let mutants = group_mutants();
     let undetected = mutants.iter().filter(|(rule, catcher)| !is_detected(*rule, catcher));
     let undetected: Vec<GroupRule> = undetected.map(|(rule, _)| *rule).collect();
-    assert!(undetected.is_empty(), "nothing noticed the absence of {undetected:?}");
+    assert!(undetected.is_empty(), "no test detected the disabled rules {undetected:?}");
 }
 
 #[test]

@@ -205,8 +205,8 @@ impl World {
 
     pub(super) fn node_up(&mut self, node: usize, other: usize) {
         self.suspected.remove(&(node, other));
-        let life = self.incarnations[other];
-        self.with_bucket(node, |bucket, _, out| bucket.node_up(node_id(other), life, out));
+        let incarnation = self.incarnations[other];
+        self.with_bucket(node, |bucket, _, out| bucket.node_up(node_id(other), incarnation, out));
         for partition in 0..PARTITIONS {
             let id = PartitionId(partition as u16);
             if self.leader(node, id) == node {
@@ -218,7 +218,7 @@ impl World {
         }
         let now = self.now(node);
         let mut effects = Vec::new();
-        self.coordinators[node].node_up(node_id(other), life, now, &mut effects);
+        self.coordinators[node].node_up(node_id(other), incarnation, now, &mut effects);
         self.txn_effects(node, effects);
     }
 

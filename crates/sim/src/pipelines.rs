@@ -77,7 +77,7 @@ struct SentBatch {
 pub(super) struct Pipeline {
     node: usize,
     pub(super) requests: Vec<usize>,
-    shares: Vec<DestinationBatch>,
+    parts: Vec<DestinationBatch>,
     /// The positions of the multi-key transactions in the pipeline.
     txn_positions: Vec<usize>,
     waiting: BTreeMap<SessionRequestId, SentBatch>,
@@ -87,10 +87,10 @@ pub(super) struct Pipeline {
 
 impl World {
     /// Sends a pipeline of commands to a node.
-    pub(super) fn submit_pipeline(&mut self, node: usize, asked: &[(Vec<usize>, OpCode)]) {
+    pub(super) fn submit_pipeline(&mut self, node: usize, sent: &[(Vec<usize>, OpCode)]) {
         let mut flight = InFlight::new(NODES_AND_BUCKETS, self.reply_bytes());
         let (mut requests, mut txn_positions) = (Vec::new(), Vec::new());
-        for (place, (keys, code)) in asked.iter().enumerate() {
+        for (place, (keys, code)) in sent.iter().enumerate() {
             let tag = self.requests.len();
             self.requests.push(Request::begun(tag as u32, keys.clone(), *code, self.step, node));
             requests.push(tag);
@@ -103,14 +103,14 @@ impl World {
             flight.ops(lane as u16, &batch(*code, partition_of(keys[0]), keys, tag as u32));
         }
         flight.seal::<Lists>(hasher(), |number, named| {
-            let (keys, _) = &asked[txn_positions[number]];
+            let (keys, _) = &sent[txn_positions[number]];
             let known =
                 |key: &usize| pipeline_key(hasher(), TableIndex::default(), &key_name(*key));
             named.extend(keys.iter().map(known));
         });
-        let shares = (0..NODES_AND_BUCKETS).map(|_| DestinationBatch::default()).collect();
+        let parts = (0..NODES_AND_BUCKETS).map(|_| DestinationBatch::default()).collect();
         let (flight, waiting) = (Some(flight), BTreeMap::new());
-        self.pipelines.push(Pipeline { node, requests, shares, txn_positions, waiting, flight });
+        self.pipelines.push(Pipeline { node, requests, parts, txn_positions, waiting, flight });
         self.advance_pipeline(self.pipelines.len() - 1);
     }
 
@@ -134,8 +134,8 @@ impl World {
                     self.on_reply(request, &reply);
                 }
             }
-            for spread in begun {
-                let place = self.pipelines[number].txn_positions[spread as usize];
+            for transaction in begun {
+                let place = self.pipelines[number].txn_positions[transaction as usize];
                 let request = self.pipelines[number].requests[place];
                 let Request { keys, code, tag, node, .. } = &self.requests[request];
                 let (work, node) = (txn_request(keys, *code, *tag, &[]), *node);
@@ -143,7 +143,7 @@ impl World {
                 self.send(Actor::Client(request), Actor::Coordinator(node), begin);
             }
             for (lane, batch) in batches {
-                self.pipelines[number].shares[lane].batch = batch.clone();
+                self.pipelines[number].parts[lane].batch = batch.clone();
                 self.send_to_destination(number, lane, lane, batch, None);
             }
             if is_over {
@@ -158,13 +158,14 @@ impl World {
 
     /// Advances the pipeline that contains this finished transaction, if there is one.
     pub(super) fn on_txn_finished(&mut self, request: usize) {
-        let spread = |pipeline: &Pipeline| {
+        let transaction = |pipeline: &Pipeline| {
             pipeline.txn_positions.iter().position(|place| pipeline.requests[*place] == request)
         };
-        let found = self.pipelines.iter().enumerate().find_map(|(n, one)| Some((n, spread(one)?)));
-        let Some((number, spread)) = found else { return };
+        let found =
+            self.pipelines.iter().enumerate().find_map(|(n, one)| Some((n, transaction(one)?)));
+        let Some((number, transaction)) = found else { return };
         if let Some(flight) = &mut self.pipelines[number].flight {
-            flight.end(spread as u32, Vec::new());
+            flight.end(transaction as u32, Vec::new());
             self.advance_pipeline(number);
         }
     }
@@ -213,8 +214,8 @@ impl World {
         self.last_id += 1;
         let request_id = SessionRequestId { node, name: self.last_id };
         let at = if to < DATA { to } else { node };
-        let asked = SentBatch { destination, at, batch: batch.clone(), redirected };
-        self.pipelines[number].waiting.insert(request_id, asked);
+        let sent = SentBatch { destination, at, batch: batch.clone(), redirected };
+        self.pipelines[number].waiting.insert(request_id, sent);
         let from = Actor::Session(node);
         if to >= DATA {
             let execute = Message::Execute(SimRequester::Session(request_id), batch);
@@ -249,12 +250,12 @@ impl World {
     ) {
         self.last_id += 1;
         let name = self.last_id;
-        let shares = round::split(&batch, |op| self.bucket_of(node, op));
-        let waiting = shares.keys().copied().collect();
+        let parts = round::split(&batch, |op| self.bucket_of(node, op));
+        let waiting = parts.keys().copied().collect();
         let split = Split { node, request_id, batch, waiting, done: BTreeMap::new() };
         self.splits.insert(name, split);
-        for (bucket, share) in shares {
-            let execute = Message::Execute(SimRequester::Split(name), share);
+        for (bucket, part) in parts {
+            let execute = Message::Execute(SimRequester::Split(name), part);
             self.send(Actor::Peer(node), Actor::Bucket(node, bucket), execute);
         }
     }
@@ -311,14 +312,14 @@ impl World {
         let waits = |pipeline: &Pipeline| pipeline.waiting.contains_key(&request_id);
         let Some(number) = self.pipelines.iter().position(waits) else { return };
         let pipeline = &mut self.pipelines[number];
-        let Some(asked) = pipeline.waiting.remove(&request_id) else { return };
-        let share = &mut pipeline.shares[asked.destination];
-        match (asked.redirected, &mut share.redirect) {
+        let Some(sent) = pipeline.waiting.remove(&request_id) else { return };
+        let part = &mut pipeline.parts[sent.destination];
+        match (sent.redirected, &mut part.redirect) {
             (Some(indices), Some(redirect)) => redirect.take(&indices, &replies),
-            _ => share.replies = replies,
+            _ => part.replies = replies,
         }
-        let destination = asked.destination;
-        let is_awaited = |asked: &SentBatch| asked.destination == destination;
+        let destination = sent.destination;
+        let is_awaited = |sent: &SentBatch| sent.destination == destination;
         if !pipeline.waiting.values().any(is_awaited) {
             self.complete_batch(number, destination);
         }
@@ -329,12 +330,11 @@ impl World {
     fn complete_batch(&mut self, number: usize, lane: usize) {
         self.resolve_redirects(number, lane);
         let pipeline = &mut self.pipelines[number];
-        if pipeline.waiting.values().any(|asked| asked.destination == lane) {
+        if pipeline.waiting.values().any(|sent| sent.destination == lane) {
             return;
         }
-        let share = &mut pipeline.shares[lane];
-        let (batch, replies) =
-            (std::mem::take(&mut share.batch), std::mem::take(&mut share.replies));
+        let part = &mut pipeline.parts[lane];
+        let (batch, replies) = (std::mem::take(&mut part.batch), std::mem::take(&mut part.replies));
         if let Some(flight) = &mut pipeline.flight {
             let is_left = flight.complete_batch(lane, batch, replies);
             self.counts[0] += u64::from(is_left);
@@ -345,26 +345,26 @@ impl World {
     /// Resends the operations that reached a non-leader, or merges the replies if none remain.
     fn resolve_redirects(&mut self, number: usize, destination: usize) {
         let node = self.pipelines[number].node;
-        let share = &mut self.pipelines[number].shares[destination];
-        if share.redirect.is_none() && !share.replies.not_leader.is_empty() {
-            share.redirect = Some(Redirect::of(&mut share.replies));
-            share.turns = 0;
+        let part = &mut self.pipelines[number].parts[destination];
+        if part.redirect.is_none() && !part.replies.not_leader.is_empty() {
+            part.redirect = Some(Redirect::of(&mut part.replies));
+            part.turns = 0;
         }
-        let Some(mut redirect) = share.redirect.take() else { return };
-        share.turns += 1;
-        if share.turns > REDIRECTS_MAX {
-            redirect.give_up(&share.batch, |id, reply| {
+        let Some(mut redirect) = part.redirect.take() else { return };
+        part.turns += 1;
+        if part.turns > REDIRECTS_MAX {
+            redirect.give_up(&part.batch, |id, reply| {
                 Lists::refuse(&Refusal::NoLeader(id), reply);
             });
         }
         if redirect.is_done() {
-            share.replies = redirect.finish::<Lists>(&share.batch, &share.replies);
+            part.replies = redirect.finish::<Lists>(&part.batch, &part.replies);
             return;
         }
-        let batch = share.batch.clone();
-        let shares = redirect.take_by_destination(&batch, |id| self.route(node, id));
-        self.pipelines[number].shares[destination].redirect = Some(redirect);
-        for (to, (indices, batch)) in shares {
+        let batch = part.batch.clone();
+        let parts = redirect.take_by_destination(&batch, |id| self.route(node, id));
+        self.pipelines[number].parts[destination].redirect = Some(redirect);
+        for (to, (indices, batch)) in parts {
             self.send_to_destination(number, destination, to, batch, Some(indices));
         }
     }
@@ -373,8 +373,8 @@ impl World {
     pub(super) fn fail_requests_to(&mut self, node: usize, other: usize) {
         let mut lost = Vec::new();
         for pipeline in self.pipelines.iter().filter(|pipeline| pipeline.node == node) {
-            let there = pipeline.waiting.iter().filter(|(_, asked)| asked.at == other);
-            lost.extend(there.map(|(request_id, asked)| (*request_id, asked.batch.clone())));
+            let there = pipeline.waiting.iter().filter(|(_, sent)| sent.at == other);
+            lost.extend(there.map(|(request_id, sent)| (*request_id, sent.batch.clone())));
         }
         for (request_id, batch) in lost {
             let unknown = |access: Access, reply: &mut Vec<u8>| {

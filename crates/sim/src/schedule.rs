@@ -39,8 +39,8 @@ impl Rng {
 
 impl World {
     fn new(seed: u64, kind: WorldKind) -> World {
-        let arbiters = 1 + (seed % 3) as usize;
-        World::placed(seed, kind, PARTITIONS as u16, arbiters)
+        let workers = 1 + (seed % 3) as usize;
+        World::placed(seed, kind, PARTITIONS as u16, workers)
     }
 
     /// Runs `requests` requests under random faults, then heals all links and checks the result.
@@ -217,29 +217,29 @@ impl World {
     fn submit_random_pipeline(&mut self) {
         let node = self.rng.roll(NODES);
         let count = 2 + self.rng.roll(11);
-        let has_spreads = self.clock_rng.one_in(2);
-        let asked = (0..count).map(|_| {
+        let has_transactions = self.clock_rng.one_in(2);
+        let requested = (0..count).map(|_| {
             let code = [READ, APPEND, APPEND, APPEND_IF_EVEN][self.rng.roll(4)];
             let mut keys = vec![self.rng.roll(KEYS)];
-            if has_spreads && code != APPEND_IF_EVEN && self.clock_rng.one_in(4) {
+            if has_transactions && code != APPEND_IF_EVEN && self.clock_rng.one_in(4) {
                 keys.push((keys[0] + 1 + self.clock_rng.roll(KEYS - 1)) % KEYS);
             }
             (keys, code)
         });
-        let asked: Vec<_> = asked.collect();
-        self.submit_pipeline(node, &asked);
+        let requested: Vec<_> = requested.collect();
+        self.submit_pipeline(node, &requested);
     }
 
     fn submit_random_burst(&mut self) {
         // Each transaction picks one of two keys in each of two partitions, and sometimes adds a
         // third partition.
-        let asked = [(); 4].map(|()| {
+        let requested = [(); 4].map(|()| {
             let mut keys = vec![PARTITIONS * self.rng.roll(2), PARTITIONS * self.rng.roll(2) + 1];
             keys.extend(self.rng.one_in(4).then_some(2));
             (keys, [APPEND, READ_AND_APPEND][self.rng.roll(2)])
         });
         let node = self.rng.roll(NODES);
-        self.submit_burst(node, &asked);
+        self.submit_burst(node, &requested);
     }
 
     fn submit_random(&mut self) {
@@ -274,11 +274,11 @@ const REPLICATED_SEEDS: u64 = 100;
 /// Returns the first `count` seeds, or the range in the environment, such as
 /// `QUORATE_SEEDS=400..2000`.
 fn seeds(count: u64) -> std::ops::Range<u64> {
-    let asked = std::env::var("QUORATE_SEEDS").ok().and_then(|seeds| {
+    let requested = std::env::var("QUORATE_SEEDS").ok().and_then(|seeds| {
         let (from, to) = seeds.split_once("..")?;
         Some(from.parse().ok()?..to.parse().ok()?)
     });
-    asked.unwrap_or(0..count)
+    requested.unwrap_or(0..count)
 }
 
 pub(super) fn run_seeds(seeds: std::ops::Range<u64>, kind: WorldKind) -> Result<(), (u64, String)> {
@@ -324,7 +324,7 @@ fn group_commits_are_strictly_serialisable_under_crashes() {
         bundled +=
             world.run_bursts(60).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
     }
-    println!("{bundled} transactions were committed in bundles");
+    println!("{bundled} transactions used group commit");
     assert!(bundled >= 400, "{bundled}");
 }
 

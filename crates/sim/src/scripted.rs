@@ -42,7 +42,7 @@ impl Run {
         while !holds(self) {
             if self.world.now > until {
                 return Err(format!(
-                    "what was waited for did not come: {}",
+                    "timed out waiting for a condition: {}",
                     self.world.describe_pending()
                 ));
             }
@@ -131,20 +131,21 @@ impl Run {
     /// Checks that a key whose TTL was set at time `since` expires on time. The tolerance covers
     /// the 10% by which timestamps may run fast or slow, and the duration of a leader change.
     fn check_expiry(&mut self, key: usize, since: u64, node: usize) -> Result<(), String> {
-        let lives = |length: usize, expected: bool, now: u64| match (length > 0) == expected {
-            true => Ok(()),
-            false => Err(format!("{} ms after EXPIRE its list is {length} long", now - since)),
-        };
+        let check_liveness =
+            |length: usize, expected: bool, now: u64| match (length > 0) == expected {
+                true => Ok(()),
+                false => Err(format!("{} ms after EXPIRE its list is {length} long", now - since)),
+            };
         let length = self.length(key, node)?;
         let early = self.world.now < since + TTL_MS * 8 / 10;
         if early {
-            lives(length, true, self.world.now)?;
+            check_liveness(length, true, self.world.now)?;
         }
         while self.world.now < since + TTL_MS * 13 / 10 + MOMENT_MS {
             self.step();
         }
         let length = self.length(key, node)?;
-        lives(length, false, self.world.now)
+        check_liveness(length, false, self.world.now)
     }
 }
 
@@ -191,7 +192,7 @@ pub(super) fn two_of_three_restart_with_wrong_clocks() -> Result<(), String> {
             let stamp = partition.map_or(Millis(0), |one| one.replica().last_timestamp());
             let ahead = stamp.0.saturating_sub(run.world.now(right).wall.0);
             if ahead > SOON_MS {
-                return Err(format!("stamps of partition {} are {ahead} ms ahead", id.0));
+                return Err(format!("timestamps of partition {} are {ahead} ms ahead", id.0));
             }
         }
         run.finish_and_check()?;
@@ -345,8 +346,8 @@ pub(super) fn deposed_leader_receives_read() -> Result<(), String> {
     let writing = run.submit(&[0], APPEND, BYSTANDER);
     run.until(SOON_MS, |run| run.is_done(writing))?;
     let reading = run.submit(&[0], READ, 0);
-    let asked = (Actor::Client(reading), Actor::Bucket(0, 0));
-    let execute = run.world.queues.get_mut(&asked).and_then(VecDeque::pop_front);
+    let route = (Actor::Client(reading), Actor::Bucket(0, 0));
+    let execute = run.world.queues.get_mut(&route).and_then(VecDeque::pop_front);
     execute.into_iter().for_each(|execute| run.world.deliver(Actor::Bucket(0, 0), execute));
     run.resume();
     run.finish_and_check()
@@ -368,8 +369,8 @@ pub(super) fn leader_receives_read_after_vm_pause() -> Result<(), String> {
     run.until(SOON_MS, |run| run.is_done(writing))?;
     run.world.clocks[0].frozen_ms += run.world.now - since;
     let reading = run.submit(&[0], READ, 0);
-    let asked = (Actor::Client(reading), Actor::Bucket(0, 0));
-    let execute = run.world.queues.get_mut(&asked).and_then(VecDeque::pop_front);
+    let route = (Actor::Client(reading), Actor::Bucket(0, 0));
+    let execute = run.world.queues.get_mut(&route).and_then(VecDeque::pop_front);
     execute.into_iter().for_each(|execute| run.world.deliver(Actor::Bucket(0, 0), execute));
     run.resume();
     run.finish_and_check()
@@ -428,8 +429,8 @@ pub(super) fn pipeline_waits_through_failed_leader_transfer() -> Result<(), Stri
         bucket.prefer(id, node_id(2));
     });
     let transfers = |run: &Run| {
-        let journal = run.world.partition(1, id).and_then(Partition::journal);
-        journal.is_some_and(|journal| journal.group().is_transferring())
+        let pipeline = run.world.partition(1, id).and_then(Partition::pipeline);
+        pipeline.is_some_and(|pipeline| pipeline.group().is_transferring())
     };
     run.until(SOON_MS, transfers)?;
     run.world.with_bucket(1, |bucket, _, _| {
@@ -491,11 +492,13 @@ pub(super) fn commit_arrives_after_status_query() -> Result<(), String> {
 /// node. The third knows of the commit, notifies one of the two, and crashes. The other must query
 /// its neighbour again, although the neighbour reported earlier that it knew no outcome.
 pub(super) fn commit_reaches_one_of_two_participants() -> Result<(), String> {
-    let (asker, told) = (PartitionId(1), PartitionId(4));
+    let (requester, told) = (PartitionId(1), PartitionId(4));
     let mut run = Run::placed(WorldKind::Lossy, PARTITIONS as u16)?;
     let writing = run.submit(&[0, 1, 2, 4], APPEND, COORDINATOR);
     run.until(SOON_MS, |run| {
-        [(1, asker), (1, told), (2, PartitionId(2))].iter().all(|(at, id)| run.is_locked(*at, *id))
+        [(1, requester), (1, told), (2, PartitionId(2))]
+            .iter()
+            .all(|(at, id)| run.is_locked(*at, *id))
     })?;
     run.hold(Actor::Coordinator(COORDINATOR), Actor::Bucket(1, 0));
     run.hold(Actor::Bucket(0, 0), Actor::Bucket(1, 0));
@@ -504,17 +507,19 @@ pub(super) fn commit_reaches_one_of_two_participants() -> Result<(), String> {
     run.hold(answers.0, answers.1);
     run.world.crash(0, false, None);
     run.world.crash(COORDINATOR, false, None);
-    let tells = |message: &Message| {
+    let is_notification = |message: &Message| {
         let Message::Partition(to, ToPartition::Status { status, .. }) = message else {
             return false;
         };
         *to == told && *status == TxnStatus::Committed
     };
-    let sent = |run: &Run| run.world.queues.get(&answers).is_some_and(|all| all.iter().any(tells));
+    let sent = |run: &Run| {
+        run.world.queues.get(&answers).is_some_and(|all| all.iter().any(is_notification))
+    };
     run.until(QUIESCE_MS, sent)?;
     run.pass_time(2 * RESOLVE_AFTER_MS);
     let queue = run.world.queues.remove(&answers).unwrap_or_default();
-    if let Some(message) = queue.into_iter().find(tells) {
+    if let Some(message) = queue.into_iter().find(is_notification) {
         run.world.deliver(Actor::Bucket(1, 0), message);
     }
     run.world.crash(2, false, None);

@@ -56,9 +56,9 @@ pub(super) const QUIESCE_MS: u64 = 30_000;
 /// A fault of one node.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
-    /// The node crashes and restarts. With `heard`, its messages in flight still arrive. With
-    /// `kept`, its unsynced writes survive. With `away`, it stays unreachable for [`AWAY_MS`].
-    Killed { heard: bool, kept: bool, away: bool },
+    /// The node crashes and restarts. With `detected`, its messages in flight still arrive. With
+    /// `keeps_disk`, its unsynced writes survive. With `away`, it stays unreachable for [`AWAY_MS`].
+    Killed { detected: bool, keeps_disk: bool, away: bool },
     /// The node is partitioned from all others for [`AWAY_MS`].
     CutOff,
     /// The node is paused for `ms` milliseconds, and then receives the messages sent to it
@@ -67,9 +67,9 @@ enum Fault {
 }
 
 const FAULTS: [Fault; 6] = [
-    Fault::Killed { heard: false, kept: false, away: false },
-    Fault::Killed { heard: true, kept: true, away: false },
-    Fault::Killed { heard: true, kept: false, away: true },
+    Fault::Killed { detected: false, keeps_disk: false, away: false },
+    Fault::Killed { detected: true, keeps_disk: true, away: false },
+    Fault::Killed { detected: true, keeps_disk: false, away: true },
     Fault::CutOff,
     Fault::Paused { ms: PAUSE_MS },
     Fault::Paused { ms: LONG_PAUSE_MS },
@@ -129,8 +129,8 @@ enum Turn {
 pub(super) struct Run {
     pub(super) world: World,
     round: VecDeque<Turn>,
-    beats: u64,
-    next_beat: u64,
+    heartbeats: u64,
+    next_heartbeat: u64,
     taken: usize,
     paused: Option<usize>,
     /// The node whose disk is hung, if any.
@@ -180,10 +180,10 @@ impl Run {
 
     fn in_world(world: World) -> Result<Run, String> {
         let mut run = Run {
-            next_beat: world.now,
+            next_heartbeat: world.now,
             world,
             round: VecDeque::new(),
-            beats: 0,
+            heartbeats: 0,
             taken: 0,
             paused: None,
             hung: None,
@@ -232,8 +232,8 @@ impl Run {
         let until = self.world.now + SILENCE_MS;
         // Bound the loop, because without raft groups there may be no message at all.
         while self.world.now < until {
-            if self.world.now >= self.next_beat {
-                self.beat();
+            if self.world.now >= self.next_heartbeat {
+                self.heartbeat();
                 continue;
             }
             match self.round.pop_front() {
@@ -284,16 +284,17 @@ impl Run {
                 self.round.push_back(Turn::Sync(node));
             }
         }
-        self.world.now = if self.round.is_empty() { self.next_beat } else { self.world.now + 1 };
+        self.world.now =
+            if self.round.is_empty() { self.next_heartbeat } else { self.world.now + 1 };
     }
 
-    fn beat(&mut self) {
-        self.next_beat = self.world.now + TICK_MS;
-        self.beats += 1;
+    fn heartbeat(&mut self) {
+        self.next_heartbeat = self.world.now + TICK_MS;
+        self.heartbeats += 1;
         self.apply_due_faults();
         for node in (0..NODES).filter(|node| self.paused != Some(*node)) {
             self.world.with_bucket(node, |bucket, now, _| bucket.tick_raft(now));
-            if self.beats.is_multiple_of(4) {
+            if self.heartbeats.is_multiple_of(4) {
                 self.world.tick(node);
                 continue;
             }
@@ -344,11 +345,11 @@ impl Run {
     fn inject_fault(&mut self, node: usize, fault: Fault) {
         let now = self.world.now;
         match fault {
-            Fault::Killed { heard, kept, away } => {
-                if heard {
+            Fault::Killed { detected, keeps_disk, away } => {
+                if detected {
                     self.answer_clients(node);
                 }
-                self.world.crash(node, heard, Some(if kept { usize::MAX } else { 0 }));
+                self.world.crash(node, detected, Some(if keeps_disk { usize::MAX } else { 0 }));
                 if away {
                     for other in others(node) {
                         self.world.cut(node, other);
@@ -438,13 +439,13 @@ impl Run {
         self.world.submit(&TXN_KEYS, APPEND, BYSTANDER, &[]);
         self.quiesce(SILENCE_MS)?;
         if self.world.requests[last].outcome != Outcome::Done {
-            return Err(format!("nothing gets through: {:?}", self.world.requests[last]));
+            return Err(format!("no progress: {:?}", self.world.requests[last]));
         }
         let struck = &self.world.requests[BEFORE];
         if scenario.watched && struck.outcome == Outcome::Done {
             let seen = &struck.seen[&TXN_KEYS[0]];
             if seen.len() != BEFORE + 1 {
-                return Err(format!("done though what it watched has changed: {struck:?}"));
+                return Err(format!("committed although a watched key changed: {struck:?}"));
             }
         }
         self.world.check()
@@ -542,7 +543,7 @@ fn survives(scenario: TxnScenario) -> ScenarioStats {
             let ScenarioStats { steps, cases, done, refused, unknown, longest_ms } = stats;
             println!("{scenario:?}: {cases} cases (step, node, fault) of {steps} steps");
             println!("    {done} done, {refused} refused, {unknown} unknown");
-            println!("    at rest after {longest_ms} ms at most");
+            println!("    quiescent after at most {longest_ms} ms");
             stats
         }
         Err(violation) => panic!("{scenario:?}: {violation}"),
@@ -609,7 +610,7 @@ fn broken_fault_tolerance_rules_are_detected() {
     ];
     for (rule, scenario) in guards {
         let struck = broken(rule, || inject_faults_at_every_step(scenario));
-        assert!(struck.is_err(), "nothing noticed the absence of {rule:?}");
+        assert!(struck.is_err(), "no test detected the disabled rule {rule:?}");
     }
 }
 

@@ -297,10 +297,10 @@ impl World {
             20_000,
         );
         coordinator.limit_direct_voters(self.direct_voters_max);
-        let strength = DurabilityLevel { replicas: DATA as u8, survives: Persistence::Power };
+        let durability = DurabilityLevel { replicas: DATA as u8, survives: Persistence::Power };
         for id in (0..PARTITIONS as u16).map(PartitionId) {
             if self.kind.is_replicated(id) {
-                coordinator.set_durability_level(id, strength);
+                coordinator.set_durability_level(id, durability);
             }
         }
         coordinator
@@ -481,29 +481,29 @@ impl World {
             Message::Persisted(numbers) => {
                 numbers.into_iter().for_each(|(id, number)| bucket.persisted(id, number));
             }
-            Message::Execute(asker, batch) => {
+            Message::Execute(requester, batch) => {
                 match bucket.execute(batch, Replies::default(), now, out) {
-                    Executed::Done(_, replies) => answered = Some((asker, replies)),
-                    Executed::Parked(parked) => parking = Some((asker, parked)),
+                    Executed::Done(_, replies) => answered = Some((requester, replies)),
+                    Executed::Parked(parked) => parking = Some((requester, parked)),
                 }
             }
             message => panic!("{message:?} for a Bucket"),
         });
-        if let Some((asker, parked)) = parking {
+        if let Some((requester, parked)) = parking {
             match self.early.remove(&(node, index, parked)) {
-                Some(replies) => answered = Some((asker, replies)),
-                None => drop(self.parked.insert((node, index, parked), asker)),
+                Some(replies) => answered = Some((requester, replies)),
+                None => drop(self.parked.insert((node, index, parked), requester)),
             }
         }
-        if let Some((asker, replies)) = answered {
-            self.answer(node, index, asker, replies);
+        if let Some((requester, replies)) = answered {
+            self.answer(node, index, requester, replies);
         }
     }
 
     fn complete(&mut self, node: usize, index: usize, completed: Vec<(Parked, Batch, Replies)>) {
         for (parked, _, replies) in completed {
             match self.parked.remove(&(node, index, parked)) {
-                Some(asker) => self.answer(node, index, asker, replies),
+                Some(requester) => self.answer(node, index, requester, replies),
                 // The batch completed in the same call that parked it.
                 None => drop(self.early.insert((node, index, parked), replies)),
             }

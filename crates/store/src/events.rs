@@ -116,7 +116,7 @@ pub const fn event(name: &str) -> EventCode {
         }
         at += 1;
     }
-    assert!(name.is_empty(), "there is no such event");
+    assert!(name.is_empty(), "unknown event");
     EventCode(0)
 }
 

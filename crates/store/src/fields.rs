@@ -213,7 +213,7 @@ impl Fields {
             let value = take_bytes(&mut piece, value >> 1)?;
             let expires = if expires { Some(take_expiry(&mut piece)?) } else { None };
             if !self.insert(name, value, expires) {
-                return Err("a field that is there twice");
+                return Err("duplicate field");
             }
         }
         Ok(())
@@ -310,7 +310,7 @@ impl MemberSet {
         while !piece.is_empty() {
             let member = take_number(&mut piece)?;
             if !self.insert(take_bytes(&mut piece, member)?) {
-                return Err("a member that is there twice");
+                return Err("duplicate member");
             }
         }
         Ok(())
@@ -407,23 +407,23 @@ fn put_number(out: &mut Vec<u8>, mut number: u64) {
 fn take_number(piece: &mut &[u8]) -> Result<u64, &'static str> {
     let mut number = 0;
     for shift in (0..u64::BITS).step_by(7) {
-        let (&byte, rest) = piece.split_first().ok_or("a length without an end")?;
+        let (&byte, rest) = piece.split_first().ok_or("unterminated length")?;
         *piece = rest;
         let bits = u64::from(byte & 0x7f);
         if bits << shift >> shift != bits || byte == 0 && shift > 0 {
-            return Err("a length that is none");
+            return Err("invalid length");
         }
         number |= bits << shift;
         if byte < 0x80 {
             return Ok(number);
         }
     }
-    Err("a length without an end")
+    Err("unterminated length")
 }
 
 fn take_bytes<'a>(piece: &mut &'a [u8], len: u64) -> Result<&'a [u8], &'static str> {
     let len = usize::try_from(len).unwrap_or(usize::MAX);
-    let (bytes, rest) = piece.split_at_checked(len).ok_or("an element that is cut")?;
+    let (bytes, rest) = piece.split_at_checked(len).ok_or("truncated element")?;
     *piece = rest;
     Ok(bytes)
 }
@@ -432,14 +432,10 @@ fn take_bytes<'a>(piece: &mut &'a [u8], len: u64) -> Result<&'a [u8], &'static s
 pub const EXPIRY_MAX: Millis = Millis((1 << 46) - 1);
 
 fn take_expiry(piece: &mut &[u8]) -> Result<Millis, &'static str> {
-    let (&bytes, rest) = piece.split_first_chunk().ok_or("an expiry that is cut")?;
+    let (&bytes, rest) = piece.split_first_chunk().ok_or("truncated expiry")?;
     *piece = rest;
     let expires = Millis(u64::from_le_bytes(bytes));
-    if expires == block::NEVER {
-        Err("an expiry that is none")
-    } else {
-        Ok(expires.min(EXPIRY_MAX))
-    }
+    if expires == block::NEVER { Err("invalid expiry") } else { Ok(expires.min(EXPIRY_MAX)) }
 }
 
 #[cfg(test)]

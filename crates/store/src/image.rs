@@ -57,8 +57,10 @@ impl ImageReader {
     pub fn read(prefix: [u8; IMAGE_PREFIX_BYTES]) -> Result<ImageReader, String> {
         match prefix.split_first_chunk() {
             Some((&MAGIC, &[version @ (1 | VERSION)])) => Ok(ImageReader::of_version(version)),
-            Some((&MAGIC, [version])) => Err(format!("image version {version}, not {VERSION}")),
-            _ => Err("no image".into()),
+            Some((&MAGIC, [version])) => {
+                Err(format!("unsupported image version {version}, expected {VERSION}"))
+            }
+            _ => Err("not a backup image".into()),
         }
     }
 
@@ -69,7 +71,7 @@ impl ImageReader {
     pub fn content_bytes(head: [u8; IMAGE_BLOCK_BYTES]) -> Result<usize, String> {
         let [_, length @ .., _, _, _, _] = head;
         match u32::from_le_bytes(length) as usize {
-            length if length > BLOCK_BYTES_MAX => Err("a block longer than there can be".into()),
+            length if length > BLOCK_BYTES_MAX => Err("block exceeds the maximum length".into()),
             length => Ok(length),
         }
     }
@@ -87,10 +89,10 @@ impl ImageReader {
     ) -> Result<(), String> {
         let [kind, _, _, _, _, sum @ ..] = head;
         if checksum(kind, content) != u32::from_le_bytes(sum) {
-            return Err("a block whose checksum is wrong".into());
+            return Err("block checksum mismatch".into());
         }
         match BlockKind::read(kind) {
-            _ if self.ended => Err("a block after the end".into()),
+            _ if self.ended => Err("block after the end marker".into()),
             Some(kind @ (BlockKind::Items | BlockKind::Page)) => {
                 let count = |item: PagedItem<'_>| {
                     self.items += 1;
@@ -110,12 +112,12 @@ impl ImageReader {
             Some(BlockKind::End) => {
                 let items: u64 = read_value(content)?;
                 if items != self.items || !self.pages.is_whole() {
-                    return Err(format!("{} items of {items}", self.items));
+                    return Err(format!("found {} items, expected {items}", self.items));
                 }
                 self.ended = true;
                 Ok(())
             }
-            _ => Err(format!("a block of kind {kind}, which images do not have")),
+            _ => Err(format!("unexpected block kind {kind} in an image")),
         }
     }
 
@@ -124,6 +126,6 @@ impl ImageReader {
     /// # Errors
     /// Fails if the end block has not been read.
     pub fn finish(self) -> Result<u64, String> {
-        if self.ended { Ok(self.items) } else { Err("an image that breaks off".into()) }
+        if self.ended { Ok(self.items) } else { Err("truncated image".into()) }
     }
 }

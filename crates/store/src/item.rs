@@ -394,7 +394,7 @@ impl Item {
 
     /// Replaces the value with a packed collection or a string in the given encoding.
     pub(crate) fn set_encoded(&mut self, encoding: Encoding, content: &[u8]) {
-        assert!(!encoding.is_large(), "a large collection is no content");
+        assert!(!encoding.is_large(), "a large collection cannot be stored inline");
         drop(self.take_large());
         let old = self.as_ref().shape();
         let new = old.with_value(content.len(), encoding);
@@ -519,7 +519,7 @@ impl Item {
     /// Sets the value's encoding, which must not be a large encoding.
     #[inline]
     pub fn set_encoding(&mut self, encoding: Encoding) {
-        assert!(!encoding.is_large(), "a large collection is no content");
+        assert!(!encoding.is_large(), "a large collection cannot be stored inline");
         let shape = Shape { encoding, ..self.as_ref().shape() };
         self.write_shape(shape);
     }
@@ -564,7 +564,7 @@ impl Item {
     #[inline]
     fn fill(&mut self, at: usize, bytes: &[u8]) {
         let shape = self.as_ref().shape();
-        assert!(at + bytes.len() == shape.value, "a value is filled to its end");
+        assert!(at + bytes.len() == shape.value, "a value must be filled completely");
         // SAFETY: the assertion above keeps the range within the value and thus the allocation.
         // `bytes` cannot overlap it, because `self` is exclusively borrowed.
         unsafe {
@@ -576,7 +576,7 @@ impl Item {
     /// Zeroes the value from offset `at` to its end. The header must already have the new length.
     fn zero(&mut self, at: usize) {
         let shape = self.as_ref().shape();
-        assert!(at <= shape.value, "a value is filled to its end");
+        assert!(at <= shape.value, "a value must be filled completely");
         // SAFETY: the assertion above keeps the range within the value and thus the allocation.
         unsafe { self.raw.add(shape.value_at() + at).write_bytes(0, shape.value - at) };
     }

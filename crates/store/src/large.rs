@@ -121,7 +121,7 @@ impl Large {
     /// Fails if `piece` is not valid output of [`Large::piece`], or if the collection is a list or
     /// stream.
     pub fn merge(&mut self, piece: &[u8], hasher: KeyHasher) -> Result<(), &'static str> {
-        let mut part = Large::new(self.encoding(), hasher).ok_or("no large collection")?;
+        let mut part = Large::new(self.encoding(), hasher).ok_or("not a large collection")?;
         part.take(piece)?;
         match (self, &part) {
             (Large::Hash(fields), Large::Hash(part)) => part.iter().for_each(|field| {
@@ -133,7 +133,7 @@ impl Large {
             (Large::SortedSet(members), Large::SortedSet(part)) => part.iter().for_each(|entry| {
                 members.insert(entry.member, entry.score);
             }),
-            _ => return Err("a piece that has its place"),
+            _ => return Err("unexpected positioned piece"),
         }
         Ok(())
     }
@@ -169,8 +169,8 @@ impl Large {
         hasher: KeyHasher,
         mut content: &[u8],
     ) -> Result<Large, &'static str> {
-        const CUT: &str = "a large collection that breaks off";
-        let mut large = Large::new(encoding, hasher).ok_or("no large collection")?;
+        const CUT: &str = "truncated large collection";
+        let mut large = Large::new(encoding, hasher).ok_or("not a large collection")?;
         while !content.is_empty() {
             let (bytes, behind) = content.split_first_chunk().ok_or(CUT)?;
             let bytes = u32::from_le_bytes(*bytes) as usize;

@@ -646,7 +646,7 @@ fn check_entries<'a>(
     check: impl Fn(usize, EntryForm<'a>) -> Result<(), &'static str>,
 ) -> Result<(), &'static str> {
     if bytes.len() < HEADER {
-        return Err("no number of entries");
+        return Err("missing entry count");
     }
     let mut at = HEADER;
     for index in 0..Packed::new(bytes).len() {
@@ -654,7 +654,7 @@ fn check_entries<'a>(
         check(index, form)?;
         at = end;
     }
-    if at == bytes.len() { Ok(()) } else { Err("bytes after the last entry") }
+    if at == bytes.len() { Ok(()) } else { Err("trailing bytes after the last entry") }
 }
 
 /// Validates the framing of the entry at offset `at`, but not its content. Returns the element and
@@ -663,17 +663,17 @@ fn check_entry(bytes: &[u8], at: usize) -> Result<(EntryForm<'_>, usize), &'stat
     let end = entry_end(bytes, at)?;
     let form = entry(bytes, at, end);
     if form.marker() != bytes[at] {
-        return Err("a number in more bytes than it needs");
+        return Err("overlong number encoding");
     }
     if entry_start(bytes, end) != Some(at) {
-        return Err("an entry whose ends differ");
+        return Err("entry header and trailer differ");
     }
     Ok((form, end))
 }
 
 fn check_even(bytes: &[u8]) -> Result<(), &'static str> {
     let even = Packed::new(bytes).len().is_multiple_of(2);
-    if even { Ok(()) } else { Err("half a pair") }
+    if even { Ok(()) } else { Err("incomplete pair") }
 }
 
 /// Validates that the elements are distinct by sorting them. With pairwise comparison, a peer's
@@ -682,16 +682,14 @@ fn check_distinct<'a>(elements: impl Iterator<Item = Element<'a>>) -> Result<(),
     let mut forms: Vec<EntryForm<'_>> = elements.map(|element| element.0).collect();
     forms.sort_unstable();
     let distinct = forms.windows(2).all(|two| two[0] != two[1]);
-    if distinct { Ok(()) } else { Err("an element that is there twice") }
+    if distinct { Ok(()) } else { Err("duplicate element") }
 }
 
 fn check_element(form: EntryForm<'_>) -> Result<(), &'static str> {
     match form {
-        EntryForm::Bytes(bytes) if bytes.len() > ELEMENT_BYTES_MAX => {
-            Err("an element that is too long")
-        }
-        EntryForm::Bytes(bytes) if parse_int(bytes).is_some() => Err("an integer as text"),
-        EntryForm::Float(_) => Err("a score among elements"),
+        EntryForm::Bytes(bytes) if bytes.len() > ELEMENT_BYTES_MAX => Err("element too long"),
+        EntryForm::Bytes(bytes) if parse_int(bytes).is_some() => Err("integer encoded as text"),
+        EntryForm::Float(_) => Err("score in place of an element"),
         EntryForm::Bytes(_) | EntryForm::Integer(_) => Ok(()),
     }
 }
@@ -699,10 +697,8 @@ fn check_element(form: EntryForm<'_>) -> Result<(), &'static str> {
 fn check_score(form: EntryForm<'_>) -> Result<(), &'static str> {
     match Element(form).score() {
         None => Err("bytes in place of a score"),
-        Some(score) if score.is_nan() => Err("a score that is not a number"),
-        Some(score) if Element::from_score(score).0 != form => {
-            Err("a score in the form of another")
-        }
+        Some(score) if score.is_nan() => Err("score is NaN"),
+        Some(score) if Element::from_score(score).0 != form => Err("non-canonical score encoding"),
         Some(_) => Ok(()),
     }
 }

@@ -39,19 +39,19 @@ pub struct Damaged {
     /// The byte offset from the start of the log entry or stream.
     pub at: u64,
     /// A description of the problem.
-    pub what: String,
+    pub problem: String,
 }
 
 impl Damaged {
     /// Creates an error for the bytes at offset `at`.
-    pub fn new(at: usize, what: impl Into<String>) -> Damaged {
-        Damaged { at: at as u64, what: what.into() }
+    pub fn new(at: usize, problem: impl Into<String>) -> Damaged {
+        Damaged { at: at as u64, problem: problem.into() }
     }
 }
 
 impl fmt::Display for Damaged {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "damaged at byte {}: {}", self.at, self.what)
+        write!(f, "damaged at byte {}: {}", self.at, self.problem)
     }
 }
 
@@ -121,7 +121,7 @@ impl BlockKind {
 pub fn put_value(out: &mut Vec<u8>, kind: BlockKind, value: &impl Serialize) {
     let start = begin_block(out, kind);
     let written = rmp_serde::encode::write(out, value);
-    assert!(written.is_ok(), "a replica is of types that can be written, to memory");
+    assert!(written.is_ok(), "serializing to memory cannot fail");
     end_block(out, start);
 }
 
@@ -135,7 +135,7 @@ fn begin_block(out: &mut Vec<u8>, kind: BlockKind) -> usize {
 fn end_block(out: &mut [u8], start: usize) {
     let content = start + BLOCK_BYTES;
     let bytes = out.len() - content;
-    assert!(bytes <= BLOCK_BYTES_MAX, "a block holds no more than its length can say");
+    assert!(bytes <= BLOCK_BYTES_MAX, "a block's length fits its length field");
     let checksum = checksum(out[start], &out[content..]);
     out[start + 1..start + 5].copy_from_slice(&(bytes as u32).to_le_bytes());
     out[start + 5..content].copy_from_slice(&checksum.to_le_bytes());
@@ -266,12 +266,12 @@ impl ItemHead {
     /// Decodes the header at the start of `bytes`, and returns it with the remaining bytes.
     #[inline]
     fn read(bytes: &[u8], is_version_1: bool) -> Result<(ItemHead, &[u8]), &'static str> {
-        const MALFORMED: &str = "an item without sense";
+        const MALFORMED: &str = "malformed item";
         let (&[k0, k1, k2, flags, v0, v1, v2, v3, u0, u1, u2, u3], mut rest) =
             bytes.split_first_chunk::<ITEM_BYTES>().ok_or(MALFORMED)?;
         let shift = if is_version_1 { ENCODING_SHIFT_1 } else { ENCODING_SHIFT };
         let encoding = Encoding::from_number(flags >> shift)
-            .ok_or("a value whose encoding this version does not know")?;
+            .ok_or("value encoding is not supported by this version")?;
         let mut expires = None;
         if flags & EXPIRES != 0 {
             let (moment, behind) = rest.split_first_chunk().ok_or(MALFORMED)?;
@@ -279,11 +279,11 @@ impl ItemHead {
             rest = behind;
         }
         if !is_version_1 && flags & METADATA != 0 {
-            return Err("an item with metadata, which this version does not know");
+            return Err("item metadata is not supported by this version");
         }
         let value = u32::from_le_bytes([v0, v1, v2, v3]) as usize;
         if value > VALUE_BYTES_MAX {
-            return Err("a value longer than there can be");
+            return Err("value exceeds the maximum length");
         }
         let head = ItemHead {
             key: u32::from_le_bytes([k0, k1, k2, 0]) as usize,
@@ -360,11 +360,11 @@ impl PagesReader {
         content: &[u8],
         mut put: impl FnMut(PagedItem<'_>) -> Result<(), String>,
     ) -> Result<(), String> {
-        let (&table, mut rest) = content.split_first().ok_or("items of no table")?;
+        let (&table, mut rest) = content.split_first().ok_or("items of an invalid table")?;
         let table = stored_table(table)?;
         while !rest.is_empty() {
             let (head, behind) = ItemHead::read(rest, self.is_version_1)?;
-            let cut = "an item without sense";
+            let cut = "malformed item";
             let (key, behind) = behind.split_at_checked(head.key).ok_or(cut)?;
             if head.paged {
                 let large = Large::new(head.encoding, self.hasher);
@@ -376,14 +376,14 @@ impl PagesReader {
                     decoded: Ok(()),
                 };
                 if self.open.insert(table, open).is_some() {
-                    return Err("a value whose pages are missing".into());
+                    return Err("the value's pages are missing".into());
                 }
                 rest = behind;
                 continue;
             }
             let (value, behind) = behind.split_at_checked(head.value).ok_or(cut)?;
             if head.encoding.is_large() {
-                return Err("a large collection in its item".into());
+                return Err("large collection stored inline".into());
             }
             match head.encoding.check(value) {
                 Ok(()) => put(head.item(table, key, Value::Encoded(head.encoding, value)))?,
@@ -405,18 +405,18 @@ impl PagesReader {
         content: &[u8],
         mut put: impl FnMut(PagedItem<'_>) -> Result<(), String>,
     ) -> Result<(), String> {
-        let (&table, page) = content.split_first().ok_or("a page of no table")?;
+        let (&table, page) = content.split_first().ok_or("page of an invalid table")?;
         let table = stored_table(table)?;
-        let open = self.open.get_mut(&table).ok_or("a page of no item")?;
+        let open = self.open.get_mut(&table).ok_or("page without an item")?;
         if let Some(large) = &mut open.large {
-            let (more, piece) = page.split_first().ok_or("a page without content")?;
+            let (more, piece) = page.split_first().ok_or("empty page")?;
             open.decoded = open.decoded.and_then(|()| large.take(piece));
             if *more != 0 {
                 return Ok(());
             }
         } else {
             if page.is_empty() || open.content.len() + page.len() > open.head.value {
-                return Err("a page that does not belong there".into());
+                return Err("page does not belong at this position".into());
             }
             open.content.extend_from_slice(page);
             if open.content.len() < open.head.value {
@@ -456,7 +456,7 @@ pub fn put_end(out: &mut Vec<u8>, items: u64) {
 }
 
 fn stored_table(number: u8) -> Result<TableIndex, String> {
-    TableIndex::stored().nth(number.into()).ok_or_else(|| format!("no table {number}"))
+    TableIndex::stored().nth(number.into()).ok_or_else(|| format!("invalid table {number}"))
 }
 
 /// Deserialises the content of a block that [`put_value`] wrote.
@@ -510,7 +510,7 @@ mod tests {
                     item.key.to_vec(),
                     (item.value.encoding(), item.value.content().to_vec()),
                 );
-                assert!(twice.is_none(), "an item comes once");
+                assert!(twice.is_none(), "each item appears once");
             })?;
             rest = behind;
         }
@@ -593,17 +593,17 @@ mod tests {
         assert_eq!(blocks.len(), 4, "short items, the long one, its pages");
         let mut end = Vec::new();
         put_end(&mut end, items);
-        let told = |order: &[usize]| {
+        let read_in_order = |order: &[usize]| {
             let chosen: Vec<&[u8]> = order.iter().map(|at| blocks[*at].as_slice()).collect();
             read(&[chosen.concat(), end.clone()].concat(), 2).map(|(held, _)| held.len())
         };
-        assert_eq!(told(&[0, 1, 2, 3]), Ok(2));
-        assert_eq!(told(&[1, 2, 0, 3]), Ok(2), "others may come in between");
-        assert!(told(&[0, 1, 2]).unwrap_err().contains("1 items of 2"));
-        assert!(told(&[0, 2, 3]).unwrap_err().contains("a page of no item"));
-        assert!(told(&[0, 1, 1, 2, 3]).unwrap_err().contains("pages are missing"));
-        assert!(told(&[0, 1, 2, 2]).unwrap_err().contains("does not belong"));
-        assert!(told(&[0, 1, 2, 3, 3]).unwrap_err().contains("a page of no item"));
+        assert_eq!(read_in_order(&[0, 1, 2, 3]), Ok(2));
+        assert_eq!(read_in_order(&[1, 2, 0, 3]), Ok(2), "others may come in between");
+        assert!(read_in_order(&[0, 1, 2]).unwrap_err().contains("found 1 items, expected 2"));
+        assert!(read_in_order(&[0, 2, 3]).unwrap_err().contains("page without an item"));
+        assert!(read_in_order(&[0, 1, 1, 2, 3]).unwrap_err().contains("pages are missing"));
+        assert!(read_in_order(&[0, 1, 2, 2]).unwrap_err().contains("does not belong"));
+        assert!(read_in_order(&[0, 1, 2, 3, 3]).unwrap_err().contains("page without an item"));
     }
 
     #[test]
@@ -645,7 +645,7 @@ mod tests {
         assert!(read(&block(0), 2).is_ok());
         assert!(read(&block(METADATA), 2).unwrap_err().contains("metadata"));
         assert!(read(&block(31 << ENCODING_SHIFT), 2).unwrap_err().contains("encoding"));
-        assert!(read(&block(0), 3).unwrap_err().contains("image version 3, not 2"));
+        assert!(read(&block(0), 3).unwrap_err().contains("image version 3, expected 2"));
         // Version 1 stored the encoding in the bits that now hold flags.
         for encoding in Encoding::ALL.into_iter().filter(|encoding| encoding.is_string()) {
             let (held, _) = read(&block(encoding.number() << ENCODING_SHIFT_1), 1).unwrap();

@@ -159,7 +159,7 @@ impl SetMut<'_> {
                     let fits = IntSet::new(bytes)
                         .iter()
                         .all(|integer| packed.push_back(Element::from_integer(integer)).is_ok());
-                    debug_assert!(fits, "a packed set has room for so few");
+                    debug_assert!(fits, "the members fit in a packed set");
                     **bytes = members;
                     *encoding = Encoding::PackedSet;
                 }

@@ -48,7 +48,9 @@ impl<T> SharedSlice<T> {
         let bytes =
             len.checked_mul(size_of::<T>()).and_then(|bytes| bytes.checked_add(OWNERS_BYTES));
         let layout = bytes.and_then(|bytes| Layout::from_size_align(bytes, OWNERS_BYTES).ok());
-        let Some(layout) = layout else { unreachable!("a slice of {len} elements has no room") };
+        let Some(layout) = layout else {
+            unreachable!("a slice of {len} elements has no spare capacity")
+        };
         layout
     }
 

@@ -136,7 +136,7 @@ impl SortedSet {
     /// Sets a member's score and returns the previous score. If the two scores compare equal, the
     /// stored score is left unchanged.
     pub fn insert(&mut self, member: &[u8], score: f64) -> Option<f64> {
-        debug_assert!(!score.is_nan(), "NaN has no place in an order");
+        debug_assert!(!score.is_nan(), "NaN cannot be ordered");
         let score = score + 0.0;
         let hash = self.index.hash(member);
         self.index.prefetch_change(hash);
@@ -334,7 +334,7 @@ impl SortedSet {
                 return Err("a piece of a sorted set is out of order");
             }
             if self.insert(entry.member, entry.score).is_some() {
-                return Err("a sorted set has a member twice");
+                return Err("duplicate member in a sorted set");
             }
             last = Some(entry);
         }

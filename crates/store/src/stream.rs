@@ -228,16 +228,16 @@ impl Stream {
             show(&out);
         };
         let (last, removed) = (self.log.last_id(), self.log.max_removed_id());
-        let facts = [last.ms, last.seq, removed.ms, removed.seq, self.log.added()];
-        emit_part(0, &facts, &mut std::iter::empty());
+        let state = [last.ms, last.seq, removed.ms, removed.seq, self.log.added()];
+        emit_part(0, &state, &mut std::iter::empty());
         for entry in self.log.range(EntryId::MIN, EntryId::MAX) {
             let words = &mut entry.fields.flat_map(|(name, value)| [name, value]);
             emit_part(1, &[entry.id.ms, entry.id.seq], words);
         }
         for group in self.groups() {
-            let facts = group.state();
-            let read = facts.read.map_or(0, |read| read.wrapping_add(1));
-            emit_part(2, &[facts.last.ms, facts.last.seq, read], &mut [group.name()].into_iter());
+            let state = group.state();
+            let read = state.read.map_or(0, |read| read.wrapping_add(1));
+            emit_part(2, &[state.last.ms, state.last.seq, read], &mut [group.name()].into_iter());
             for consumer in group.consumers() {
                 let words = &mut [group.name(), consumer.name()].into_iter();
                 emit_part(3, &[consumer.seen().0], words);

@@ -349,7 +349,10 @@ impl Table {
     /// necessary.
     fn split(&mut self, hash: u64, rehash: &impl Fn(&[u8]) -> u64) {
         let left = self.route(hash);
-        debug_assert!(self.segments[left].epochs == self.epochs, "what changes is copied first");
+        debug_assert!(
+            self.segments[left].epochs == self.epochs,
+            "an item is copied before it is modified"
+        );
         let right = self.segments.len();
         let depth = u32::from(self.segments[left].depth);
         if depth == self.depth {

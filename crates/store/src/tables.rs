@@ -370,8 +370,8 @@ impl Tables {
             self.watches.touch(table, hash);
         }
         self.waiters.touch(table, hash);
-        if let Some(news) = &mut self.events {
-            news.touch(table, hash);
+        if let Some(events) = &mut self.events {
+            events.touch(table, hash);
         }
     }
 
@@ -397,13 +397,13 @@ impl Tables {
     /// Returns whether the latest operation changed the key. Always `false` while event recording
     /// is disabled.
     pub fn has_touched(&self, table: TableIndex, hash: u64) -> bool {
-        self.events.as_ref().is_some_and(|news| news.has_touched(table, hash))
+        self.events.as_ref().is_some_and(|events| events.has_touched(table, hash))
     }
 
     /// Returns whether any keyspace events are pending.
     #[inline]
     pub fn has_events(&self) -> bool {
-        self.events.as_ref().is_some_and(|news| !news.is_empty())
+        self.events.as_ref().is_some_and(|events| !events.is_empty())
     }
 
     /// Returns whether the key exists and is not expired at `now`. Has no side effects.
@@ -466,9 +466,9 @@ impl Tables {
                 missed.insert((table, key.to_vec()));
             }
             if reads > 0
-                && let Some(news) = &mut self.events
+                && let Some(events) = &mut self.events
             {
-                news.miss(table, key);
+                events.miss(table, key);
             }
             return None;
         };
@@ -487,17 +487,17 @@ impl Tables {
                     self.watches.remove(table, hash);
                 }
                 self.waiters.touch(table, hash);
-                if let Some(news) = &mut self.events {
-                    news.expire(table, key, !left, is_eventual);
+                if let Some(events) = &mut self.events {
+                    events.expire(table, key, !left, is_eventual);
                 }
                 left
             }
             Access::Read => {
                 record_expired(&mut self.expired, table, key);
-                if let Some(news) = &mut self.events {
+                if let Some(events) = &mut self.events {
                     // Clients that cache the key must be invalidated no later than this client sees
                     // the expiry.
-                    news.see_expired(table, key);
+                    events.see_expired(table, key);
                 }
                 has_live(items.at(place), self.now)
             }
@@ -515,7 +515,7 @@ impl Tables {
         hash: u64,
         key: &[u8],
     ) -> Option<(&mut Table, CellPosition)> {
-        assert!(self.access == Access::Write, "an operation that reads does not write");
+        assert!(self.access == Access::Write, "a read-only operation must not write");
         self.live(table, hash, key)
     }
 
@@ -584,7 +584,7 @@ impl Tables {
 
     /// Swaps two tables. A watched key counts as changed if it exists in either table.
     pub fn swap(&mut self, one: TableIndex, other: TableIndex) {
-        assert!(self.access == Access::Write, "an operation that reads does not write");
+        assert!(self.access == Access::Write, "a read-only operation must not write");
         for table in [one, other] {
             // As in Redis, a key that exists in either table changes in both.
             for hash in self.watches.watched(table) {
@@ -593,8 +593,8 @@ impl Tables {
                 }
             }
             self.waiters.touch_all(table);
-            if let Some(news) = &mut self.events {
-                news.record_table_change(table);
+            if let Some(events) = &mut self.events {
+                events.record_table_change(table);
             }
         }
         self.tables.swap(one.index(), other.index());
@@ -768,15 +768,15 @@ impl Tables {
 
     /// Removes all keys of the table.
     pub fn clear(&mut self, table: TableIndex) {
-        assert!(self.access == Access::Write, "an operation that reads does not write");
+        assert!(self.access == Access::Write, "a read-only operation must not write");
         for hash in self.watches.watched(table) {
             if self.holds(table, hash) {
                 self.watches.remove(table, hash);
             }
         }
         self.waiters.touch_all(table);
-        if let Some(news) = &mut self.events {
-            news.record_table_change(table);
+        if let Some(events) = &mut self.events {
+            events.record_table_change(table);
         }
         let cleared = self.tables[table.index()].take();
         let stays = |table: &Table| table.has_active_copy() || table.len() > CLEARED_ITEMS_MAX;
@@ -877,7 +877,7 @@ impl Tables {
 
     /// Preallocates an empty table for `items` items.
     pub fn reserve(&mut self, table: TableIndex, items: usize) {
-        assert!(self.len(table) == 0, "room is made before anything moves in");
+        assert!(self.len(table) == 0, "space is reserved before insertion");
         if items > 0 {
             self.tables[table.index()] = Some(Box::new(Table::with_capacity(items)));
         }
@@ -973,8 +973,8 @@ impl Tables {
             }
             self.watches.remove(table, hash);
             self.waiters.touch(table, hash);
-            if let Some(news) = &mut self.events {
-                news.expire(table, key, is_gone, is_eventual);
+            if let Some(events) = &mut self.events {
+                events.expire(table, key, is_gone, is_eventual);
             }
         }
         due
@@ -1015,9 +1015,9 @@ impl Tables {
         let KeyState { table, key, held, events } = image;
         let hash = self.hasher.hash(&key);
         self.touch(table, hash);
-        if let Some(news) = &mut self.events {
+        if let Some(recorder) = &mut self.events {
             let events = if events.is_empty() { &[CHANGED.0][..] } else { &events };
-            events.iter().for_each(|event| news.record(table, &key, EventCode(*event)));
+            events.iter().for_each(|event| recorder.record(table, &key, EventCode(*event)));
         }
         let held = held.map(|held| (held.value.unpacked(self.hasher), held.expires));
         let found = self.table(table).and_then(|items| items.find(hash, &key));
@@ -1213,7 +1213,7 @@ impl Tables {
                         item.set_encoding(encoding);
                         item
                     }
-                    Form::Large(_) => unreachable!("a collection that is new lies in no item"),
+                    Form::Large(_) => unreachable!("a new collection is not stored in an item yet"),
                 };
                 self.insert(table, hash, item);
                 self.touch(table, hash);

@@ -189,7 +189,7 @@ impl Encoding {
             Encoding::Plain | Encoding::Float | Encoding::Raw => Ok(()),
             Encoding::Siblings | Encoding::Pieces => match Record::read_from(content) {
                 Some(_) => Ok(()),
-                None => Err("what an eventual table holds of a key is damaged"),
+                None => Err("damaged record in an eventual table"),
             },
             Encoding::PackedHash => packed::check_pairs(content),
             Encoding::PackedList => packed::check(content),
@@ -414,7 +414,7 @@ impl<'de> Deserialize<'de> for ValueBuf {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (number, content): (u8, serde_bytes::ByteBuf) = Deserialize::deserialize(deserializer)?;
         let encoding = Encoding::from_number(number)
-            .ok_or_else(|| de::Error::custom(format!("a value of unknown encoding {number}")))?;
+            .ok_or_else(|| de::Error::custom(format!("value has unknown encoding {number}")))?;
         encoding.check(&content).map_err(de::Error::custom)?;
         Ok(ValueBuf::Encoded(encoding, content.into_vec()))
     }
@@ -426,7 +426,7 @@ impl ValueBuf {
     pub(crate) fn content_mut(&mut self) -> &mut Vec<u8> {
         match self {
             ValueBuf::Encoded(_, content) => content,
-            ValueBuf::Large(_) => panic!("a large collection has no content in one piece"),
+            ValueBuf::Large(_) => panic!("a large collection has no contiguous content"),
         }
     }
 }
@@ -485,7 +485,7 @@ mod tests {
                 Large::List(list) => list.push_back(one.into()),
                 Large::Set(members) => assert!(members.insert(one)),
                 Large::SortedSet(set) => assert_eq!(set.insert(one, score), None),
-                Large::Stream(_) => panic!("no stream is small"),
+                Large::Stream(_) => panic!("streams have no small encoding"),
             })
         };
         assert_eq!(hash, of_large(Encoding::Hash));

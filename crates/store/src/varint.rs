@@ -74,7 +74,7 @@ mod tests {
             put_varint(&mut bytes, number);
             assert_eq!(bytes.len(), varint_len(number));
             assert_eq!(take_varint(&mut &bytes[..]), Some(number));
-            assert_eq!(take_varint(&mut &bytes[..bytes.len() - 1]), None, "cut off");
+            assert_eq!(take_varint(&mut &bytes[..bytes.len() - 1]), None, "truncated");
         }
         assert_eq!(take_varint(&mut &[0x80, 0x00][..]), None, "longer than needed");
         let mut large = [0xff; 10];

@@ -398,7 +398,7 @@ impl Waiters {
         while let Some(at) = self.dirty.pop() {
             let Some(awaited) = self.keys.get_mut(&at) else { continue };
             let AwaitedKeys { queues, dirty } = awaited;
-            let mut look = |name: &Arc<[u8]>, queue: &mut WaitQueue| {
+            let mut visit = |name: &Arc<[u8]>, queue: &mut WaitQueue| {
                 let (key, rest) = name.split_at(queue.key);
                 let want = &rest[..rest.len() - size_of::<u32>()];
                 let (table, hash) = at;
@@ -436,11 +436,11 @@ impl Waiters {
                 DirtyQueues::None => {}
                 DirtyQueues::Some(names) => names.iter().for_each(|name| {
                     if let Some(queue) = queues.get_mut(name) {
-                        look(name, queue);
+                        visit(name, queue);
                     }
                 }),
                 DirtyQueues::All => {
-                    queues.iter_mut().for_each(|(name, queue)| look(name, queue));
+                    queues.iter_mut().for_each(|(name, queue)| visit(name, queue));
                 }
             }
         }
@@ -455,7 +455,7 @@ impl Waiters {
     /// caller must deliver it.
     pub fn take_notification(&mut self, waiter: Waiter) -> bool {
         let before = self.notifications.len();
-        self.notifications.retain(|told| *told != waiter);
+        self.notifications.retain(|notified| *notified != waiter);
         self.notifications.len() < before
     }
 
@@ -504,10 +504,10 @@ impl Waiters {
             false => drop(self.suspected_nodes.remove(&node)),
         }
         for queue in self.keys.values_mut().flat_map(|awaited| awaited.queues.values_mut()) {
-            let told = queue.order.iter_mut().filter(|(one, state)| {
+            let notified = queue.order.iter_mut().filter(|(one, state)| {
                 one.1.node == node && matches!(state, WaiterState::Notified(_))
             });
-            told.for_each(|(_, state)| *state = WaiterState::Waiting);
+            notified.for_each(|(_, state)| *state = WaiterState::Waiting);
         }
         let all: Vec<_> = self.keys.keys().copied().collect();
         all.into_iter().for_each(|at| self.mark_dirty(at));

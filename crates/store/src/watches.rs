@@ -197,10 +197,10 @@ mod tests {
         let mut watches = Watches::new(Incarnation(0));
         let alive = watches.watch(TABLE(), 1, false, Millis(0));
         let expired = watches.watch(TABLE(), 1, true, Millis(0));
-        assert!(expired > alive, "a watcher from before has lost it");
+        assert!(expired > alive, "an earlier watch is invalidated");
         watches.remove(TABLE(), 1);
         assert_eq!(watches.version(TABLE(), 1), Some(expired));
         watches.remove(TABLE(), 1);
-        assert!(watches.version(TABLE(), 1) > Some(expired), "made again, and removed");
+        assert!(watches.version(TABLE(), 1) > Some(expired), "recreated and removed");
     }
 }

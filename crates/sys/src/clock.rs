@@ -51,7 +51,7 @@ impl ThreadClock {
 /// instructions for its conversions.
 fn read(clock: libc::clockid_t) -> u64 {
     let ms = try_read(clock);
-    assert!(ms.is_some(), "the kernel has a wall clock and a clock that counts from its boot");
+    assert!(ms.is_some(), "the kernel provides a wall clock and a boot-time clock");
     ms.unwrap_or_default()
 }
 

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    #[cfg_attr(miri, ignore = "it has an allocator of its own")]
+    #[cfg_attr(miri, ignore = "the process uses a custom allocator")]
     fn blocks_are_aligned_and_no_longer_than_needed() {
         unsafe extern "C" {
             fn mi_usable_size(block: *const c_void) -> usize;
@@ -180,11 +180,11 @@ mod tests {
             !detector.is_due(CHECK_INTERVAL_MS - 1, false)
                 && detector.is_due(CHECK_INTERVAL_MS, false)
         );
-        assert!(!detector.check(5_000, 0, false), "nothing was done");
-        assert!(!detector.check(10_000, 100_000, false), "the burst goes on");
-        assert!(detector.check(15_000, 100_010, false), "a trickle is calm");
-        assert!(!detector.check(20_000, 100_010, false), "nothing more was done");
+        assert!(!detector.check(5_000, 0, false), "no activity");
+        assert!(!detector.check(10_000, 100_000, false), "the burst continues");
+        assert!(detector.check(15_000, 100_010, false), "light activity counts as idle");
+        assert!(!detector.check(20_000, 100_010, false), "no further activity");
         assert!(detector.is_due(21_000, true) && !detector.is_due(20_999, true));
-        assert!(detector.check(21_000, 200_000, true), "it is scarce");
+        assert!(detector.check(21_000, 200_000, true), "memory is scarce");
     }
 }

@@ -47,7 +47,7 @@ pub fn run_all<R: Runner>(dir: &str, runner: impl Fn() -> R) {
     let entries = std::fs::read_dir(dir).unwrap();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
     paths.sort();
-    assert!(!paths.is_empty(), "{dir} holds no script");
+    assert!(!paths.is_empty(), "{dir} contains no golden scripts");
     for path in paths {
         let ran = goldenscript::run(&mut runner(), &path);
         ran.unwrap_or_else(|why| panic!("{}: {why}", path.display()));

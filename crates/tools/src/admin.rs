@@ -99,8 +99,8 @@ enum AdminCommand {
         #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(..TABLES as i64))]
         skip_tables: Vec<u8>,
         /// Give up after this many seconds without progress
-        #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-        patience: u16,
+        #[arg(long, alias = "patience", default_value_t = 60, value_name = "SECONDS")]
+        timeout: u16,
     },
     /// Force a stopped node to continue alone in partitions that have permanently lost their quorum
     Recover {
@@ -126,8 +126,8 @@ enum AdminCommand {
         #[arg(long, value_name = "KEYS", conflicts_with = "force")]
         from: Option<u64>,
         /// Give up after this many seconds without progress
-        #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-        patience: u16,
+        #[arg(long, alias = "patience", default_value_t = 60, value_name = "SECONDS")]
+        timeout: u16,
     },
 }
 
@@ -166,7 +166,7 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         _ => None,
     };
     let cluster = Cluster::find(admin)?;
-    let seconds = |patience: &u16| Duration::from_secs((*patience).into());
+    let seconds = |timeout: &u16| Duration::from_secs((*timeout).into());
     match &admin.verb {
         AdminCommand::Status { verify: true, .. } => verify::compare(cluster),
         AdminCommand::Status { json, .. } => show::status(&cluster, *json),
@@ -174,17 +174,17 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         AdminCommand::Snapshot => snapshot(&cluster),
         // Handled above, because recovery contacts no node.
         AdminCommand::Recover { .. } => Ok(()),
-        AdminCommand::Backup { dir, skip_tables, patience } => {
-            backup::take(&cluster, dir, skip_tables, seconds(patience))
+        AdminCommand::Backup { dir, skip_tables, timeout } => {
+            backup::take(&cluster, dir, skip_tables, seconds(timeout))
         }
-        AdminCommand::Restore { force, from, patience, .. } => {
+        AdminCommand::Restore { force, from, timeout, .. } => {
             let held = match (from, force) {
                 (Some(keys), _) => ExistingKeys::Resume(*keys),
                 (None, true) => ExistingKeys::Delete,
                 (None, false) => ExistingKeys::Reject,
             };
             let Some(verified) = verified else { return Ok(()) };
-            verified.restore(&cluster, held, seconds(patience))
+            verified.restore(&cluster, held, seconds(timeout))
         }
     }
 }
@@ -228,8 +228,8 @@ impl Node {
         (self.status, self.refusal) = match fetch_status(self) {
             Ok(status) => (Some(status), None),
             Err(error) if error.kind() == std::io::ErrorKind::Other => {
-                let options = "get in by --user and --password-file, or by --token-file with the \
-                               cluster's http_token; --tls and --cacert are for HTTPS";
+                let options = "authenticate with --user and --password-file, or --token-file; \
+                     for HTTPS, add --tls and --cacert";
                 (None, Some(format!("{}:{}: {error}; {options}", self.host, self.http)))
             }
             Err(_) => (None, None),
@@ -269,7 +269,7 @@ impl Cluster {
             }
             false => {
                 Err(cluster.nodes.into_iter().find_map(|node| node.refusal).unwrap_or_else(|| {
-                    format!("no node of cluster '{}' answers over HTTP", cluster.name)
+                    format!("no node of cluster '{}' is reachable over HTTP", cluster.name)
                 }))
             }
         }
@@ -277,7 +277,7 @@ impl Cluster {
 
     fn from_config(admin: &Admin) -> Result<Cluster, String> {
         let config = Config::load(&admin.config).map_err(|error| {
-            format!("{error}; name another file with --config, or a local cluster with --port BASE")
+            format!("{error}; pass --config FILE, or --port BASE for a local cluster")
         })?;
         let any = Node::with_credentials(admin, &admin.login.with_cluster_ca(&config))?;
         let node = |node: &quorate_config::Node| {
@@ -312,8 +312,11 @@ impl Cluster {
         let Some(status) = found.transpose()? else {
             let first = u32::from(base) + 201;
             return Err(match base.checked_add(200 + LOCAL_NODES) {
-                Some(_) => format!("no node answers over HTTP at {host}:{first}..."),
-                None => format!("--port {base}: the nodes' HTTP ports, from {first} on, are none"),
+                Some(_) => format!("no node is reachable over HTTP at {host}:{first}..."),
+                None => format!(
+                    "--port {base} is too high: the HTTP ports, starting at {first}, \
+                     would exceed 65535"
+                ),
             });
         };
         let port = |node: &Json, name: &str| node[name].as_u64().unwrap_or_default() as u16;
@@ -378,7 +381,7 @@ fn show_key(key: &[u8]) -> String {
 fn unexpected_reply(value: &Value) -> String {
     match value {
         Value::Error(error) | Value::Simple(error) => error.clone(),
-        _ => "an answer of the wrong kind".into(),
+        _ => "unexpected reply type".into(),
     }
 }
 
@@ -389,23 +392,26 @@ fn check_transfer(cluster: &Cluster, partition: u16, node: u16) -> Result<(), St
     };
     let Some(named) = cluster.nodes.iter().find(|one| one.id == node) else {
         let known = ids(&mut cluster.nodes.iter().map(|one| one.id.into()));
-        return Err(format!("there is no node {node}: the nodes are {known}"));
+        return Err(format!("unknown node {node}: the nodes are {known}"));
     };
     let holders = |id: u64| cluster.nodes.iter().filter(move |one| held(one).any(|one| one == id));
     let partition = u64::from(partition);
     if holders(partition).next().is_none() {
         let last = cluster.nodes.iter().flat_map(held).max().unwrap_or_default();
         return Err(match partition > last {
-            true => format!("there is no partition {partition}: the last is {last}"),
-            false => format!("no node that answers holds a copy of partition {partition}"),
+            true => format!("unknown partition {partition}: the highest is {last}"),
+            false => format!("no reachable node has a replica of partition {partition}"),
         });
     }
     if named.status.is_none() {
-        return Err(format!("node {node} does not answer over HTTP: it cannot lead anything now"));
+        return Err(format!("node {node} is unreachable over HTTP: choose another node"));
     }
     if !holders(partition).any(|one| one.id == node) {
         let holders = ids(&mut holders(partition).map(|one| one.id.into()));
-        return Err(format!("node {node} holds no copy of partition {partition}: {holders} do"));
+        return Err(format!(
+            "node {node} has no replica of partition {partition}: choose one of \
+                     {holders}"
+        ));
     }
     Ok(())
 }
@@ -424,14 +430,14 @@ fn transfer(cluster: &Cluster, partition: u16, node: u16) -> Result<(), String> 
     // Every node must learn the preferred leader, although only the current leader transfers.
     cluster.call_all(&args)?;
     let Some(new) = cluster.nodes.iter().find(|one| one.id == node) else {
-        return Err(format!("there is no node {node}"));
+        return Err(format!("unknown node {node}"));
     };
     let mut after = Cluster { name: cluster.name.clone(), nodes: vec![new.clone()] };
     for _ in 0..TRANSFER_POLLS_MAX {
         after.nodes.iter_mut().for_each(Node::refresh_status);
         if after.leader(partition) == Some(node) {
             let was = match before {
-                Some(before) if before != node => format!(", which node {before} led"),
+                Some(before) if before != node => format!(" (previously node {before})"),
                 _ => String::new(),
             };
             let text = format!("node {node} leads partition {partition}{was}");
@@ -439,15 +445,13 @@ fn transfer(cluster: &Cluster, partition: u16, node: u16) -> Result<(), String> 
         }
         std::thread::sleep(TRANSFER_POLL_INTERVAL);
     }
-    Err(format!("node {node} does not lead partition {partition} yet: see the status"))
+    Err(format!("node {node} does not lead partition {partition} yet: check `admin status`"))
 }
 
 fn snapshot(cluster: &Cluster) -> Result<(), String> {
     let mut lines = Vec::new();
     for (node, count) in cluster.call_all(&["CLUSTER", "SNAPSHOT"])? {
-        lines.push(format!(
-            "node {node} makes snapshots of {count} partitions, one after the other"
-        ));
+        lines.push(format!("node {node} is taking snapshots of {count} partitions"));
     }
     show(&lines.join("\n"))
 }
@@ -470,5 +474,19 @@ fn fetch_status(node: &Node) -> std::io::Result<Json> {
             Err(std::io::Error::other(body["error"].as_str().unwrap_or("refused")))
         }
         _ => Err(std::io::ErrorKind::InvalidData.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeout_accepts_its_old_name() {
+        for flag in ["--timeout", "--patience"] {
+            let parse = |verb| Admin::try_parse_from(["admin", verb, "dir", flag, "7"]).unwrap();
+            assert!(matches!(parse("backup").verb, AdminCommand::Backup { timeout: 7, .. }));
+            assert!(matches!(parse("restore").verb, AdminCommand::Restore { timeout: 7, .. }));
+        }
     }
 }

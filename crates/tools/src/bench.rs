@@ -124,14 +124,14 @@ struct Second {
 }
 
 impl Second {
-    fn new(time: u64, tally: &LoadStats, kinds: &[Kind]) -> Self {
+    fn new(time: u64, stats: &LoadStats, kinds: &[Kind]) -> Self {
         Self {
             time,
-            operations: tally.operations(),
-            by_kind: kinds.iter().map(|&kind| (kind, tally.of(kind))).collect(),
-            p50_micros: tally.latency_micros(0.5),
-            p99_micros: tally.latency_micros(0.99),
-            errors: tally.errors,
+            operations: stats.operations(),
+            by_kind: kinds.iter().map(|&kind| (kind, stats.of(kind))).collect(),
+            p50_micros: stats.latency_micros(0.5),
+            p99_micros: stats.latency_micros(0.99),
+            errors: stats.errors,
         }
     }
 }
@@ -156,22 +156,22 @@ struct Summary {
 
 impl Summary {
     fn new(outcome: &Outcome) -> Self {
-        let Outcome { elapsed, tally } = outcome;
+        let Outcome { elapsed, stats } = outcome;
         let seconds = elapsed.as_secs_f64();
         Self {
             seconds,
-            ops: tally.operations(),
-            ops_per_second: tally.operations() as f64 / seconds.max(f64::MIN_POSITIVE),
-            get: tally.of(Kind::Get),
-            set: tally.of(Kind::Set),
-            multiput: tally.of(Kind::MultiPut),
-            multiget: tally.of(Kind::MultiGet),
-            p50_us: tally.latency_micros(0.5),
-            p99_us: tally.latency_micros(0.99),
-            p999_us: tally.latency_micros(0.999),
-            max_us: tally.latency_micros(1.0),
-            errors: tally.errors,
-            first_error: tally.first_error.clone(),
+            ops: stats.operations(),
+            ops_per_second: stats.operations() as f64 / seconds.max(f64::MIN_POSITIVE),
+            get: stats.of(Kind::Get),
+            set: stats.of(Kind::Set),
+            multiput: stats.of(Kind::MultiPut),
+            multiget: stats.of(Kind::MultiGet),
+            p50_us: stats.latency_micros(0.5),
+            p99_us: stats.latency_micros(0.99),
+            p999_us: stats.latency_micros(0.999),
+            max_us: stats.latency_micros(1.0),
+            errors: stats.errors,
+            first_error: stats.first_error.clone(),
         }
     }
 
@@ -232,7 +232,7 @@ impl std::fmt::Display for BenchError {
             Self::Load(error) => error.fmt(f),
             Self::Login(problem) => f.write_str(problem),
             Self::Threads { threads, clients } => {
-                write!(f, "--threads {threads} leaves some without any of --clients {clients}")
+                write!(f, "--threads {threads} must not exceed --clients {clients}")
             }
             Self::File(path, error) => write!(f, "cannot write {}: {error}", path.display()),
             Self::Chart(path, error) => write!(f, "cannot draw {}: {error}", path.display()),
@@ -259,8 +259,8 @@ impl Bench {
         let kinds = self.kinds_reported();
         let mut seconds = Vec::new();
         let mut written = rows.as_mut().map_or(Ok(()), |rows| rows.header(&kinds));
-        let outcome = load.run(|time, tally| {
-            let second = Second::new(time, tally, &kinds);
+        let outcome = load.run(|time, stats| {
+            let second = Second::new(time, stats, &kinds);
             if let Some(rows) = &mut rows {
                 written = rows.row(&second);
             }
@@ -375,7 +375,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         "m" => 60_000,
         _ => return Err("the units are ms, s and m".to_owned()),
     };
-    let number: u32 = number.parse().map_err(|_| "a duration looks like 10s".to_owned())?;
+    let number: u32 = number.parse().map_err(|_| "expected a duration such as 10s".to_owned())?;
     Ok(Duration::from_millis(u64::from(number) * millis))
 }
 
@@ -400,14 +400,14 @@ mod tests {
 
     #[test]
     fn the_csv_keeps_its_columns() -> io::Result<()> {
-        let folder = tempfile::tempdir()?;
-        let path = folder.path().join("seconds.csv");
-        let mut tally = LoadStats::default();
-        tally.record([3, 2, 1, 0, 0], Duration::from_micros(120));
-        tally.record_errors(1, None);
+        let dir = tempfile::tempdir()?;
+        let path = dir.path().join("seconds.csv");
+        let mut stats = LoadStats::default();
+        stats.record([3, 2, 1, 0, 0], Duration::from_micros(120));
+        stats.record_errors(1, None);
         let kinds = [Kind::Get, Kind::Set, Kind::MultiPut];
         let mut rows = CsvWriter::create(&path).expect("a new file");
-        rows.header(&kinds).and_then(|()| rows.row(&Second::new(1, &tally, &kinds))).expect("room");
+        rows.header(&kinds).and_then(|()| rows.row(&Second::new(1, &stats, &kinds))).expect("room");
         let written = std::fs::read_to_string(path)?;
         assert_eq!(
             written,

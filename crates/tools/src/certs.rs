@@ -66,9 +66,9 @@ pub fn run(matches: &ArgMatches) -> ExitCode {
 impl Certs {
     fn make(&self) -> CertResult<()> {
         let config = Config::load(&self.config)
-            .map_err(|error| format!("{error}; --config names the cluster's file"))?;
+            .map_err(|error| format!("{error}; pass the cluster's file with --config"))?;
         let dir = self.dir.display();
-        fs::create_dir_all(&self.dir).map_err(|error| format!("cannot make {dir}: {error}"))?;
+        fs::create_dir_all(&self.dir).map_err(|error| format!("cannot create {dir}: {error}"))?;
         let authority = self.authority(config.cluster())?;
         for node in config.nodes() {
             let mut hosts = [std::slice::from_ref(&node.host), &self.name].concat();
@@ -96,12 +96,12 @@ impl Certs {
             self.issue(&format!("client-{user}"), user, Vec::new(), &authority)?;
         }
         Ok(output::print_line(&format!(
-            "Certificates for {} nodes are in {dir}, valid for {} days.\n  \
-             ca.crt               for every node and client\n  \
-             node-ID.crt, .key    for that node\n  \
-             client.crt, .key     for clients, where they have to show one\n  \
-             ca.key               for no node: it makes and renews certificates\n\
-             {} needs the line `tls: {{ dir: {dir} }}`. Nodes that have it read them at SIGHUP.",
+            "Certificates for {} nodes are in {dir}, valid for {} days.\n  ca.crt               \
+             for every node and client\n  node-ID.crt, .key    for that node\n  client.crt, \
+             .key     for clients, if client certificates are required\n  ca.key               \
+             signs certificates; do not copy it to the nodes\n\
+             {} needs the line `tls: {{ dir: {dir} }}`. Running nodes reload certificates on \
+             SIGHUP.",
             config.nodes().len(),
             self.days,
             self.config.display(),
@@ -155,10 +155,9 @@ impl Certs {
         }
         let days = parsed.validity().time_to_expiration().map_or(0, |left| left.whole_days() + 1);
         if days < self.days.into() {
-            return Err(format!(
-                "the authority has {days} days left: lower --days, or make a new one"
-            )
-            .into());
+            return Err(
+                format!("the CA expires in {days} days: lower --days, or create a new CA").into()
+            );
         }
         Ok(())
     }
@@ -168,7 +167,7 @@ impl Certs {
         if files.iter().any(|file| file.exists()) {
             let [certificate, key] = files.map(|file| {
                 fs::read_to_string(&file)
-                    .map_err(|error| format!("the authority needs {}: {error}", file.display()))
+                    .map_err(|error| format!("cannot read the CA file {}: {error}", file.display()))
             });
             let (certificate, key) = (certificate?, KeyPair::from_pem(&key?)?);
             self.check_authority(&certificate, &key)?;

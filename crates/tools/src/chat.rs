@@ -63,38 +63,41 @@ struct Chat {
     log_level: LevelFilter,
 
     /// Chat server to connect to; repeat to add fallback servers
-    #[arg(long, value_name = "HOST:PORT", help_heading = "Talk from the terminal")]
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Terminal client")]
     connect: Vec<String>,
     /// Your user name
-    #[arg(
-        long,
-        value_name = "NAME",
-        requires = "connect",
-        help_heading = "Talk from the terminal"
-    )]
+    #[arg(long, value_name = "NAME", requires = "connect", help_heading = "Terminal client")]
     user: Option<String>,
     /// File containing your password; otherwise it is read from QUORATE_CHAT_PASSWORD or prompted
     /// for
-    #[arg(long, value_name = "FILE", requires = "user", help_heading = "Talk from the terminal")]
+    #[arg(long, value_name = "FILE", requires = "user", help_heading = "Terminal client")]
     password_file: Option<PathBuf>,
     /// Create the account first
-    #[arg(long, requires = "user", help_heading = "Talk from the terminal")]
+    #[arg(long, requires = "user", help_heading = "Terminal client")]
     register: bool,
     /// Room to open at startup
-    #[arg(long, value_name = "ROOM", requires = "user", help_heading = "Talk from the terminal")]
+    #[arg(long, value_name = "ROOM", requires = "user", help_heading = "Terminal client")]
     room: Option<String>,
 
     /// Simulate users on the --connect servers, and print the measurements as CSV
-    #[arg(long, conflicts_with = "user", help_heading = "Measure")]
+    #[arg(long, conflicts_with = "user", help_heading = "Load test")]
     bench: bool,
     /// Send the same messages directly to the cluster in --config, bypassing the chat servers
-    #[arg(long, requires = "bench", conflicts_with = "connect", help_heading = "Measure")]
-    straight: bool,
+    #[arg(
+        long,
+        alias = "straight",
+        requires = "bench",
+        conflicts_with = "connect",
+        help_heading = "Load test"
+    )]
+    direct: bool,
     /// Number of simulated users, each with its own connection
-    #[arg(long, default_value_t = 1_000, value_name = "N", requires = "bench", help_heading = "Measure", value_parser = clap::value_parser!(u32).range(1..=50_000))]
+    #[arg(long, default_value_t = 1_000, value_name = "N", requires = "bench", help_heading = "Load \
+                     test", value_parser = clap::value_parser!(u32).range(1..=50_000))]
     clients: u32,
     /// Users per room
-    #[arg(long, default_value_t = 10, value_name = "N", requires = "bench", help_heading = "Measure", value_parser = clap::value_parser!(u32).range(1..=5_000))]
+    #[arg(long, default_value_t = 10, value_name = "N", requires = "bench", help_heading = "Load \
+                     test", value_parser = clap::value_parser!(u32).range(1..=5_000))]
     members: u32,
     /// Number of additional rooms without traffic
     #[arg(
@@ -102,17 +105,19 @@ struct Chat {
         default_value_t = 0,
         value_name = "N",
         requires = "bench",
-        help_heading = "Measure"
+        help_heading = "Load test"
     )]
     idle_rooms: u32,
     /// Total messages per second across all users
-    #[arg(long, default_value_t = 3_000, value_name = "N", requires = "bench", help_heading = "Measure", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 3_000, value_name = "N", requires = "bench", help_heading = "Load \
+                     test", value_parser = clap::value_parser!(u32).range(1..))]
     messages: u32,
     /// Message size in bytes
-    #[arg(long, default_value_t = 64, value_name = "BYTES", requires = "bench", help_heading = "Measure", value_parser = clap::value_parser!(u32).range(1..=16_000))]
+    #[arg(long, default_value_t = 64, value_name = "BYTES", requires = "bench", help_heading = "Load \
+                     test", value_parser = clap::value_parser!(u32).range(1..=16_000))]
     size: u32,
     /// Length of the run, such as 10s or 2m
-    #[arg(long, default_value = "10s", requires = "bench", help_heading = "Measure", value_parser = parse_duration)]
+    #[arg(long, default_value = "10s", requires = "bench", help_heading = "Load test", value_parser = parse_duration)]
     duration: Duration,
 }
 
@@ -130,11 +135,11 @@ pub fn run(matches: &ArgMatches) -> ExitCode {
     quorate_sys::process::raise_open_files_limit();
     let outcome = match (&options.user, options.connect.is_empty()) {
         (Some(user), _) => run_terminal(&options, user),
-        (None, true) if options.bench && !options.straight => {
-            Err(Error::Arguments("--connect is missing: which chat servers?".into()))
+        (None, true) if options.bench && !options.direct => {
+            Err(Error::Arguments("--connect is required: pass the address of a chat server".into()))
         }
         (None, _) if options.bench => load(&options),
-        (None, false) => Err(Error::Arguments("--user is missing: who are you?".into())),
+        (None, false) => Err(Error::Arguments("--user is required with --connect".into())),
         (None, true) => serve(&options),
     };
     match outcome {
@@ -219,7 +224,7 @@ fn serve(options: &Chat) -> Result<()> {
     };
     let listener = quorate_chat::listen(&options.listen).map_err(failed)?;
     quorate_chat::serve(listener, &settings, &|address| {
-        log::info!(target: "chat", "people can talk at {address}");
+        log::info!(target: "chat", "chat server listening at {address}");
     })
     .map_err(failed)
 }
@@ -236,7 +241,7 @@ fn run_terminal(options: &Chat, user: &str) -> Result<()> {
             rpassword::prompt_password(prompt).map_err(|error| failed(error.to_string()))?
         }
         (None, Err(_)) => {
-            let missing = "no password: give --password-file, or QUORATE_CHAT_PASSWORD";
+            let missing = "no password: pass --password-file, or set QUORATE_CHAT_PASSWORD";
             return Err(Error::Arguments(missing.into()));
         }
     };
@@ -251,7 +256,7 @@ fn run_terminal(options: &Chat, user: &str) -> Result<()> {
 }
 
 fn load(options: &Chat) -> Result<()> {
-    let config = options.straight.then(|| Config::load(&options.config)).transpose()?;
+    let config = options.direct.then(|| Config::load(&options.config)).transpose()?;
     let measured = quorate_chat::load(&Load {
         servers: options.connect.clone(),
         direct: config.map(|config| settings_with_access(options, &config)).transpose()?,
@@ -263,7 +268,7 @@ fn load(options: &Chat) -> Result<()> {
         duration: options.duration,
     });
     measured.map_err(|problem| {
-        output::eprint_line("no figures: the load did not run to its end");
+        output::eprint_line("no results: the load test did not finish");
         failed(problem)
     })
 }
@@ -271,6 +276,13 @@ fn load(options: &Chat) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn straight_is_an_alias_of_direct() {
+        for flag in ["--direct", "--straight"] {
+            assert!(Chat::try_parse_from(["chat", "--bench", flag]).unwrap().direct);
+        }
+    }
 
     #[test]
     fn presence_uses_eventual_table() {

@@ -135,7 +135,7 @@ fn run_interactive(shell: &mut Shell) -> io::Result<()> {
         match editor.readline(&shell.prompt()) {
             Ok(line) => {
                 if belongs_in_history(&line) && editor.add_history_entry(&line).is_err() {
-                    log::debug!(target: "client", "the history took no line");
+                    log::debug!(target: "client", "cannot add the line to the history");
                 }
                 match run_line(shell, line.as_bytes()) {
                     Ok(Next::Quit) => break Ok(()),
@@ -151,10 +151,7 @@ fn run_interactive(shell: &mut Shell) -> io::Result<()> {
     if let Some(file) = &history
         && let Err(error) = editor.save_history(file)
     {
-        output::eprint_line(&format!(
-            "the history could not be kept in {}: {error}",
-            file.display()
-        ));
+        output::eprint_line(&format!("cannot save the history to {}: {error}", file.display()));
     }
     end
 }
@@ -194,10 +191,10 @@ fn run_line(shell: &mut Shell, line: &[u8]) -> io::Result<Next> {
         b"help" | b"?" if argv.len() == 1 => {
             writeln!(
                 io::stdout(),
-                "command docs NAME   what a command does\n\
-                 select N            go to another table\n\
+                "command docs NAME   describe a command\n\
+                 select N            switch to another table\n\
                  5 NAME ...          run a command five times\n\
-                 quit                leave, as Ctrl-D does"
+                 quit                exit (or press Ctrl-D)"
             )?;
             Ok(Next::More)
         }

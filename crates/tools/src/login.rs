@@ -73,9 +73,10 @@ impl Login {
                 let typed = rpassword::prompt_password(format!("Password of {user}: "));
                 typed.map(|typed| Some(typed.into())).map_err(|error| error.to_string())
             }
-            (None, Some(user)) => {
-                Err(format!("no password for {user}: give --password-file, or {PASSWORD_VARIABLE}"))
-            }
+            (None, Some(user)) => Err(format!(
+                "no password for {user}: pass --password-file, or set \
+                     {PASSWORD_VARIABLE}"
+            )),
             (password, _) => Ok(password),
         }
     }

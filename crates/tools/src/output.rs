@@ -59,8 +59,8 @@ pub(crate) fn is_closed(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::BrokenPipe
 }
 
-/// Flushes the log, prints `error` followed by `advice`, and returns the exit code for the error.
-pub fn report(error: &Error, advice: &str) -> ExitCode {
-    quorate_logging::log_final_line(&format!("quorate: {error}{advice}"));
+/// Flushes the log, prints `error` followed by `hint`, and returns the exit code for the error.
+pub fn report(error: &Error, hint: &str) -> ExitCode {
+    quorate_logging::log_final_line(&format!("quorate: {error}{hint}"));
     ExitCode::from(error.exit_code())
 }

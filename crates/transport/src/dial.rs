@@ -38,7 +38,11 @@ impl Dialler {
         port: u16,
         timeout: Duration,
     ) -> io::Result<Channel<TcpStream>> {
-        let mut socket = Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
+        let mut socket = Err(io::Error::new(
+            io::ErrorKind::NotFound,
+            "the host name resolves to \
+                     no address",
+        ));
         for address in (host, port).to_socket_addrs()? {
             socket = socket.or_else(|_| TcpStream::connect_timeout(&address, timeout));
         }

@@ -134,12 +134,12 @@ impl AsyncRead for Reader {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        room: &mut ReadBuf<'_>,
+        buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let Reader { socket, tls } = self.get_mut();
-        let Some(tls) = tls else { return Pin::new(socket).poll_read(context, room) };
+        let Some(tls) = tls else { return Pin::new(socket).poll_read(context, buffer) };
         let mut tls = tls.borrow_mut();
-        tls.poll_fill(socket, context).map_ok(|_| tls.copy_input(room))
+        tls.poll_fill(socket, context).map_ok(|_| tls.copy_input(buffer))
     }
 }
 
@@ -235,11 +235,11 @@ impl TlsState {
         socket: &mut OwnedReadHalf,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<bool>> {
-        let mut room = [MaybeUninit::uninit(); STEP_BYTES];
+        let mut buffer = [MaybeUninit::uninit(); STEP_BYTES];
         while self.input.is_empty() && !self.has_ended {
-            let mut room = ReadBuf::uninit(&mut room);
-            ready!(Pin::new(&mut *socket).poll_read(context, &mut room))?;
-            let mut arrived = room.filled();
+            let mut buffer = ReadBuf::uninit(&mut buffer);
+            ready!(Pin::new(&mut *socket).poll_read(context, &mut buffer))?;
+            let mut arrived = buffer.filled();
             self.has_ended = arrived.is_empty();
             while !arrived.is_empty() && !self.has_ended {
                 self.has_ended = self.connection.read_tls(&mut arrived)? == 0;
@@ -259,9 +259,9 @@ impl TlsState {
         Poll::Ready(Ok(!self.input.is_empty()))
     }
 
-    fn copy_input(&mut self, room: &mut ReadBuf<'_>) {
-        let end = self.input.len().min(self.taken + room.remaining());
-        room.put_slice(&self.input[self.taken..end]);
+    fn copy_input(&mut self, buffer: &mut ReadBuf<'_>) {
+        let end = self.input.len().min(self.taken + buffer.remaining());
+        buffer.put_slice(&self.input[self.taken..end]);
         self.taken = end;
         if end == self.input.len() {
             self.input.clear();

@@ -32,7 +32,7 @@ fn in_file<E: Display>(file: &Path) -> impl Fn(E) -> String {
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let read = Some(read.map_err(in_file(file))?).filter(|read| !read.is_empty());
-    read.ok_or("it has no certificate in PEM").map_err(in_file(file))
+    read.ok_or("no PEM certificate found").map_err(in_file(file))
 }
 
 /// The trusted certificate authorities.
@@ -76,7 +76,7 @@ impl Identity {
     pub fn read(certificate: &Path, key: &Path) -> Result<Identity, String> {
         let read = PrivateKeyDer::from_pem_file(key).map_err(|error| match error {
             rustls::pki_types::pem::Error::Io(error) => error.to_string(),
-            _ => "it has no private key in PEM, without a passphrase".to_owned(),
+            _ => "no unencrypted PEM private key found".to_owned(),
         });
         Ok(Identity {
             chain: certificates(certificate)?,
@@ -111,8 +111,9 @@ impl Identity {
             }
             Ok(())
         };
-        check()
-            .map_err(|error| format!("{}: others would refuse it ({error})", self.file.display()))
+        check().map_err(|error| {
+            format!("{}: peers would reject this certificate ({error})", self.file.display())
+        })
     }
 }
 

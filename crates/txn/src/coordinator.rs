@@ -241,12 +241,12 @@ enum Phase {
     },
     /// The voters are preparing.
     Voting(VoteState),
-    /// Waiting for the primary's decision. `since` is the time of the first request, and `asked` of
+    /// Waiting for the primary's decision. `since` is the time of the first request, and `sent_ms` of
     /// the latest.
     Deciding {
         replies: Vec<Replies>,
         since: u64,
-        asked: u64,
+        sent_ms: u64,
     },
 }
 
@@ -323,9 +323,9 @@ impl<M: StateMachine> Transactions<M> {
     }
 
     /// Sets a newer incarnation for this node. Must be called before any transaction begins.
-    pub fn bump_incarnation(&mut self, life: Incarnation) {
-        self.incarnation = life;
-        self.reachable.insert(self.node, life);
+    pub fn bump_incarnation(&mut self, incarnation: Incarnation) {
+        self.incarnation = incarnation;
+        self.reachable.insert(self.node, incarnation);
     }
 
     /// Returns the counters.
@@ -345,14 +345,14 @@ impl<M: StateMachine> Transactions<M> {
     }
 
     /// Sets the map from keys to partitions.
-    pub fn set_slot_map(&mut self, atlas: SlotMap) {
-        self.slot_map = Some(atlas);
+    pub fn set_slot_map(&mut self, slot_map: SlotMap) {
+        self.slot_map = Some(slot_map);
     }
 
     /// Sets a partition's durability level. The default is [`DurabilityLevel::WEAKEST`].
-    pub fn set_durability_level(&mut self, id: PartitionId, strength: DurabilityLevel) {
-        if let Some(kept) = self.durability_levels.get_mut(id.index()) {
-            *kept = strength;
+    pub fn set_durability_level(&mut self, id: PartitionId, durability: DurabilityLevel) {
+        if let Some(stored) = self.durability_levels.get_mut(id.index()) {
+            *stored = durability;
         }
     }
 
@@ -520,22 +520,22 @@ impl<M: StateMachine> Transactions<M> {
                 // The transaction waits only for its client, which has its own time limit.
                 txn.deadline = waited.saturating_add(txn.wait_ms);
             }
-            let (id, primary, is_bundle) = (txn.id, txn.primary, txn.is_group_commit());
+            let (id, primary, is_group) = (txn.id, txn.primary, txn.is_group_commit());
             let is_failover_late =
                 txn.leaderless_since.is_some_and(|since| failover_ms - since >= txn.wait_ms);
             match &mut txn.phase {
-                Phase::Pausing { .. } if is_bundle => self.split_group(sequence, now, effects),
+                Phase::Pausing { .. } if is_group => self.split_group(sequence, now, effects),
                 Phase::Deciding { since, .. } if *since + DECIDE_MAX_MS <= waited => {
                     let unknown = TxnResult::Unknown(Refusal::Unknown(primary));
                     self.finish(sequence, unknown, effects);
                 }
-                Phase::Deciding { asked, .. } if *asked + REDECIDE_AFTER_MS <= waited => {
-                    *asked = waited;
+                Phase::Deciding { sent_ms, .. } if *sent_ms + REDECIDE_AFTER_MS <= waited => {
+                    *sent_ms = waited;
                     self.request_decision(id, primary, effects);
                 }
                 Phase::Deciding { .. } => {}
                 Phase::Voting(_) => {
-                    if is_bundle && txn.begun + group_commit::SLOW_MS <= now.mono {
+                    if is_group && txn.begun + group_commit::SLOW_MS <= now.mono {
                         self.group_commit.is_stalled = true;
                         self.poll_voters(id, PollReason::Late, now, effects);
                     }
@@ -550,7 +550,7 @@ impl<M: StateMachine> Transactions<M> {
                 }
                 Phase::Pausing { .. } => {}
                 Phase::Locking { .. }
-                    if is_bundle && txn.begun + group_commit::SLOW_MS <= now.mono =>
+                    if is_group && txn.begun + group_commit::SLOW_MS <= now.mono =>
                 {
                     self.group_commit.is_stalled = true;
                     self.fail(id, now, effects);
@@ -622,18 +622,17 @@ impl<M: StateMachine> Transactions<M> {
         (txn.answers, txn.gathered) = (TxnReplyBytes::default(), TxnCost::default());
         txn.round = Round::new(now);
         if txn.request.mode == Mode::Write && !txn.uses_clock {
-            let shares = txn.request.parts.iter();
-            let work =
-                shares.map(|(id, share)| (*id, None, Prepared::Share(share.clone()))).collect();
+            let parts = txn.request.parts.iter();
+            let work = parts.map(|(id, part)| (*id, None, Prepared::Share(part.clone()))).collect();
             return self.prepare(sequence, work, None, effects);
         }
         let waiting: Awaiting = txn.request.parts.iter().map(|(id, _)| *id).collect();
-        for (id, share) in &txn.request.parts {
+        for (id, part) in &txn.request.parts {
             let lock = Lock {
                 txn: txn.id,
                 age: txn.age,
                 mode: txn.request.mode,
-                part: share.clone(),
+                part: part.clone(),
                 done_below,
                 pinned: None,
             };
@@ -760,9 +759,9 @@ impl<M: StateMachine> Transactions<M> {
                 self.confirm(id, grants, None, effects);
             }
             Mode::Write => {
-                let shares = txn.request.parts.iter();
-                let work = shares
-                    .map(|(to, share)| (*to, granted(grants, *to), Prepared::Share(share.clone())))
+                let parts = txn.request.parts.iter();
+                let work = parts
+                    .map(|(to, part)| (*to, granted(grants, *to), Prepared::Share(part.clone())))
                     .collect();
                 self.prepare(id.sequence, work, None, effects);
             }
@@ -843,8 +842,8 @@ impl<M: StateMachine> Transactions<M> {
             return self.retry_with_timestamp(id, now, effects);
         }
         if !later.is_empty() {
-            let ballot = VoteState::open(std::mem::take(later), std::mem::take(replies), effects);
-            txn.phase = Phase::Voting(ballot);
+            let votes = VoteState::open(std::mem::take(later), std::mem::take(replies), effects);
+            txn.phase = Phase::Voting(votes);
             return;
         }
         let replies = in_order(replies);
@@ -853,7 +852,7 @@ impl<M: StateMachine> Transactions<M> {
         if txn.request.is_all_or_nothing && replies.iter().any(has_failed) {
             return self.on_rejected(id, TxnResult::Done(replies), effects);
         }
-        txn.phase = Phase::Deciding { replies, since: waited, asked: waited };
+        txn.phase = Phase::Deciding { replies, since: waited, sent_ms: waited };
         let primary = txn.primary;
         self.request_decision(id, primary, effects);
     }
@@ -983,7 +982,7 @@ impl<M: StateMachine> Transactions<M> {
     fn end(&mut self, sequence: u64, ended: TxnResult, effects: &mut Vec<TxnEffect>) {
         self.abort(sequence, effects);
         match self.active.get_mut(&sequence).filter(|txn| txn.is_group_commit()) {
-            Some(bundle) => bundle.phase = Phase::Pausing { until: 0, leaderless: bundle.primary },
+            Some(group) => group.phase = Phase::Pausing { until: 0, leaderless: group.primary },
             None => self.finish(sequence, ended, effects),
         }
     }

@@ -248,15 +248,15 @@ impl Queues {
                 *steps = steps.saturating_sub(self.cancel(*ticket));
                 true
             }
-            ToLocks::Released { granules, txn, .. } => {
-                drain_within_budget(granules, steps, |granule| {
-                    if let Some(number) = self.slots.get(&granule) {
+            ToLocks::Released { lock_keys, txn, .. } => {
+                drain_within_budget(lock_keys, steps, |lock_key| {
+                    if let Some(number) = self.slots.get(&lock_key) {
                         self.release(*number, *txn);
                     }
                 })
             }
-            ToLocks::Uncontended { granules, .. } => {
-                drain_within_budget(granules, steps, |granule| self.forget(&granule))
+            ToLocks::Uncontended { lock_keys, .. } => {
+                drain_within_budget(lock_keys, steps, |lock_key| self.forget(&lock_key))
             }
         }
     }
@@ -273,8 +273,8 @@ impl Queues {
     ) -> bool {
         let Acquire { ticket, age, owner, locks, holders, .. } = acquire;
         let place = QueuePlace { age: *age, ticket: *ticket };
-        let told = drain_within_budget(holders, steps, |(granule, holder)| {
-            let number = self.slot_for(granule);
+        let told = drain_within_budget(holders, steps, |(lock_key, holder)| {
+            let number = self.slot_for(lock_key);
             self.hold(number, holder);
         });
         if !told {
@@ -306,11 +306,11 @@ impl Queues {
     }
 
     /// Returns the slot of a key, allocating one if the key was not contended.
-    fn slot_for(&mut self, granule: LockKey) -> KeySlot {
-        if granule == LockKey::Whole {
-            return *self.slots.entry(granule).or_insert(WHOLE);
+    fn slot_for(&mut self, lock_key: LockKey) -> KeySlot {
+        if lock_key == LockKey::Whole {
+            return *self.slots.entry(lock_key).or_insert(WHOLE);
         }
-        *self.slots.entry(granule).or_insert_with(|| {
+        *self.slots.entry(lock_key).or_insert_with(|| {
             self.free.pop().unwrap_or_else(|| {
                 self.keys.push(Contended::default());
                 KeySlot(self.keys.len() as u32 - 1)
@@ -393,10 +393,10 @@ impl Queues {
         wants.len()
     }
 
-    fn forget(&mut self, granule: &LockKey) {
-        let Some(number) = self.slots.remove(granule) else { return };
+    fn forget(&mut self, lock_key: &LockKey) {
+        let Some(number) = self.slots.remove(lock_key) else { return };
         let contended = std::mem::take(&mut self.keys[number.index()]);
-        assert!(contended.queue.is_empty(), "a granule that a request waits for is contended");
+        assert!(contended.queue.is_empty(), "a key with a waiting request is contended");
         for holder in contended.holders {
             self.decrement_holding(number, holder);
         }
@@ -478,10 +478,10 @@ impl Queues {
         let Some(waiter) = self.waiting.get(&place.ticket) else { return 1 };
         let count = waiter.wants.len();
         let round = (0..count).map(|step| (step, (waiter.watched + step) % count));
-        let obstacle = |(step, at): (usize, usize)| {
+        let blocker = |(step, at): (usize, usize)| {
             self.blocker(waiter, waiter.wants[at]).map(|number| (step, at, number))
         };
-        let Some((step, at, number)) = round.into_iter().find_map(obstacle) else {
+        let Some((step, at, number)) = round.into_iter().find_map(blocker) else {
             self.grant(place.ticket, partition, effects);
             return 2 * count + 1;
         };
@@ -663,7 +663,7 @@ mod tests {
     }
 
     fn claim(word: &str) -> Result<LockRequest, Box<dyn Error>> {
-        let (access, name) = word.split_once('.').ok_or("a claim is r.KEY or w.KEY")?;
+        let (access, name) = word.split_once('.').ok_or("a lock request is r.KEY or w.KEY")?;
         let access = if access == "w" { Access::Write } else { Access::Read };
         let key = match name {
             "whole" => LockKey::Whole,
@@ -708,8 +708,8 @@ mod tests {
                 "release" => {
                     let txn = txn(args.next()?);
                     for word in args.positional() {
-                        let granules = vec![claim(word)?.key];
-                        let released = ToLocks::Released { partition: PARTITION, granules, txn };
+                        let lock_keys = vec![claim(word)?.key];
+                        let released = ToLocks::Released { partition: PARTITION, lock_keys, txn };
                         self.0.push(released);
                     }
                 }
@@ -720,12 +720,12 @@ mod tests {
                 }
                 "forget" => {
                     for word in args.positional() {
-                        let granules = vec![claim(word)?.key];
-                        self.0.push(ToLocks::Uncontended { partition: PARTITION, granules });
+                        let lock_keys = vec![claim(word)?.key];
+                        self.0.push(ToLocks::Uncontended { partition: PARTITION, lock_keys });
                     }
                 }
                 "tick" => self.0.tick(&mut effects),
-                name => return Err(format!("no command {name}").into()),
+                name => return Err(format!("unknown command {name}").into()),
             }
             args.end()?;
             // Run one step at a time: the result must not depend on where the work is interrupted.
@@ -750,8 +750,9 @@ mod tests {
         const REQUESTS: u64 = 6;
         const STEPS_A_CLAIM: usize = 10;
         let key = |number: u32| LockKey::Key(TableIndex::default(), number.to_be_bytes().to_vec());
-        let granules: Vec<LockKey> = (0..CLAIMS).map(key).collect();
-        let write = |granule: &LockKey| LockRequest { key: granule.clone(), access: Access::Write };
+        let lock_keys: Vec<LockKey> = (0..CLAIMS).map(key).collect();
+        let write =
+            |lock_key: &LockKey| LockRequest { key: lock_key.clone(), access: Access::Write };
         let mut table = LockQueue::new();
         let (mut steps, mut effects) = (usize::MAX, Vec::new());
         let acquire = |time, owner, locks, holders| {
@@ -760,21 +761,21 @@ mod tests {
         };
         let held = Holder { txn: txn(1), age: age(1), access: Access::Write };
         for time in 2..2 + REQUESTS {
-            let holders = granules.iter().filter(|_| time == 2);
-            let holders = holders.map(|granule| (granule.clone(), held)).collect();
-            let locks = granules.iter().map(write).collect();
+            let holders = lock_keys.iter().filter(|_| time == 2);
+            let holders = holders.map(|lock_key| (lock_key.clone(), held)).collect();
+            let locks = lock_keys.iter().map(write).collect();
             table.push(acquire(time, Some(txn(time)), locks, holders));
         }
         // Queue a single operation and a request for the whole partition behind them.
         let (single, whole) = (2 + REQUESTS, 3 + REQUESTS);
-        table.push(acquire(single, None, vec![write(&granules[0])], Vec::new()));
+        table.push(acquire(single, None, vec![write(&lock_keys[0])], Vec::new()));
         table.push(acquire(whole, Some(txn(whole)), vec![write(&LockKey::Whole)], Vec::new()));
         let mut holder = 1;
         // Release one key per message, which is the worst case.
         while holder <= 1 + REQUESTS {
-            for granule in granules.iter().rev() {
-                let (granules, txn) = (vec![granule.clone()], txn(holder));
-                table.push(ToLocks::Released { partition: PARTITION, granules, txn });
+            for lock_key in lock_keys.iter().rev() {
+                let (lock_keys, txn) = (vec![lock_key.clone()], txn(holder));
+                table.push(ToLocks::Released { partition: PARTITION, lock_keys, txn });
             }
             assert!(table.work(&mut steps, &mut effects));
             holder += 1;
@@ -787,7 +788,7 @@ mod tests {
             .map(|time| LockEffect::Grant { partition: PARTITION, ticket: Ticket(time) });
         assert_eq!(granted, expected.collect::<Vec<_>>());
         let (used, locks) = (usize::MAX - steps, CLAIMS as usize * REQUESTS as usize);
-        assert!(used <= STEPS_A_CLAIM * locks, "{used} steps for {locks} claims");
+        assert!(used <= STEPS_A_CLAIM * locks, "{used} steps for {locks} locks");
     }
 
     #[test]

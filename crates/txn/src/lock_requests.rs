@@ -7,10 +7,10 @@ use quorate_store::tables::Access;
 
 /// Returns the locks that a part needs: the keys of its operations, its additional locks and its
 /// watched keys. The result is sorted by key, without duplicates.
-pub fn locks_for_part<M: StateMachine>(share: &TxnPart) -> Vec<LockRequest> {
-    let mut claims = locks_for_ops::<M>(share.batch.iter());
-    claims.extend(share.locks.iter().cloned());
-    claims.extend(share.watched.iter().map(|watched| LockRequest {
+pub fn locks_for_part<M: StateMachine>(part: &TxnPart) -> Vec<LockRequest> {
+    let mut claims = locks_for_ops::<M>(part.batch.iter());
+    claims.extend(part.locks.iter().cloned());
+    claims.extend(part.watched.iter().map(|watched| LockRequest {
         key: LockKey::Key(watched.table, watched.key.clone()),
         access: Access::Read,
     }));
@@ -27,8 +27,8 @@ pub fn locks_for_ops<'a, M: StateMachine>(ops: impl Iterator<Item = Op<'a>>) -> 
                 claims.push(LockRequest { key: LockKey::Whole, access })
             }
             Scope::Keys => M::keys(&op, &mut |table, key| {
-                let granule = LockKey::Key(table, key.to_vec());
-                claims.push(LockRequest { key: granule, access });
+                let lock_key = LockKey::Key(table, key.to_vec());
+                claims.push(LockRequest { key: lock_key, access });
             }),
         }
     }

@@ -111,8 +111,8 @@ impl LockTable {
     }
 
     /// Returns whether the transaction holds a lock on the key.
-    pub fn holds(&self, granule: &LockKey, txn: TxnId) -> bool {
-        self.lock(granule).is_some_and(|lock| lock.holders.iter().any(|held| held.txn == txn))
+    pub fn holds(&self, lock_key: &LockKey, txn: TxnId) -> bool {
+        self.lock(lock_key).is_some_and(|lock| lock.holders.iter().any(|held| held.txn == txn))
     }
 
     /// Returns whether a lock held by this transaction conflicts with the request.
@@ -127,20 +127,20 @@ impl LockTable {
     }
 
     /// Releases a transaction's lock.
-    pub fn release(&mut self, granule: &LockKey, txn: TxnId) -> Released {
-        let Some(lock) = self.lock_mut(granule) else { return Released::Untracked };
+    pub fn release(&mut self, lock_key: &LockKey, txn: TxnId) -> Released {
+        let Some(lock) = self.lock_mut(lock_key) else { return Released::Untracked };
         let before = lock.holders.len();
         lock.holders.retain(|holder| holder.txn != txn);
         let released = lock.holders.len() < before;
-        let told = lock.is_tracked;
+        let tracked = lock.is_tracked;
         let uncontended = lock.holders.is_empty() && lock.waiting == 0;
-        if *granule == LockKey::Whole && released {
+        if *lock_key == LockKey::Whole && released {
             self.whole_held -= 1;
         }
         if uncontended {
-            self.remove_lock(granule);
+            self.remove_lock(lock_key);
         }
-        match (told, uncontended) {
+        match (tracked, uncontended) {
             (false, _) => Released::Untracked,
             (true, false) => Released::Contended,
             (true, true) => Released::LastOfContended,
@@ -165,17 +165,18 @@ impl LockTable {
         if self.untracked > 0 && (self.whole_waiting > 0 || self.whole_held > 0) {
             // A request for the whole partition waits for the holders of all keys, so report them
             // all.
-            let mut untold: Vec<&OwnedLockKey> = self
+            let mut untracked: Vec<&OwnedLockKey> = self
                 .locks
                 .iter()
                 .filter(|(_, lock)| !lock.is_tracked)
                 .map(|(place, _)| place)
                 .collect();
-            untold.sort_unstable_by(|one, other| one.0.cmp(&other.0));
-            let untold: Vec<LockKey> = untold.into_iter().map(|place| place.0.clone()).collect();
-            for granule in untold {
-                if let Some(lock) = self.locks.get_mut(&OwnedLockKey(granule.clone())) {
-                    self.untracked -= lock.start_tracking(&granule, &mut report);
+            untracked.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+            let untracked: Vec<LockKey> =
+                untracked.into_iter().map(|place| place.0.clone()).collect();
+            for lock_key in untracked {
+                if let Some(lock) = self.locks.get_mut(&OwnedLockKey(lock_key.clone())) {
+                    self.untracked -= lock.start_tracking(&lock_key, &mut report);
                 }
             }
         }
@@ -200,57 +201,58 @@ impl LockTable {
     /// the whole partition has just left, all keys are considered.
     fn untrack_uncontended<'a>(
         &mut self,
-        granules: impl Iterator<Item = &'a LockKey>,
+        lock_keys: impl Iterator<Item = &'a LockKey>,
     ) -> Vec<LockKey> {
         if self.whole_waiting > 0 {
             return Vec::new();
         }
         let mut whole = false;
         let mut uncontended: Vec<LockKey> = Vec::new();
-        for granule in granules {
-            whole |= *granule == LockKey::Whole;
-            if self.lock(granule).is_some_and(|lock| lock.is_tracked && lock.waiting == 0) {
-                uncontended.push(granule.clone());
+        for lock_key in lock_keys {
+            whole |= *lock_key == LockKey::Whole;
+            if self.lock(lock_key).is_some_and(|lock| lock.is_tracked && lock.waiting == 0) {
+                uncontended.push(lock_key.clone());
             }
         }
         if whole {
-            let told = self.locks.iter().filter(|(_, lock)| lock.is_tracked && lock.waiting == 0);
-            uncontended = told.map(|(place, _)| place.0.clone()).collect();
+            let tracked =
+                self.locks.iter().filter(|(_, lock)| lock.is_tracked && lock.waiting == 0);
+            uncontended = tracked.map(|(place, _)| place.0.clone()).collect();
         }
         // Keep tracking a held partition lock, because waiters for single keys also wait for its
         // holder.
         let held = self.whole_held > 0;
-        uncontended.retain(|granule| !(held && *granule == LockKey::Whole));
+        uncontended.retain(|lock_key| !(held && *lock_key == LockKey::Whole));
         uncontended.sort_unstable();
-        for granule in &uncontended {
-            if let Some(lock) = self.lock_mut(granule) {
-                let told = std::mem::replace(&mut lock.is_tracked, false);
+        for lock_key in &uncontended {
+            if let Some(lock) = self.lock_mut(lock_key) {
+                let tracked = std::mem::replace(&mut lock.is_tracked, false);
                 let unheld = lock.holders.is_empty();
-                self.untracked += usize::from(told);
+                self.untracked += usize::from(tracked);
                 if unheld {
-                    self.remove_lock(granule);
+                    self.remove_lock(lock_key);
                 }
             }
         }
         uncontended
     }
 
-    fn lock(&self, granule: &LockKey) -> Option<&KeyLock> {
-        match granule {
+    fn lock(&self, lock_key: &LockKey) -> Option<&KeyLock> {
+        match lock_key {
             LockKey::Whole => self.locks.get(&OwnedLockKey(LockKey::Whole)),
             LockKey::Key(table, key) => self.locks.get(&BorrowedLockKey(*table, key)),
         }
     }
 
-    fn lock_mut(&mut self, granule: &LockKey) -> Option<&mut KeyLock> {
-        match granule {
+    fn lock_mut(&mut self, lock_key: &LockKey) -> Option<&mut KeyLock> {
+        match lock_key {
             LockKey::Whole => self.locks.get_mut(&OwnedLockKey(LockKey::Whole)),
             LockKey::Key(table, key) => self.locks.get_mut(&BorrowedLockKey(*table, key)),
         }
     }
 
-    fn remove_lock(&mut self, granule: &LockKey) {
-        let gone = match granule {
+    fn remove_lock(&mut self, lock_key: &LockKey) {
+        let gone = match lock_key {
             LockKey::Whole => self.locks.remove(&OwnedLockKey(LockKey::Whole)),
             LockKey::Key(table, key) => self.locks.remove(&BorrowedLockKey(*table, key)),
         };
@@ -269,12 +271,12 @@ impl KeyLock {
 
     /// Appends the holders to the report for the lock manager, unless they were reported before.
     /// Returns 1 if the lock was untracked, otherwise 0.
-    fn start_tracking(&mut self, granule: &LockKey, report: &mut Vec<(LockKey, Holder)>) -> usize {
+    fn start_tracking(&mut self, lock_key: &LockKey, report: &mut Vec<(LockKey, Holder)>) -> usize {
         if self.is_tracked {
             return 0;
         }
         self.is_tracked = true;
-        report.extend(self.holders.iter().map(|holder| (granule.clone(), *holder)));
+        report.extend(self.holders.iter().map(|holder| (lock_key.clone(), *holder)));
         1
     }
 }

@@ -36,7 +36,7 @@ const SYNCED: u8 = 1;
 const REPLIES: u8 = 2;
 const CHECKED: u8 = 4;
 const DIRECT: u8 = 8;
-const BUNDLE: u8 = 16;
+const GROUP_COMMIT: u8 = 16;
 
 /// The fixed-size header of a prepare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,7 +115,7 @@ impl<'a> PreparedPart<'a> {
         let (node, rest) = rest.split_first_chunk()?;
         let (tie, rest) = rest.split_first_chunk()?;
         let (primary, rest) = rest.split_first_chunk()?;
-        let (life, rest) = rest.split_first_chunk()?;
+        let (incarnation, rest) = rest.split_first_chunk()?;
         let (below, rest) = rest.split_first_chunk()?;
         let (&[flags], rest) = rest.split_first_chunk()?;
         let (checked, rest) = rest.split_at_checked(if flags & CHECKED == 0 { 0 } else { 8 })?;
@@ -133,12 +133,12 @@ impl<'a> PreparedPart<'a> {
                 tie: u64::from_le_bytes(*tie),
             },
             primary: PartitionId(u16::from_le_bytes(*primary)),
-            primary_incarnation: Incarnation(u64::from_le_bytes(*life)),
+            primary_incarnation: Incarnation(u64::from_le_bytes(*incarnation)),
             done_below: u64::from_le_bytes(*below),
             synced: flags & SYNCED != 0,
             replies: flags & REPLIES != 0,
             is_direct: flags & DIRECT != 0,
-            is_group_commit: flags & BUNDLE != 0,
+            is_group_commit: flags & GROUP_COMMIT != 0,
             voters: u16::from_le_bytes(*voters),
             checked: checked.first_chunk().map(|stamp| Millis(u64::from_le_bytes(*stamp))),
         };
@@ -163,7 +163,7 @@ pub fn put(out: &mut Vec<u8>, prepare: &Prepare, batch: &Batch, claims: &[LockRe
         flag(head.synced, SYNCED)
             | flag(head.replies, REPLIES)
             | flag(head.is_direct, DIRECT)
-            | flag(head.is_group_commit, BUNDLE)
+            | flag(head.is_group_commit, GROUP_COMMIT)
             | flag(head.checked.is_some(), CHECKED),
     );
     if let Some(stamp) = head.checked {
@@ -243,11 +243,11 @@ impl<'a> LockRequestRef<'a> {
 
 impl From<LockRequestRef<'_>> for LockRequest {
     fn from(claim: LockRequestRef<'_>) -> LockRequest {
-        let granule = match claim.key {
+        let lock_key = match claim.key {
             None => LockKey::Whole,
             Some((table, key)) => LockKey::Key(table, key.to_vec()),
         };
-        LockRequest { key: granule, access: claim.access }
+        LockRequest { key: lock_key, access: claim.access }
     }
 }
 
@@ -291,8 +291,8 @@ impl<'de> Deserialize<'de> for PackedLockRequests {
     /// Rejects bytes that [`LockRequests::iter`] could not decode completely.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let bytes: &serde_bytes::Bytes = Deserialize::deserialize(deserializer)?;
-        let claims =
-            LockRequests::read(bytes).ok_or_else(|| de::Error::custom("claims cut short"))?;
+        let claims = LockRequests::read(bytes)
+            .ok_or_else(|| de::Error::custom("truncated lock requests"))?;
         Ok(PackedLockRequests::from(claims))
     }
 }

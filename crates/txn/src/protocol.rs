@@ -238,7 +238,7 @@ impl ToPartition {
         match self {
             ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => Some((lock.txn, &lock.part)),
             ToPartition::Prepare(prepare) => match &prepare.work {
-                Prepared::Share(share) => Some((prepare.txn, share)),
+                Prepared::Share(part) => Some((prepare.txn, part)),
                 Prepared::Images(_) | Prepared::Whole(..) => None,
             },
             _ => None,
@@ -320,8 +320,8 @@ pub enum TxnStatus {
 }
 
 impl From<Decision> for TxnStatus {
-    fn from(verdict: Decision) -> TxnStatus {
-        match verdict {
+    fn from(decision: Decision) -> TxnStatus {
+        match decision {
             Decision::Commit => TxnStatus::Committed,
             Decision::Abort => TxnStatus::Aborted,
         }
@@ -635,7 +635,7 @@ pub enum ToLocks {
         /// The partition.
         partition: PartitionId,
         /// The released keys, without duplicates.
-        granules: Vec<LockKey>,
+        lock_keys: Vec<LockKey>,
         /// The transaction that held the locks.
         txn: TxnId,
     },
@@ -644,7 +644,7 @@ pub enum ToLocks {
         /// The partition.
         partition: PartitionId,
         /// The keys, without duplicates.
-        granules: Vec<LockKey>,
+        lock_keys: Vec<LockKey>,
     },
 }
 

@@ -23,22 +23,22 @@ const NO_TERM: u64 = u64::MAX;
 ///
 /// # Errors
 /// Returns any error of the serializer.
-#[expect(clippy::borrowed_box, reason = "what a field's module is given")]
+#[expect(clippy::borrowed_box, reason = "serde's `with` attribute requires this signature")]
 pub(crate) fn serialize<S: Serializer>(
     prepare: &Box<Prepare>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    let Prepared::Share(share) = &prepare.work else { return prepare.serialize(serializer) };
+    let Prepared::Share(part) = &prepare.work else { return prepare.serialize(serializer) };
     let mut out = Vec::with_capacity(256);
     out.extend_from_slice(&prepare.term.map_or(NO_TERM, |term| term.0).to_le_bytes());
-    out.extend_from_slice(&(share.watched.len() as u32).to_le_bytes());
-    for Watched { table, key, version } in &share.watched {
+    out.extend_from_slice(&(part.watched.len() as u32).to_le_bytes());
+    for Watched { table, key, version } in &part.watched {
         out.push(u8::from(*table));
         out.extend_from_slice(&version.to_le_bytes());
         out.extend_from_slice(&(key.len() as u32).to_le_bytes());
         out.extend_from_slice(key);
     }
-    prepared_part::put(&mut out, prepare, &share.batch, &share.locks);
+    prepared_part::put(&mut out, prepare, &part.batch, &part.locks);
     serializer.serialize_bytes(&out)
 }
 
@@ -62,7 +62,7 @@ impl<'de> de::Visitor<'de> for PrepareVisitor {
     }
 
     fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<Box<Prepare>, E> {
-        read(bytes).map(Box::new).ok_or_else(|| E::custom("a prepare without sense"))
+        read(bytes).map(Box::new).ok_or_else(|| E::custom("malformed prepare"))
     }
 
     fn visit_seq<A: de::SeqAccess<'de>>(self, fields: A) -> Result<Box<Prepare>, A::Error> {
@@ -74,13 +74,13 @@ fn read(bytes: &[u8]) -> Option<Prepare> {
     let (term, rest) = bytes.split_first_chunk()?;
     let (watched, mut rest) = rest.split_first_chunk()?;
     let term = u64::from_le_bytes(*term);
-    let mut share = TxnPart::default();
+    let mut part = TxnPart::default();
     for _ in 0..u32::from_le_bytes(*watched) {
         let (&[table], behind) = rest.split_first_chunk()?;
         let (version, behind) = behind.split_first_chunk()?;
         let (len, behind) = behind.split_first_chunk()?;
         let (key, behind) = behind.split_at_checked(u32::from_le_bytes(*len) as usize)?;
-        share.watched.push(Watched {
+        part.watched.push(Watched {
             table: TableIndex::new(table)?,
             key: key.to_vec(),
             version: u64::from_le_bytes(*version),
@@ -89,8 +89,8 @@ fn read(bytes: &[u8]) -> Option<Prepare> {
     }
     let prepared = PreparedPart::read(rest, bytes.len() - rest.len())?;
     let head = prepared.head;
-    share.locks = prepared.locks.iter().map(LockRequest::from).collect();
-    share.batch = prepared.ops.to_batch().ok()?;
+    part.locks = prepared.locks.iter().map(LockRequest::from).collect();
+    part.batch = prepared.ops.to_batch().ok()?;
     Some(Prepare {
         txn: head.txn,
         age: head.age,
@@ -101,7 +101,7 @@ fn read(bytes: &[u8]) -> Option<Prepare> {
         voters: head.voters,
         checked: head.checked,
         term: (term != NO_TERM).then_some(Term(term)),
-        work: Prepared::Share(share),
+        work: Prepared::Share(part),
         done_below: head.done_below,
         is_direct: head.is_direct,
         is_group: head.is_group_commit,
@@ -136,13 +136,13 @@ mod tests {
         }))
     }
 
-    fn share() -> TxnPart {
+    fn part() -> TxnPart {
         let (table, key) = (TableIndex::new(3).unwrap(), b"key".to_vec());
         let (code, partition) = (OpCode(1), PartitionId(7));
         let mut batch = Batch::new();
         batch.push(OpHead { code, partition, table, resp3: true, hash: 9 }, [&key[..], b"value"]);
-        let granule = LockKey::Key(table, b"beside".to_vec());
-        let locks = vec![LockRequest { key: granule, access: Access::Read }];
+        let lock_key = LockKey::Key(table, b"beside".to_vec());
+        let locks = vec![LockRequest { key: lock_key, access: Access::Read }];
         TxnPart { batch, locks, watched: vec![Watched { table, key, version: 77 }] }
     }
 
@@ -155,10 +155,10 @@ mod tests {
             events: Vec::new(),
         };
         for sent in [
-            prepare(Prepared::Share(share()), None),
+            prepare(Prepared::Share(part()), None),
             prepare(Prepared::Share(TxnPart::default()), Some(Term(8))),
             prepare(Prepared::Images(vec![image.clone()]), Some(Term(8))),
-            prepare(Prepared::Whole(share().batch, vec![image]), None),
+            prepare(Prepared::Whole(part().batch, vec![image]), None),
         ] {
             let bytes = rmp_serde::to_vec(&sent).unwrap();
             assert_eq!(rmp_serde::from_slice::<ToPartition>(&bytes).unwrap(), sent);
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn corrupt_prepare_is_rejected_or_safe_to_read() {
-        let bytes = rmp_serde::to_vec(&prepare(Prepared::Share(share()), None)).unwrap();
+        let bytes = rmp_serde::to_vec(&prepare(Prepared::Share(part()), None)).unwrap();
         for at in 0..bytes.len() {
             assert!(rmp_serde::from_slice::<ToPartition>(&bytes[..at]).is_err());
             for flip in [0x01, 0x80, 0xff] {
@@ -176,8 +176,8 @@ mod tests {
                 let Ok(ToPartition::Prepare(prepare)) = rmp_serde::from_slice(&damaged) else {
                     continue;
                 };
-                if let Prepared::Share(share) = &prepare.work {
-                    share.batch.iter().for_each(|op| {
+                if let Prepared::Share(part) = &prepare.work {
+                    part.batch.iter().for_each(|op| {
                         assert!(op.args.iter().all(|arg| arg.len() <= bytes.len()));
                     });
                 }

@@ -20,13 +20,13 @@ pub(super) struct AlignedBuffer {
 }
 
 impl AlignedBuffer {
-    /// Starts a write of up to `room` bytes at the file offset `offset`, and returns the buffer to
+    /// Starts a write of up to `additional` bytes at the file offset `offset`, and returns the buffer to
     /// append to. Unless `offset` is block-aligned, the previous write must have ended there.
-    pub(super) fn begin(&mut self, offset: u64, room: usize) -> &mut Vec<u8> {
+    pub(super) fn begin(&mut self, offset: u64, additional: usize) -> &mut Vec<u8> {
         let tail = offset as usize % BLOCK;
-        assert!(tail <= self.end - self.start, "a write follows the one before");
+        assert!(tail <= self.end - self.start, "writes must be contiguous");
         let before = self.end - tail..self.end;
-        let needed = (tail + room).next_multiple_of(BLOCK);
+        let needed = (tail + additional).next_multiple_of(BLOCK);
         if self.bytes.capacity() < needed + BLOCK {
             let mut larger: Vec<u8> = Vec::with_capacity((needed + BLOCK).next_power_of_two());
             // If the alignment cannot be computed, the direct write fails and falls back to the
@@ -88,7 +88,7 @@ mod tests {
                 let blocks = frame.end(48);
                 prop_assert_eq!((blocks.as_ptr().addr() % BLOCK, blocks.len() % BLOCK), (0, 0));
                 let from = offset / BLOCK * BLOCK;
-                prop_assert!(from + blocks.len() < offset + size + 48 + BLOCK, "no block too many");
+                prop_assert!(from + blocks.len() < offset + size + 48 + BLOCK, "no extra block");
                 file.resize(from, 0);
                 file.extend_from_slice(blocks);
                 expected.extend_from_slice(&batch);

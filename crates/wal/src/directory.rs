@@ -342,10 +342,9 @@ impl<D: Disk> Directory<D> {
             let (shown, owner) = (self.path.display(), &self.record.owner);
             let own = self.last_incarnation.0;
             return Err(Error::Directory(format!(
-                "data directory {shown} is older than what node {by} has seen of {owner} (life \
-                 {own} and {}, replicas of generation {} and {}): an earlier copy is in its place, \
-                 and what was acknowledged since is missing. Move it away and start the node again, \
-                 which then rejoins with new replicas",
+                "data directory {shown} of {owner} is a stale copy (incarnation {own}, node {by} \
+                 has seen {}; generation {}, seen {}); move it away and restart the node to \
+                 rejoin with new replicas",
                 seen.incarnation.0,
                 self.latest_replica(),
                 seen.generation
@@ -491,29 +490,27 @@ fn load<D: Disk>(
     }
     if let Some(problem) = record.layout_changes(&new.layout) {
         return Err(Error::Directory(format!(
-            "data directory {shown} is laid out otherwise: {problem}. Keys would be looked for \
-             where they are not. Put it back as it was; to change it, save the cluster with \
-             --role admin backup and restore that into a new one"
+            "data directory {shown} does not match the configuration: {problem}; revert the \
+             setting (changing it requires --role admin backup and a restore into a new cluster)"
         )));
     }
-    let note = path.join(SYNCED);
-    if record.has_sync_marker && is_absent(disk, &note) {
-        let problem = "the file is missing, and the log's end cannot be told without it";
-        return Err(Error::Corrupt(Corrupt { file: note, offset: 0, problem: problem.into() }));
+    let marker = path.join(SYNCED);
+    if record.has_sync_marker && is_absent(disk, &marker) {
+        let problem = "the file is missing, so the end of the log cannot be verified";
+        return Err(Error::Corrupt(Corrupt { file: marker, offset: 0, problem: problem.into() }));
     }
     let placement = record.layout.iter().find(|(name, _)| name == PLACEMENT).cloned();
     record.layout = new.layout;
-    if let (Some(kept), Some(field)) =
+    if let (Some(stored), Some(field)) =
         (placement, record.layout.iter_mut().find(|(name, _)| name == PLACEMENT))
     {
-        *field = kept;
+        *field = stored;
     }
     for dir in [LOG, SNAPSHOTS].map(|name| path.join(name)) {
         if is_new && has_files(disk, &dir) {
             return Err(Error::Directory(format!(
-                "{} holds data, but {shown} does not say whose: its file {IDENTITY} is missing. \
-                 Put that back, or move the directory away and start the node again, which then \
-                 begins empty and is given what others have copies of",
+                "{} holds data, but {shown}/{IDENTITY} is missing; restore that file, or move \
+                 the data directory away to start the node empty",
                 dir.display()
             )));
         }
@@ -546,45 +543,44 @@ fn read<D: Disk>(disk: &D, dir: &Path) -> Result<IdentityFile> {
     let damaged = |problem: &str| {
         Error::Corrupt(Corrupt { file: path.clone(), offset: 0, problem: problem.to_owned() })
     };
-    let text = std::str::from_utf8(&bytes).map_err(|_| damaged("it is no text"))?;
-    let format = field(text, "format").ok_or_else(|| damaged("it names no format"))?;
+    let text = std::str::from_utf8(&bytes).map_err(|_| damaged("invalid UTF-8"))?;
+    let format = field(text, "format").ok_or_else(|| damaged("missing format version"))?;
     if !has_valid_checksum(text) {
-        return Err(damaged("its checksum is wrong"));
+        return Err(damaged("checksum mismatch"));
     }
     if UNSUPPORTED_FORMATS.contains(&format) {
         return Err(Error::Directory(format!(
-            "data directory {} is of format {format}, which this version does not read. Save the \
-             cluster with the version that wrote it (--role admin backup) and restore that into a \
-             new one",
+            "data directory {} has unsupported format {format}; run --role admin backup with the \
+             version that wrote it, and restore into a new cluster",
             dir.display()
         )));
     }
     if format != FORMAT && !UPGRADABLE_FORMAT.contains(&format) {
-        let problem = format!("{} is of format {format}, which is not known", path.display());
+        let problem = format!("{} has unknown format {format}; upgrade Quorate", path.display());
         return Err(Error::Directory(problem));
     }
-    IdentityFile::parse(text).ok_or_else(|| damaged("a field is missing or makes no sense"))
+    IdentityFile::parse(text).ok_or_else(|| damaged("missing or invalid field"))
 }
 
 /// Describes a changed layout field in the terms of `cluster.yaml`, which has no field for storage
 /// classes. Switching between `sync` and `interval` durability is allowed, so that setting is not
 /// stored.
 fn describe_layout_change(name: &str, was: &str, now: &str) -> String {
-    let (what, words): (_, fn(&str) -> String) = match name {
+    let (setting, words): (_, fn(&str) -> String) = match name {
         // Tables of the same storage class share partitions, so classes can be neither merged nor
         // split.
-        "classes" => ("in how many ways tables are kept (mode, replicas, durability)", |classes| {
+        "classes" => ("the number of storage classes", |classes| {
             let class = |class: &str| match class.split(',').collect::<Vec<_>>()[..] {
                 [mode, replicas, "disk"] => {
-                    format!("{mode} with replicas: {replicas} and a log (sync or interval)")
+                    format!("{mode}, replicas: {replicas}, durability: sync or interval")
                 }
-                [mode, replicas, _] => format!("{mode} with replicas: {replicas} and none"),
+                [mode, replicas, _] => format!("{mode}, replicas: {replicas}, durability: none"),
                 _ => class.to_owned(),
             };
-            let ways: Vec<String> = classes.split(' ').map(class).collect();
-            format!("{} ({})", ways.len(), ways.join("; "))
+            let descriptions: Vec<String> = classes.split(' ').map(class).collect();
+            format!("{} ({})", descriptions.len(), descriptions.join("; "))
         }),
-        "tables" => ("which tables are kept alike", |tables| {
+        "tables" => ("the grouping of tables by storage class", |tables| {
             let mut alike = BTreeMap::<&str, Vec<String>>::new();
             for (index, class) in tables.split(' ').enumerate() {
                 alike.entry(class).or_default().push(index.to_string());
@@ -595,7 +591,7 @@ fn describe_layout_change(name: &str, was: &str, now: &str) -> String {
         name => (name, str::to_owned),
     };
     let (was, now) = (words(was), words(now));
-    format!("{what} was {was} when it was made, and the configuration says {now}")
+    format!("{setting} was {was}, but the configuration says {now}")
 }
 
 impl IdentityFile {

@@ -227,8 +227,8 @@ impl File for fs::File {
 }
 
 /// Returns a function that wraps an I/O error with context, such as `cannot read FILE: ...`.
-pub(super) fn failed(what: &str, path: &Path) -> impl FnOnce(io::Error) -> Error {
-    let tried = format!("cannot {what} {}", path.display());
+pub(super) fn failed(operation: &str, path: &Path) -> impl FnOnce(io::Error) -> Error {
+    let tried = format!("cannot {operation} {}", path.display());
     move |cause| Error::Io(tried, cause)
 }
 

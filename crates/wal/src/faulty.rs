@@ -402,7 +402,7 @@ impl FaultyFile {
     fn alive(&self, state: &State) -> io::Result<()> {
         match self.epoch == state.epoch {
             true => Ok(()),
-            false => Err(io::Error::other("the file was opened in an earlier life")),
+            false => Err(io::Error::other("the file was opened before the last crash")),
         }
     }
 }
@@ -427,15 +427,15 @@ impl File for FaultyFile {
                 return Err(io::ErrorKind::InvalidInput.into());
             }
             for place in [bytes.as_ptr().addr(), bytes.len(), offset as usize] {
-                assert_eq!(place % disk::BLOCK, 0, "whole blocks, where a block may be");
+                assert_eq!(place % disk::BLOCK, 0, "direct writes must be block-aligned");
             }
         }
         state.operate()?;
         let left = state.capacity.saturating_sub(state.used());
         let node = state.nodes.entry(self.node).or_default();
-        let room = node.visible.len() + left as usize;
+        let size_limit = node.visible.len() + left as usize;
         let offset = offset as usize;
-        let taken = room.saturating_sub(offset).min(bytes.len());
+        let taken = size_limit.saturating_sub(offset).min(bytes.len());
         if taken > 0 {
             let end = offset + taken;
             if node.visible.len() < end {

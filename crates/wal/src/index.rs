@@ -68,7 +68,7 @@ impl Index {
         let (index, covered, next) = (record.index, group.covered, group.next());
         assert!(
             record.kind != Kind::Entry || (covered < index && index <= next),
-            "entry {index} of partition {} neither follows {covered} nor precedes {next}",
+            "entry {index} of partition {} must be above {covered} and at most {next}",
             record.group
         );
         group.apply(record, place);
@@ -212,7 +212,7 @@ impl Group {
                 self.truncate(index);
                 self.put(index, place);
             }
-            Kind::Kept => {
+            Kind::Copied => {
                 self.last_copied = self.last_copied.max(index);
                 self.put(index, place);
             }
@@ -304,14 +304,14 @@ mod tests {
 
     #[test]
     fn copied_entries_are_ordered_by_index() {
-        use Kind::{Covered, Entry, Kept};
-        let mut group = read(&[(Entry, 4), (Entry, 5), (Kept, 1), (Kept, 2), (Kept, 3)]);
+        use Kind::{Copied, Covered, Entry};
+        let mut group = read(&[(Entry, 4), (Entry, 5), (Copied, 1), (Copied, 2), (Copied, 3)]);
         assert_eq!((group.hole(), group.detached.len()), (None, 0));
         group.join();
         assert_eq!(needed(&group), [(1, 2), (2, 3), (3, 4), (4, 0), (5, 1)]);
 
         // The entries in the gap were covered, and their segments have been dropped.
-        let records = [(Kept, 1), (Kept, 2), (Entry, 9), (Covered, 7), (Kept, 8)];
+        let records = [(Copied, 1), (Copied, 2), (Entry, 9), (Covered, 7), (Copied, 8)];
         let mut group = read(&records);
         assert_eq!((group.hole(), group.next()), (None, 10));
         group.join();
@@ -321,10 +321,10 @@ mod tests {
 
     #[test]
     fn hole_returns_first_missing_index() {
-        use Kind::{Covered, Entry, Kept};
+        use Kind::{Copied, Covered, Entry};
         assert_eq!(read(&[(Entry, 2)]).hole(), Some(1));
         assert_eq!(read(&[(Entry, 1), (Entry, 3)]).hole(), Some(2));
-        assert_eq!(read(&[(Entry, 4), (Kept, 1), (Kept, 2)]).hole(), Some(3));
+        assert_eq!(read(&[(Entry, 4), (Copied, 1), (Copied, 2)]).hole(), Some(3));
         assert_eq!(read(&[(Entry, 1), (Entry, 5), (Covered, 3)]).hole(), Some(4));
         assert_eq!(read(&[(Entry, 1), (Entry, 5), (Covered, 4)]).hole(), None);
         // A new entry truncates all entries at or above its index.
@@ -349,11 +349,11 @@ mod tests {
 
     #[test]
     fn gap_between_indexes_uses_no_memory() {
-        for kind in [Kind::Entry, Kind::Kept] {
+        for kind in [Kind::Entry, Kind::Copied] {
             let far = read(&[(Kind::Entry, 1), (kind, 1 << 20)]);
             assert_eq!(far.hole(), Some(2));
             assert!(far.entries.capacity() + far.detached.len() < 100, "{kind:?}");
-            let back = read(&[(Kind::Entry, 1 << 20), (Kind::Kept, 1)]);
+            let back = read(&[(Kind::Entry, 1 << 20), (Kind::Copied, 1)]);
             assert_eq!(back.hole(), Some(2));
             assert!(back.entries.capacity() + back.detached.len() < 100, "{kind:?}");
         }

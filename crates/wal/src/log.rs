@@ -200,7 +200,7 @@ impl<D: Disk> SegmentLog<D> {
     /// - [`Error::Directory`] if the log belongs to another node.
     /// - [`Error::DiskFull`] if there is no space for a new segment.
     pub fn open(disk: D, dir: &Path, options: Options) -> Result<(SegmentLog<D>, Recovered)> {
-        assert!(options.segment_bytes <= BATCH_BYTES_MAX as u64, "a place in a segment is a u32");
+        assert!(options.segment_bytes <= BATCH_BYTES_MAX as u64, "segment offsets fit in a u32");
         disk.make_dir(dir).map_err(failed("make", dir))?;
         for name in disk.list(dir).map_err(failed("list", dir))? {
             if name.ends_with(DROPPED) {
@@ -449,7 +449,7 @@ impl<D: Disk> SegmentLog<D> {
         match &self.broken {
             None => Ok(()),
             Some(why) => Err(Error::Io(
-                format!("the log in {} is out of use", self.dir.display()),
+                format!("the log in {} is disabled after an I/O error", self.dir.display()),
                 io::Error::other(why.clone()),
             )),
         }
@@ -464,7 +464,8 @@ impl<D: Disk> SegmentLog<D> {
     fn append(&mut self, body: &[u8], count: u32) -> Result<()> {
         let bytes = (BATCH_HEADER + body.len()) as u64;
         if bytes > BATCH_BYTES_MAX as u64 {
-            let problem = format!("a record of {} bytes, {BATCH_BYTES_MAX} at most", body.len());
+            let problem =
+                format!("record of {} bytes exceeds the maximum of {BATCH_BYTES_MAX}", body.len());
             let outcome = Err(io::Error::other(problem));
             return self.disable_on_error(outcome.map_err(failed("write", &self.current_path())));
         }
@@ -620,7 +621,7 @@ impl<D: Disk> SegmentLog<D> {
         for (group, place) in needed {
             let bytes = self.read_record(&file, place)?;
             let Some(record) = record::read(&bytes) else {
-                unreachable!("a record that was read is whole");
+                unreachable!("a validated record is complete");
             };
             debug_assert_eq!(record.group, group);
             records.copy_forward(&record);
@@ -645,9 +646,9 @@ impl<D: Disk> SegmentLog<D> {
         };
         let mut holders: Vec<_> = bytes.into_iter().filter(is_expensive).collect();
         holders.sort_by_key(|(group, bytes)| (std::cmp::Reverse(*bytes), *group));
-        let mut room = self.copied_bytes_max();
-        while let Some((_, bytes)) = holders.pop_if(|(_, bytes)| *bytes <= room) {
-            room -= bytes;
+        let mut budget = self.copied_bytes_max();
+        while let Some((_, bytes)) = holders.pop_if(|(_, bytes)| *bytes <= budget) {
+            budget -= bytes;
         }
         holders
     }
@@ -692,7 +693,7 @@ impl<D: Disk> SegmentLog<D> {
         let bytes = file.read_range(offset, end).map_err(failed("read", &path))?;
         match record::read(&bytes) {
             Some(_) => Ok(bytes),
-            None => Err(corrupt(&path, offset, "the checksum of a record is wrong")),
+            None => Err(corrupt(&path, offset, "record checksum mismatch")),
         }
     }
 }

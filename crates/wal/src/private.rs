@@ -52,7 +52,7 @@ pub fn read_checksummed<T>(file: &Path, parse: fn(&[u8]) -> Option<T>) -> Result
         None => Err(Error::Corrupt(Corrupt {
             file: file.into(),
             offset: 0,
-            problem: "it is not what was written".into(),
+            problem: "checksum mismatch".into(),
         })),
     }
 }

@@ -37,7 +37,7 @@ pub(super) enum Kind {
     Entry = 1,
     /// The entry at `index`, copied from a segment that is about to be dropped. It removes nothing,
     /// because its successors appear earlier in the log.
-    Kept = 2,
+    Copied = 2,
     /// The term and vote. The latest record wins.
     State = 3,
     /// A marker that a durable snapshot covers all entries up to `index`.
@@ -89,7 +89,7 @@ impl Records {
     /// Adds a copy of a live record from a segment that is about to be dropped.
     pub(super) fn copy_forward(&mut self, record: &Record<'_>) {
         let kind = match record.kind {
-            Kind::Entry | Kind::Kept => Kind::Kept,
+            Kind::Entry | Kind::Copied => Kind::Copied,
             Kind::State => Kind::State,
             // A copied reset must not remove the entries written after the original. Only its
             // covered index still matters.
@@ -155,7 +155,7 @@ impl Records {
 
     fn push(&mut self, kind: Kind, group: PartitionId, index: u64, payload: &[&[u8]]) {
         let length: usize = payload.iter().map(|part| part.len()).sum();
-        assert!(u32::try_from(length).is_ok(), "an entry is far smaller than 4 GiB");
+        assert!(u32::try_from(length).is_ok(), "an entry must be smaller than 4 GiB");
         let start = self.bytes.len();
         self.bytes.reserve(RECORD_HEADER + length);
         self.bytes.extend_from_slice(&[0; 4]);
@@ -174,7 +174,7 @@ impl Records {
 
 impl Kind {
     fn from_byte(byte: u8) -> Option<Kind> {
-        [Kind::Entry, Kind::Kept, Kind::State, Kind::Covered, Kind::Reset]
+        [Kind::Entry, Kind::Copied, Kind::State, Kind::Covered, Kind::Reset]
             .into_iter()
             .find(|kind| *kind as u8 == byte)
     }

@@ -92,7 +92,7 @@ pub struct Torn {
 
 impl fmt::Display for Torn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "log tail torn at byte {} of {}, cut", self.offset, self.file.display())
+        write!(f, "log tail torn at byte {} of {}, truncated", self.offset, self.file.display())
     }
 }
 
@@ -131,7 +131,7 @@ pub(super) fn read<D: Disk>(
     let newest = synced.map_or(0, |synced| synced.segment).max(options.newest);
     if last.unwrap_or_default() < newest {
         let missing = segment::path(dir, newest);
-        return Err(corrupt(&missing, 0, "the file is missing, and it was written to"));
+        return Err(corrupt(&missing, 0, "the file is missing, but contained log records"));
     }
     for (&number, segment) in &mut reading.segments {
         let path = segment::path(dir, number);
@@ -156,21 +156,21 @@ pub(super) fn read<D: Disk>(
         if Some(number) == last {
             let promised = synced.filter(|synced| synced.segment == number);
             if promised.is_some_and(|synced| synced.end > at) {
-                return Err(corrupt(&path, at, "no whole batch is there, and it was synced"));
+                return Err(corrupt(&path, at, "incomplete batch in synced data"));
             }
             reading.recovered.torn = classify_tail(&bytes, number, at, &path)?;
             segment.end = at;
             rewrite_unproven(&file, &bytes[..at as usize], proven_synced.min(at))
                 .map_err(failed("write", &path))?;
         } else if at != segment.end {
-            return Err(corrupt(&path, at, "no whole batch is there, and it was synced"));
+            return Err(corrupt(&path, at, "incomplete batch in synced data"));
         }
         reading.recovered.bytes += at;
         reading.recovered.segments += 1;
     }
     if let Some(first) = reading.segments.keys().next().filter(|first| **first > oldest.max(1)) {
         let missing = segment::path(dir, first - 1);
-        return Err(corrupt(&missing, 0, "the file is missing, and it was still needed"));
+        return Err(corrupt(&missing, 0, "the file is missing, but is required for recovery"));
     }
     if let Some((group, log)) = reading.index.groups().find(|(_, log)| log.hole().is_some()) {
         let index = log.hole().unwrap_or_default();
@@ -198,7 +198,7 @@ fn find_segments<D: Disk>(
         let header = Header::decode(&block).map_err(|bad| match bad {
             BadHeader::Damaged(problem) => corrupt(&path, 0, problem),
             BadHeader::Format(format) => Error::Directory(format!(
-                "{} is of format {format}, which this version does not know",
+                "{} has unknown format {format}; upgrade Quorate",
                 path.display()
             )),
         })?;
@@ -208,7 +208,10 @@ fn find_segments<D: Disk>(
             return Err(Error::Directory(format!("{path} belongs to {found}, not to {owner}")));
         }
         if header.number != number {
-            let problem = format!("it is segment {}, under another's name", header.number);
+            let problem = format!(
+                "the file name does not match segment number {} in the header",
+                header.number
+            );
             return Err(corrupt(&path, 0, &problem));
         }
         if let Some((&previous, segment)) = segments.iter_mut().next_back() {
@@ -229,7 +232,7 @@ fn apply(batch: &Batch<'_>, path: &Path, index: &mut Index) -> Result<()> {
     let body = batch.offset + BATCH_HEADER as u64;
     for record in record::records(batch.body) {
         let record = record.map_err(|at| {
-            corrupt(path, body + at as u64, "a record makes no sense, in a batch that does")
+            corrupt(path, body + at as u64, "invalid record in a batch with a valid checksum")
         })?;
         let offset = (body + record.at as u64) as u32;
         index.apply(&record, RecordLocation::of(&record, batch.segment, offset));
@@ -243,8 +246,10 @@ fn classify_tail(bytes: &[u8], number: u32, at: u64, path: &Path) -> Result<Opti
     let mut end = at + segment::torn_length(bytes, number, at);
     for batch in segment::search(bytes, number, at) {
         if batch.synced > at {
-            let problem =
-                format!("no whole batch is there, and byte {} says it was synced", batch.offset);
+            let problem = format!(
+                "incomplete batch, which the batch at byte {} records as synced",
+                batch.offset
+            );
             return Err(corrupt(path, at, &problem));
         }
         end = end.max(batch.offset + batch.bytes());
@@ -285,7 +290,7 @@ fn collect_groups<D: Disk>(
             let offset = u64::from(place.offset);
             let record = bytes.get(place.offset as usize..).and_then(record::read);
             let Some(Record { kind, index, payload, .. }) = record else {
-                return Err(corrupt(&path, offset, "a record that was there is not"));
+                return Err(corrupt(&path, offset, "an indexed record is unreadable"));
             };
             let log = reading.recovered.groups.entry(id).or_default();
             match kind {

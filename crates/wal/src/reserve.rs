@@ -52,7 +52,7 @@ mod tests {
         assert!(file.preallocate(0, 1000).is_err(), "the disk is full");
         assert!(release(&disk, dir));
         file.preallocate(0, RESERVE_BYTES).unwrap();
-        assert!(!release(&disk, dir), "it is given up once");
+        assert!(!release(&disk, dir), "the reserve is released only once");
 
         // A failed reservation leaves no partial file.
         disk.limit(disk.bytes() + RESERVE_BYTES - 1);

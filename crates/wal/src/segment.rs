@@ -64,7 +64,7 @@ pub(super) enum BadHeader {
 impl Header {
     pub(super) fn encode(&self) -> Vec<u8> {
         let cluster = self.cluster.as_bytes();
-        assert!(cluster.len() <= 256, "a cluster's name is short");
+        assert!(cluster.len() <= 256, "the cluster name fits in the header");
         let mut block = Vec::with_capacity(FIRST_BATCH as usize);
         block.extend_from_slice(&SEGMENT_MAGIC);
         block.extend_from_slice(&[0; 4]);
@@ -83,15 +83,15 @@ impl Header {
     pub(super) fn decode(block: &[u8]) -> Result<Header, BadHeader> {
         use BadHeader::Damaged;
         if block.len() < FIRST_BATCH as usize {
-            return Err(Damaged("it ends within its header"));
+            return Err(Damaged("truncated header"));
         }
         let block = &block[..FIRST_BATCH as usize];
         if block[..8] != SEGMENT_MAGIC {
-            return Err(Damaged("it does not start as a segment does"));
+            return Err(Damaged("not a log segment (bad magic number)"));
         }
         // Verify the checksum first, so that a flipped bit is not mistaken for a newer format.
         if crc32fast::hash(&block[12..]) != u32::from_le_bytes(array(block, 8)) {
-            return Err(Damaged("the checksum of its header is wrong"));
+            return Err(Damaged("header checksum mismatch"));
         }
         let format = u32::from_le_bytes(array(block, 12));
         if format != FORMAT {
@@ -101,7 +101,7 @@ impl Header {
         let cluster = block.get(36..36 + length).and_then(|name| std::str::from_utf8(name).ok());
         let number = u32::try_from(u64::from_le_bytes(array(block, 16)));
         let (Some(cluster), Ok(number)) = (cluster, number) else {
-            return Err(Damaged("its header makes no sense"));
+            return Err(Damaged("invalid header"));
         };
         Ok(Header {
             number,
@@ -137,7 +137,7 @@ impl<'a> Batch<'a> {
 
     /// Appends the encoded batch to `frame`.
     pub(super) fn encode(&self, frame: &mut Vec<u8>) {
-        assert!(self.offset + self.bytes() <= u64::from(u32::MAX), "a place in a segment is a u32");
+        assert!(self.offset + self.bytes() <= u64::from(u32::MAX), "segment offsets fit in a u32");
         let start = frame.len();
         frame.reserve(BATCH_HEADER + self.body.len());
         frame.extend_from_slice(&BATCH_MAGIC);

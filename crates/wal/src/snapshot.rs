@@ -96,7 +96,7 @@ impl<D: Disk + Clone> Snapshots<D> {
         index: u64,
         meta: &[u8],
     ) -> Result<SnapshotWriter<D>> {
-        assert!(meta.len() <= CHUNK_BYTES_MAX, "what stands before the chunks is small");
+        assert!(meta.len() <= CHUNK_BYTES_MAX, "snapshot metadata fits in a chunk");
         let mut writer = SnapshotWriter { temp_file: self.temp_file(partition, index)?, chunks: 0 };
         let mut header = Vec::with_capacity(HEADER + meta.len());
         header.extend_from_slice(&MAGIC);
@@ -234,7 +234,11 @@ impl<D: Disk> SnapshotWriter<D> {
     /// # Errors
     /// [`Error::DiskFull`] if the disk is full. The caller can safely abandon a failed snapshot.
     pub fn append(&mut self, chunk: &[u8]) -> Result<()> {
-        assert!(!chunk.is_empty() && chunk.len() <= CHUNK_BYTES_MAX, "chunks are cut to size");
+        assert!(
+            !chunk.is_empty() && chunk.len() <= CHUNK_BYTES_MAX,
+            "chunks are within the size \
+                     limit"
+        );
         let mut header = [0; CHUNK_HEADER];
         header[..4].copy_from_slice(&(chunk.len() as u32).to_le_bytes());
         header[4..].copy_from_slice(&chunk_crc(self.chunks, chunk).to_le_bytes());
@@ -360,7 +364,7 @@ impl<D: Disk> SnapshotReader<D> {
 
         let header = read(0, HEADER as u64)?;
         if header.len() < HEADER || header[..8] != MAGIC {
-            return Err(corrupt(path, 0, "it does not start as a snapshot does"));
+            return Err(corrupt(path, 0, "not a snapshot (bad magic number)"));
         }
         let meta_length = u32::from_le_bytes(array(&header, 20)) as usize;
         let first = (HEADER + meta_length.min(CHUNK_BYTES_MAX)) as u64;
@@ -369,15 +373,16 @@ impl<D: Disk> SnapshotReader<D> {
         crc.update(&header[12..]);
         crc.update(&meta);
         if crc.finalize() != u32::from_le_bytes(array(&header, 8)) {
-            return Err(corrupt(path, 0, "the checksum of its header is wrong"));
+            return Err(corrupt(path, 0, "header checksum mismatch"));
         }
         let format = u32::from_le_bytes(array(&header, 12));
         if format != FORMAT {
-            let problem = format!("{} is of format {format}, which is not known", path.display());
+            let problem =
+                format!("{} has unknown format {format}; upgrade Quorate", path.display());
             return Err(Error::Directory(problem));
         }
         let Ok(partition) = u16::try_from(u32::from_le_bytes(array(&header, 16))) else {
-            return Err(corrupt(path, 16, "there is no such partition"));
+            return Err(corrupt(path, 16, "invalid partition number"));
         };
 
         let end = bytes.saturating_sub(FOOTER as u64);
@@ -388,7 +393,7 @@ impl<D: Disk> SnapshotReader<D> {
             && footer[..4] == [0; 4]
             && crc32fast::hash(&footer[8..]) == u32::from_le_bytes(array(&footer, 4));
         if !whole_footer {
-            return Err(corrupt(path, end, "it does not end as a snapshot does"));
+            return Err(corrupt(path, end, "invalid snapshot footer"));
         }
         let index = u64::from_le_bytes(array(&header, 24));
         Ok(SnapshotReader {
@@ -408,7 +413,10 @@ impl<D: Disk> SnapshotReader<D> {
             return Ok(());
         }
         let (partition, index) = (found.partition, found.index);
-        let problem = format!("it is of partition {partition} up to {index}, by its header");
+        let problem = format!(
+            "the file name does not match the header (partition {partition}, \
+                     index {index})"
+        );
         Err(corrupt(&self.path, 16, &problem))
     }
 
@@ -428,7 +436,7 @@ impl<D: Disk> SnapshotReader<D> {
         if number == self.chunks {
             return match at == self.end() {
                 true => Ok(None),
-                false => Err(corrupt(&self.path, at, "there is more than there should be")),
+                false => Err(corrupt(&self.path, at, "unexpected data after the last chunk")),
             };
         }
         let wrong = |problem| corrupt(&self.path, at, problem);
@@ -438,13 +446,13 @@ impl<D: Disk> SnapshotReader<D> {
         }
         let length = u32::from_le_bytes(array(&header, 0)) as usize;
         if length == 0 || length > CHUNK_BYTES_MAX {
-            return Err(wrong("a chunk's length makes no sense"));
+            return Err(wrong("invalid chunk length"));
         }
         let from = at + CHUNK_HEADER as u64;
         let chunk = self.range(from, from + length as u64)?;
         let crc = u32::from_le_bytes(array(&header, 4));
         if chunk.len() < length || chunk_crc(number, &chunk) != crc {
-            return Err(wrong("the checksum of a chunk is wrong"));
+            return Err(wrong("chunk checksum mismatch"));
         }
         self.next = (from + length as u64, number + 1);
         Ok(Some(chunk))
@@ -477,7 +485,7 @@ impl<D: Disk> SnapshotReader<D> {
         if at == self.end() && crc.finalize() == self.file_crc {
             return Ok(());
         }
-        Err(corrupt(&self.path, 0, "the checksum of the whole file is wrong"))
+        Err(corrupt(&self.path, 0, "file checksum mismatch"))
     }
 
     /// Returns the offset of the footer.

@@ -155,8 +155,8 @@ fn show(recovered: &Recovered, out: &mut String) -> std::fmt::Result {
 fn read(word: &str, records: &mut Records) -> Outcome<()> {
     let mut parts = word.split('/');
     let group = PartitionId(parse(parts.next())?);
-    let what = parts.next().ok_or("partition/what/value")?;
-    match what {
+    let kind = parts.next().ok_or("partition/what/value")?;
+    match kind {
         "term" => records.state(group, parts.next().unwrap_or_default().as_bytes()),
         "covered" => records.covered(group, parse(parts.next())?),
         "reset" => records.reset(group, parse(parts.next())?),
@@ -175,10 +175,10 @@ fn parse<T: FromStr<Err: std::error::Error + 'static>>(word: Option<&str>) -> Ou
 
 #[test]
 fn scripts() {
-    let folder = PathBuf::from("tests/golden/storage");
+    let dir = PathBuf::from("tests/golden/storage");
     for script in ["truncation", "torn_tail", "damage", "collection"] {
         let mut runner = Script { disk: FaultyDisk::new(0), log: None };
-        goldenscript::run(&mut runner, folder.join(script)).expect(script);
+        goldenscript::run(&mut runner, dir.join(script)).expect(script);
     }
 }
 
@@ -193,5 +193,8 @@ fn errors_include_file_and_position() {
     assert_eq!(corrupt.to_string(), "/log/0000000001.log is damaged at byte 4096: a reason");
     let cause = std::io::Error::other("no space");
     let full = Error::DiskFull(quorate_base::error::DiskFull { file, needed: 12, cause });
-    assert_eq!(full.to_string(), "no room for 12 more bytes of /log/0000000001.log: no space");
+    assert_eq!(
+        full.to_string(),
+        "not enough disk space to extend /log/0000000001.log by 12 bytes: no space"
+    );
 }

@@ -206,7 +206,7 @@ impl PacketBounds<'_> {
     fn partition(&self, id: PartitionId) -> Result<(), String> {
         match id.index() < self.placement.len() {
             true => Ok(()),
-            false => Err(format!("it names partition {}, which does not exist", id.0)),
+            false => Err(format!("unknown partition {}", id.0)),
         }
     }
 
@@ -225,7 +225,7 @@ impl PacketBounds<'_> {
     fn node(&self, node: NodeId) -> Result<(), String> {
         match self.nodes.binary_search(&node) {
             Ok(_) => Ok(()),
-            Err(_) => Err(format!("it names node {node}, which does not exist")),
+            Err(_) => Err(format!("unknown node {node}")),
         }
     }
 
@@ -240,14 +240,14 @@ impl PacketBounds<'_> {
     fn term(term: Term) -> Result<(), String> {
         match term.0 < TERM_MAX {
             true => Ok(()),
-            false => Err(format!("it names term {}", term.0)),
+            false => Err(format!("invalid term {}", term.0)),
         }
     }
 
     fn time(time: u64) -> Result<(), String> {
         match time < TIME_MAX {
             true => Ok(()),
-            false => Err(format!("its clock is at {time}")),
+            false => Err(format!("invalid timestamp {time}")),
         }
     }
 
@@ -266,15 +266,15 @@ impl PacketBounds<'_> {
         };
         match may_be {
             true => Ok(()),
-            false => Err("it wants something passed on that is not".to_owned()),
+            false => Err("message type cannot be forwarded".to_owned()),
         }
     }
 
     fn message_to_partition(&self, message: &ToPartition) -> Result<(), String> {
         let txn = match message {
-            ToPartition::FollowerRead(referral) => {
-                PacketBounds::time(referral.time)?;
-                referral.lock.txn
+            ToPartition::FollowerRead(follower_read) => {
+                PacketBounds::time(follower_read.time)?;
+                follower_read.lock.txn
             }
             ToPartition::Busy { txn } => *txn,
             ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => {
@@ -381,7 +381,7 @@ impl Packet {
                 while PublishedMessage::take(&mut rest).is_some() {}
                 match rest.is_empty() {
                     true => Ok(()),
-                    false => Err("it publishes what is no message".to_owned()),
+                    false => Err("malformed pub/sub message".to_owned()),
                 }
             }
             Packet::SubscriptionUpdate(_)
@@ -533,7 +533,7 @@ mod tests {
         let applied = ToPartition::Applied { floors: vec![txn(1)], txns: vec![txn(4)], from: some };
         let inquire = ToPartition::QueryStatus { txn: txn(1), requester: none };
         let relay = |to, id, message| Packet::Relay(NodeId(to), Relayed::Partition(id, message));
-        let ask = ToPartition::QueryStatus { txn: txn(1), requester: some };
+        let query = ToPartition::QueryStatus { txn: txn(1), requester: some };
         for packet in [
             Packet::Leads(some, NodeId(u16::MAX), Term(1)),
             // Node 2 has no replica of this partition, so it cannot lead it.
@@ -553,7 +553,7 @@ mod tests {
             relay(3, some, decide(9, 0)),
             // The primary has only one replica, so the decision may not be relayed.
             relay(3, some, decide(1, 1)),
-            relay(3, some, ask),
+            relay(3, some, query),
             Packet::Verified(vec![some, none]),
             Packet::Verified(vec![PartitionId(1)]),
             Packet::Replicas(vec![(none, 1)]),

@@ -7,8 +7,8 @@ use actix::{Context, Handler, MessageResult};
 impl Handler<SetUsers> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, SetUsers(news): SetUsers, _: &mut Context<Self>) {
-        if let Some((local, (users, term))) = self.local.as_ref().zip(news) {
+    fn handle(&mut self, SetUsers(update): SetUsers, _: &mut Context<Self>) {
+        if let Some((local, (users, term))) = self.local.as_ref().zip(update) {
             local.set_users(&users, term);
         }
     }

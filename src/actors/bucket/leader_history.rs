@@ -58,12 +58,12 @@ impl LeaderHistory {
     pub(crate) fn log_changes(&mut self) {
         if !self.won.is_empty() {
             let won = std::mem::take(&mut self.won);
-            log::info!(target: "raft", "leads {} more: {}", stats::format_partition_count(won.len()), runs(&won));
+            log::info!(target: "raft", "became leader of {}: {}", stats::format_partition_count(won.len()), runs(&won));
         }
         for (leader, lost) in std::mem::take(&mut self.lost) {
             let which = runs(&lost);
             let count = stats::format_partition_count(lost.len());
-            log::info!(target: "raft", "node {leader} now leads {count} led here: {which}");
+            log::info!(target: "raft", "node {leader} took over leadership of {count}: {which}");
         }
     }
 

@@ -51,7 +51,7 @@ mod tests {
                 turn.await
             });
             let turn = tokio::time::timeout(Duration::from_secs(30), turn).await;
-            assert!(turn.expect("it is woken").expect("it ends"));
+            assert!(turn.expect("the task is woken").expect("the task finishes"));
         });
     }
 }

@@ -320,7 +320,7 @@ pub struct ApplySubscriptions {
     /// The node of the sending thread.
     pub node: NodeId,
     /// The update.
-    pub announcement: Arc<SubscriptionUpdate>,
+    pub update: Arc<SubscriptionUpdate>,
     /// Signalled when the update has been applied.
     pub applied: oneshot::Sender<()>,
 }

@@ -98,7 +98,7 @@ impl Bucket {
             return Some((batch, replies, requester));
         }
         if self.quorum_reads.batches.len() >= WAITING_MAX {
-            let refusal = "-TRYAGAIN too many commands wait for other copies\r\n";
+            let refusal = "-TRYAGAIN too many commands are waiting for other replicas\r\n";
             let refused = (0..batch.len()).map(|index| (index, refusal.into())).collect();
             let partial =
                 PartialBatch { requester: Box::new(requester), whole: batch, refused, repairs: 0 };
@@ -118,7 +118,7 @@ impl Bucket {
                 if records.len() < one.needed {
                     let (few, wanted) = (records.len() + 1, one.needed + 1);
                     let why = format!(
-                        "{few} of the {wanted} copies asked for answer: nothing was executed"
+                        "only {few} of {wanted} required replicas responded: nothing was executed"
                     );
                     refused.insert(one.index, format!("-NOREPLICAS {why}\r\n").into());
                 }
@@ -162,16 +162,18 @@ impl Bucket {
         let (own, router, hasher) = (own.clone(), local.router.clone(), self.setup.hasher);
         let until = Instant::now() + self.setup.limits.failover_wait;
         actix_rt::spawn(async move {
-            let told = consulted.iter().map(|one| write(one, &own, &router, hasher, until));
-            let told = futures::future::join_all(told).await;
-            let few = consulted.iter().zip(told).filter(|(one, told)| *told < one.needed);
+            let acks = consulted.iter().map(|one| write(one, &own, &router, hasher, until));
+            let acks = futures::future::join_all(acks).await;
+            let few = consulted.iter().zip(acks).filter(|(one, acks)| *acks < one.needed);
             let refused: Refused = few
-                .map(|(one, told)| {
-                    let (few, wanted) = (told + 1, one.needed + 1);
-                    let why = format!(
-                        "{few} of the {wanted} copies asked for have the write; others will"
-                    );
-                    (one.index, format!("-NOREPLICAS {why} hear of it\r\n").into())
+                .map(|(one, acks)| {
+                    let (few, wanted) = (acks + 1, one.needed + 1);
+                    let why =
+                        format!("only {few} of {wanted} required replicas acknowledged the write");
+                    (
+                        one.index,
+                        format!("-NOREPLICAS {why}; the rest will receive it later\r\n").into(),
+                    )
                 })
                 .collect();
             if refused.is_empty() {
@@ -230,9 +232,10 @@ async fn read(
         };
         address = local.address;
     }
-    let mut asked: FuturesUnordered<_> = one.others.iter().map(|(copy, _)| fetch(*copy)).collect();
+    let mut fetches: FuturesUnordered<_> =
+        one.others.iter().map(|(copy, _)| fetch(*copy)).collect();
     while records.len() < one.needed
-        && let Ok(Some(record)) = timeout_at(until, asked.next()).await
+        && let Ok(Some(record)) = timeout_at(until, fetches.next()).await
     {
         records.extend(record);
     }
@@ -274,11 +277,11 @@ async fn write(
             }
         }
     };
-    let mut told: FuturesUnordered<_> =
+    let mut acks: FuturesUnordered<_> =
         one.others.iter().map(|(copy, to)| send(*copy, *to)).collect();
     let mut done = 0;
     while done < one.needed
-        && let Ok(Some(confirmed)) = timeout_at(until, told.next()).await
+        && let Ok(Some(confirmed)) = timeout_at(until, acks.next()).await
     {
         done += usize::from(confirmed.is_some());
     }
@@ -296,8 +299,8 @@ impl Handler<Readdress> for Bucket {
 impl Handler<QuorumResult> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, advice: QuorumResult, _: &mut Context<Self>) {
-        let QuorumResult { number, merges, refused } = advice;
+    fn handle(&mut self, result: QuorumResult, _: &mut Context<Self>) {
+        let QuorumResult { number, merges, refused } = result;
         let Some((whole, replies, requester)) = self.quorum_reads.batches.remove(&number) else {
             return;
         };

@@ -30,8 +30,8 @@ impl Bucket {
     /// Sends local writes to the other replicas.
     pub(super) fn replicate_writes(&mut self, router: &Arc<Router>) {
         if self.own.is_some() {
-            let told = self.core.replication_messages(self.now());
-            self.send_to_replicas(told, router);
+            let messages = self.core.replication_messages(self.now());
+            self.send_to_replicas(messages, router);
         }
     }
 
@@ -40,21 +40,21 @@ impl Bucket {
         let (Some(own), Some(local)) = (&self.own, &self.local) else { return };
         let (own, router) = (own.clone(), local.router.clone());
         let now = self.refresh_budget();
-        let told = self.core.collect_garbage(now);
-        self.send_to_replicas(told, &router);
+        let messages = self.core.collect_garbage(now);
+        self.send_to_replicas(messages, &router);
         for (id, request) in self.core.repair_requests(now) {
             actix_rt::spawn(repair(own.clone(), router.clone(), id, request));
         }
     }
 
     /// Sends messages to other replicas, in one batch per destination.
-    fn send_to_replicas(&self, told: Vec<ReplicaMessage>, router: &Arc<Router>) {
-        let Some(own) = self.own.as_ref().filter(|_| !told.is_empty()) else { return };
+    fn send_to_replicas(&self, messages: Vec<ReplicaMessage>, router: &Arc<Router>) {
+        let Some(own) = self.own.as_ref().filter(|_| !messages.is_empty()) else { return };
         let mut open: BTreeMap<usize, ReplicationBatch> = BTreeMap::new();
-        for told in told {
-            let destination = router.route(told.to);
+        for message in messages {
+            let destination = router.route(message.to);
             let pending = open.entry(destination).or_default();
-            pending.add(&told);
+            pending.add(&message);
             if pending.bytes >= BATCH_BYTES {
                 std::mem::take(pending).send(destination, own, router);
             }
@@ -77,8 +77,8 @@ struct ReplicationBatch {
 }
 
 impl ReplicationBatch {
-    fn add(&mut self, told: &ReplicaMessage) {
-        let ReplicaMessage { from, to, number, envelope, records, collected, summary } = told;
+    fn add(&mut self, message: &ReplicaMessage) {
+        let ReplicaMessage { from, to, number, envelope, records, collected, summary } = message;
         messages::push_all(
             &mut self.batch,
             (*to, *envelope),
@@ -86,7 +86,8 @@ impl ReplicationBatch {
             collected,
             summary.as_deref(),
         );
-        self.bytes += records.iter().map(|news| news.bytes()).sum::<usize>() + collected.bytes();
+        self.bytes +=
+            records.iter().map(|record| record.bytes()).sum::<usize>() + collected.bytes();
         self.parts.push(((*from, *to), *number, self.batch.len()));
     }
 
@@ -176,9 +177,9 @@ impl Handler<RepairReply> for Bucket {
 impl Handler<ReplicationResult> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, told: ReplicationResult, _: &mut Context<Self>) {
+    fn handle(&mut self, result: ReplicationResult, _: &mut Context<Self>) {
         let now = self.now();
-        self.core.on_replication_reply(told.between, told.number, told.reply, now);
+        self.core.on_replication_reply(result.between, result.number, result.reply, now);
     }
 }
 

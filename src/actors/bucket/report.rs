@@ -34,7 +34,7 @@ pub struct Report {
     /// For each table, the number of items and the number of items with an expiry.
     pub tables: Vec<(usize, usize)>,
     /// The number of unresolved intents and transaction outcomes.
-    pub unsettled: usize,
+    pub unresolved: usize,
     /// The state of each partition.
     pub partitions: Vec<PartitionReport>,
     /// The most recent leader changes.
@@ -49,7 +49,7 @@ pub struct PartitionReport {
     /// This replica's role: `leader`, `follower` or `candidate`.
     pub role: &'static str,
     /// Whether this replica is the leader and is serving requests.
-    pub serves: bool,
+    pub serving: bool,
     /// The leader's node, as known to this replica.
     pub leader: Option<u16>,
     /// The preferred leader's node.
@@ -77,25 +77,25 @@ pub struct PartitionReport {
     /// The size of all tables, in bytes.
     pub bytes: usize,
     /// The number of unresolved intents and transaction outcomes.
-    pub unsettled: usize,
+    pub unresolved: usize,
     /// Whether no lock, intent, outcome or waiting request remains.
-    pub at_rest: bool,
+    pub idle: bool,
     /// The replication state of the other replicas, for a partition of an eventual table.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub copies: Vec<CopyReport>,
+    pub peer_replicas: Vec<PeerReplicaReport>,
     /// The latest content verification: the request's token and the digest, as 16 hex digits each.
     pub verified: Option<[String; 2]>,
 }
 
 /// The replication state of another replica of an eventual table's partition.
 #[derive(Clone, Debug, Serialize)]
-pub struct CopyReport {
+pub struct PeerReplicaReport {
     /// The replica's partition id.
     pub partition: u16,
     /// The replica's node.
     pub node: Option<u16>,
     /// The number of keys waiting to be sent to the replica.
-    pub keys_owed: usize,
+    pub queued_keys: usize,
     /// How long the replica has been missing a local write, in ms.
     pub behind_ms: u64,
     /// The time since the last anti-entropy round, in ms.
@@ -120,11 +120,11 @@ pub struct FollowerReport {
 }
 
 impl Bucket {
-    fn copies_of(&self, partition: PartitionId) -> Vec<CopyReport> {
-        let report = |one: ReplicationStatus| CopyReport {
+    fn peer_replicas_of(&self, partition: PartitionId) -> Vec<PeerReplicaReport> {
+        let report = |one: ReplicationStatus| PeerReplicaReport {
             partition: one.copy.0,
             node: self.core.preferred(one.copy).map(|node| node.0),
-            keys_owed: one.queued_keys,
+            queued_keys: one.queued_keys,
             behind_ms: one.behind_ms,
             compared_ms_ago: one.compared_ms_ago,
             keys_compared: one.keys_compared,
@@ -145,7 +145,7 @@ impl PartitionReport {
         let mut report = PartitionReport {
             id: partition.id().0,
             role: "leader",
-            serves: partition.is_led_here(),
+            serving: partition.is_led_here(),
             leader: Some(partition.node().0),
             preferred,
             term: partition.term().0,
@@ -159,15 +159,15 @@ impl PartitionReport {
             followers: Vec::new(),
             items: TableIndex::all().map(|table| tables.len(table)).sum(),
             bytes: tables.bytes(),
-            unsettled: replica.intents().len() + replica.outcomes().len(),
-            at_rest: partition.is_idle(),
-            copies: Vec::new(),
+            unresolved: replica.intents().len() + replica.outcomes().len(),
+            idle: partition.is_idle(),
+            peer_replicas: Vec::new(),
             verified: tables.verified().map(|ContentDigest { token, digest }| {
                 [token, digest].map(|number| format!("{number:016x}"))
             }),
         };
-        let Some(journal) = partition.journal() else { return report };
-        let group = journal.group();
+        let Some(pipeline) = partition.pipeline() else { return report };
+        let group = pipeline.group();
         report.role = match group.role() {
             Role::Leader => "leader",
             Role::Follower => "follower",
@@ -215,10 +215,10 @@ impl Handler<Observe> for Bucket {
             let replica = partition.replica();
             report.bytes += replica.tables().bytes();
             report.watched += replica.tables().watches().len();
-            report.unsettled += replica.intents().len() + replica.outcomes().len();
+            report.unresolved += replica.intents().len() + replica.outcomes().len();
             let preferred = self.core.preferred(partition.id()).map(|node| node.0);
             let mut own = PartitionReport::of(partition, preferred);
-            own.copies = self.copies_of(partition.id());
+            own.peer_replicas = self.peer_replicas_of(partition.id());
             report.partitions.push(own);
             for table in TableIndex::all() {
                 let (items, volatile) = &mut report.tables[table.index()];

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 #[rtype(result = "()")]
 pub struct BeginInteractive {
     /// The initial locks, ordered by partition.
-    pub shares: Vec<(PartitionId, TxnPart)>,
+    pub parts: Vec<(PartitionId, TxnPart)>,
     /// Whether to give up early on locks and leaders, because the client can split its work.
     pub fails_fast: bool,
     /// The channel for the transaction's events. There is one event per step and per attempt.
@@ -40,7 +40,7 @@ impl Handler<BeginInteractive> for Coordinator {
 
     fn handle(
         &mut self,
-        BeginInteractive { shares: parts, fails_fast, events }: BeginInteractive,
+        BeginInteractive { parts, fails_fast, events }: BeginInteractive,
         _: &mut Context<Self>,
     ) {
         self.next_client += 1;

@@ -102,8 +102,8 @@ impl Replicas {
     /// Returns the decisions on unverified replicas that can be made now, if any.
     pub fn decide(&mut self) -> Option<SuspectDecisions> {
         let mut decided = SuspectDecisions::default();
-        for (id, verdict) in self.suspects.decide() {
-            match verdict {
+        for (id, decision) in self.suspects.decide() {
+            match decision {
                 ReplicaDecision::Replace => decided.replaced.push(id),
                 ReplicaDecision::Trust => decided.trusted.push(id),
             }

@@ -116,7 +116,7 @@ async fn accept_at(
             }
             Err(error) => {
                 limiter.connected.fetch_sub(1, Ordering::Relaxed);
-                log::debug!(target: "session", "a client left at once: {error}");
+                log::debug!(target: "session", "cannot set up a client connection: {error}");
             }
         }
     }

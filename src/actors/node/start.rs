@@ -54,7 +54,7 @@ struct StartupContext {
     config: Arc<Config>,
     own: quorate_config::Node,
     id: NodeId,
-    arbiters: ThreadLayout,
+    layout: ThreadLayout,
     env: NodeEnv,
     setup: WorkerSetup,
     /// The watchdog's signal to the control connections.
@@ -97,22 +97,24 @@ struct Actors {
 pub async fn start(
     config: Arc<Config>,
     id: NodeId,
-    arbiters: ThreadLayout,
+    layout: ThreadLayout,
     env: NodeEnv,
     NodeSecurity { declared, credentials }: NodeSecurity,
 ) -> Result<Node> {
     let Some(own) = config.node(id).cloned() else {
         let known: Vec<String> = config.nodes().iter().map(|node| node.id.to_string()).collect();
         let known = known.join(", ");
-        return Err(Error::Config(format!("there is no node {id}; the file has nodes {known}")));
+        return Err(Error::Config(format!(
+            "unknown node {id}: the configuration file has nodes {known}"
+        )));
     };
     let (ports, mut persisted) = open_ports_and_disk(&config, &own, env).await?;
-    let users = UserStore::open(config.clone(), id, declared, env.clock, arbiters.for_files())?;
+    let users = UserStore::open(config.clone(), id, declared, env.clock, layout.for_files())?;
     let lua_seed = random().map_err(|error| Error::Io("seeding Lua's hash".into(), error))?;
     let lua_seed = u64::from_le_bytes(lua_seed);
     let setup = setup(&config, &own, env, lua_seed, &users, credentials.clone());
     let plan =
-        StartupContext { setup, config, own, id, arbiters, env, busy: watch::Sender::default() };
+        StartupContext { setup, config, own, id, layout, env, busy: watch::Sender::default() };
 
     let topology = Arc::new(Topology::new(persisted.placement.clone()));
     let cores = plan.place(&mut persisted, &topology)?;
@@ -132,7 +134,7 @@ pub async fn start(
         actors.coordinator.clone(),
         actors.locks.clone(),
         users.start(),
-        actors.disk.as_ref().map(|(_, archive)| archive.clone()),
+        actors.disk.as_ref().map(|(_, snapshot_store)| snapshot_store.clone()),
     );
     plan.start_watchdog(router.clone(), log_counts.clone());
     let connected = plan.setup.connected.clone();
@@ -154,7 +156,7 @@ pub async fn start(
     let limit = plan.setup.clients_max.clone();
     let limiter =
         ConnectionLimiter { connected: connected.clone(), refused: refused.clone(), limit };
-    let (ask, asks) = mpsc::channel(HTTP_QUEUE);
+    let (http_sender, http_requests) = mpsc::channel(HTTP_QUEUE);
     let clients = actix_rt::spawn(accept_clients(clients, router.clone(), limiter));
     actix_rt::spawn(peer::accept(
         peers,
@@ -163,8 +165,14 @@ pub async fn start(
         credentials.clone(),
         refused,
     ));
-    actix_rt::spawn(serve_web(web, ask, plan.config.clone(), plan.own.host.clone(), credentials));
-    actix_rt::spawn(metrics::answer(asks, metrics.clone(), router.clone()));
+    actix_rt::spawn(serve_web(
+        web,
+        http_sender,
+        plan.config.clone(),
+        plan.own.host.clone(),
+        credentials,
+    ));
+    actix_rt::spawn(metrics::answer(http_requests, metrics.clone(), router.clone()));
     let log = actors.disk.map(|(log, _)| log);
     Ok(Node { router, connected, clients, log, metrics, formed: Some(formed) })
 }
@@ -228,7 +236,7 @@ async fn open_when_disk_has_space(
 ) -> Result<RecoveredState> {
     for tries in 0_u32.. {
         if tries.is_multiple_of(RETRIES_PER_WARNING) {
-            log::warn!(target: "node", "{error}; waiting for room");
+            log::warn!(target: "node", "{error}; waiting for free disk space");
         }
         sleep(DISK_FULL_RETRY).await;
         match recovery::open(config, id, &(env.boot)(), (env.clock)().wall) {
@@ -311,9 +319,9 @@ impl StartupContext {
     /// Distributes the node's partitions over the Buckets. Partitions with a log are restored from
     /// disk.
     fn place(&self, persisted: &mut PersistedState, topology: &Arc<Topology>) -> Result<Cores> {
-        let placed = persisted.placement.assign_to_buckets(self.id, self.arbiters.count());
+        let placed = persisted.placement.assign_to_buckets(self.id, self.layout.count());
         let (mut cores, mut logged) = (Vec::new(), Vec::new());
-        for number in 0..self.arbiters.count() {
+        for number in 0..self.layout.count() {
             let here = self.partitions().filter(|id| placed[id.index()] == Some(number));
             cores.push(self.core(number, here, persisted, topology, &mut logged)?);
         }
@@ -328,7 +336,7 @@ impl StartupContext {
         here: impl Iterator<Item = PartitionId>,
         persisted: &mut PersistedState,
         topology: &Arc<Topology>,
-        kept_here: &mut Vec<LoggedReplica>,
+        logged_replicas: &mut Vec<LoggedReplica>,
     ) -> Result<core::Bucket<Redis>> {
         let (config, hasher) = (&self.config, self.setup.hasher);
         let (logged, plain): (Vec<_>, Vec<_>) =
@@ -348,11 +356,11 @@ impl StartupContext {
         for partition in logged {
             let Some(recovered) = &mut persisted.recovered else { continue };
             core.place(recovered.partition(config, partition, id, incarnation, hasher)?);
-            let kept = recovered.logged_replica(partition, number, id);
-            if kept.may_have_lost_writes {
+            let replica = recovered.logged_replica(partition, number, id);
+            if replica.may_have_lost_writes {
                 core.mark_unverified(partition);
             }
-            kept_here.push(kept);
+            logged_replicas.push(replica);
         }
         // With a new disk, the groups stay paused until the cluster is formed, because the disk may
         // replace a lost one. A node without peers need not wait.
@@ -377,7 +385,7 @@ impl StartupContext {
         core.set_eventual(rules, others, &config.virtual_partition_replicas(), writers);
         let quorum = |table: &Table| Quorum { read: table.read, write: table.write };
         core.set_quorums(std::array::from_fn(|index| quorum(&config.tables()[index])));
-        core.backup_bytes_max(config.limits.backup / config.arbiters.max(1));
+        core.backup_bytes_max(config.limits.backup / config.threads.max(1));
         let snapshot_after = config.replication.snapshot_after;
         core.snapshot_after(recovery::per_partition_limit(
             config,
@@ -415,7 +423,7 @@ impl StartupContext {
         formed_sender: oneshot::Sender<()>,
     ) -> Actors {
         let was_ready = persisted.was_ready();
-        let last_life = persisted.directory().and_then(Directory::last_incarnation);
+        let last_incarnation = persisted.directory().and_then(Directory::last_incarnation);
         let seen = self.last_seen(persisted.directory());
         let PersistedState { recovered, record, incarnation, placement } = persisted;
         let Cores { cores, logged, unverified, .. } = cores;
@@ -424,7 +432,7 @@ impl StartupContext {
             recovered.log_summary();
             self.start_disk(recovered, log_counts)
         });
-        let peers = self.start_peers(&hello, &seen, last_life);
+        let peers = self.start_peers(&hello, &seen, last_incarnation);
         let locks = LockManager::default().start();
         let mut transactions = Transactions::new(
             self.id,
@@ -464,7 +472,7 @@ impl StartupContext {
             let setup = self.setup.clone();
             let bucket =
                 move |_: &mut Context<Bucket>| Bucket::new(core, env.clock, setup, env.failpoint);
-            match &self.arbiters {
+            match &self.layout {
                 ThreadLayout::Dedicated { buckets, .. } if index > 0 => {
                     Bucket::start_in_arbiter(&buckets[index], bucket)
                 }
@@ -485,15 +493,15 @@ impl StartupContext {
         let log = move |_: &mut Context<WalWriter>| {
             WalWriter::new(log, directory, counts, stop, failpoint)
         };
-        let archive = move |_: &mut Context<SnapshotStore>| {
+        let snapshot_store = move |_: &mut Context<SnapshotStore>| {
             SnapshotStore::new(snapshots, hasher, stop, failpoint)
         };
-        match &self.arbiters {
-            ThreadLayout::Dedicated { log: log_on, archive: archive_on, .. } => (
+        match &self.layout {
+            ThreadLayout::Dedicated { log: log_on, snapshot_store: snapshots_on, .. } => (
                 WalWriter::start_in_arbiter(log_on, log),
-                SnapshotStore::start_in_arbiter(archive_on, archive),
+                SnapshotStore::start_in_arbiter(snapshots_on, snapshot_store),
             ),
-            ThreadLayout::Single => (WalWriter::create(log), SnapshotStore::create(archive)),
+            ThreadLayout::Single => (WalWriter::create(log), SnapshotStore::create(snapshot_store)),
         }
     }
 
@@ -502,7 +510,7 @@ impl StartupContext {
         &self,
         hello: &Hello,
         seen: &BTreeMap<NodeId, LastSeen>,
-        last_life: Option<Incarnation>,
+        last_incarnation: Option<Incarnation>,
     ) -> BTreeMap<NodeId, Addr<Peer>> {
         let (config, env) = (&self.config, self.env);
         let suspect_after = config.replication.election_timeout.as_millis() as u64;
@@ -515,13 +523,11 @@ impl StartupContext {
             };
             let seen = seen.get(&node.id).copied().unwrap_or_default();
             let hello = Hello { seen, ..hello.clone() };
-            let link =
-                Link::new(hello, node.id, suspect_after).with_previous_incarnation(last_life);
+            let link = Link::new(hello, node.id, suspect_after)
+                .with_previous_incarnation(last_incarnation);
             let queue_max = config.limits.peer_queue;
-            let control = peer::ControlThread {
-                arbiter: self.arbiters.control(),
-                busy: self.busy.subscribe(),
-            };
+            let control =
+                peer::ControlThread { arbiter: self.layout.control(), busy: self.busy.subscribe() };
             let peer =
                 Peer::new(node.id, address, control, link, queue_max, env.clock, env.failpoint);
             (node.id, peer.start())
@@ -531,7 +537,7 @@ impl StartupContext {
 
     /// Starts the watchdog, if the node has a thread for it.
     fn start_watchdog(&self, router: Arc<Router>, counts: Arc<LogCounts>) {
-        let ThreadLayout::Dedicated { buckets, log, control, .. } = self.arbiters.clone() else {
+        let ThreadLayout::Dedicated { buckets, log, control, .. } = self.layout.clone() else {
             return;
         };
         let timeout = self.config.replication.election_timeout;
@@ -572,12 +578,12 @@ impl StartupContext {
     fn wire(&self, actors: &Actors, router: &Arc<Router>) {
         let Actors { buckets, disk, peers, locks, coordinator } = actors;
         let log = disk.as_ref().map(|(log, _)| log);
-        let archive = disk.as_ref().map(|(_, archive)| archive);
+        let snapshot_store = disk.as_ref().map(|(_, snapshot_store)| snapshot_store);
         if let Some(log) = log {
-            log.do_send(disk::Wire(buckets.clone(), archive.cloned()));
+            log.do_send(disk::Wire(buckets.clone(), snapshot_store.cloned()));
         }
-        if let Some(archive) = archive {
-            archive.do_send(snapshot_store::Wire(router.clone()));
+        if let Some(snapshot_store) = snapshot_store {
+            snapshot_store.do_send(snapshot_store::Wire(router.clone()));
         }
         let durability: Vec<Durability> =
             self.partitions().map(|id| self.config.class_of(id).durability).collect();

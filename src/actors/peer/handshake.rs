@@ -63,7 +63,7 @@ pub(super) async fn dial_and_handshake(
     match read_first_packet(&mut stream).await.map_err(failed)? {
         (Packet::Hello(hello), rest) => Ok((stream, hello, rest)),
         (Packet::Refused, _) => Err(DialFailure::Refused),
-        _ => Err(failed(invalid_data("it does not introduce itself"))),
+        _ => Err(failed(invalid_data("peer sent no handshake"))),
     }
 }
 
@@ -88,7 +88,7 @@ async fn read_first_packet(stream: &mut Stream) -> io::Result<(Packet, Vec<u8>)>
         }
         if frame::missing(&buffer) > HELLO_BYTES_MAX {
             return Err(invalid_data(
-                "its introduction is too long: do `tls` and `secret` differ?",
+                "handshake is too long: check that `tls` and `secret` match on both nodes",
             ));
         }
         // Decode only one frame. The link's reader handles the packets after the `Hello`.
@@ -133,11 +133,11 @@ pub async fn accept(
         let (stream, from) = match accepted {
             Ok(Some(accepted)) => accepted,
             Ok(None) => {
-                warn("no file descriptor left for a node".into());
+                warn("no file descriptor left for a peer connection".into());
                 continue;
             }
             Err(error) => {
-                warn(format!("cannot accept a node: {error}"));
+                warn(format!("cannot accept a peer connection: {error}"));
                 sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -158,8 +158,7 @@ pub async fn accept(
             let received =
                 timeout(HANDSHAKE_MAX, receive(stream, &from, &router, &config, &credentials))
                     .await;
-            let received = received
-                .unwrap_or_else(|_| Err(invalid_data("it does not introduce itself in time")));
+            let received = received.unwrap_or_else(|_| Err(invalid_data("handshake timed out")));
             received.map_err(|why| format!("refused {from}: {why}"))
         };
         order.push_back((network, handshakes.spawn_local(received)));
@@ -176,13 +175,13 @@ async fn receive(
 ) -> io::Result<()> {
     let mut stream = credentials.accept_node(socket, router.node).await?;
     let (Packet::Hello(hello), rest) = read_first_packet(&mut stream).await? else {
-        return Err(invalid_data("it does not introduce itself"));
+        return Err(invalid_data("peer sent no handshake"));
     };
     let why = match router.peers.get(&hello.node).zip(config.node(hello.node)) {
         None => format!("node {} is not in the cluster file of node {}", hello.node, router.node),
         // The same authority may sign the certificates of clients.
         Some((_, node)) if credentials.peers.is_some() && !stream.is_certified_for(&node.host) => {
-            format!("its certificate is not for {}, the host of node {}", node.host, node.id)
+            format!("peer certificate is not for {}, the host of node {}", node.host, node.id)
         }
         Some((peer, _)) => {
             peer.do_send(HelloReceived { hello, from: from.to_owned(), stream, rest });

@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 /// The reason for disconnecting a node that sends unknown opcodes, because of a version mismatch or
 /// a bug.
-pub(super) const UNKNOWN_OPERATIONS: &str = "it sent operations that do not exist";
+pub(super) const UNKNOWN_OPERATIONS: &str = "peer sent unknown operations";
 
 /// A handshake packet received before the link is up.
 #[derive(Message)]
@@ -57,7 +57,7 @@ impl Peer {
                 if let Some((batch, answer)) = self.pending.remove(&id) {
                     if replies.len() > batch.len() {
                         fail(answer, batch, Failure::Unknown(self.other));
-                        self.close(stream, "it answers what was not asked", ctx);
+                        self.close(stream, "peer sent a response to an unknown request", ctx);
                         return;
                     }
                     answer.send(batch, replies);
@@ -96,10 +96,10 @@ impl Peer {
             // This node learns of its own leadership only from its own replica.
             Packet::Leads(_, node, _) if node == router.node => {}
             Packet::Leads(partition, node, term) => router.record_leader(partition, node, term),
-            Packet::SubscriptionUpdate(announcement) => {
-                let SubscriptionUpdate { arbiter: worker, number, .. } = announcement;
+            Packet::SubscriptionUpdate(update) => {
+                let SubscriptionUpdate { worker, number, .. } = update;
                 let (learnt, peer) =
-                    (router.broadcast_subscriptions(self.other, announcement), ctx.address());
+                    (router.broadcast_subscriptions(self.other, update), ctx.address());
                 actix_rt::spawn(async move {
                     learnt.await;
                     peer.do_send(SendPacket(Packet::SubscriptionAck { worker, number }));
@@ -134,8 +134,8 @@ impl Peer {
                 router.coordinator.do_send(coordinator::Verified(self.other, partitions));
             }
             Packet::Transfer(transfer) => {
-                if let Some(archive) = &router.archive {
-                    archive.do_send(snapshot_store::TransferReceived(self.other, transfer));
+                if let Some(snapshot_store) = &router.snapshot_store {
+                    snapshot_store.do_send(snapshot_store::TransferReceived(self.other, transfer));
                 }
             }
             Packet::Coordinator(message) => {
@@ -149,9 +149,9 @@ impl Peer {
                     }
                     peer.do_send(SendPacket(relayed.into()));
                 }
-                None => self.close(stream, "it wants this node told by itself", ctx),
+                None => self.close(stream, "peer requested a relay to an invalid destination", ctx),
             },
-            Packet::Users(news) => router.users.do_send(users::UsersMessage(self.other, *news)),
+            Packet::Users(gossip) => router.users.do_send(users::UsersMessage(self.other, *gossip)),
             Packet::Ready => {
                 if let Some(incarnation) = self.link.incarnation() {
                     router.coordinator.do_send(coordinator::NodeReady(self.other, incarnation));
@@ -176,8 +176,8 @@ impl Peer {
             Packet::Keepalive => self.on_link_message(stream, LinkMessage::Keepalive, ctx),
             Packet::Pong(number) => self.on_link_message(stream, LinkMessage::Pong(number), ctx),
             Packet::Busy(stamp) => self.on_link_message(stream, LinkMessage::Busy(stamp), ctx),
-            Packet::Hello(_) => self.close(stream, "it introduced itself twice", ctx),
-            Packet::Refused => self.close(stream, "it refuses this node", ctx),
+            Packet::Hello(_) => self.close(stream, "peer sent a second handshake", ctx),
+            Packet::Refused => self.close(stream, "peer rejected this node", ctx),
         }
     }
 
@@ -200,7 +200,7 @@ impl Peer {
     fn on_link_message(&mut self, stream: StreamId, message: LinkMessage, ctx: &mut Context<Self>) {
         let now = self.now_ms();
         if !self.link.on_message(stream, message, now, &mut self.effects) {
-            self.close(stream, "it says what has no place there", ctx);
+            self.close(stream, "peer sent a packet that is invalid on this stream", ctx);
         }
         self.apply_effects(ctx);
     }
@@ -227,14 +227,14 @@ impl Peer {
         messages: Vec<(PartitionId, serde_bytes::ByteBuf)>,
         router: &Arc<Router>,
     ) {
-        let mut shares: SmallVec<[Vec<(PartitionId, Bytes)>; 4]> =
+        let mut parts: SmallVec<[Vec<(PartitionId, Bytes)>; 4]> =
             router.buckets.iter().map(|_| Vec::new()).collect();
         for (partition, message) in messages {
             if let Some(bucket) = router.placed.get(partition.index()).copied().flatten() {
-                shares[bucket].push((partition, message.into_vec().into()));
+                parts[bucket].push((partition, message.into_vec().into()));
             }
         }
-        for (bucket, messages) in router.buckets.iter().zip(shares) {
+        for (bucket, messages) in router.buckets.iter().zip(parts) {
             if !messages.is_empty() {
                 bucket.do_send(bucket::Raft { from: self.other, messages });
             }

@@ -173,7 +173,7 @@ impl Handler<RequestCompleted> for Peer {
         // The batch was executed even if its replies are too large to send. Close the link, so that
         // the other node does not treat it as rejected.
         if self.link.has(stream) && !self.queue(&Packet::Executed { id, replies }, ctx) {
-            self.close(stream, "its replies are too long to be told", ctx);
+            self.close(stream, "replies exceed the maximum packet size", ctx);
         }
     }
 }
@@ -197,11 +197,11 @@ async fn split(batch: Batch, answer: ReplyTo, lease: ServingLease, router: Arc<R
     let place =
         |op: &Op<'_>| router.placed.get(op.head.partition.index()).copied().flatten().unwrap_or(0);
     let mut waiting = Vec::new();
-    for (bucket, share) in round::split(&batch, place) {
+    for (bucket, part) in round::split(&batch, place) {
         let (sender, outcome) = oneshot::channel();
         let answer = ReplyTo::Split(sender, lease.clone());
         router.buckets[bucket].do_send(Execute {
-            batch: share,
+            batch: part,
             replies: Replies::default(),
             answer,
         });

@@ -24,10 +24,10 @@ use tokio::task::JoinHandle;
 
 /// The reason recorded when the other side closes the connection cleanly. That happens whenever its
 /// process exits, unless it leaves input unread.
-pub(super) const CLOSED_BY_PEER: &str = "it closed the stream";
+pub(super) const CLOSED_BY_PEER: &str = "peer closed the connection";
 
 /// The capacity, in bytes, that an empty buffer retains.
-const BUFFER_BYTES_KEPT: usize = 1 << 20;
+const BUFFER_BYTES_RETAINED: usize = 1 << 20;
 
 /// The maximum number of chunks written per turn of the event loop.
 const PIECES_AT_ONCE: usize = 16;
@@ -184,7 +184,7 @@ impl Stream {
         }
         self.out.clear();
         self.written = 0;
-        self.out.shrink_to(BUFFER_BYTES_KEPT);
+        self.out.shrink_to(BUFFER_BYTES_RETAINED);
         Ok(true)
     }
 }
@@ -216,7 +216,7 @@ pub(super) async fn read(
             break error.to_string();
         }
         if buffer.is_empty() {
-            buffer.shrink_to(BUFFER_BYTES_KEPT);
+            buffer.shrink_to(BUFFER_BYTES_RETAINED);
         }
         buffer.reserve(frame::missing(&buffer).clamp(16 << 10, 1 << 20));
         match reader.read_buf(&mut buffer).await {
@@ -248,7 +248,7 @@ async fn shake_hands(
                 }
                 continue;
             }
-            Ok(Some((Packet::Hello(_), _))) => return Err("it introduced itself twice".into()),
+            Ok(Some((Packet::Hello(_), _))) => return Err("peer sent a second handshake".into()),
             Ok(Some(_)) => return opened.await.map_err(replaced),
             Ok(None) if !is_small => return opened.await.map_err(replaced),
             Ok(None) => {}
@@ -257,7 +257,7 @@ async fn shake_hands(
         buffer.reserve(4 << 10);
         tokio::select! {
             biased;
-            told = &mut opened => return told.map_err(replaced),
+            result = &mut opened => return result.map_err(replaced),
             read = reader.read_buf(buffer) => match read {
                 Ok(0) => return Err(CLOSED_BY_PEER.into()),
                 Ok(_) => {}

@@ -156,12 +156,14 @@ impl Session {
         let rules = self.state.guard.restrictions();
         if self.entry.login.user().is_none_or(|user| *user.restrictions() != rules) {
             return Err(
-                "TRYAGAIN the rights of this user have just changed: was not executed".into()
+                "TRYAGAIN this user's permissions have just changed: was not executed".into()
             );
         }
         let (client, outcome) = oneshot::channel();
         self.local.router.users.do_send(order(client));
-        outcome.await.map_err(|_| "UNKNOWN the node is stopping with the change under way")?
+        outcome
+            .await
+            .map_err(|_| "UNKNOWN the node stopped during the change: it may have been applied")?
     }
 
     /// Handles the part of a node-wide query that involves users: `CLIENT KILL USER` and

@@ -145,7 +145,7 @@ impl Session {
                 wait.join_queues(call, &self.local);
             }
             match poll_fn(|context| self.poll_event(&mut wait, context)).await? {
-                Event::Gone => return Err(io::Error::other("the client has left")),
+                Event::Gone => return Err(io::Error::other("the client disconnected")),
                 Event::TimedOut if call.is_expired() => {
                     call.skip_queues();
                     wait.late = None;
@@ -164,8 +164,8 @@ impl Session {
                     call.stall();
                     wait.pause = Some(Box::pin(sleep(RETRY_DELAY)));
                 }
-                Event::Woken(news) => {
-                    for one in news {
+                Event::Woken(wakeups) => {
+                    for one in wakeups {
                         match one {
                             WakeReason::Turn(waiter) => call.wake(&waiter),
                             WakeReason::LeaderChanged => wait.leaders_changed = true,
@@ -276,8 +276,8 @@ impl Session {
         if self.entry.signal.poll(context) || self.poll_input(context)? {
             return Poll::Ready(Ok(Event::Gone));
         }
-        if let Poll::Ready(news) = self.entry.waker.poll(context) {
-            return Poll::Ready(Ok(Event::Woken(news)));
+        if let Poll::Ready(wakeups) = self.entry.waker.poll(context) {
+            return Poll::Ready(Ok(Event::Woken(wakeups)));
         }
         if let Poll::Ready(Some(answer)) = wait.joins.poll_next_unpin(context) {
             wait.stall.take_if(|_| wait.joins.is_empty());

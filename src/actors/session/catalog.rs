@@ -48,8 +48,8 @@ async fn query_catalog(
         (local.setup.catalog, b"CLUSTERDOWN the node is stopping".to_vec());
     for _ in 0..TRIES_MAX {
         let ticket = local.scripts.cache.borrow_mut().begin_request((local.setup.clock)());
-        let asked = send(local, partition, query.batch(partition));
-        let Ok(replies) = await_replies(local.clone(), asked).await else { break };
+        let pending = send(local, partition, query.batch(partition));
+        let Ok(replies) = await_replies(local.clone(), pending).await else { break };
         let OpResult::Answered(reply) = replies.result(0) else { continue };
         if let Some(answer) = CatalogReply::read(reply) {
             local.scripts.cache.borrow_mut().on_response(ticket, &answer);
@@ -207,7 +207,7 @@ async fn execute(
             answer
                 .content
                 .as_ref()
-                .ok_or("ERR too many scripts are loaded: SCRIPT FLUSH makes room")?;
+                .ok_or("ERR too many scripts are loaded: remove them with SCRIPT FLUSH")?;
             reply.bulk(&program.sha.hex());
             local.scripts.cache.borrow_mut().insert_script(program, Some(&answer));
         }
@@ -272,7 +272,7 @@ async fn swap(
             return Ok(());
         }
     }
-    Err("TRYAGAIN other clients keep changing the libraries".into())
+    Err("TRYAGAIN the function libraries are being changed concurrently".into())
 }
 
 /// Stops the scripts that run for long on any node, or the functions. False if there are none.
@@ -285,7 +285,7 @@ async fn kill(local: &WorkerState, function: bool) -> bool {
 
 async fn kill_everywhere(local: &WorkerState, function: bool, only_busy: bool) -> bool {
     let flags = [u8::from(function), u8::from(only_busy)];
-    let asked = local.router.peers.values().map(|peer| {
+    let pending = local.router.peers.values().map(|peer| {
         let mut batch = Batch::new();
         batch.push(OpHead::without_keys(KILL, local.setup.catalog), flags.chunks(1));
         let (answer, outcome) = oneshot::channel();
@@ -297,7 +297,7 @@ async fn kill_everywhere(local: &WorkerState, function: bool, only_busy: bool) -
         timeout(REQUEST_TIMEOUT, outcome)
     });
     let here = local.kill_scripts(function, only_busy);
-    let response = join_all(asked).await;
+    let response = join_all(pending).await;
     here || response
         .iter()
         .any(|response| matches!(response, Ok(Ok(Ok((_, replies)))) if replies.bytes == [1]))

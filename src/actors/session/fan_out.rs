@@ -38,7 +38,7 @@ impl Session {
         let mut owners = Vec::new();
         for (owner, (partition, batch)) in batches.iter().enumerate() {
             let destination = self.local.router.route(*partition) as u16;
-            self.gathered.flight.ops(destination, batch);
+            self.gathered.in_flight.ops(destination, batch);
             owners.extend(std::iter::repeat_n(owner, batch.len()));
         }
         let mut replies: Vec<Replies> = batches.iter().map(|_| Replies::default()).collect();
@@ -57,7 +57,7 @@ impl Session {
     ) -> io::Result<()> {
         // Bypass the cached routes, because the leader may have changed.
         let destination = self.local.router.route(head.partition) as u16;
-        self.gathered.flight.op(destination, head, args);
+        self.gathered.in_flight.op(destination, head, args);
         self.execute_gathered(Sink::Callback(&mut |_, reply| out.extend_from_slice(reply))).await
     }
 
@@ -99,7 +99,7 @@ impl Session {
         let mut batch = Batch::new();
         while let Some(partition) = walk.step(&mut batch) {
             let destination = self.local.router.route(partition) as u16;
-            self.gathered.flight.ops(destination, &batch);
+            self.gathered.in_flight.ops(destination, &batch);
             batch.clear();
             self.execute_gathered(Sink::Callback(&mut |_, reply| walk.on_reply(reply))).await?;
             // Tasks that keep waking each other run dozens of times before the runtime polls the

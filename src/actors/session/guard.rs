@@ -38,7 +38,7 @@ const UNAUTHENTICATED_PIPELINE: usize = 16;
 
 pub(super) const NO_LOGIN: &str = "NOAUTH Authentication required.";
 pub(super) const UNCONFIRMED: &str =
-    "CLUSTERDOWN this node reaches no majority to confirm its users: was not executed";
+    "CLUSTERDOWN this node cannot reach a majority to confirm its users: was not executed";
 
 /// A Session's cached view of its client's permissions.
 #[derive(Default)]
@@ -113,8 +113,8 @@ pub(super) async fn receive(
             true => Box::pin(tls.accept(socket)).await,
             false if encryption == Encryption::Optional => Ok(Stream::Plain(socket)),
             false => {
-                reject(socket, b"-ERR this port speaks TLS only\r\n");
-                Err(io::Error::other("it does not speak TLS"))
+                reject(socket, b"-ERR this port requires TLS\r\n");
+                Err(io::Error::other("client did not use TLS"))
             }
         }
     };
@@ -248,8 +248,9 @@ pub(super) fn check(
 /// command, it would run once the node reconnects.
 pub(super) fn needs_majority(spec: &Spec, table: TableIndex, local: &WorkerState) -> bool {
     let is_replicated = |table| {
-        let atlas = &local.setup.slot_map;
-        !atlas.is_eventual(table) && local.router.is_replicated(atlas.partition_of_key(table, b""))
+        let slot_map = &local.setup.slot_map;
+        !slot_map.is_eventual(table)
+            && local.router.is_replicated(slot_map.partition_of_key(table, b""))
     };
     let reaches_other_tables = match spec.run {
         Run::Data(_) => {

@@ -25,8 +25,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 const STOPPING: &str = "CLUSTERDOWN the node is stopping";
-const UNKNOWN: &str =
-    "UNKNOWN the node is stopping with the write under way: it may have been applied";
+const UNKNOWN: &str = "UNKNOWN the node stopped during the write: it may have been applied";
 
 /// Authenticates an HTTP request, and replies with the caller's identity or an error.
 pub async fn admit(admit: Admit, local: Rc<WorkerState>) {
@@ -86,13 +85,15 @@ async fn identify(
             {
                 return Ok(None);
             }
-            local.refuse_login(format!("a wrong token over HTTP from {}", client.address));
+            local.refuse_login(format!("invalid HTTP token from {}", client.address));
             None
         }
         ClientCredentials::None => None,
     };
-    let user =
-        user.ok_or("NOAUTH show the token, a user's password, or a certificate that names a user")?;
+    let user = user.ok_or(
+        "NOAUTH authentication required: send the token, a user's password, or a \
+         user's client certificate",
+    )?;
     client.user = Some(user.name().clone());
     if !is_for_keys {
         check(ArgvBuf::from_iter(["info"]).argv(), &client, local)?;
@@ -145,7 +146,7 @@ async fn execute(command: Command, local: Rc<WorkerState>) {
         };
         match allowed.and_then(|()| begin(spec, args.argv(), &client, &local)) {
             Ok((partition, batch)) => {
-                let said = slowlog_args(args.argv());
+                let logged_args = slowlog_args(args.argv());
                 // The arguments may be large, and the batch has its own copy.
                 drop(args);
                 let begun = Instant::now();
@@ -156,7 +157,7 @@ async fn execute(command: Command, local: Rc<WorkerState>) {
                 }
                 let took = begun.elapsed();
                 local.record_time(spec, took);
-                local.record_latency(took, Some(spec), &client, || said);
+                local.record_latency(took, Some(spec), &client, || logged_args);
             }
             Err(why) => Reply::new(&mut out, false).error(&why),
         }
@@ -209,7 +210,7 @@ fn begin(
     let head = match plan::plan(spec, argv, &place(client, local)) {
         Plan::One(head) => head,
         Plan::Rejected(why) => return Err(why),
-        _ => return Err("ERR over HTTP a command is about one key".to_owned()),
+        _ => return Err("ERR only single-key commands are supported over HTTP".to_owned()),
     };
     let mut counters = local.counters.borrow_mut();
     match spec.flags & WRITE != 0 {

@@ -25,12 +25,12 @@ use tokio::time::{Instant, timeout};
 
 /// Returns the request size limits under the current settings.
 pub(super) fn limits(local: &WorkerState) -> Limits {
-    let (limits, facts) = (&local.setup.limits, local.stats());
+    let (limits, stats) = (&local.setup.limits, local.stats());
     Limits {
-        arg_bytes: facts.settings.size("proto-max-bulk-len"),
+        arg_bytes: stats.settings.size("proto-max-bulk-len"),
         argv: limits.arguments,
         line_bytes: limits.inline,
-        request_bytes: facts.settings.size("client-query-buffer-limit"),
+        request_bytes: stats.settings.size("client-query-buffer-limit"),
     }
 }
 
@@ -52,7 +52,7 @@ pub(super) fn grows_when_full(
 /// Returns an error text if a multi-partition command exceeds `limits.transaction`.
 pub(super) fn check_transaction_size(argv: Argv<'_>, local: &WorkerState) -> Option<String> {
     let (bytes, max) = (argv.bytes(), local.setup.limits.transaction);
-    let text = || format!("ERR the transaction has {bytes} bytes, where {max} are allowed");
+    let text = || format!("ERR the transaction has {bytes} bytes, over the limit of {max}");
     (bytes > max).then(text)
 }
 
@@ -94,7 +94,7 @@ impl Session {
             let mut argv = SlowArgs::new(argv.into_iter());
             if batch.len() > 1 {
                 let more = batch.len() - 1;
-                argv.push(format!("... (and {more} more commands with it)").as_bytes());
+                argv.push(format!("... (and {more} more commands in the batch)").as_bytes());
             }
             argv
         });
@@ -225,11 +225,11 @@ impl Session {
             Some(metrics) => metrics.send(Refresh).await.map_err(stopping)?,
             None => None,
         };
-        let facts = match fresh {
-            Some(facts) => self.local.with_settings(&facts),
+        let stats = match fresh {
+            Some(stats) => self.local.with_settings(&stats),
             None => self.local.stats().as_ref().clone(),
         };
-        show(&facts, argv.argv(), &mut Reply::new(out, self.state.client.resp3));
+        show(&stats, argv.argv(), &mut Reply::new(out, self.state.client.resp3));
         Ok(())
     }
 
@@ -339,9 +339,9 @@ impl Session {
                 return Poll::Ready(Ok(()));
             }
             // End of stream does not count as input, because no more requests will follow.
-            let asked =
+            let response =
                 or_has_input && matches!(self.stream.poll_input(context), Poll::Ready(Ok(true)));
-            match asked {
+            match response {
                 true => Poll::Ready(Ok(())),
                 false => Poll::Pending,
             }
@@ -358,5 +358,5 @@ fn stopping<E>(_: E) -> io::Error {
 }
 
 pub(super) fn killed() -> io::Error {
-    io::Error::other("it was closed by command, or for its silence")
+    io::Error::other("connection was killed or timed out")
 }

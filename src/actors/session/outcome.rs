@@ -56,14 +56,13 @@ pub(super) fn unknown(lost: Option<(NodeId, Access)>, out: &mut Vec<u8>) {
     let mut reply = Reply::new(out, false);
     match lost {
         Some((node, Access::Read)) => {
-            reply.error(&format!("TRYAGAIN node {node} was lost before it answered"));
+            reply.error(&format!("TRYAGAIN node {node} was lost before it replied"));
         }
         Some((node, Access::Write)) => reply.error(&format!(
-            "UNKNOWN node {node} was lost with the write under way: it may have been applied"
+            "UNKNOWN node {node} was lost during the write: it may have been applied"
         )),
         None => reply.error(
-            "UNKNOWN a node was lost with the transaction under way: it was applied whole or not \
-             at all",
+            "UNKNOWN a node was lost during the transaction: it was applied in full or not at all",
         ),
     }
 }

@@ -85,15 +85,15 @@ pub(super) fn can_pipeline_exec(work: &TxnRequest, script: &ExecReplyPlan) -> bo
         |batch: &Batch| batch.heads().all(|head| Redis::scope(head.code) == Scope::Keys);
     !work.parts.is_empty()
         && !script.steps.iter().any(|step| matches!(step, Step::Deferred(..)))
-        && work.parts.iter().all(|(_, share)| share.watched.is_empty() && keys_only(&share.batch))
+        && work.parts.iter().all(|(_, part)| part.watched.is_empty() && keys_only(&part.batch))
         && keys_only(&work.coordinator_ops)
 }
 
 /// Appends the hashes of a transaction's keys to `keys`.
 fn work_keys(work: &TxnRequest, hasher: KeyHasher, keys: &mut Vec<u64>) {
-    for (_, share) in &work.parts {
-        share.batch.iter().for_each(|op| op_keys::<Redis>(&op, hasher, keys));
-        for claim in &share.locks {
+    for (_, part) in &work.parts {
+        part.batch.iter().for_each(|op| op_keys::<Redis>(&op, hasher, keys));
+        for claim in &part.locks {
             if let LockKey::Key(table, key) = &claim.key {
                 keys.push(pipeline_key(hasher, *table, key));
             }
@@ -127,7 +127,7 @@ type Redirected = Pin<Box<dyn Future<Output = io::Result<(Batch, Replies)>>>>;
 /// A transaction in progress.
 pub(super) struct RunningTxn {
     number: u32,
-    spread: TxnReplyInfo,
+    txn: TxnReplyInfo,
     at: Instant,
     ended: oneshot::Receiver<TxnResult>,
 }
@@ -144,10 +144,10 @@ impl Gathered {
     /// Ends gathering and computes the dependencies between the requests.
     #[inline]
     fn seal(&mut self, hasher: KeyHasher) {
-        let Gathered { flight, transactions, .. } = self;
-        flight.seal::<Redis>(hasher, |number, keys| {
-            if let Some(spread) = &transactions[number] {
-                work_keys(&spread.work, hasher, keys);
+        let Gathered { in_flight, transactions, .. } = self;
+        in_flight.seal::<Redis>(hasher, |number, keys| {
+            if let Some(txn) = &transactions[number] {
+                work_keys(&txn.work, hasher, keys);
             }
         });
     }
@@ -156,18 +156,18 @@ impl Gathered {
 impl Session {
     /// Executes the gathered requests and passes their replies to `sink`.
     pub(super) async fn execute_gathered(&mut self, mut sink: Sink<'_>) -> io::Result<()> {
-        if self.gathered.flight.is_empty() {
+        if self.gathered.in_flight.is_empty() {
             return Ok(());
         }
         self.gathered.seal(self.local.setup.hasher);
         loop {
             match &mut sink {
-                Sink::Client => self.gathered.flight.collect_into(&mut self.out),
+                Sink::Client => self.gathered.in_flight.collect_into(&mut self.out),
                 Sink::Callback(keep) => {
-                    self.gathered.flight.collect(|place, reply, _| keep(place, reply));
+                    self.gathered.in_flight.collect(|place, reply, _| keep(place, reply));
                 }
             }
-            if self.gathered.flight.is_done() {
+            if self.gathered.in_flight.is_done() {
                 break;
             }
             // Collecting replies may have unblocked further requests.
@@ -208,12 +208,14 @@ impl Session {
     /// Starts the transactions and sends the batches that are ready.
     #[inline]
     fn start(&mut self) {
-        let begun = self.gathered.flight.start();
+        let begun = self.gathered.in_flight.start();
         if !begun.is_empty() {
             self.begin(begun);
         }
         for destination in 0..self.in_flight.len() {
-            let Some((batch, replies)) = self.gathered.flight.send(destination) else { continue };
+            let Some((batch, replies)) = self.gathered.in_flight.send(destination) else {
+                continue;
+            };
             if self.local.is_own(destination) {
                 let slot = self.entry.slot.clone();
                 if self.local.submissions.submit(Submitted { batch, replies, slot }) {
@@ -232,12 +234,12 @@ impl Session {
         let at = Instant::now();
         let mut starts = Vec::with_capacity(numbers.len());
         for number in numbers {
-            let Some(spread) = self.gathered.transactions[number as usize].take() else { continue };
-            let PendingTxn { work, finish, spec, slowlog_args, resp3 } = spread;
-            let spread = TxnReplyInfo { finish, spec, slowlog_args, resp3 };
+            let Some(txn) = self.gathered.transactions[number as usize].take() else { continue };
+            let PendingTxn { work, finish, spec, slowlog_args, resp3 } = txn;
+            let txn = TxnReplyInfo { finish, spec, slowlog_args, resp3 };
             let (sender, ended) = oneshot::channel();
             starts.push(Start { work, fails_fast: false, ended: sender });
-            self.transactions.push(RunningTxn { number, spread, at, ended });
+            self.transactions.push(RunningTxn { number, txn, at, ended });
         }
         self.local.counters.borrow_mut().transactions += starts.len() as u64;
         self.local.router.coordinator.do_send(Begin(starts));
@@ -247,7 +249,7 @@ impl Session {
     /// operations.
     #[inline]
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
-        if let Some(destination) = self.gathered.flight.awaited() {
+        if let Some(destination) = self.gathered.in_flight.awaited() {
             return self.poll_destination(destination, context);
         }
         self.poll_all(context)
@@ -288,7 +290,7 @@ impl Session {
         context: &mut Context<'_>,
     ) -> Poll<io::Result<bool>> {
         if matches!(self.in_flight[destination], BatchState::Here) {
-            if !self.gathered.flight.is_in_flight(destination) {
+            if !self.gathered.in_flight.is_in_flight(destination) {
                 return Poll::Pending;
             }
             let Poll::Ready(served) = self.entry.slot.poll(context) else { return Poll::Pending };
@@ -345,21 +347,18 @@ impl Session {
         took: Duration,
     ) -> bool {
         self.note_batch(&batch, &replies, took);
-        self.gathered.flight.complete_batch(destination, batch, replies)
+        self.gathered.in_flight.complete_batch(destination, batch, replies)
     }
 
     fn end(&mut self, begun: RunningTxn, ended: TxnResult) {
         let RunningTxn {
-            number,
-            spread: TxnReplyInfo { finish, spec, slowlog_args, resp3 },
-            at,
-            ..
+            number, txn: TxnReplyInfo { finish, spec, slowlog_args, resp3 }, at, ..
         } = begun;
         let mut reply = Vec::with_capacity(SHORT_REPLY_BYTES);
         finish.reply(ended, &mut Reply::new(&mut reply, resp3));
         self.local.note_reply(Some(spec), &reply);
         self.record_duration(spec, slowlog_args, at);
-        self.gathered.flight.end(number, reply);
+        self.gathered.in_flight.end(number, reply);
     }
 
     pub(super) async fn write_collected(&mut self) -> io::Result<()> {
@@ -372,7 +371,7 @@ impl Session {
 
     /// Clears the gathered requests, and frees buffers that have grown large.
     pub(super) fn recycle(&mut self) {
-        self.gathered.flight.clear();
+        self.gathered.in_flight.clear();
         self.gathered.transactions.clear();
         if self.out.capacity() > KEEP_BYTES_MAX {
             self.out = Vec::new();

@@ -34,7 +34,7 @@ pub(super) fn publish(
 ) {
     let (channel, payload) = (argv.get(1), argv.get(2));
     if channel.len() > CHANNEL_BYTES_MAX {
-        let text = format!("ERR a channel's name has {CHANNEL_BYTES_MAX} bytes at most");
+        let text = format!("ERR channel name is longer than {CHANNEL_BYTES_MAX} bytes");
         return reply.error(&text);
     }
     reply.int(local.publish(kind, channel, payload).cast_signed());
@@ -99,9 +99,9 @@ impl Session {
                 self.catch_up().await?;
                 publish(kind, argv, &self.state, &self.local, &mut reply);
             }
-            PubSubCall::Query(tell) => {
+            PubSubCall::Query(query) => {
                 self.local.with_subscriptions(|all| {
-                    pubsub::write_query_reply(tell, all, argv, &mut reply)
+                    pubsub::write_query_reply(query, all, argv, &mut reply)
                 });
             }
             PubSubCall::Subscribe(kind) => {
@@ -257,10 +257,10 @@ impl Session {
 
     /// Waits until a subscription update has been acknowledged, and returns false on a timeout.
     /// Giving up is safe, because a stalled thread fetches missed updates before it publishes.
-    pub(super) async fn await_ack(&self, announcement: u64) -> io::Result<bool> {
+    pub(super) async fn await_ack(&self, update: u64) -> io::Result<bool> {
         let local = self.local.clone();
-        let heard = self.wait(|context| local.poll_acknowledged(announcement, context));
-        timeout(ACK_TIMEOUT, heard).await.map_or(Ok(false), |heard| heard.map(|()| true))
+        let acked = self.wait(|context| local.poll_acknowledged(update, context));
+        timeout(ACK_TIMEOUT, acked).await.map_or(Ok(false), |acked| acked.map(|()| true))
     }
 
     /// Waits for `ready`, or returns an error if the Session is killed.

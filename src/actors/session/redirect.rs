@@ -50,12 +50,12 @@ pub(super) async fn retry_on_leader(
         sleep(pause).await;
         pause = RETRY_DELAY;
         let mut pending = Vec::new();
-        for (destination, (indices, share)) in
+        for (destination, (indices, part)) in
             redirect.take_by_destination(&batch, |partition| local.router.route(partition))
         {
             let (answer, outcome) = oneshot::channel();
             let answer = ReplyTo::Session(answer);
-            let execute = Execute { batch: share, replies: Replies::default(), answer };
+            let execute = Execute { batch: part, replies: Replies::default(), answer };
             local.router.execute(destination, execute);
             pending.push((indices, outcome));
         }

@@ -119,22 +119,22 @@ pub(super) async fn run(
     let mut mode = JobMode { is_atomic: watched.is_some(), waits_together, may_guess: true };
     loop {
         let has_predictions = predictions.borrow().expects_more(&calls);
-        let mut shares = predictions.borrow().initial_locks(&calls, &place);
-        Job::watch(&calls, watched.clone().unwrap_or_default(), &mut shares);
+        let mut parts = predictions.borrow().initial_locks(&calls, &place);
+        Job::watch(&calls, watched.clone().unwrap_or_default(), &mut parts);
         let job = Job::new(calls.clone(), mode, &local.scripts.evaluator.borrow());
-        let (tell, events) = mpsc::unbounded_channel();
+        let (sender, events) = mpsc::unbounded_channel();
         let mut driver = BatchDriver {
             local,
             job,
-            event_sender: Some(tell),
+            event_sender: Some(sender),
             events,
             attempt: None,
             spent: (0, Duration::ZERO),
             spent_by_all: Duration::ZERO,
         };
-        let Err(ended) = driver.drive(shares).await else {
+        let Err(ended) = driver.drive(parts).await else {
             let (results, learned) = driver.job.finish();
-            learned.into_iter().for_each(|habit| predictions.borrow_mut().learn(habit));
+            learned.into_iter().for_each(|prediction| predictions.borrow_mut().learn(prediction));
             return Ok(results);
         };
         // The transaction may have failed because of a predicted key that no call needs.
@@ -170,7 +170,7 @@ impl BatchDriver<'_> {
             if is_unfinished && self.job.may_split() && self.spent_by_all >= BATCH_TIME_MAX {
                 needs = JobStep::Abort(Refusal::Busy);
             }
-            let news = match needs {
+            let txn_event = match needs {
                 JobStep::Commit(_) if self.attempt.is_none() => return Ok(()),
                 JobStep::Abort(refusal) if self.attempt.is_none() => {
                     return Err(TxnResult::Refused(refusal));
@@ -181,7 +181,7 @@ impl BatchDriver<'_> {
                 }
                 JobStep::Abort(refusal) => self.request_step(NextStep::Abort(refusal)).await,
                 JobStep::Refresh => self.request_step(NextStep::Refresh).await,
-                JobStep::Keys(shares) => self.lock(shares).await,
+                JobStep::Keys(parts) => self.lock(parts).await,
                 JobStep::Yield => {
                     tokio::task::yield_now().await;
                     needs = self.run_here();
@@ -192,10 +192,10 @@ impl BatchDriver<'_> {
                         needs = next;
                         continue;
                     }
-                    Err(news) => news,
+                    Err(txn_event) => txn_event,
                 },
             };
-            match news {
+            match txn_event {
                 Some(TxnEvent::Locked(attempt, shown)) => {
                     self.attempt = Some(attempt);
                     self.job.on_locked(attempt, shown);
@@ -208,13 +208,13 @@ impl BatchDriver<'_> {
         }
     }
 
-    async fn lock(&mut self, shares: BTreeMap<PartitionId, TxnPart>) -> Option<TxnEvent> {
+    async fn lock(&mut self, parts: BTreeMap<PartitionId, TxnPart>) -> Option<TxnEvent> {
         let Some(events) = self.event_sender.take() else {
-            return self.request_step(NextStep::Extend(shares)).await;
+            return self.request_step(NextStep::Extend(parts)).await;
         };
         self.local.counters.borrow_mut().transactions += 1;
-        let (shares, fails_fast) = (shares.into_iter().collect(), self.job.fails_fast());
-        self.local.router.coordinator.do_send(BeginInteractive { shares, fails_fast, events });
+        let (parts, fails_fast) = (parts.into_iter().collect(), self.job.fails_fast());
+        self.local.router.coordinator.do_send(BeginInteractive { parts, fails_fast, events });
         self.events.recv().await
     }
 
@@ -267,20 +267,20 @@ impl BatchDriver<'_> {
     /// abandoned.
     async fn fetch(
         &mut self,
-        shares: BTreeMap<PartitionId, TxnPart>,
-        tell: SyncSender<Vec<LockedRead>>,
+        parts: BTreeMap<PartitionId, TxnPart>,
+        sender: SyncSender<Vec<LockedRead>>,
     ) -> Result<(), Option<TxnEvent>> {
-        match timeout(FETCH_MAX, self.request_step(NextStep::Extend(shares))).await {
+        match timeout(FETCH_MAX, self.request_step(NextStep::Extend(parts))).await {
             Ok(Some(TxnEvent::Locked(attempt, shown))) if Some(attempt) == self.attempt => {
                 // Update this copy of the job too. The Runner's copy is lost if the run is
                 // abandoned.
                 self.job.on_locked(attempt, shown.clone());
-                let _ = tell.send(shown);
+                let _ = sender.send(shown);
                 Ok(())
             }
-            Ok(news) => Err(news),
+            Ok(txn_event) => Err(txn_event),
             Err(_) => {
-                drop(tell);
+                drop(sender);
                 Err(self.events.recv().await)
             }
         }
@@ -291,7 +291,7 @@ impl BatchDriver<'_> {
     /// # Errors
     /// A transaction event that arrived before the run finished. The run is then abandoned.
     async fn run_on_runner(&mut self) -> Result<JobStep, Option<TxnEvent>> {
-        let (local, asked) = (self.local, Instant::now());
+        let (local, requested_at) = (self.local, Instant::now());
         let script_time = local.setup.limits.script_time;
         // Every script that runs now ends within `script_time`.
         let wait_max = if self.job.may_split() { SPLIT_AFTER } else { script_time + QUEUE_GRACE };
@@ -301,12 +301,12 @@ impl BatchDriver<'_> {
             runner = timeout(wait_max, local.setup.runners.reserve(self.spent.1)) => runner,
         };
         let Ok(Some(runner)) = runner else { return Ok(JobStep::Abort(Refusal::Busy)) };
-        let (events, mut told) = mpsc::unbounded_channel();
+        let (events, mut receiver) = mpsc::unbounded_channel();
         let left = script_time.saturating_sub(self.spent.1);
         let thresholds = local.stats().settings.collections();
         runner.run(RunLong { job: Box::new(self.job.clone()), left, thresholds, events });
         let (since, mut is_busy) = (Instant::now(), false);
-        let mut looks = interval(CHECK_INTERVAL);
+        let mut checks = interval(CHECK_INTERVAL);
         loop {
             tokio::select! {
                 biased;
@@ -314,25 +314,25 @@ impl BatchDriver<'_> {
                     self.spend(since, JobStep::Yield);
                     return Err(events);
                 }
-                _ = looks.tick(), if !is_busy => {
+                _ = checks.tick(), if !is_busy => {
                     let threshold = local.busy_threshold();
-                    is_busy = since.elapsed() >= threshold && told.is_empty();
-                    if self.job.may_split() && (is_busy || asked.elapsed() >= SPLIT_AFTER) {
+                    is_busy = since.elapsed() >= threshold && receiver.is_empty();
+                    if self.job.may_split() && (is_busy || requested_at.elapsed() >= SPLIT_AFTER) {
                         return Ok(JobStep::Abort(Refusal::Busy));
                     } else if is_busy {
                         let ms = threshold.as_millis();
-                        log::warn!(target: "script", "a script has run for {ms} ms, its keys answer BUSY");
+                        log::warn!(target: "script", "a script has run for {ms} ms: commands on its keys now return BUSY");
                         self.send_step(NextStep::Busy);
                     }
                 }
-                said = told.recv() => match said {
-                    Some(RunnerEvent::NodeCommand(spec, words, resp3, tell)) => {
+                received = receiver.recv() => match received {
+                    Some(RunnerEvent::NodeCommand(spec, words, resp3, sender)) => {
                         let mut reply = Vec::new();
                         local.answer_script(spec, words.argv(), &mut Reply::new(&mut reply, resp3));
-                        let _ = tell.send(reply);
+                        let _ = sender.send(reply);
                     }
-                    Some(RunnerEvent::NeedsKeys(shares, tell)) => {
-                        self.fetch(shares, tell).await.inspect_err(|_| drop(self.spend(since, JobStep::Yield)))?;
+                    Some(RunnerEvent::NeedsKeys(parts, sender)) => {
+                        self.fetch(parts, sender).await.inspect_err(|_| drop(self.spend(since, JobStep::Yield)))?;
                     }
                     Some(RunnerEvent::Ended(job, needs)) => {
                         self.job = *job;

@@ -168,11 +168,11 @@ impl Session {
             PartitionRoute { unlogged_in, is_replicated_here: is_logged && bucket.is_some() }
         };
         while calls.answered - first < count {
-            let (next, atlas) = (calls.answered - first, &local.setup.slot_map);
+            let (next, slot_map) = (calls.answered - first, &local.setup.slot_map);
             let group = next_group(
                 (&calls.list, next),
                 &local.scripts.predicted_keys.borrow(),
-                atlas,
+                slot_map,
                 about,
             );
             let locked = match group {

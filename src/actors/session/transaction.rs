@@ -153,9 +153,9 @@ impl Session {
         match read_versions(&response).filter(|versions| versions.len() == keys().count()) {
             Some(versions) => {
                 let table = self.state.client.table;
-                let atlas = &self.local.setup.slot_map;
+                let slot_map = &self.local.setup.slot_map;
                 for (key, version) in keys().zip(versions) {
-                    let partition = atlas.partition_of_key(table, key);
+                    let partition = slot_map.partition_of_key(table, key);
                     self.state.watching.watch(table, key, partition, version);
                 }
                 Reply::new(&mut self.out, false).ok();

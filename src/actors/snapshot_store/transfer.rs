@@ -155,7 +155,7 @@ impl SnapshotStore {
         let (snapshot, reader) = match opened {
             Ok(Some(opened)) => opened,
             outcome => {
-                log_error("a snapshot cannot be sent", outcome);
+                log_error("cannot send a snapshot", outcome);
                 self.due.push_back(partition);
                 return self.notify(partition, FromSnapshotStore::Sent { to, arrived: false });
             }
@@ -175,8 +175,8 @@ impl SnapshotStore {
         queue.push_back(sending);
         let bytes = snapshot.bytes;
         log::info!(
-            target: "archive",
-            "node {} needs partition {partition} by snapshot: entry {index}, {bytes} bytes",
+            target: "snapshot",
+            "sending node {} a snapshot of partition {partition}: entry {index}, {bytes} bytes",
             to.node()
         );
         self.offer_next(to.node());
@@ -200,11 +200,11 @@ impl SnapshotStore {
         if !arrived && let Err(error) = sending.reader.verify() {
             // The file is corrupt. Take a new snapshot, so that neither a transfer nor a restart
             // uses this one.
-            log::error!(target: "archive", "partition {partition} is copied anew: {error}");
+            log::error!(target: "snapshot", "taking a new snapshot of partition {partition}: {error}");
             self.due.push_back(partition);
         }
-        let verdict = if arrived { "has" } else { "does not take" };
-        log::info!(target: "archive", "node {to} {verdict} the snapshot of partition {partition}");
+        let outcome = if arrived { "received" } else { "did not accept" };
+        log::info!(target: "snapshot", "node {to} {outcome} the snapshot of partition {partition}");
         self.notify(partition, FromSnapshotStore::Sent { to: sending.to, arrived });
         self.offer_next(to);
     }
@@ -299,7 +299,7 @@ impl SnapshotStore {
             Ok(file) => {
                 receiving(Stage::Downloading(file));
                 log::info!(
-                    target: "archive",
+                    target: "snapshot",
                     "receiving partition {partition} at entry {index} from node {from}: {bytes} bytes"
                 );
                 self.send_transfer(from, Transfer::Want { partition, index, offset: 0 });
@@ -311,7 +311,7 @@ impl SnapshotStore {
     /// Reports to the sender that a snapshot was rejected.
     fn refuse(&mut self, from: NodeId, snapshot: Snapshot, error: &Error) {
         let Snapshot { partition, index, .. } = snapshot;
-        log::warn!(target: "archive", "partition {partition} from node {from}: {error}");
+        log::warn!(target: "snapshot", "partition {partition} from node {from}: {error}");
         if !matches!(error, Error::Corrupt(_)) {
             self.stop_if_fatal(error);
         }
@@ -420,7 +420,7 @@ fn restoring(
     hasher: quorate_store::tables::KeyHasher,
 ) -> Result<Stage, Error> {
     let meta = SnapshotMeta::from_bytes(reader.meta());
-    let meta = meta.ok_or_else(|| reader.damaged("what it says about itself makes no sense"))?;
+    let meta = meta.ok_or_else(|| reader.damaged("invalid snapshot metadata"))?;
     let restorer = Box::new(Restorer::new(partition, hasher, reader.snapshot().bytes));
     Ok(Stage::Restoring { reader, meta, restorer })
 }
@@ -428,7 +428,7 @@ fn restoring(
 fn drop_file(receiving: Receiving) {
     if let Stage::Downloading(file) = receiving.stage {
         // If this fails, the file is removed at the next start.
-        log_error("an unfinished snapshot stays", file.abandon());
+        log_error("cannot delete an unfinished snapshot", file.abandon());
     }
 }
 
@@ -467,8 +467,8 @@ impl Handler<TransferReceived> for SnapshotStore {
                 self.ended(from, partition, index, true);
             }
             Transfer::Ended { partition, index, arrived: false } => {
-                ctx.run_later(RETRY_AFTER, move |archive, _| {
-                    archive.ended(from, partition, index, false);
+                ctx.run_later(RETRY_AFTER, move |snapshot_store, _| {
+                    snapshot_store.ended(from, partition, index, false);
                 });
             }
         }
@@ -489,7 +489,7 @@ impl Handler<SendPiece> for SnapshotStore {
                 self.send_transfer(to, Transfer::Piece { partition, index, offset, bytes });
             }
             Err(error) => {
-                log::error!(target: "archive", "a snapshot cannot be sent: {error}");
+                log::error!(target: "snapshot", "cannot send a snapshot: {error}");
                 self.ended(to, partition, index, false);
             }
         }
@@ -524,12 +524,12 @@ mod tests {
     const P: PartitionId = PartitionId(1);
 
     fn snapshot(at: &std::path::Path, index: u64, meta: &[u8]) -> (Snapshots, Vec<u8>) {
-        let snapshots = Snapshots::open(RealDisk, at).expect("a folder");
+        let snapshots = Snapshots::open(RealDisk, at).expect("a directory");
         let mut writer = snapshots.create(P, index, meta).expect("a file");
-        writer.append(b"no piece of a replica").expect("written");
+        writer.append(b"not replica data").expect("written");
         let made = writer.finish().expect("a snapshot");
         let reader = snapshots.read(&made).expect("readable");
-        let bytes = reader.read_at(0, made.bytes as usize).expect("all of it");
+        let bytes = reader.read_at(0, made.bytes as usize).expect("a complete snapshot");
         (snapshots, bytes)
     }
 
@@ -543,22 +543,23 @@ mod tests {
             let (_, bytes) = snapshot(there.path(), 9, &meta);
             let hasher = KeyHasher::new(1);
             let stop = |why: &str| panic!("{why}");
-            let mut archive = SnapshotStore::new(snapshots, hasher, stop, Failpoint::default());
+            let mut snapshot_store =
+                SnapshotStore::new(snapshots, hasher, stop, Failpoint::default());
             let receiving = Receiving {
                 from: NodeId(2),
                 index: 9,
                 bytes: bytes.len() as u64,
                 message: Bytes::new(),
                 last_activity: Instant::now(),
-                stage: Stage::Downloading(archive.snapshots.receive(P, 9).expect("a file")),
+                stage: Stage::Downloading(snapshot_store.snapshots.receive(P, 9).expect("a file")),
             };
-            archive.transfers.receiving.insert(P, receiving);
+            snapshot_store.transfers.receiving.insert(P, receiving);
             let mut ctx = Context::new();
-            archive.on_piece(NodeId(2), (P, 9, 0), &bytes, &mut ctx);
-            while archive.transfers.receives(P) {
-                archive.handle(Restore(P), &mut ctx);
+            snapshot_store.on_piece(NodeId(2), (P, 9, 0), &bytes, &mut ctx);
+            while snapshot_store.transfers.receives(P) {
+                snapshot_store.handle(Restore(P), &mut ctx);
             }
-            let left = archive.snapshots.all().expect("listed");
+            let left = snapshot_store.snapshots.all().expect("listed");
             let left: Vec<u64> = left.into_iter().map(|snapshot| snapshot.index).collect();
             assert_eq!(left, [5]);
         }

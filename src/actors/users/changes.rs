@@ -29,11 +29,10 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(6);
 const RETRY_DELAY: Duration = Duration::from_millis(25);
 
 const NOT_CHANGED: &str =
-    "CLUSTERDOWN the partition that has the users does not answer: nothing was changed";
-const IN_DOUBT: &str =
-    "UNKNOWN a node was lost with the change of users under way: it may have been applied";
-const NOT_SPREAD: &str =
-    "UNKNOWN the change of users is stored, but a majority of the nodes has not confirmed it";
+    "CLUSTERDOWN the partition that stores the users is unavailable: nothing was changed";
+const IN_DOUBT: &str = "UNKNOWN a node was lost during the ACL change: it may have been applied";
+const NOT_CONFIRMED: &str =
+    "UNKNOWN the ACL change is stored, but a majority of the nodes has not confirmed it";
 
 /// The number of users that a change has deleted, or the error text for the client.
 type Outcome = Result<usize, String>;
@@ -212,7 +211,7 @@ impl UserStore {
             if self.lease.is_complete(&mut change.rollout, (self.clock)()) {
                 let _ = change.client.send(Ok(change.deleted));
             } else if Instant::now() >= change.until {
-                let _ = change.client.send(Err(NOT_SPREAD.into()));
+                let _ = change.client.send(Err(NOT_CONFIRMED.into()));
             } else {
                 self.changes.rollouts.push(change);
             }
@@ -228,9 +227,7 @@ impl UserStore {
     ) {
         ctx.spawn(self.on_disk(work).into_actor(self).map(|edit, store, ctx| match edit {
             Ok(edit) => store.handle(Change(edit, client), ctx),
-            Err(error) => {
-                drop(client.send(Err(format!("ERR {error}. The users are as they were"))))
-            }
+            Err(error) => drop(client.send(Err(format!("ERR {error}. The users are unchanged")))),
         }));
     }
 }

@@ -102,9 +102,9 @@ impl BlockedWaker {
 
 impl WorkerState {
     /// Starts a blocking command, and returns the id under which leaders queue it.
-    pub fn new_waiter(&self, alarm: &BlockedWaker, client: u64) -> Waiter {
+    pub fn new_waiter(&self, waker: &BlockedWaker, client: u64) -> Waiter {
         let (node, worker) = (self.router.node, self.own as u16);
-        Waiter { node, worker, client, call: alarm.set(), key: 0 }
+        Waiter { node, worker, client, call: waker.set(), key: 0 }
     }
 
     /// Increments or decrements the number of blocked clients.

@@ -74,8 +74,8 @@ impl Clients {
         let living = clients.values().filter(|entry| !entry.signal.is_killed());
         let shown = |entry: &Rc<ClientEntry>| {
             let mut info = entry.info.borrow().clone();
-            if let Some(outlet) = entry.output.borrow().upgrade() {
-                info.output_bytes = outlet.unsent() + outlet.waiting();
+            if let Some(output) = entry.output.borrow().upgrade() {
+                info.output_bytes = output.unsent() + output.waiting();
             }
             info
         };
@@ -113,7 +113,7 @@ impl Clients {
                 && entry.unread_since.get().is_none()
                 && since(info.active_at) > idle_max
             {
-                log::debug!(target: "session", "closing client {}: it is idle", info.id);
+                log::debug!(target: "session", "closing client {}: idle timeout", info.id);
                 entry.signal.kill();
             }
         }

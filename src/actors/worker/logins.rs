@@ -192,7 +192,7 @@ impl WorkerState {
         // Do not log an unknown user name: it may be a password in the wrong position.
         let shown =
             users.get(name).map_or(&b"an unknown user"[..], |user| user.name()).escape_ascii();
-        self.refuse_login(format!("a login as {shown} from {} has failed", client.address));
+        self.refuse_login(format!("failed login as {shown} from {}", client.address));
         let denial = Denial::new(DenialReason::Auth, b"AUTH");
         self.log_denial(denial.clone(), "toplevel", name, client);
         Err(denial.error())
@@ -262,7 +262,7 @@ impl WorkerState {
             && let Some((oldest, _)) = unauthenticated.pop_first()
         {
             self.close(oldest);
-            self.refuse_login("too many clients wait to log in: the oldest is closed".into());
+            self.refuse_login("too many unauthenticated clients: closing the oldest".into());
         }
     }
 

@@ -66,7 +66,7 @@ impl WorkerState {
             Ok(()) => true,
             Err(TrySendError::Closed(_)) => false,
             Err(TrySendError::Full(_)) => {
-                log::warn!(target: "session", "closing client {client}: it monitors and does not read");
+                log::warn!(target: "session", "closing client {client}: it is not reading its MONITOR output");
                 let selection = ClientFilter { ids: Some(vec![*client]), ..ClientFilter::default() };
                 for bucket in &self.router.buckets {
                     bucket.do_send(BucketQuery(WorkerRequest::Kill(selection.clone())));

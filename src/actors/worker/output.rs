@@ -238,7 +238,7 @@ impl OutputBuffer {
             let info = self.entry.info.borrow();
             log::warn!(
                 target: "session",
-                "closing client {} at {}: it is told of something and has left {bytes} bytes unread",
+                "closing client {} at {}: it has left {bytes} bytes of push messages unread",
                 info.id, info.address
             );
             self.entry.signal.kill();

@@ -136,16 +136,16 @@ impl PubSubState {
     ) {
         // The RESP2 and RESP3 encodings, each built on first use.
         let mut forms = [Vec::new(), Vec::new()];
-        for outlet in to.values() {
-            let resp3 = outlet.reads_resp3();
+        for output in to.values() {
+            let resp3 = output.reads_resp3();
             let form = &mut forms[usize::from(resp3)];
             if form.is_empty() {
                 *form = self.spares.borrow_mut().pop().unwrap_or_default();
                 let PublishedMessage { kind, channel, payload, .. } = *message;
                 self::message(kind, pattern, channel, payload, &mut Reply::new(form, resp3));
             }
-            if outlet.push(form) {
-                self.pending_outputs.borrow_mut().push(outlet.clone());
+            if output.push(form) {
+                self.pending_outputs.borrow_mut().push(output.clone());
             }
         }
         forms.into_iter().for_each(|form| self.recycle(form));
@@ -243,10 +243,10 @@ impl WorkerState {
             posts.into_iter().for_each(|post| self.send_batch(node, post));
         }
         // Sending these does not schedule another flush.
-        let mut outlets = self.pubsub.pending_outputs.take();
-        outlets.iter().for_each(|outlet| outlet.send_messages());
-        outlets.clear();
-        self.pubsub.pending_outputs.replace(outlets);
+        let mut outputs = self.pubsub.pending_outputs.take();
+        outputs.iter().for_each(|output| output.send_messages());
+        outputs.clear();
+        self.pubsub.pending_outputs.replace(outputs);
     }
 
     /// Queues an invalidation of all keys for each node that has missed key changes, once its send
@@ -314,10 +314,10 @@ impl WorkerState {
             true => self.pubsub.announcements.borrow_mut().next_number(),
             false => 0,
         };
-        let arbiter = self.pubsub.own.worker;
+        let worker = self.pubsub.own.worker;
         let settings = self.pubsub.settings.borrow().clone().filter(|_| has_settings);
-        let announcement = SubscriptionUpdate {
-            arbiter,
+        let update = SubscriptionUpdate {
+            worker,
             number,
             begins: false,
             ends: false,
@@ -325,7 +325,7 @@ impl WorkerState {
             audiences,
             settings,
         };
-        let learnt = self.router.broadcast_subscriptions(self.router.node, announcement.clone());
+        let learnt = self.router.broadcast_subscriptions(self.router.node, update.clone());
         let bucket = self.bucket.clone();
         actix_rt::spawn(async move {
             learnt.await;
@@ -334,15 +334,15 @@ impl WorkerState {
             bucket.do_send(PubSubAck::LocalUpdate(number));
         });
         for peer in self.router.peers.values() {
-            peer.do_send(SendPacket(Packet::SubscriptionUpdate(announcement.clone())));
+            peer.do_send(SendPacket(Packet::SubscriptionUpdate(update.clone())));
         }
         // If there are no recipients, the update counts as acknowledged already.
         self.pubsub.wake_all();
     }
 
     /// Subscribes a client of this thread to a topic.
-    pub fn subscribe(&self, kind: TopicKind, name: &[u8], client: u64, outlet: &Rc<OutputBuffer>) {
-        self.pubsub.exchange.borrow_mut().subscribe(kind, name, client, outlet.clone());
+    pub fn subscribe(&self, kind: TopicKind, name: &[u8], client: u64, output: &Rc<OutputBuffer>) {
+        self.pubsub.exchange.borrow_mut().subscribe(kind, name, client, output.clone());
         self.schedule_flush();
     }
 
@@ -437,16 +437,18 @@ impl WorkerState {
     }
 
     /// Pushes a message to a single client of this thread.
-    pub(super) fn push_to(&self, outlet: &Rc<OutputBuffer>, message: &[u8]) {
-        if outlet.push(message) {
-            self.pubsub.pending_outputs.borrow_mut().push(outlet.clone());
+    pub(super) fn push_to(&self, output: &Rc<OutputBuffer>, message: &[u8]) {
+        if output.push(message) {
+            self.pubsub.pending_outputs.borrow_mut().push(output.clone());
         }
         self.schedule_flush();
     }
 
     /// Publishes a keyspace event.
-    pub fn publish_event(&self, told: &KeyEvent) {
-        let (KeyEvent { table, event, .. }, Some(key)) = (told, &told.key) else { return };
+    pub fn publish_event(&self, key_event: &KeyEvent) {
+        let (KeyEvent { table, event, .. }, Some(key)) = (key_event, &key_event.key) else {
+            return;
+        };
         let ((name, class), classes) = (event.name(), self.pubsub.events.get());
         if !classes.has(class) {
             return;
@@ -540,15 +542,15 @@ impl WorkerState {
     }
 
     /// Applies a subscription update from another thread or node.
-    pub fn apply_update(&self, node: NodeId, announcement: &SubscriptionUpdate) {
-        self.pubsub.exchange.borrow_mut().apply_update(node, announcement);
-        announcement.settings.iter().for_each(|settings| self.apply_settings(settings));
+    pub fn apply_update(&self, node: NodeId, update: &SubscriptionUpdate) {
+        self.pubsub.exchange.borrow_mut().apply_update(node, update);
+        update.settings.iter().for_each(|settings| self.apply_settings(settings));
     }
 
     /// Handles a new link to a node, and sends it all of this thread's subscriptions.
-    pub fn pubsub_node_up(&self, node: NodeId, life: Incarnation) {
+    pub fn pubsub_node_up(&self, node: NodeId, incarnation: Incarnation) {
         let mut windows = self.pubsub.windows.borrow_mut();
-        let is_anew = windows.entry(node).or_default().on_link_up(life);
+        let is_anew = windows.entry(node).or_default().on_link_up(incarnation);
         drop(windows);
         let mut exchange = self.pubsub.exchange.borrow_mut();
         if is_anew {
@@ -562,14 +564,14 @@ impl WorkerState {
         let mut announcements = self.pubsub.announcements.borrow_mut();
         announcements.join(UpdateRecipient::Node(node));
         let parts = exchange.full_sync();
-        let (last, arbiter) = (parts.len() - 1, self.pubsub.own.worker);
+        let (last, worker) = (parts.len() - 1, self.pubsub.own.worker);
         for (part, audiences) in parts.into_iter().enumerate() {
             let (begins, ends) = (part == 0, part == last);
             // Only the last part is numbered, so its acknowledgement covers all parts.
             let number = if ends { announcements.last() } else { 0 };
             let settings = self.pubsub.settings.borrow().clone().filter(|_| ends);
-            let announcement = SubscriptionUpdate {
-                arbiter,
+            let update = SubscriptionUpdate {
+                worker,
                 number,
                 begins,
                 ends,
@@ -577,7 +579,7 @@ impl WorkerState {
                 audiences,
                 settings,
             };
-            peer.do_send(SendPacket(Packet::SubscriptionUpdate(announcement)));
+            peer.do_send(SendPacket(Packet::SubscriptionUpdate(update)));
         }
     }
 
@@ -641,11 +643,11 @@ impl WorkerState {
         }
     }
 
-    /// Calls `look` with this thread's subscription table.
+    /// Calls `read` with this thread's subscription table.
     pub fn with_subscriptions<T>(
         &self,
-        look: impl FnOnce(&SubscriptionTable<Rc<OutputBuffer>>) -> T,
+        read: impl FnOnce(&SubscriptionTable<Rc<OutputBuffer>>) -> T,
     ) -> T {
-        look(&self.pubsub.exchange.borrow())
+        read(&self.pubsub.exchange.borrow())
     }
 }

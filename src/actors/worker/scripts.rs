@@ -124,26 +124,26 @@ impl WorkerState {
     /// Answers a script's command about the node, if this thread can do so without waiting.
     pub fn answer_script(&self, spec: &'static Spec, argv: Argv<'_>, reply: &mut Reply<'_>) {
         const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
-        let (facts, resp3) = (self.stats(), reply.resp3());
+        let (stats, resp3) = (self.stats(), reply.resp3());
         let client =
             || Client { resp3, ..Client::new(0, String::new(), String::new(), self.now()) };
         match (&spec.run, spec.session()) {
-            (_, Some(run)) => drop(run(&mut client(), &facts, argv, reply)),
-            (Run::Node(run), _) => match run(&client(), &facts, argv, reply) {
-                Some(NodeQuery::Collect(show, argv)) => show(&facts, argv.argv(), reply),
+            (_, Some(run)) => drop(run(&mut client(), &stats, argv, reply)),
+            (Run::Node(run), _) => match run(&client(), &stats, argv, reply) {
+                Some(NodeQuery::Collect(show, argv)) => show(&stats, argv.argv(), reply),
                 Some(_) => reply.error(NOT_ALLOWED),
                 None => {}
             },
             (Run::PubSub(PubSubCall::Publish(_)), _) if argv.get(1).len() > CHANNEL_BYTES_MAX => {
-                reply.error(&format!("ERR a channel's name has {CHANNEL_BYTES_MAX} bytes at most"));
+                reply.error(&format!("ERR channel name is longer than {CHANNEL_BYTES_MAX} bytes"));
             }
             (Run::PubSub(PubSubCall::Publish(kind)), _) => {
                 let reached =
                     self.with_subscriptions(|all| all.publish(*kind, argv.get(1), |_, _| {}));
                 reply.int(reached.clients.cast_signed());
             }
-            (Run::PubSub(PubSubCall::Query(tell)), _) => {
-                self.with_subscriptions(|all| pubsub::write_query_reply(*tell, all, argv, reply));
+            (Run::PubSub(PubSubCall::Query(query)), _) => {
+                self.with_subscriptions(|all| pubsub::write_query_reply(*query, all, argv, reply));
             }
             _ => reply.error(NOT_ALLOWED),
         }

@@ -220,8 +220,9 @@ impl WorkerState {
             }
             if self.trackers.broadcast.get() > 0 {
                 let clients = self.trackers.clients.borrow();
-                let hear = clients.iter().filter(|(_, tracker)| tracker.mode.broadcasts_key(key));
-                for (client, _) in hear.filter(|(_, tracker)| !tracker.writes_now(key)) {
+                let matching =
+                    clients.iter().filter(|(_, tracker)| tracker.mode.broadcasts_key(key));
+                for (client, _) in matching.filter(|(_, tracker)| !tracker.writes_now(key)) {
                     broadcast.entry(*client).or_default().insert(key);
                 }
             }
@@ -277,13 +278,13 @@ impl WorkerState {
                 let keys = keys.map(|keys| keys.iter().map(|key| Box::from(*key)).collect());
                 let invalidation = Invalidate { client: other, keys };
                 let buckets = self.router.buckets.iter();
-                let asked: Vec<_> =
+                let pending: Vec<_> =
                     buckets.map(|bucket| bucket.send(invalidation.clone())).collect();
                 let (output, is_broken) = (output.clone(), is_broken.clone());
                 actix_rt::spawn(async move {
                     let mut is_there = false;
-                    for asked in asked {
-                        is_there |= asked.await.unwrap_or(true);
+                    for pending in pending {
+                        is_there |= pending.await.unwrap_or(true);
                     }
                     if !is_there && !is_broken.replace(true) {
                         output.notify_redirect_broken(other);

@@ -85,7 +85,7 @@ pub(super) async fn admit(
     let proof = authorization(request.headers())
         .or(common_name.map(ClientCredentials::Certificate))
         .unwrap_or(ClientCredentials::None);
-    let silent = || HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "the node does not answer");
+    let silent = || HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "the node is not responding");
     let (reply, replied) = oneshot::channel();
     site.node_requests
         .send(NodeRequest::Admit(Admit { address, proof, is_for_keys, reply }))
@@ -98,7 +98,7 @@ pub(super) async fn admit(
     {
         return Err(HttpError::new(
             StatusCode::FORBIDDEN,
-            "a browser has to ask for this node by its own name",
+            "browser requests must use this node's own host name",
         ));
     }
     is_busy.store(true, Ordering::Relaxed);
@@ -137,5 +137,5 @@ fn is_dns_rebinding(headers: &HeaderMap, own: &str) -> bool {
             || [own, "localhost"].contains(&host)
     };
     is_browser(headers)
-        && !text(header::HOST).parse::<Authority>().is_ok_and(|asked| is_own(asked.host()))
+        && !text(header::HOST).parse::<Authority>().is_ok_and(|authority| is_own(authority.host()))
 }

@@ -50,7 +50,7 @@ impl BodyReservation {
         if before.saturating_add(bytes) <= self.all.max {
             return Ok(());
         }
-        let text = "TRYAGAIN too much is under way over HTTP: was not executed";
+        let text = "TRYAGAIN too much HTTP data is in flight: was not executed";
         Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, text))
     }
 }
@@ -83,11 +83,11 @@ mod tests {
         let part = answer.slice(2..3);
         assert!(all.charge(vec![0; 5]).is_err());
         let mut request = all.begin();
-        request.grow(4).expect("what was refused does not count");
+        request.grow(4).expect("a rejected charge uses no budget");
         assert!(request.grow(1).is_err());
         drop((answer, request));
-        assert!(all.charge(vec![0; 5]).is_err(), "a part of the answer is there");
+        assert!(all.charge(vec![0; 5]).is_err(), "part of the response remains");
         drop(part);
-        all.charge(vec![0; 10]).expect("all room is free");
+        all.charge(vec![0; 10]).expect("the whole budget is free");
     }
 }

@@ -39,7 +39,7 @@ pub struct Unserved {
     /// The tables that have keys in it.
     pub tables: Vec<u8>,
     /// A human-readable reason.
-    pub why: String,
+    pub reason: String,
 }
 
 /// A check's name, and a function that returns the reason if the check fails.
@@ -78,26 +78,28 @@ pub(super) fn is_endpoint(path: &str) -> bool {
 type Parameters = Query<Vec<(String, String)>>;
 
 pub(super) async fn livez(
-    asks: NodeRequests,
+    requests: NodeRequests,
     only: Option<Path<String>>,
     query: Parameters,
 ) -> Response {
-    probe(LIVENESS, &asks, only, query).await
+    probe(LIVENESS, &requests, only, query).await
 }
 
 pub(super) async fn readyz(
-    asks: NodeRequests,
+    requests: NodeRequests,
     only: Option<Path<String>>,
     query: Parameters,
 ) -> Response {
-    probe(READINESS, &asks, only, query).await
+    probe(READINESS, &requests, only, query).await
 }
 
-pub(super) async fn summary(asks: NodeRequests) -> Response {
-    let Some(health) = query_node(&asks, NodeRequest::Health).await else { return unavailable() };
+pub(super) async fn summary(requests: NodeRequests) -> Response {
+    let Some(health) = query_node(&requests, NodeRequest::Health).await else {
+        return unavailable();
+    };
     let mut body = json!({ "status": health.status() });
     if let Some(nodes) = &health.waiting_for {
-        body["for"] = json!(nodes);
+        body["waiting_for"] = json!(nodes);
     } else if !health.unserved.is_empty() {
         body["partitions"] = json!(health.unserved);
     }
@@ -109,7 +111,7 @@ pub(super) async fn summary(asks: NodeRequests) -> Response {
 /// Runs the selected checks, and formats the result as etcd does.
 async fn probe(
     checks: &'static [Check],
-    asks: &NodeRequests,
+    requests: &NodeRequests,
     only: Option<Path<String>>,
     Query(query): Parameters,
 ) -> Response {
@@ -118,12 +120,12 @@ async fn probe(
         let error = json!({ "error": "no such check: ?verbose on the parent path lists them" });
         return (StatusCode::NOT_FOUND, Json(error)).into_response();
     }
-    let health = query_node(asks, NodeRequest::Health).await;
+    let health = query_node(requests, NodeRequest::Health).await;
     let is_excluded =
         |name: &str| query.iter().any(|(key, value)| key == "exclude" && value == name);
     let (mut report, mut has_failed) = (String::new(), false);
     for (name, check) in checks.iter().filter(|(name, _)| is_selected(name) && !is_excluded(name)) {
-        let failure = health.as_ref().map_or(Some("the node does not answer"), check);
+        let failure = health.as_ref().map_or(Some("the node is not responding"), check);
         has_failed |= failure.is_some();
         report += &match failure {
             Some(reason) => format!("[-]{name} failed: {reason}\n"),

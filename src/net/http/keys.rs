@@ -67,7 +67,7 @@ impl Catalog {
         index.ok_or_else(|| {
             let names = self.tables.iter().filter_map(|(name, _)| name.as_deref());
             let names: String = names.map(|name| format!(", {name}")).collect();
-            let text = format!("there is no table {name:?}: they are 0 to 15{names}");
+            let text = format!("unknown table {name:?}: the tables are 0 to 15{names}");
             HttpError::new(StatusCode::NOT_FOUND, text)
         })
     }
@@ -111,9 +111,7 @@ pub(super) async fn put(
     let [ttl, write] = read_query(&uri, ["ttl", "write"])?;
     let seen = seen(&headers, &write, table, &site)?;
     if seen.is_some() && ttl.is_some() {
-        return Err(HttpError::bad_request(
-            "a value that replaces what a context has seen has no ttl",
-        ));
+        return Err(HttpError::bad_request("ttl cannot be combined with a context"));
     }
     let mut held = site.held.begin();
     let value = read(body, site.catalog.value_bytes_max, &mut held).await?;
@@ -150,7 +148,7 @@ pub(super) async fn get_default(
     uri: Uri,
 ) -> Result<Response, HttpError> {
     let [key] = read_query(&uri, ["key"])?;
-    let key = key.ok_or_else(|| HttpError::bad_request("give the key: /get?key=K"))?;
+    let key = key.ok_or_else(|| HttpError::bad_request("missing key: use /get?key=K"))?;
     let reply = run(&site, client, site.catalog.default_table, vec![b"GET".to_vec(), key]).await?;
     response::value(reply, "text/plain; charset=utf-8", &site.held)
 }
@@ -168,13 +166,13 @@ pub(super) async fn put_default(
     // Percent-encoding can triple the size of a value.
     let (form_max, mut held) = (value_max.saturating_mul(3), site.held.begin());
     let form = read(body, form_max, &mut held).await?;
-    let form =
-        String::from_utf8(form).map_err(|_| HttpError::bad_request("the body is no form"))?;
+    let form = String::from_utf8(form)
+        .map_err(|_| HttpError::bad_request("the body is not a valid form"))?;
     let query = [uri.query().unwrap_or_default(), &form].join("&");
     drop(form);
     let [key, value] = parameters(&query, ["key", "value"]).map_err(HttpError::bad_request)?;
     let (Some(key), Some(value)) = (key, value) else {
-        return Err(HttpError::bad_request("give the key and the value: /put?key=K&value=V"));
+        return Err(HttpError::bad_request("missing key or value: use /put?key=K&value=V"));
     };
     if value.len() > value_max {
         return Err(too_long(value_max));
@@ -198,7 +196,7 @@ fn reject_cross_site(headers: &HeaderMap) -> Result<(), HttpError> {
         }),
     };
     match is_foreign {
-        true => Err(HttpError::new(StatusCode::FORBIDDEN, "a page of another site may not write")),
+        true => Err(HttpError::new(StatusCode::FORBIDDEN, "cross-site writes are not allowed")),
         false => Ok(()),
     }
 }
@@ -208,7 +206,7 @@ fn reject_cross_site(headers: &HeaderMap) -> Result<(), HttpError> {
 fn target(uri: &Uri, site: &HttpState) -> Result<(TableIndex, Vec<u8>), HttpError> {
     let mut parts = uri.path().split('/').skip(2).step_by(2);
     let mut next = || parts.next().and_then(decode);
-    let wrong = || HttpError::bad_request("a % in the path is written as %25");
+    let wrong = || HttpError::bad_request("invalid percent-encoding in the path: write % as %25");
     let (table, key) = (next().ok_or_else(wrong)?, next().ok_or_else(wrong)?);
     Ok((site.catalog.find(&String::from_utf8_lossy(&table))?, key))
 }
@@ -232,16 +230,16 @@ fn seen(
         Some(_) if !site.catalog.has_siblings(table) => Err(siblings_unsupported(table, CONTEXT)),
         Some(context) => Ok(Some(context.as_bytes().to_vec())),
         None if write.is_some() => Err(HttpError::bad_request(format!(
-            "write goes with {CONTEXT}: see `write` in cluster.yaml"
+            "the write parameter requires {CONTEXT}: see `write` in cluster.yaml"
         ))),
         None => Ok(None),
     }
 }
 
-/// Returns the error for using `what`, an option that requires siblings, on a table with one value
+/// Returns the error for using `parameter`, an option that requires siblings, on a table with one value
 /// per key.
-fn siblings_unsupported(table: TableIndex, what: &str) -> HttpError {
-    HttpError::bad_request(format!("table {table} keeps one value a key: leave {what} out"))
+fn siblings_unsupported(table: TableIndex, parameter: &str) -> HttpError {
+    HttpError::bad_request(format!("table {table} stores one value per key: omit {parameter}"))
 }
 
 /// Appends a quorum option such as `READ 2` to a command, if `copies` is given.
@@ -271,11 +269,11 @@ async fn read(
     let (mut value, mut pieces) = (Vec::new(), body.into_data_stream());
     loop {
         let timeout = BODY_TIMEOUT + Duration::from_secs((value.len() / BYTES_PER_SECOND) as u64);
-        let slow = |_| HttpError::new(StatusCode::REQUEST_TIMEOUT, "the value comes too slowly");
+        let slow = |_| HttpError::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the value");
         let Some(piece) = timeout_at(begun + timeout, pieces.next()).await.map_err(slow)? else {
             return Ok(value);
         };
-        let piece = piece.map_err(|_| HttpError::bad_request("the value is cut short"))?;
+        let piece = piece.map_err(|_| HttpError::bad_request("the value is truncated"))?;
         if piece.len() > bytes_max - value.len() {
             return Err(too_long(bytes_max));
         }
@@ -291,7 +289,7 @@ async fn run(
     table: TableIndex,
     args: Vec<Vec<u8>>,
 ) -> Result<response::Value, HttpError> {
-    let silent = || HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "the node does not answer");
+    let silent = || HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "the node is not responding");
     let is_read = args.first().is_some_and(|name| name.ends_with(b"GET"));
     let (reply, replied) = oneshot::channel();
     let command = Command { client, table, args, reply };
@@ -300,8 +298,7 @@ async fn run(
         Ok(reply) => response::parse(&reply),
         Err(_) if is_read => Err(silent()),
         Err(_) => Err(HttpError::from_command_error(
-            "UNKNOWN the node is stopping with the write under way: it may have been applied"
-                .to_owned(),
+            "UNKNOWN the node stopped during the write: it may have been applied".to_owned(),
         )),
     }
 }

@@ -33,12 +33,13 @@ pub(super) fn parameters<const N: usize>(
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let Some(at) = known.iter().position(|known| *known == name) else {
             return Err(match known.is_empty() {
-                true => format!("there is no parameter {name:?}"),
-                false => format!("there is no parameter {name:?}: try {}", known.join(", ")),
+                true => format!("unknown parameter {name:?}"),
+                false => format!("unknown parameter {name:?}: try {}", known.join(", ")),
             });
         };
         let value = decode(&value.replace('+', " "));
-        let value = value.ok_or_else(|| format!("{name}: a % is written as %25"))?;
+        let value =
+            value.ok_or_else(|| format!("{name}: invalid percent-encoding, write % as %25"))?;
         if values[at].replace(value).is_some() {
             return Err(format!("{name} is given twice"));
         }
@@ -68,9 +69,9 @@ mod tests {
         assert_eq!(read(""), Ok([None, None]));
         assert_eq!(read("value=a+b%3D%2B=&key=k"), Ok([some("k"), some("a b=+=")]));
         assert_eq!(read("key&value="), Ok([some(""), some("")]));
-        assert_eq!(read("ky=1"), Err("there is no parameter \"ky\": try key, value".to_owned()));
+        assert_eq!(read("ky=1"), Err("unknown parameter \"ky\": try key, value".to_owned()));
         assert_eq!(read("key=1&key=2"), Err("key is given twice".to_owned()));
-        assert_eq!(read("key=%"), Err("key: a % is written as %25".to_owned()));
-        assert_eq!(parameters("x=1", []), Err("there is no parameter \"x\"".to_owned()));
+        assert_eq!(read("key=%"), Err("key: invalid percent-encoding, write % as %25".to_owned()));
+        assert_eq!(parameters("x=1", []), Err("unknown parameter \"x\"".to_owned()));
     }
 }

@@ -53,7 +53,7 @@ impl HttpError {
 
     /// Returns the error for a reply that has the wrong type or cannot be parsed.
     fn invalid_reply() -> HttpError {
-        HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, "the reply cannot be read")
+        HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, "invalid reply from the node")
     }
 }
 
@@ -77,7 +77,7 @@ pub(super) fn parse(reply: &[u8]) -> Result<Value, HttpError> {
 }
 
 fn no_such_key() -> HttpError {
-    HttpError::new(StatusCode::NOT_FOUND, "there is no such key")
+    HttpError::new(StatusCode::NOT_FOUND, "no such key")
 }
 
 /// Converts the reply to `GET` into a response.
@@ -173,14 +173,14 @@ mod tests {
         let cases = [
             ("ERR syntax error", 400),
             ("WRONGTYPE Operation against a key", 409),
-            ("CONFLICT the key has several values", 409),
+            ("CONFLICT the key has several concurrent values", 409),
             ("OOM command not allowed", 507),
             ("LOADING waiting for nodes 2", 503),
             ("CLUSTERDOWN partition 3 has no leader: was not executed", 503),
-            ("TRYAGAIN a transaction holds the key for too long", 503),
-            ("NOREPLICAS 1 of the 2 copies asked for answer: nothing was executed", 503),
-            ("NOREPLICAS 1 of the 2 copies asked for have the write; others will hear of it", 500),
-            ("UNKNOWN node 2 was lost with the write under way: it may have been applied", 500),
+            ("TRYAGAIN timed out waiting for a key locked by a transaction", 503),
+            ("NOREPLICAS only 1 of 2 required replicas responded: nothing was executed", 503),
+            ("NOREPLICAS only 1 of 2 required replicas acknowledged the write", 500),
+            ("UNKNOWN node 2 was lost during the write: it may have been applied", 500),
         ];
         for (error, status) in cases {
             let reply = format!("-{error}\r\n");

@@ -44,7 +44,7 @@ impl<S: AsyncWrite + Unpin> WriteTimeoutStream<S> {
         self.is_write_blocked.store(true, Ordering::Relaxed);
         let late = self.timer.get_or_insert_with(|| Box::pin(sleep(self.timeout)));
         ready!(late.as_mut().poll(context));
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not read")))
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client is not reading")))
     }
 }
 
@@ -84,9 +84,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeoutStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        room: &mut ReadBuf<'_>,
+        buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, room)
+        Pin::new(&mut self.stream).poll_read(context, buffer)
     }
 }
 
@@ -103,7 +103,7 @@ mod tests {
             let is_write_blocked = Arc::new(AtomicBool::new(false));
             let mut near =
                 WriteTimeoutStream::new(near, Duration::from_millis(100), is_write_blocked.clone());
-            near.write_all(&[0; 16]).await.expect("there is room");
+            near.write_all(&[0; 16]).await.expect("the buffer has space");
             // A pause shorter than the timeout is tolerated.
             let mut taken = [0; 16];
             let late = async {
@@ -111,10 +111,10 @@ mod tests {
                 far.read_exact(&mut taken).await
             };
             let (written, read) = tokio::join!(near.write_all(&[1; 16]), late);
-            written.expect("it has read");
-            read.expect("it was written");
+            written.expect("the client reads");
+            read.expect("the write succeeds");
             assert!(!is_write_blocked.load(Ordering::Relaxed));
-            let error = near.write_all(&[2; 16]).await.expect_err("nobody reads");
+            let error = near.write_all(&[2; 16]).await.expect_err("the write times out");
             assert_eq!(error.kind(), io::ErrorKind::TimedOut);
             assert!(is_write_blocked.load(Ordering::Relaxed));
         });

@@ -25,7 +25,7 @@ def producer():
         moment = due and datetime.fromtimestamp(due, UTC)
         handle = wait(pool.enqueue_job("run", job, _defer_until=moment))
         # arq raises no error if its WATCH is lost with a leader.
-        assert handle is not None, "the job was not filed"
+        assert handle is not None, "the job was not enqueued"
         return handle
 
     produce(file, lambda handle: wait(handle.result(poll_delay=PACE)))

@@ -70,14 +70,14 @@ fn lane_of(key: u8) -> u16 {
     u16::from(key) % LANES as u16
 }
 
-fn sent(has_spreads: bool) -> impl Strategy<Value = Sent> {
-    let spread = prop::collection::vec(0..8u8, 1..4).prop_map(Sent::Transaction);
+fn sent(has_transactions: bool) -> impl Strategy<Value = Sent> {
+    let transaction = prop::collection::vec(0..8u8, 1..4).prop_map(Sent::Transaction);
     let whole = (0..LANES as u16).prop_map(Sent::Whole);
-    let rare = if has_spreads { 1 } else { 0 };
+    let rare = if has_transactions { 1 } else { 0 };
     prop_oneof![
         8 => (0..8u8).prop_map(Sent::Op),
         1 => Just(Sent::Immediate),
-        2 * rare => spread,
+        2 * rare => transaction,
         1 => whole,
     ]
 }
@@ -98,7 +98,7 @@ fn turn() -> impl Strategy<Value = Turn> {
 
 enum OutstandingRequest {
     Batch(usize, Batch, Replies),
-    Spread(u32),
+    Transaction(u32),
 }
 
 struct FlightHarness {
@@ -108,7 +108,7 @@ struct FlightHarness {
     /// The time at which each command was executed.
     executed: Vec<Option<usize>>,
     begun: Vec<Option<usize>>,
-    said: Vec<Vec<u8>>,
+    expected_replies: Vec<Vec<u8>>,
     clock: usize,
     most_held: usize,
 }
@@ -143,7 +143,7 @@ impl FlightHarness {
                 flight.mute_last();
             }
         }
-        let spreads: Vec<&Vec<u8>> = sent
+        let transactions: Vec<&Vec<u8>> = sent
             .iter()
             .filter_map(|one| match one {
                 Sent::Transaction(keys) => Some(keys),
@@ -152,7 +152,7 @@ impl FlightHarness {
             .collect();
         flight.seal::<Toy>(hasher, |number, keys| {
             let known = |key: &u8| pipeline_key(hasher, TableIndex::default(), &[*key]);
-            keys.extend(spreads[number].iter().map(known));
+            keys.extend(transactions[number].iter().map(known));
         });
         let count = sent.len();
         FlightHarness {
@@ -161,13 +161,13 @@ impl FlightHarness {
             under: VecDeque::new(),
             executed: vec![None; count],
             begun: vec![None; count],
-            said: vec![Vec::new(); count],
+            expected_replies: vec![Vec::new(); count],
             clock: 0,
             most_held: 0,
         }
     }
 
-    fn place_of_spread(&self, number: u32) -> usize {
+    fn transaction_position(&self, number: u32) -> usize {
         let places =
             (0..self.sent.len()).filter(|at| matches!(self.sent[*at], Sent::Transaction(_)));
         places.collect::<Vec<_>>()[number as usize]
@@ -179,17 +179,17 @@ impl FlightHarness {
         for earlier in 0..place {
             if self.sent[earlier].overlaps(&self.sent[place]) {
                 let is_over = self.executed[earlier].is_some() || beside.contains(&earlier);
-                assert!(is_over, "{place} began before the end of {earlier}");
+                assert!(is_over, "{place} started before {earlier} finished");
             }
         }
     }
 
     fn start(&mut self) {
         for number in self.flight.start() {
-            let place = self.place_of_spread(number);
+            let place = self.transaction_position(number);
             self.check_begin(place, &[]);
             self.begun[place] = Some(self.clock);
-            self.under.push_back(OutstandingRequest::Spread(number));
+            self.under.push_back(OutstandingRequest::Transaction(number));
         }
         for lane in 0..LANES {
             let Some((batch, replies)) = self.flight.send(lane) else { continue };
@@ -197,7 +197,7 @@ impl FlightHarness {
             let mut beside = Vec::new();
             for op in batch.iter() {
                 let place = place_of(&op);
-                assert_eq!(self.executed[place], None, "{place} is asked again");
+                assert_eq!(self.executed[place], None, "{place} was sent twice");
                 self.check_begin(place, &beside);
                 beside.push(place);
             }
@@ -209,11 +209,11 @@ impl FlightHarness {
         let Some(under) = self.under.remove(turn.which % self.under.len()) else { return };
         self.clock += 1;
         match under {
-            OutstandingRequest::Spread(number) => {
-                let place = self.place_of_spread(number);
+            OutstandingRequest::Transaction(number) => {
+                let place = self.transaction_position(number);
                 self.executed[place] = Some(self.clock);
-                self.said[place] = vec![place as u8; turn.bytes];
-                self.flight.end(number, self.said[place].clone());
+                self.expected_replies[place] = vec![place as u8; turn.bytes];
+                self.flight.end(number, self.expected_replies[place].clone());
             }
             OutstandingRequest::Batch(lane, batch, mut replies) => {
                 // From `first` onwards, defer every second operation and any operation that
@@ -229,8 +229,8 @@ impl FlightHarness {
                         continue;
                     }
                     self.executed[place] = Some(self.clock);
-                    self.said[place] = vec![place as u8; turn.bytes];
-                    answers.push(Some(self.said[place].clone()));
+                    self.expected_replies[place] = vec![place as u8; turn.bytes];
+                    answers.push(Some(self.expected_replies[place].clone()));
                 }
                 let parts = answers
                     .iter()
@@ -272,16 +272,16 @@ fn journey(sent: Vec<Sent>, mutes: Vec<bool>, turns: Vec<Turn>, into: bool) {
         let helps = |under: &OutstandingRequest| match (journey.flight.awaited(), under) {
             (None, _) => true,
             (Some(lane), OutstandingRequest::Batch(away, ..)) => lane == *away,
-            (Some(_), OutstandingRequest::Spread(_)) => false,
+            (Some(_), OutstandingRequest::Transaction(_)) => false,
         };
-        assert!(journey.under.iter().any(helps), "nothing is away and not all is answered");
+        assert!(journey.under.iter().any(helps), "nothing is in flight, but replies are missing");
         let turn = turns.next().unwrap();
         journey.answer(turn);
     }
     let wanted = |place: &usize| mutes.get(*place) != Some(&true);
     let expected = |place: usize| match journey.sent[place] {
         Sent::Immediate => format!("own {place}").into_bytes(),
-        _ => journey.said[place].clone(),
+        _ => journey.expected_replies[place].clone(),
     };
     let places = 0..journey.sent.len();
     if into {
@@ -299,12 +299,14 @@ fn journey(sent: Vec<Sent>, mutes: Vec<bool>, turns: Vec<Turn>, into: bool) {
     assert!(journey.flight.is_empty() && journey.flight.is_done());
 }
 
-fn scenarios(has_spreads: bool) -> impl Strategy<Value = (Vec<Sent>, Vec<bool>, Vec<Turn>, bool)> {
+fn scenarios(
+    has_transactions: bool,
+) -> impl Strategy<Value = (Vec<Sent>, Vec<bool>, Vec<Turn>, bool)> {
     let mutes = prop_oneof![
         2 => Just(Vec::new()),
         1 => prop::collection::vec(prop::bool::weighted(0.2), 24),
     ];
-    let sent = prop::collection::vec(sent(has_spreads), 1..24);
+    let sent = prop::collection::vec(sent(has_transactions), 1..24);
     // Include a step that defers nothing, or the test might never terminate.
     let turns = prop::collection::vec(turn(), 1..24).prop_map(|mut turns| {
         turns.push(Turn { which: 0, left: 0, bytes: 1 });
@@ -363,7 +365,7 @@ fn full_buffer_resends_only_blocking_operations() {
     reply(flight, 2, batches.remove(2), &[Some(HELD_MAX + 1)]);
     reply(flight, 1, batches.remove(1), &[None, None, None]);
     reply(flight, 0, batches.remove(0), &[Some(1)]);
-    flight.collect(|place, _, _| panic!("{place} has its turn behind one that is not answered"));
+    flight.collect(|place, _, _| panic!("{place} ran before an earlier command was answered"));
     let (batch, _) = flight.send(1).unwrap();
     assert_eq!(batch.iter().map(|op| place_of(&op)).collect::<Vec<_>>(), [0]);
     reply(flight, 1, batch, &[Some(1)]);
@@ -372,7 +374,11 @@ fn full_buffer_resends_only_blocking_operations() {
     assert_eq!(left, [0, 1]);
     assert_eq!(flight.awaited(), Some(1));
     let (batch, _) = flight.send(1).unwrap();
-    assert_eq!(batch.iter().map(|op| place_of(&op)).collect::<Vec<_>>(), [2], "much still waits");
+    assert_eq!(
+        batch.iter().map(|op| place_of(&op)).collect::<Vec<_>>(),
+        [2],
+        "too much is still pending"
+    );
     reply(flight, 1, batch, &[Some(1)]);
     flight.collect(|place, _, _| left.push(place));
     assert_eq!(left, [0, 1, 2, 3]);

@@ -14,14 +14,14 @@ fn overlap(one: &ModelCommand, other: &ModelCommand) -> bool {
     one.iter().any(|key| other.contains(key))
 }
 
-fn push(pipeline: &mut Pipeline, said: &ModelCommand) -> u32 {
-    match &said.keys {
-        Some(keys) => pipeline.push(said.lane, keys.iter().copied()),
-        None => pipeline.push_exclusive(said.lane),
+fn push(pipeline: &mut Pipeline, model_command: &ModelCommand) -> u32 {
+    match &model_command.keys {
+        Some(keys) => pipeline.push(model_command.lane, keys.iter().copied()),
+        None => pipeline.push_exclusive(model_command.lane),
     }
 }
 
-fn said() -> impl Strategy<Value = ModelCommand> {
+fn model_command() -> impl Strategy<Value = ModelCommand> {
     let keys = prop::collection::vec(0..6u64, 0..4);
     let keys = prop_oneof![9 => keys.prop_map(Some), 1 => Just(None)];
     (prop::option::of(0..2u16), keys).prop_map(|(lane, keys)| ModelCommand { lane, keys })
@@ -44,7 +44,7 @@ proptest! {
     /// command waits unnecessarily, and all commands finish.
     #[test]
     fn command_waits_only_for_overlapping_commands(
-        all in prop::collection::vec(said(), 1..24),
+        all in prop::collection::vec(model_command(), 1..24),
         choices in prop::collection::vec(any::<prop::sample::Index>(), 200),
         pushed_first in 0..24usize,
     ) {
@@ -86,7 +86,7 @@ proptest! {
                     pipeline.end(ended);
                     progress[ended as usize] = CommandProgress::Done;
                 }
-                _ => prop_assert!(pushed < all.len(), "nothing can go on"),
+                _ => prop_assert!(pushed < all.len(), "no command can make progress"),
             }
         }
     }
@@ -118,7 +118,7 @@ fn operations_in_one_lane_start_without_waiting() {
         assert_eq!(pipeline.next(), Some(number));
         pipeline.start(number);
     }
-    assert_eq!(pipeline.next(), None, "another lane does not keep order with this one");
+    assert_eq!(pipeline.next(), None, "different destinations are not ordered");
     (0..3).for_each(|number| pipeline.end(number));
     assert_eq!(pipeline.next(), Some(other));
 }

@@ -62,29 +62,29 @@ fn describe(effect: &LinkEffect) -> String {
     match effect {
         LinkEffect::Dial => "dial".to_owned(),
         LinkEffect::Retry(ms) => format!("dial in {ms} ms"),
-        LinkEffect::CancelDial => "give up the attempt to dial".to_owned(),
-        LinkEffect::Send(stream, said) => format!("say on stream {stream}: {}", word(*said)),
+        LinkEffect::CancelDial => "cancel dial".to_owned(),
+        LinkEffect::Send(stream, message) => format!("send on stream {stream}: {}", word(*message)),
         LinkEffect::Close(stream) => format!("close stream {stream}"),
         LinkEffect::Up(hello) => {
-            format!("up, to node {} in life {}", hello.node, hello.incarnation.0)
+            format!("up, node {} incarnation {}", hello.node, hello.incarnation.0)
         }
         LinkEffect::Suspect => "suspected".to_owned(),
         LinkEffect::Trust => "trusted".to_owned(),
-        LinkEffect::Busy => "busy, waited for".to_owned(),
+        LinkEffect::Busy => "busy, timeouts extended".to_owned(),
         LinkEffect::Revoke => "revoke the waiting requests".to_owned(),
         LinkEffect::Down(why) => format!("down: {why}"),
-        LinkEffect::Final => "what was asked over lost links is final".to_owned(),
+        LinkEffect::Final => "requests on lost links are final".to_owned(),
         LinkEffect::Ended { incarnation, dead: false } => {
-            format!("life {} has ended", incarnation.0)
+            format!("incarnation {} ended", incarnation.0)
         }
         LinkEffect::Ended { incarnation, dead: true } => {
-            format!("life {} has ended, its process is dead", incarnation.0)
+            format!("incarnation {} ended, process is dead", incarnation.0)
         }
-        LinkEffect::Seen(seen) => format!("note that life {} was seen", seen.incarnation.0),
+        LinkEffect::Seen(seen) => format!("record incarnation {}", seen.incarnation.0),
         LinkEffect::StaleIncarnation(seen) => {
-            format!("this node is outlived, life {} was seen", seen.incarnation.0)
+            format!("this node is stale, peer has seen incarnation {}", seen.incarnation.0)
         }
-        LinkEffect::Warn(why) => format!("complain: {why}"),
+        LinkEffect::Warn(why) => format!("warn: {why}"),
     }
 }
 
@@ -190,7 +190,7 @@ impl LinkRunner {
         let (stream, number) = (args.next()?, args.next()?);
         self.link.on_packet(stream, self.now);
         if !self.link.on_message(stream, word(number), self.now, effects) {
-            writeln!(output, "it has no place on stream {stream}")?;
+            writeln!(output, "unexpected message on stream {stream}")?;
         }
         Ok(())
     }
@@ -202,13 +202,13 @@ fn failure(how: &str) -> Result<DialFailure, Box<dyn Error>> {
         "unreachable" => DialFailure::Unreachable("no route".into()),
         "refused" => DialFailure::Refused,
         "garbled" => DialFailure::Garbled("other:1".into(), "no node".into()),
-        _ => return Err("there is no such failure".into()),
+        _ => return Err("unknown failure".into()),
     })
 }
 
-/// Parses a handshake from `[node=ID] [life=LIFE] [seen=LIFE] [nonce=NONCE] [cluster=NAME]`.
+/// Parses a handshake from `[node=ID] [incarnation=LIFE] [seen=LIFE] [nonce=NONCE] [cluster=NAME]`.
 fn parse_hello(args: &mut Args<'_>) -> Result<Hello, Box<dyn Error>> {
-    let mut hello = hello(args.key("node", 2)?, args.key("life", 1)?);
+    let mut hello = hello(args.key("node", 2)?, args.key("incarnation", 1)?);
     hello.seen.incarnation = Incarnation(args.key("seen", 0)?);
     hello.nonce = args.key("nonce", 0)?;
     hello.cluster = args.key("cluster", hello.cluster)?;
@@ -226,10 +226,10 @@ impl goldenscript::Runner for LinkRunner {
         let mut args = Args::new(command);
         let (mut output, mut effects) = (String::new(), Vec::new());
         match command.name.as_str() {
-            // `link [own=ID] [life=LIFE] [last=LIFE] [other=ID] [suspect=MS]` creates a link that
+            // `link [own=ID] [incarnation=LIFE] [last=LIFE] [other=ID] [suspect=MS]` creates a link that
             // is down.
             "link" => {
-                let own = hello(args.key("own", 1)?, args.key("life", 1)?);
+                let own = hello(args.key("own", 1)?, args.key("incarnation", 1)?);
                 let other = NodeId(args.key("other", 2)?);
                 let last: u64 = args.key("last", 0)?;
                 let last = (last > 0).then_some(Incarnation(last));
@@ -237,7 +237,7 @@ impl goldenscript::Runner for LinkRunner {
                     .with_previous_incarnation(last);
                 self.link = begun(link, self.now);
             }
-            // `linked [life=LIFE]` establishes the link over streams 1 and 2.
+            // `linked [incarnation=LIFE]` establishes the link over streams 1 and 2.
             "linked" => {
                 let other = parse_hello(&mut args)?;
                 effects = self.link(other);
@@ -254,19 +254,19 @@ impl goldenscript::Runner for LinkRunner {
                 let failure = failure(&args.next::<String>()?)?;
                 self.link.dial_failed(failure, self.now, &mut effects);
             }
-            // came STREAM nonce=NONCE [from=ADDRESS] ..: an incoming handshake arrives.
-            "came" => {
+            // accepted STREAM nonce=NONCE [from=ADDRESS] ..: an incoming handshake arrives.
+            "accepted" => {
                 let stream = args.next()?;
                 let from = args.key("from", "other:1".to_owned())?;
                 let hello = parse_hello(&mut args)?;
-                let greeting = self.link.on_hello(stream, hello, &from, self.now, &mut effects);
-                let greeting = match greeting {
-                    HandshakeResult::Accept(_) => "answered, and held until it is proven",
-                    HandshakeResult::Stale(_) => "told that it was started again since, and let go",
-                    HandshakeResult::Close => "let go",
+                let handshake = self.link.on_hello(stream, hello, &from, self.now, &mut effects);
+                let handshake = match handshake {
+                    HandshakeResult::Accept(_) => "answered, pending verification",
+                    HandshakeResult::Stale(_) => "rejected as a stale incarnation",
+                    HandshakeResult::Close => "closed",
                     HandshakeResult::Reject => "refused",
                 };
-                writeln!(output, "{greeting}")?;
+                writeln!(output, "{handshake}")?;
             }
             "claim" => self.receive(&mut args, LinkMessage::Claim, &mut output, &mut effects)?,
             "yours" => {
@@ -297,19 +297,19 @@ impl goldenscript::Runner for LinkRunner {
                 }
                 let pings = |line: &&str| !line.starts_with("pinged");
                 output = output.lines().filter(pings).map(|line| format!("{line}\n")).collect();
-                writeln!(output, "{waited} times it was waited for")?;
+                writeln!(output, "timeouts extended {waited} times")?;
             }
             "pong" => self.receive(&mut args, LinkMessage::Pong, &mut output, &mut effects)?,
             // packet: a packet arrives on each stream of the link.
             "packet" => self.receive_on_both(),
             // request ID: a request of the other node arrives.
             "request" => {
-                let verdict = match self.link.is_revoked(args.next()?) {
+                let decision = match self.link.is_revoked(args.next()?) {
                     true => "revoked",
                     false if self.link.serves_until() > self.now => "executed",
                     false => "no lease",
                 };
-                writeln!(output, "{verdict}")?;
+                writeln!(output, "{decision}")?;
             }
             "closed" => {
                 let in_order = args.key("in_order", true)?;
@@ -320,12 +320,12 @@ impl goldenscript::Runner for LinkRunner {
                 let seen = LastSeen { incarnation: Incarnation(args.next()?), generation: 0 };
                 self.link.record_seen(seen, &mut effects);
             }
-            "relive" => {
+            "bump_incarnation" => {
                 self.link.bump_incarnation(Incarnation(args.next()?), self.now, &mut effects);
             }
-            // strangers COUNT [first=N]: COUNT nodes of another cluster dial, each from a different
+            // foreign_nodes COUNT [first=N]: COUNT nodes of another cluster dial, each from a different
             // host.
-            "strangers" => {
+            "foreign_nodes" => {
                 let (count, first): (u64, u64) = (args.next()?, args.key("first", 1)?);
                 for n in first..first + count {
                     let (own, from) = (hello(2, 1), format!("10.0.0.{n}:4711"));
@@ -333,7 +333,7 @@ impl goldenscript::Runner for LinkRunner {
                     self.link.on_hello(100 + n, other, &from, self.now, &mut effects);
                 }
                 let logged = effects.len();
-                writeln!(output, "{count} refused, {logged} complaints, the last of them:")?;
+                writeln!(output, "{count} refused, {logged} warnings, the last:")?;
                 effects.drain(..logged.saturating_sub(1));
             }
             // pass MS [pongs=true] [dials=FAILURE]: advances time tick by tick. The options make
@@ -356,7 +356,7 @@ impl goldenscript::Runner for LinkRunner {
                 let serves = if until > self.now { "serves" } else { "does not serve" };
                 writeln!(output, "{}: {up}, {serves}, until {until}", self.now)?;
             }
-            other => return Err(format!("no command {other}").into()),
+            other => return Err(format!("unknown command {other}").into()),
         }
         args.end()?;
         self.apply_effects(effects, None, |line| output.push_str(&format!("{line}\n")));

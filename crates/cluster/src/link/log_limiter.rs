@@ -50,7 +50,7 @@ impl LogRateLimiter {
         self.remembered.push_back(message.clone());
         match std::mem::take(&mut self.suppressed) {
             0 => Some(message),
-            more => Some(format!("{message} (and {more} others were refused before)")),
+            more => Some(format!("{message} ({more} similar messages suppressed)")),
         }
     }
 
@@ -67,20 +67,20 @@ mod tests {
     #[test]
     fn excess_messages_are_suppressed_and_counted() {
         let mut limiter = LogRateLimiter::default();
-        let lines = (0..1_000).filter_map(|n| limiter.filter(format!("stranger {n}"), 5_000));
+        let lines = (0..1_000).filter_map(|n| limiter.filter(format!("unknown peer {n}"), 5_000));
         assert_eq!(lines.count() as u64, BURST_MAX);
         let line = limiter.filter("the last".into(), 9_000);
-        assert!(line.is_some_and(|line| line.starts_with("the last (and 968 others")));
+        assert!(line.is_some_and(|line| line.starts_with("the last (968 similar")));
     }
 
     #[test]
     fn history_is_bounded() {
         let mut limiter = LogRateLimiter::default();
         for n in 0..1_000 {
-            assert!(limiter.filter(format!("stranger {n}"), n * REFILL_MS).is_some());
+            assert!(limiter.filter(format!("unknown peer {n}"), n * REFILL_MS).is_some());
         }
         assert_eq!(limiter.remembered.len(), REMEMBERED_MAX);
-        assert!(limiter.filter("stranger 999".into(), 2_000_000).is_none());
-        assert!(limiter.filter("stranger 0".into(), 2_000_000).is_some());
+        assert!(limiter.filter("unknown peer 999".into(), 2_000_000).is_none());
+        assert!(limiter.filter("unknown peer 0".into(), 2_000_000).is_some());
     }
 }

@@ -268,21 +268,22 @@ impl LinkPair {
                 // The peer must not execute an abandoned request, whether it was sent over the
                 // current link or over a lost one.
                 LinkEffect::Suspect | LinkEffect::Final => {
-                    let mut asked = std::mem::take(&mut self.lost[side]);
+                    let mut requests = std::mem::take(&mut self.lost[side]);
                     if effect == LinkEffect::Suspect {
-                        asked.extend(self.of_link[side]);
+                        requests.extend(self.of_link[side]);
                         self.abandoned[side] = Some(self.links[side].next_request());
                     }
                     let there = &self.links[1 - side];
                     let reads = |stream: &StreamId| there.is_up() && there.has(*stream);
-                    let late = there.serves_until() > self.now && asked.iter().any(reads);
+                    let late = there.serves_until() > self.now && requests.iter().any(reads);
                     assert!(!late, "{effect:?} at {}", self.now);
                 }
                 LinkEffect::Up(_) => {
                     self.abandoned[side] = None;
                     let link = &self.links[side];
                     let streams = [link.dialled_stream(), link.accepted_stream()];
-                    self.of_link[side] = streams.map(|stream| stream.expect("a link has both"));
+                    self.of_link[side] =
+                        streams.map(|stream| stream.expect("a link has both streams"));
                     let unread = std::mem::take(&mut self.unread[side]);
                     unread.into_values().flatten().for_each(|event| self.at(side, event));
                     for stream in self.of_link[side] {
@@ -298,7 +299,7 @@ impl LinkPair {
     }
 
     fn counted(&self, side: usize, effect: &LinkEffect) -> usize {
-        self.effects[side].iter().filter(|told| *told == effect).count()
+        self.effects[side].iter().filter(|emitted| *emitted == effect).count()
     }
 }
 
@@ -318,8 +319,10 @@ fn link_comes_up_when_streams_overtake_each_other() {
         wire.at(1, Event::Begin);
         wire.run(500);
         assert!(wire.links.iter().all(Link::is_up), "seed {seed}: {:?}", wire.effects);
-        let linked = |told: &LinkEffect| matches!(told, LinkEffect::Up(_));
-        assert!(wire.effects.iter().all(|told| told.iter().all(linked) && told.len() == 1));
+        let linked = |emitted: &LinkEffect| matches!(emitted, LinkEffect::Up(_));
+        assert!(
+            wire.effects.iter().all(|emitted| emitted.iter().all(linked) && emitted.len() == 1)
+        );
     }
 }
 
@@ -334,11 +337,11 @@ fn incoming_dial_triggers_dial_back() {
 /// A forged handshake must not affect an established link, regardless of its incarnation.
 #[test]
 fn forged_hello_does_not_drop_link() {
-    for life in [1, 2, u64::MAX] {
+    for incarnation in [1, 2, u64::MAX] {
         let mut wire = LinkPair::linked();
         for stream in 1..20 {
             let mut effects = Vec::new();
-            let forged = Hello { nonce: stream, ..hello(2, life) };
+            let forged = Hello { nonce: stream, ..hello(2, incarnation) };
             let answer = wire.links[0].on_hello(stream, forged, "a", wire.now, &mut effects);
             let HandshakeResult::Accept(own) = answer else { panic!("{answer:?}") };
             assert_eq!(own.nonce, 0, "a nonce is a secret");
@@ -354,7 +357,7 @@ fn forged_hello_does_not_drop_link() {
         wire.run(PENDING_TIMEOUT_MS);
         assert!(wire.links.iter().all(Link::is_up));
         assert!((1..20).all(|stream| !wire.links[0].has(stream)));
-        let quiet = |told: &LinkEffect| matches!(told, LinkEffect::Warn(_));
+        let quiet = |emitted: &LinkEffect| matches!(emitted, LinkEffect::Warn(_));
         assert!(wire.effects.iter().flatten().all(quiet), "{:?}", wire.effects);
     }
 }
@@ -403,7 +406,11 @@ fn one_way_cut_is_suspected_after_election_timeout() {
         assert!(wire.effects.iter().all(Vec::is_empty), "too early: {:?}", wire.effects);
         wire.run(SUSPECT_MS / 4 + 4 * TICK_MS);
         for side in 0..2 {
-            assert_eq!(wire.effects[side], [LinkEffect::Suspect], "side {side}, {deaf} is deaf");
+            assert_eq!(
+                wire.effects[side],
+                [LinkEffect::Suspect],
+                "side {side}, {deaf} receives nothing"
+            );
             assert!(wire.links[side].is_up(), "the link is kept");
         }
         wire.cut[deaf] = false;
@@ -512,5 +519,5 @@ fn abandoned_request_is_never_executed_under_network_faults() {
         wire.run(10_000);
         assert!(wire.links.iter().all(Link::is_up), "seed {seed}: {:?}", wire.effects);
     }
-    assert!(served > 1_000, "it hardly ever served: {served}");
+    assert!(served > 1_000, "served too rarely: {served}");
 }

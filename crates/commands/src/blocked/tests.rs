@@ -53,7 +53,7 @@ struct World {
     seed: u64,
     bucket: Bucket<Redis>,
     hasher: KeyHasher,
-    atlas: SlotMap,
+    slot_map: SlotMap,
     now: Now,
     clients: Vec<Client>,
     pushed: u64,
@@ -66,13 +66,13 @@ impl World {
         let partitions: Vec<PartitionId> = (0..PARTITIONS).map(PartitionId).collect();
         let placement = Placement::new(partitions.iter().map(|_| vec![NodeId(1)]).collect());
         let topology = Arc::new(Topology::new(Arc::new(placement)));
-        let life = Incarnation(1);
-        let bucket = Bucket::new(NodeId(1), life, topology, &partitions, hasher, 0, 1_000);
+        let incarnation = Incarnation(1);
+        let bucket = Bucket::new(NodeId(1), incarnation, topology, &partitions, hasher, 0, 1_000);
         World {
             seed: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
             bucket,
             hasher,
-            atlas: SlotMap::new(SlotRanges::new(PARTITIONS), |_| 0),
+            slot_map: SlotMap::new(SlotRanges::new(PARTITIONS), |_| 0),
             now: Now { wall: Millis(1_000_000), mono: 0 },
             clients: (0..CLIENTS).map(|_| Client::default()).collect(),
             pushed: 0,
@@ -90,7 +90,7 @@ impl World {
     fn execute(&mut self, batch: Batch) -> Replies {
         let executed =
             self.bucket.execute(batch, Replies::default(), self.now, &mut Outbox::default());
-        let Executed::Done(_, replies) = executed else { panic!("nothing waits in memory") };
+        let Executed::Done(_, replies) = executed else { panic!("no waiters remain in memory") };
         self.flush();
         replies
     }
@@ -109,8 +109,8 @@ impl World {
     fn execute_command(&mut self, words: &[&str]) -> Vec<u8> {
         let argv: ArgvBuf = words.iter().map(|word| word.as_bytes()).collect();
         let spec = crate::resolve(argv.argv(), &mut Reply::new(&mut Vec::new(), false)).unwrap();
-        let placing = placing(&self.atlas, self.hasher);
-        let Plan::One(head) = plan(spec, argv.argv(), &placing) else { panic!("{words:?}") };
+        let routing = routing(&self.slot_map, self.hasher);
+        let Plan::One(head) = plan(spec, argv.argv(), &routing) else { panic!("{words:?}") };
         let mut batch = Batch::new();
         batch.push(head, argv.argv().from(1));
         self.execute(batch).get(0).to_vec()
@@ -141,8 +141,8 @@ impl World {
         let words: Vec<&str> = line.split(' ').collect();
         let argv: ArgvBuf = words.iter().map(|word| word.as_bytes()).collect();
         let spec = spec::lookup(words[0].as_bytes()).unwrap();
-        let placing = placing(&self.atlas, self.hasher);
-        let (mut call, _) = BlockedCall::new(spec, argv.argv(), &placing).unwrap();
+        let routing = routing(&self.slot_map, self.hasher);
+        let (mut call, _) = BlockedCall::new(spec, argv.argv(), &routing).unwrap();
         let one = &mut self.clients[client];
         one.number += 1;
         one.reply = None;
@@ -160,7 +160,7 @@ impl World {
 
     /// Advances a client's call, as a Session does after it receives a message.
     fn advance(&mut self, client: usize) {
-        let placing = placing(&self.atlas, self.hasher);
+        let routing = routing(&self.slot_map, self.hasher);
         let one = &mut self.clients[client];
         let Some(call) = &mut one.call else { return };
         if one.awaited > 0 {
@@ -170,7 +170,7 @@ impl World {
             return self.finish(client, b"*-1\r\n");
         }
         if call.is_due() {
-            match call.pop(&placing) {
+            match call.pop(&routing) {
                 Pop::One(partition, batch, at) => {
                     one.awaited = 1;
                     one.outbox.push_back(ClientRequest::Pop(partition, batch, at));
@@ -191,15 +191,15 @@ impl World {
 
     /// Runs a transaction in one step: the guards, and then the other operations unless a guard failed.
     fn transact(&mut self, work: &TxnRequest, layout: &ReplyLayout) -> Vec<u8> {
-        let shares = || work.parts.iter().map(|(_, share)| &share.batch);
-        for guard in shares().flat_map(Batch::iter).filter(|op| op.head.code == GUARD) {
+        let parts = || work.parts.iter().map(|(_, part)| &part.batch);
+        for guard in parts().flat_map(Batch::iter).filter(|op| op.head.code == GUARD) {
             let mut batch = Batch::new();
             batch.push_op(&guard);
             if self.execute(batch).get(0) == NOT_EMPTY {
                 return NOT_EMPTY.to_vec();
             }
         }
-        let replies: Vec<Replies> = shares().map(|batch| self.execute(batch.clone())).collect();
+        let replies: Vec<Replies> = parts().map(|batch| self.execute(batch.clone())).collect();
         let mut reply = Vec::new();
         layout.merge(&replies, &mut Reply::new(&mut reply, false));
         reply
@@ -375,7 +375,7 @@ impl World {
     }
 }
 
-fn placing(slot_map: &SlotMap, hasher: KeyHasher) -> RoutingContext<'_> {
+fn routing(slot_map: &SlotMap, hasher: KeyHasher) -> RoutingContext<'_> {
     let table = TableIndex::default();
     RoutingContext { slot_map, hasher, table, resp3: false, key_bytes_max: usize::MAX }
 }
@@ -426,8 +426,8 @@ fn for_each_pop(scenario: impl Fn(&mut World, &str, &str, &dyn Fn(&mut World, &s
     for (both, first) in POPS {
         for b in ["b", "{a}b"] {
             let mut world = World::new(1);
-            let placing = placing(&world.atlas, world.hasher);
-            assert_eq!(placing.partition_of(b"a") == placing.partition_of(b.as_bytes()), b != "b");
+            let routing = routing(&world.slot_map, world.hasher);
+            assert_eq!(routing.partition_of(b"a") == routing.partition_of(b.as_bytes()), b != "b");
             let add = |world: &mut World, key: &str, element: &str| {
                 let key = if key == "b" { b } else { key };
                 match both.starts_with("BZ") {
@@ -583,11 +583,11 @@ fn group_readers_are_served_in_order_whatever_the_order_of_their_streams() {
 
 #[test]
 fn invalid_command_does_not_block() {
-    let (atlas, hasher) = (SlotMap::new(SlotRanges::new(1), |_| 0), KeyHasher::new(7));
+    let (slot_map, hasher) = (SlotMap::new(SlotRanges::new(1), |_| 0), KeyHasher::new(7));
     let ms = |line: &str| {
         let argv: ArgvBuf = line.split(' ').map(str::as_bytes).collect();
         let spec = spec::lookup(argv.argv().name()).unwrap();
-        BlockedCall::new(spec, argv.argv(), &placing(&atlas, hasher)).map(|(_, ms)| ms)
+        BlockedCall::new(spec, argv.argv(), &routing(&slot_map, hasher)).map(|(_, ms)| ms)
     };
     for (line, waits) in [
         ("BLPOP a b 0", 0),

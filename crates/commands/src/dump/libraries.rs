@@ -36,7 +36,7 @@ pub fn read_libraries(payload: &[u8], mut bytes_max: usize) -> Result<Vec<Vec<u8
         }
         let text = payload.string().ok_or(BAD_DATA)?;
         let bytes = text.len().max(LIBRARY_BYTES_MIN);
-        bytes_max = bytes_max.checked_sub(bytes).ok_or("ERR the libraries are too long")?;
+        bytes_max = bytes_max.checked_sub(bytes).ok_or("ERR the libraries are too large")?;
         texts.push(text.into_owned());
     }
     Ok(texts)

@@ -64,7 +64,7 @@ impl Compressor {
     /// Compresses `input` into `out`, or returns `None` if the output gets too long. The size
     /// checks match Redis's, so both give up on the same strings.
     fn append(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<()> {
-        let room = out.len() + input.len().checked_sub(SAVED_MIN).filter(|room| *room > 0)?;
+        let limit = out.len() + input.len().checked_sub(SAVED_MIN).filter(|limit| *limit > 0)?;
         // The number of literal bytes before `at` that have not been written yet.
         let mut literals = 0;
         let mut at = 0;
@@ -72,7 +72,7 @@ impl Compressor {
             let place = self.index_position(input, at);
             let run = place.map_or(0, |place| match_len(input, place, at));
             if run == 0 {
-                if out.len() + 1 + literals >= room {
+                if out.len() + 1 + literals >= limit {
                     return None;
                 }
                 at += 1;
@@ -85,7 +85,7 @@ impl Compressor {
             }
             append_literals(&input[..at], literals, out);
             literals = 0;
-            if out.len() + 4 >= room {
+            if out.len() + 4 >= limit {
                 return None;
             }
             let back = at - place.unwrap_or_default() - 1;
@@ -100,7 +100,7 @@ impl Compressor {
                 self.index_position(input, at - 1);
             }
         }
-        if out.len() + 1 + literals + 3 > room {
+        if out.len() + 1 + literals + 3 > limit {
             return None;
         }
         let rest = literals + input.len() - at;

@@ -103,16 +103,17 @@ impl DumpedStream {
         stream.log_mut().set_ids(self.last, self.max_deleted, self.added);
         for group in &self.groups {
             stream.create_group(&group.name, group.last, group.read).then_some(())?;
-            stream.edit_group(&group.name, |kept| {
+            stream.edit_group(&group.name, |restored| {
                 let mut numbers: Vec<ConsumerNumber> = Vec::new();
                 for consumer in &group.consumers {
-                    let (number, new) = kept.add_consumer(&consumer.name, Millis(consumer.seen));
+                    let (number, new) =
+                        restored.add_consumer(&consumer.name, Millis(consumer.seen));
                     new.then(|| numbers.push(number))?;
                 }
                 for pending in &group.pending {
                     let consumer = *numbers.get(pending.consumer as usize)?;
                     let (time, count) = (Millis(pending.delivered), pending.deliveries);
-                    kept.deliver(pending.id, Delivery { consumer, time, count });
+                    restored.deliver(pending.id, Delivery { consumer, time, count });
                 }
                 Some(())
             })??;
@@ -247,17 +248,17 @@ fn write_id(payload: &mut PayloadWriter, id: EntryId) {
 }
 
 fn write_group(payload: &mut PayloadWriter, group: GroupRef<'_>) {
-    let facts = group.state();
+    let info = group.state();
     payload.string(group.name());
-    write_id(payload, facts.last);
-    payload.length(facts.read.unwrap_or(UNKNOWN));
-    payload.length(facts.pending as u64);
+    write_id(payload, info.last);
+    payload.length(info.read.unwrap_or(UNKNOWN));
+    payload.length(info.pending as u64);
     for pending in group.pending(EntryId::MIN) {
         payload.raw(&id_bytes(pending.id));
         payload.raw(&pending.delivery.time.0.to_le_bytes());
         payload.length(pending.delivery.count);
     }
-    payload.length(facts.consumers as u64);
+    payload.length(info.consumers as u64);
     for consumer in group.consumers() {
         payload.string(consumer.name());
         payload.raw(&consumer.seen().0.to_le_bytes());

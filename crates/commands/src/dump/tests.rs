@@ -146,7 +146,7 @@ fn values_round_trip_in_redis_and_native_formats() {
         };
         for (index, payload) in pieces.iter().enumerate() {
             assert_eq!(take(payload), Ok(()));
-            assert_eq!(take(&pieces[index / 2]), Ok(()), "one that comes again changes nothing");
+            assert_eq!(take(&pieces[index / 2]), Ok(()), "a repeated piece changes nothing");
         }
         let made =
             tables.get(key.table, key.hash, key.name).map(|item| ValueBuf::from(item.value()));
@@ -308,11 +308,15 @@ fn decompressed_size_is_estimated_and_limited() {
     let most = RESTORED_BYTES_MAX as u32;
     for code in [code::STRING, code::LIST, code::SET, code::LIST_QUICKLIST] {
         assert_eq!(reach(&compressed(code, most)), RESTORED_BYTES_MAX);
-        assert_eq!(reach(&compressed(code, most + 1)), 0, "it is refused");
+        assert_eq!(reach(&compressed(code, most + 1)), 0, "the payload is rejected");
         assert_eq!(read(body(&compressed(code, most + 1))), None);
-        assert_eq!(read(body(&compressed(code, 3))), None, "it does not hold what it tells of");
+        assert_eq!(
+            read(body(&compressed(code, 3))),
+            None,
+            "the contents do not match the declared size"
+        );
     }
-    assert_eq!(reach(&write::dump_string(b"short")), 0, "it is no longer than its payload");
+    assert_eq!(reach(&write::dump_string(b"short")), 0, "the value is no longer than its payload");
     assert_eq!([reach(b""), reach(b"\0\xc3")], [0, 0]);
     // The size estimate must traverse every format in the same way as the decoder.
     for (name, sample) in SAMPLES {
@@ -540,7 +544,7 @@ fn corrupt_samples_do_not_panic() {
                 damaged[at] = byte;
                 read(&damaged);
             }
-            assert_eq!(read(&sample[..at]), None, "it is cut short");
+            assert_eq!(read(&sample[..at]), None, "the payload is truncated");
         }
     }
 }

@@ -97,7 +97,7 @@ pub(super) fn run(
             // shrink but not grow.
             if grows || record.siblings().len() > PIECES_MAX.max(held) {
                 return Err(format!(
-                    "ERR a value that merges has {PIECES_MAX} members, fields and counts at most"
+                    "ERR a mergeable value can have at most {PIECES_MAX} members, fields and counters"
                 )
                 .into());
             }

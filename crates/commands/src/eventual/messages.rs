@@ -38,7 +38,7 @@ pub fn push_all(
     summary: Option<&[u8]>,
 ) {
     let envelope = envelope.to_bytes();
-    for (key, record) in records.iter().flat_map(|news| news.iter()) {
+    for (key, record) in records.iter().flat_map(|delta| delta.iter()) {
         push_merge(batch, to, key, record, &envelope);
     }
     for (key, horizon) in collected.iter() {

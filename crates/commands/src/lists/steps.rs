@@ -25,9 +25,9 @@ const QUERIED_ELEMENTS_MAX: usize = 128;
 
 /// The steps of `LMOVE`.
 pub(crate) const MOVE: Steps = Steps {
-    query: |args, ask| {
+    query: |args, emit| {
         if let (Ok(end), Ok(_)) = (list_end(args.get(2)), list_end(args.get(3))) {
-            query_move([args.get(0), args.get(1)], end, ask);
+            query_move([args.get(0), args.get(1)], end, emit);
         }
     },
     conclude: |args, answers, reply, follows| {
@@ -38,7 +38,7 @@ pub(crate) const MOVE: Steps = Steps {
 
 /// The steps of `RPOPLPUSH`.
 pub(crate) const POP_AND_PUSH: Steps = Steps {
-    query: |args, ask| query_move([args.get(0), args.get(1)], ListEnd::Back, ask),
+    query: |args, emit| query_move([args.get(0), args.get(1)], ListEnd::Back, emit),
     conclude: |args, answers, reply, follows| {
         let ends = [ListEnd::Back, ListEnd::Front];
         move_one([args.get(0), args.get(1)], ends, answers, reply, follows);
@@ -54,13 +54,13 @@ pub(crate) const POP_FIRST_BLOCKING: Steps =
 
 /// The steps of `BLPOP`.
 pub(crate) const TAKE_FIRST: Steps = Steps {
-    query: |args, ask| query_each(args, b"0", ask),
+    query: |args, emit| query_each(args, b"0", emit),
     conclude: |args, answers, reply, follows| take_one(args, LPOP, answers, reply, follows),
 };
 
 /// The steps of `BRPOP`.
 pub(crate) const TAKE_LAST: Steps = Steps {
-    query: |args, ask| query_each(args, b"-1", ask),
+    query: |args, emit| query_each(args, b"-1", emit),
     conclude: |args, answers, reply, follows| take_one(args, RPOP, answers, reply, follows),
 };
 
@@ -68,7 +68,7 @@ type EmitListQuery<'a> = dyn FnMut(&[u8], OpCode, &[&[u8]]) + 'a;
 type EmitListFollowUp<'a> = dyn FnMut(usize, OpCode, &[&[u8]]) + 'a;
 
 /// Queries each list for the elements that a pop would remove. `AT` is the index of `numkeys`.
-fn query_ranges<const AT: usize>(args: Args<'_>, ask: &mut EmitListQuery<'_>) {
+fn query_ranges<const AT: usize>(args: Args<'_>, emit: &mut EmitListQuery<'_>) {
     let Some(MultiPop { end, count }) = MultiPop::parse(args, AT).ok() else { return };
     if count > QUERIED_ELEMENTS_MAX {
         return;
@@ -79,7 +79,7 @@ fn query_ranges<const AT: usize>(args: Args<'_>, ask: &mut EmitListQuery<'_>) {
     };
     let places = [first, last].map(|place| place.to_string());
     for key in counted_keys(args, AT).map(|at| args.get(at)) {
-        ask(key, LRANGE, &[key, places[0].as_bytes(), places[1].as_bytes()]);
+        emit(key, LRANGE, &[key, places[0].as_bytes(), places[1].as_bytes()]);
     }
 }
 
@@ -117,8 +117,8 @@ fn pop_first<const AT: usize>(
 }
 
 /// Queries each list for its element at index `place`. The last argument is the timeout, not a key.
-fn query_each(args: Args<'_>, place: &[u8], ask: &mut EmitListQuery<'_>) {
-    args.iter().take(args.len().saturating_sub(1)).for_each(|key| ask(key, LINDEX, &[key, place]));
+fn query_each(args: Args<'_>, place: &[u8], emit: &mut EmitListQuery<'_>) {
+    args.iter().take(args.len().saturating_sub(1)).for_each(|key| emit(key, LINDEX, &[key, place]));
 }
 
 /// Pops the queried element from the first non-empty list, and replies with the key and the
@@ -148,10 +148,10 @@ fn take_one(
 }
 
 /// Queries the source for the element to move, and checks the destination's type with `LLEN`.
-fn query_move([from, to]: [&[u8]; 2], end: ListEnd, ask: &mut EmitListQuery<'_>) {
+fn query_move([from, to]: [&[u8]; 2], end: ListEnd, emit: &mut EmitListQuery<'_>) {
     let place: &[u8] = if end == ListEnd::Front { b"0" } else { b"-1" };
-    ask(from, LINDEX, &[from, place]);
-    ask(to, LLEN, &[to]);
+    emit(from, LINDEX, &[from, place]);
+    emit(to, LLEN, &[to]);
 }
 
 fn pops(end: ListEnd) -> OpCode {

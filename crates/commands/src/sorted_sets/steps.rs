@@ -23,7 +23,7 @@ const ZPOPMAX: OpCode = OpCode(251);
 #[rustfmt::skip]
 pub(crate) const OPERATIONS: &[Spec] = &[
     Spec { name: "(fill)", arity: -4, flags: WRITE | DENYOOM, keys: KEY, run: data(262, fallible!(fill), Split::Single),
-        doc: Doc { group: CommandGroup::SortedSet, since: "7.0.0", complexity: "O(n log n)", summary: "Gives a key a sorted set, whatever it holds.", syntax: "" } },
+        doc: Doc { group: CommandGroup::SortedSet, since: "7.0.0", complexity: "O(N*log(N))", summary: "Stores a sorted set at a key, overwriting any value.", syntax: "" } },
 ];
 
 fn fill(call: &mut Call<'_>) -> CommandResult {
@@ -37,7 +37,7 @@ const QUERIED_MEMBERS_MAX: usize = 128;
 
 /// The steps of `ZMPOP`.
 pub(super) const POP_FIRST: Steps = Steps {
-    query: |args, ask| {
+    query: |args, emit| {
         let Ok(PopOptions { end, count, .. }) = PopOptions::read(args, 0) else { return };
         if count > QUERIED_MEMBERS_MAX {
             return;
@@ -45,7 +45,7 @@ pub(super) const POP_FIRST: Steps = Steps {
         let lists = if end == ScoreEnd::Min { ZRANGE } else { ZREVRANGE };
         let last = (count - 1).to_string();
         for key in counted_keys(args, 0).map(|at| args.get(at)) {
-            ask(key, lists, &[key, b"0", last.as_bytes(), b"withscores"]);
+            emit(key, lists, &[key, b"0", last.as_bytes(), b"withscores"]);
         }
     },
     conclude: |args, answers, reply, follows| {
@@ -83,7 +83,7 @@ pub(super) const POP_FIRST: Steps = Steps {
 
 /// The steps of `ZRANGESTORE`.
 pub(super) const STORE_RANGE: Steps = Steps {
-    query: |args, ask| {
+    query: |args, emit| {
         let (destination, source) = (args.get(0), args.get(1));
         // Fall back to transferring whole values if the options are invalid, or for `BYLEX`, which
         // does not support `WITHSCORES`.
@@ -93,8 +93,8 @@ pub(super) const STORE_RANGE: Steps = Steps {
         }
         let mut words: Vec<&[u8]> = args.iter().skip(1).collect();
         words.push(b"withscores");
-        ask(source, ZRANGE, &words);
-        ask(destination, EXISTS, &[destination]);
+        emit(source, ZRANGE, &words);
+        emit(destination, EXISTS, &[destination]);
     },
     conclude: |args, answers, reply, follows| {
         let (destination, source) = (args.get(0), args.get(1));

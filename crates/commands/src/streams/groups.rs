@@ -286,9 +286,9 @@ pub(super) fn xclaim(call: &mut Call<'_>) -> CommandResult {
     let reply = &mut call.reply;
     call.tables.edit_stream(key, |stream| {
         stream.get_mut()?.edit_group(name, |group| {
-            let facts = *group.as_ref().state();
-            if last > facts.last {
-                group.set_last(last, facts.read);
+            let info = *group.as_ref().state();
+            if last > info.last {
+                group.set_last(last, info.read);
             }
             let (begun, mut claimed) = (reply.bytes(), 0);
             for id in ids {

@@ -72,15 +72,15 @@ fn show_all(stream: &Stream, most: usize, reply: &mut Reply<'_>) {
     reply.bulk(b"groups");
     reply.array(stream.groups_len());
     for group in stream.groups() {
-        let facts = group.state();
+        let info = group.state();
         reply.map(7);
         reply.bulk(b"name");
         reply.bulk(group.name());
         reply.bulk(b"last-delivered-id");
-        put_id(reply, facts.last);
+        put_id(reply, info.last);
         put_progress(stream.log(), &group, reply);
         reply.bulk(b"pel-count");
-        reply.count(facts.pending);
+        reply.count(info.pending);
         reply.bulk(b"pending");
         let begun = reply.bytes();
         let pending =
@@ -94,7 +94,7 @@ fn show_all(stream: &Stream, most: usize, reply: &mut Reply<'_>) {
         let pending = pending.count();
         reply.array_before(begun, pending);
         reply.bulk(b"consumers");
-        reply.array(facts.consumers);
+        reply.array(info.consumers);
         group.consumers().for_each(|consumer| show_consumer(&consumer, most, reply));
     }
 }
@@ -121,7 +121,7 @@ fn show_consumer(consumer: &ConsumerRef<'_>, most: usize, reply: &mut Reply<'_>)
 
 /// Writes a group's `entries-read` and `lag` fields. Each is nil if it cannot be determined.
 fn put_progress(log: &EntryLog, group: &GroupRef<'_>, reply: &mut Reply<'_>) {
-    let facts = group.state();
+    let info = group.state();
     let mut put = |name: &[u8], number: Option<i64>| {
         reply.bulk(name);
         match number {
@@ -129,8 +129,8 @@ fn put_progress(log: &EntryLog, group: &GroupRef<'_>, reply: &mut Reply<'_>) {
             None => reply.nil(),
         }
     };
-    put(b"entries-read", facts.read.map(|read| read as i64));
-    put(b"lag", log.lag(facts));
+    put(b"entries-read", info.read.map(|read| read as i64));
+    put(b"lag", log.lag(info));
 }
 
 pub(super) fn groups(call: &mut Call<'_>) -> CommandResult {
@@ -138,16 +138,16 @@ pub(super) fn groups(call: &mut Call<'_>) -> CommandResult {
     let reply = &mut call.reply;
     reply.array(stream.groups_len());
     for group in stream.groups() {
-        let facts = group.state();
+        let info = group.state();
         reply.map(6);
         reply.bulk(b"name");
         reply.bulk(group.name());
         reply.bulk(b"consumers");
-        reply.count(facts.consumers);
+        reply.count(info.consumers);
         reply.bulk(b"pending");
-        reply.count(facts.pending);
+        reply.count(info.pending);
         reply.bulk(b"last-delivered-id");
-        put_id(reply, facts.last);
+        put_id(reply, info.last);
         put_progress(stream.log(), &group, reply);
     }
     Ok(())

@@ -46,13 +46,13 @@ impl Workspace {
         let are_together = keys.iter().all(|((table, key), stamp)| {
             *stamp == latest && place.slot_map.partition_of_key(*table, key) == op.head.partition
         });
-        let room = source.memory_budget();
+        let budget = source.memory_budget();
         if spec.access() == Access::Read || are_together && !Redis::has_dynamic_keys(op) {
-            if self.run_across(spec, op, &keys, room, reply)? && !keys.is_empty() {
+            if self.run_across(spec, op, &keys, budget, reply)? && !keys.is_empty() {
                 self.record_effect(op, latest)?;
             }
         } else if let Split::PerKey(_) = data.split {
-            self.run_across(spec, op, &keys, room, reply)?;
+            self.run_across(spec, op, &keys, budget, reply)?;
             let mut piece = Batch::new();
             for at in spec.keys.positions(op.args.len() + 1) {
                 let args = op.args.tail(at - 1);
@@ -66,7 +66,7 @@ impl Workspace {
             }
         } else if !self.execute_in_steps(&data, op, place, source, reply)? {
             self.scratch.record_events(true);
-            let ran = self.run_across(spec, op, &keys, room, reply);
+            let ran = self.run_across(spec, op, &keys, budget, reply);
             let events = self.scratch.take_changed_keys();
             ran?;
             self.record_states(op.head, events, &keys, place)?;
@@ -125,13 +125,13 @@ impl Workspace {
         spec: &Spec,
         op: &Op<'_>,
         keys: &TimestampsByKey,
-        room: usize,
+        budget: usize,
         reply: &mut Vec<u8>,
     ) -> Result<bool, AbortReason> {
         let latest = keys.values().copied().max().unwrap_or_default();
         let behind = || keys.iter().filter(|(_, stamp)| **stamp != latest);
         behind().for_each(|((table, key), own)| self.scratch.rebase(*table, key, *own, latest));
-        let ran = self.run(spec, op, latest, room, reply);
+        let ran = self.run(spec, op, latest, budget, reply);
         behind().for_each(|((table, key), own)| self.scratch.rebase(*table, key, latest, *own));
         ran
     }

@@ -82,7 +82,7 @@ impl Workspace {
                 reply.bulk_or_nil(picked.as_deref());
             }
             "scan" => self.scan(code, argv, place, source, &mut reply)?,
-            _ => reply.error("ERR This Redis command is not allowed in or beside a script"),
+            _ => reply.error("ERR This Redis command is not allowed in a script or in a transaction with a script"),
         }
         Ok(())
     }

@@ -126,9 +126,10 @@ fn eventual_replicas_are_on_distinct_nodes() {
         (config.first_virtual_partition(two), config.first_virtual_partition(three)),
         (Some(24), Some(28))
     );
-    let asked = config.virtual_partition_replicas();
-    assert_eq!(asked.len(), 8);
-    let nodes = |place: usize| asked[place].iter().map(|copy| config.leader_of(*copy).0).collect();
+    let replicas = config.virtual_partition_replicas();
+    assert_eq!(replicas.len(), 8);
+    let nodes =
+        |place: usize| replicas[place].iter().map(|copy| config.leader_of(*copy).0).collect();
     let all: Vec<Vec<u16>> = (0..8).map(nodes).collect();
     let three_each = [[10, 20, 30], [10, 20, 30], [20, 30, 10], [30, 10, 20]];
     assert_eq!(all[..4], three_each);

@@ -2,7 +2,7 @@ use super::*;
 
 #[track_caller]
 fn problem(text: &str) -> String {
-    Config::parse("c.yaml", text).expect_err("must be refused").to_string()
+    Config::parse("c.yaml", text).expect_err("must be rejected").to_string()
 }
 
 /// Returns a four-line configuration for one node, followed by `more`.
@@ -25,6 +25,19 @@ fn second(node: &str) -> String {
         "cluster: quorate\nnodes:\n  - {{ id: 1, host: a.example, client: 7001, peer: 7101, \
          http: 7201 }}\n  - {node}\n"
     )
+}
+
+#[test]
+fn former_field_names_are_accepted() {
+    let parse = |more| Config::parse("c.yaml", &with(more)).expect("valid");
+    let old = parse("arbiters: 37\nlimits: { unread: 7s }");
+    assert_eq!((old.threads, old.limits.output_timeout), (37, Duration::from_secs(7)));
+    assert_eq!(old, parse("threads: 37\nlimits: { output_timeout: 7s }"));
+    assert_eq!(
+        problem(&with("arbiters: 1\nthreads: 2")),
+        "c.yaml:5:1: arbiters: is the former name of \"threads\", which is also set; remove one \
+         of them"
+    );
 }
 
 #[test]
@@ -61,11 +74,11 @@ fn errors_give_location_and_remedy() {
         ),
         (
             with("zzz: 12"),
-            "c.yaml:5:1: zzz: unknown field; known here: cluster, nodes, data, partitions, defaults, tables, http_table, replication, limits, arbiters, bind, log, users, requirepass, acl_file, tls, secret, http_token, insecure",
+            "c.yaml:5:1: zzz: unknown field; expected one of: cluster, nodes, data, partitions, defaults, tables, http_table, replication, limits, threads, bind, log, users, requirepass, acl_file, tls, secret, http_token, insecure",
         ),
         (
             with("limits: { zzz: 1GiB }"),
-            "c.yaml:5:11: limits.zzz: unknown field; known here: key, value, arguments, inline, query_buffer, output_buffer, pipeline, transaction, memory, connections, peer_queue, backup, idle, unread, lock_wait, failover_wait, script_memory, script_time, login",
+            "c.yaml:5:11: limits.zzz: unknown field; expected one of: key, value, arguments, inline, query_buffer, output_buffer, pipeline, transaction, memory, connections, peer_queue, backup, idle, output_timeout, lock_wait, failover_wait, script_memory, script_time, login",
         ),
         (
             with("limits:\n  conections: 3"),
@@ -84,29 +97,26 @@ fn errors_give_location_and_remedy() {
         ("cluster: x\nnodes:".into(), "c.yaml:1:1: nodes: is missing; list at least one node"),
         (
             second("{ host: b }"),
-            "c.yaml:4:5: nodes[1].id: is missing; give the node a number of its own, from 1",
+            "c.yaml:4:5: nodes[1].id: is missing; set a unique node id, starting at 1",
         ),
         (
             second("{ id: 2 }"),
-            "c.yaml:4:5: nodes[1].host: is missing; write the name or address others reach it at",
+            "c.yaml:4:5: nodes[1].host: is missing; set the node's host name or IP address",
         ),
         (
             second("{ id: 2, host: b, client: 1, peer: 2 }"),
-            "c.yaml:4:5: nodes[1].http: is missing; write the port it listens on",
+            "c.yaml:4:5: nodes[1].http: is missing; set a port number",
         ),
         (
             with("tables: [ { name: cache } ]"),
-            "c.yaml:5:11: tables[0].index: is missing; say which of the tables 0 to 15 it is",
+            "c.yaml:5:11: tables[0].index: is missing; set a table number from 0 to 15",
         ),
         // Values of the wrong type.
-        (
-            "cluster: 7".into(),
-            "c.yaml:1:10: cluster: expected text, found 7; quote it if that is meant",
-        ),
+        ("cluster: 7".into(), "c.yaml:1:10: cluster: expected text, found 7; put it in quotes"),
         ("cluster: [ x ]".into(), "c.yaml:1:10: cluster: expected text, found a list"),
         (
             "cluster: x\nnodes: { id: 1 }".into(),
-            "c.yaml:2:8: nodes: expected a list, found a group of fields",
+            "c.yaml:2:8: nodes: expected a list, found a mapping",
         ),
         (
             "cluster: x\nnodes: [ 1 ]".into(),
@@ -140,81 +150,81 @@ fn errors_give_location_and_remedy() {
         // Names, hosts and addresses.
         (
             "cluster: my cluster".into(),
-            "c.yaml:1:10: cluster: \"my cluster\" is no name; begin with a letter and go on with letters, digits, -, _ or ., 64 at most",
+            "c.yaml:1:10: cluster: \"my cluster\" is not a valid name; use up to 64 letters, digits, -, _ or ., starting with a letter",
         ),
         (
             second("{ id: 2, host: 127.0.0.256 }"),
-            "c.yaml:4:20: nodes[1].host: \"127.0.0.256\" is neither a host name nor an address",
+            "c.yaml:4:20: nodes[1].host: \"127.0.0.256\" is not a valid host name or IP address",
         ),
         (
             second("{ id: 2, host: \"a b\" }"),
-            "c.yaml:4:20: nodes[1].host: \"a b\" is neither a host name nor an address",
+            "c.yaml:4:20: nodes[1].host: \"a b\" is not a valid host name or IP address",
         ),
         (
             second("{ id: 2, host: \"a:7001\" }"),
-            "c.yaml:4:20: nodes[1].host: \"a:7001\" is neither a host name nor an address",
+            "c.yaml:4:20: nodes[1].host: \"a:7001\" is not a valid host name or IP address",
         ),
         (
             second("{ id: 2, host: 0.0.0.0 }"),
-            "c.yaml:4:20: nodes[1].host: 0.0.0.0 cannot be connected to; write the name or address others reach the node at (and `bind: 0.0.0.0` to listen on all addresses)",
+            "c.yaml:4:20: nodes[1].host: 0.0.0.0 is not a reachable address; set the node's host name or IP address (and `bind: 0.0.0.0` to listen on all addresses)",
         ),
         (
             with("bind: everywhere"),
-            "c.yaml:5:7: bind: \"everywhere\" is no address; write one of this machine's, or 0.0.0.0 for all",
+            "c.yaml:5:7: bind: invalid address \"everywhere\"; use a local IP address, or 0.0.0.0 for all interfaces",
         ),
         // Numbers out of range.
         ("cluster: x\nnodes: []".into(), "c.yaml:2:8: nodes: is empty; list at least one node"),
-        (second("{ id: 0 }"), "c.yaml:4:11: nodes[1].id: 0 is out of range; it may be 1 to 65535"),
+        (second("{ id: 0 }"), "c.yaml:4:11: nodes[1].id: 0 is out of range; expected 1 to 65535"),
         (
             second("{ id: 65536 }"),
-            "c.yaml:4:11: nodes[1].id: 65536 is out of range; it may be 1 to 65535",
+            "c.yaml:4:11: nodes[1].id: 65536 is out of range; expected 1 to 65535",
         ),
         (
             second("{ id: 2, host: b, client: 0 }"),
-            "c.yaml:4:31: nodes[1].client: 0 is out of range; it may be 1 to 65535",
+            "c.yaml:4:31: nodes[1].client: 0 is out of range; expected 1 to 65535",
         ),
         (
             second("{ id: 2, host: b, client: 70001 }"),
-            "c.yaml:4:31: nodes[1].client: 70001 is out of range; it may be 1 to 65535",
+            "c.yaml:4:31: nodes[1].client: 70001 is out of range; expected 1 to 65535",
         ),
-        (with("partitions: 0"), "c.yaml:5:13: partitions: 0 is out of range; it may be 1 to 4096"),
+        (with("partitions: 0"), "c.yaml:5:13: partitions: 0 is out of range; expected 1 to 4096"),
         (
             with("partitions: 16384"),
-            "c.yaml:5:13: partitions: 16384 is out of range; it may be 1 to 4096",
+            "c.yaml:5:13: partitions: 16384 is out of range; expected 1 to 4096",
         ),
-        (with("arbiters: 0"), "c.yaml:5:11: arbiters: 0 is out of range; it may be 1 to 256"),
+        (with("threads: 0"), "c.yaml:5:11: threads: 0 is out of range; expected 1 to 256"),
         (
             with("limits: { key: 1GiB }"),
-            "c.yaml:5:16: limits.key: 1073741824 bytes are out of range; it may be 1 to 536870912 bytes",
+            "c.yaml:5:16: limits.key: 1073741824 bytes is out of range; expected 1 to 536870912 bytes",
         ),
         (
             with("limits: { connections: -5 }"),
-            "c.yaml:5:24: limits.connections: -5 is out of range; it may be 1 to 1000000",
+            "c.yaml:5:24: limits.connections: -5 is out of range; expected 1 to 1000000",
         ),
         (
             with("limits: { lock_wait: 0 }"),
-            "c.yaml:5:22: limits.lock_wait: 0 ms is out of range; it may be 1 to 3600000 ms",
+            "c.yaml:5:22: limits.lock_wait: 0 ms is out of range; expected 1 to 3600000 ms",
         ),
         (
             with("tables: [ { index: 16 } ]"),
-            "c.yaml:5:20: tables[0].index: 16 is out of range; it may be 0 to 15",
+            "c.yaml:5:20: tables[0].index: 16 is out of range; expected 0 to 15",
         ),
         // Duplicates.
         (
             second("{ id: 1 }"),
-            "c.yaml:4:11: nodes[1].id: id 1 is already used; give each node its own",
+            "c.yaml:4:11: nodes[1].id: id 1 is already used; node ids must be unique",
         ),
         (
             second("{ id: 2, host: a.example, client: 7001 }"),
-            "c.yaml:4:39: nodes[1].client: port 7001 is already used by node 1; give each node ports of its own",
+            "c.yaml:4:39: nodes[1].client: port 7001 is already used by node 1; nodes on one host need different ports",
         ),
         (
             second("{ id: 2, host: A.example, client: 7101 }"),
-            "c.yaml:4:39: nodes[1].client: port 7101 is already used by node 1; give each node ports of its own",
+            "c.yaml:4:39: nodes[1].client: port 7101 is already used by node 1; nodes on one host need different ports",
         ),
         (
             second("{ id: 2, host: b, client: 7002, peer: 7002 }"),
-            "c.yaml:4:43: nodes[1].peer: port 7002 is already used by node 2; give each service a port of its own",
+            "c.yaml:4:43: nodes[1].peer: port 7002 is already used by node 2; each service needs a different port",
         ),
         (
             with("tables:\n  - { index: 1 }\n  - { index: 1 }"),
@@ -222,46 +232,49 @@ fn errors_give_location_and_remedy() {
         ),
         (
             with("tables:\n  - { index: 1, name: x }\n  - { index: 2, name: x }"),
-            "c.yaml:7:23: tables[1].name: the name \"x\" is already used by table 1; give each its own",
+            "c.yaml:7:23: tables[1].name: the name \"x\" is already used by table 1; table names must be unique",
         ),
         (
             with("limits: { failover_wait: 2h }"),
-            "c.yaml:5:26: limits.failover_wait: 7200000 ms is out of range; it may be 0 to 3600000 ms",
+            "c.yaml:5:26: limits.failover_wait: 7200000 ms is out of range; expected 0 to 3600000 ms",
         ),
         (
             with("limits:\n  peer_queue: 1MiB"),
-            "c.yaml:6:15: limits.peer_queue: 1048576 bytes are out of range; it may be 16777216 to 1099511627776 bytes",
+            "c.yaml:6:15: limits.peer_queue: 1048576 bytes is out of range; expected 16777216 to 1099511627776 bytes",
         ),
         (
             with("limits:\n  peer_queue: 16MiB\n  value: 8MiB\n  transaction: 1MiB"),
-            "c.yaml:6:15: limits.peer_queue: 16777216 bytes are too few with limits.value at 8388608 and limits.transaction at 1048576; make it 33554432 bytes or more, four values and two transactions",
+            "c.yaml:6:15: limits.peer_queue: 16777216 bytes is less than 4 times limits.value (8388608) or twice limits.transaction (1048576); set it to at least 33554432 bytes",
         ),
         (with("data: [ a ]"), "c.yaml:5:7: data: expected text, found a list"),
-        (with("data: \"\""), "c.yaml:5:7: data: \"\" is no path; name a folder, such as ./data"),
+        (
+            with("data: \"\""),
+            "c.yaml:5:7: data: \"\" is not a valid path; set a directory, such as ./data",
+        ),
         (
             with("data: ~/data"),
-            "c.yaml:5:7: data: \"~/data\" is taken as it is; write the whole path",
+            "c.yaml:5:7: data: \"~/data\" starts with ~, which is not expanded; use an absolute path",
         ),
         // Replicas and durability.
         (
             with("defaults: { replicas: 3 }"),
-            "c.yaml:5:23: defaults.replicas: 3 is out of range; in a cluster of 1 node it may be 1",
+            "c.yaml:5:23: defaults.replicas: 3 is out of range; in a cluster of 1 node it must be 1",
         ),
         (
             three("defaults: { replicas: 0 }"),
-            "c.yaml:6:23: defaults.replicas: 0 is out of range; in a cluster of 3 nodes it may be 1 or 3",
+            "c.yaml:6:23: defaults.replicas: 0 is out of range; in a cluster of 3 nodes it must be 1 or 3",
         ),
         (
             three("defaults: { replicas: 2 }"),
-            "c.yaml:6:23: defaults.replicas: 2 is out of range; in a cluster of 3 nodes it may be 1 or 3",
+            "c.yaml:6:23: defaults.replicas: 2 is out of range; in a cluster of 3 nodes it must be 1 or 3",
         ),
         (
             three("defaults: { replicas: 300 }"),
-            "c.yaml:6:23: defaults.replicas: 300 is out of range; in a cluster of 3 nodes it may be 1 or 3",
+            "c.yaml:6:23: defaults.replicas: 300 is out of range; in a cluster of 3 nodes it must be 1 or 3",
         ),
         (
             three("tables: [ { index: 2, replicas: 5 } ]"),
-            "c.yaml:6:33: tables[0].replicas: 5 is out of range; in a cluster of 3 nodes it may be 1 or 3",
+            "c.yaml:6:33: tables[0].replicas: 5 is out of range; in a cluster of 3 nodes it must be 1 or 3",
         ),
         (
             three("defaults: { replicas: all }"),
@@ -273,11 +286,11 @@ fn errors_give_location_and_remedy() {
         ),
         (
             three("defaults: { durability: none }"),
-            "c.yaml:6:25: defaults.durability: durability none keeps no log, and acknowledged writes of replicated tables need one; use sync or interval, or 1 replica",
+            "c.yaml:6:25: defaults.durability: replicated strong tables need a log, which durability none disables; use sync or interval, or 1 replica",
         ),
         (
             three("tables: [ { index: 2, durability: none, replicas: 3 } ]"),
-            "c.yaml:6:35: tables[0].durability: durability none keeps no log, and acknowledged writes of replicated tables need one; use sync or interval, or 1 replica",
+            "c.yaml:6:35: tables[0].durability: replicated strong tables need a log, which durability none disables; use sync or interval, or 1 replica",
         ),
         // The durability comes from the defaults, so the error points at the field that the table
         // sets.
@@ -285,7 +298,7 @@ fn errors_give_location_and_remedy() {
             three(
                 "defaults: { replicas: 1, durability: none }\ntables: [ { index: 2, replicas: 3 } ]",
             ),
-            "c.yaml:7:33: tables[0].replicas: durability none keeps no log, and acknowledged writes of replicated tables need one; use sync or interval, or 1 replica",
+            "c.yaml:7:33: tables[0].replicas: replicated strong tables need a log, which durability none disables; use sync or interval, or 1 replica",
         ),
         // Replication.
         (
@@ -294,11 +307,11 @@ fn errors_give_location_and_remedy() {
         ),
         (
             with("replication: { heartbeat: 5 }"),
-            "c.yaml:5:27: replication.heartbeat: 5 ms is out of range; it may be 10 to 10000 ms",
+            "c.yaml:5:27: replication.heartbeat: 5 ms is out of range; expected 10 to 10000 ms",
         ),
         (
             with("replication: { election_timeout: 2m }"),
-            "c.yaml:5:34: replication.election_timeout: 120000 ms is out of range; it may be 40 to 60000 ms",
+            "c.yaml:5:34: replication.election_timeout: 120000 ms is out of range; expected 40 to 60000 ms",
         ),
         (
             with("replication: { election_timeout: 399ms }"),
@@ -314,15 +327,15 @@ fn errors_give_location_and_remedy() {
         ),
         (
             with("replication: { segment: 1KiB }"),
-            "c.yaml:5:25: replication.segment: 1024 bytes are out of range; it may be 1048576 to 1073741824 bytes",
+            "c.yaml:5:25: replication.segment: 1024 bytes is out of range; expected 1048576 to 1073741824 bytes",
         ),
         (
             with("replication: { snapshot_after: 79MiB }"),
-            "c.yaml:5:32: replication.snapshot_after: snapshots after 82837504 bytes of log cannot be, with 16777216 retained and segments of 67108864; make snapshot_after 83886080 bytes or more",
+            "c.yaml:5:32: replication.snapshot_after: snapshot_after (82837504) is less than retain (16777216) plus segment (67108864); set it to at least 83886080 bytes",
         ),
         (
             with("replication: { retain: 193MiB }"),
-            "c.yaml:5:24: replication.retain: snapshots after 268435456 bytes of log cannot be, with 202375168 retained and segments of 67108864; make snapshot_after 269484032 bytes or more",
+            "c.yaml:5:24: replication.retain: snapshot_after (268435456) is less than retain (202375168) plus segment (67108864); set it to at least 269484032 bytes",
         ),
         (
             with("tables: [ { index: 2, mode: weak } ]"),
@@ -330,16 +343,16 @@ fn errors_give_location_and_remedy() {
         ),
         (
             with("tables: [ { index: 2, conflict: siblings } ]"),
-            "c.yaml:5:33: tables[0].conflict: only eventual tables have it; set mode: eventual",
+            "c.yaml:5:33: tables[0].conflict: applies only to eventual tables; set mode: eventual",
         ),
         (
             with("tables: [ { index: 2, mode: eventual, conflict: first } ]"),
             "c.yaml:5:49: tables[0].conflict: expected one of siblings, order, last-write, merge, found \"first\"",
         ),
-        (with("http_table: 16"), "c.yaml:5:13: http_table: 16 is out of range; it may be 0 to 15"),
+        (with("http_table: 16"), "c.yaml:5:13: http_table: 16 is out of range; expected 0 to 15"),
         (
             with("http_table: carts\ntables: [ { index: 2, name: cart } ]"),
-            "c.yaml:5:13: http_table: no table has the name \"carts\"; write one that `tables` gives, or a number from 0 to 15",
+            "c.yaml:5:13: http_table: no table has the name \"carts\"; use a name from `tables`, or a number from 0 to 15",
         ),
         (
             with("http_table: [ 1 ]"),
@@ -347,7 +360,7 @@ fn errors_give_location_and_remedy() {
         ),
         (
             three(&format!("partitions: 4096\ntables:\n{}", eventual)),
-            "c.yaml:6:13: partitions: the tables are kept in 28 ways, where an eventual one counts one more than its copies: there may be 2340 partitions at most",
+            "c.yaml:6:13: partitions: too many for 28 storage classes (an eventual class counts as its replicas plus one); the maximum is 2340",
         ),
     ];
     let wrong: Vec<_> = cases
@@ -366,7 +379,7 @@ fn too_many_nodes_are_refused() {
     assert_eq!(config(&cluster(NODES_MAX)).map(|config| config.nodes.len()), Ok(NODES_MAX));
     assert_eq!(
         problem(&cluster(NODES_MAX + 1)),
-        "c.yaml:3:3: nodes: 65 nodes are too many; there may be 1 to 64"
+        "c.yaml:3:3: nodes: 65 nodes are too many; the maximum is 64"
     );
 }
 
@@ -377,7 +390,7 @@ fn omitted_settings_use_defaults() {
     assert_eq!(config.limits, Limits::default());
     assert_eq!(config.log_level, LevelFilter::Info);
     assert_eq!(config.bind, None);
-    assert!(config.arbiters >= 1);
+    assert!(config.threads >= 1);
     assert_eq!(config.tables.len(), 16);
     assert!(config.tables.iter().all(|table| table.class.to_string() == "strong,1,sync"));
     assert_eq!(config.replication, Replication::default());
@@ -424,7 +437,7 @@ nodes:
   - { id: 1, host: Db-1.Example, client: 1, peer: 2, http: 3 }
 data: /var/lib/quorate
 partitions: 7
-arbiters: 2
+threads: 2
 bind: 0.0.0.0
 log: { level: off }
 tables:
@@ -444,7 +457,7 @@ limits:
   peer_queue: 16MiB
   backup: 32MiB
   idle: 1m
-  unread: 1500
+  output_timeout: 1500
   lock_wait: 2m
   failover_wait: 0
 ",
@@ -455,7 +468,7 @@ limits:
     assert_eq!(hosts, [(1, "db-1.example"), (3, "::1")], "in order of id");
     assert_eq!(config.nodes[1].address(Service::Peer), "[::1]:2");
     assert_eq!(config.bind(&config.nodes[1], Service::Http), ("0.0.0.0".to_owned(), 3));
-    assert_eq!((config.partitions, config.arbiters), (7, 2));
+    assert_eq!((config.partitions, config.threads), (7, 2));
     assert_eq!(config.log_level, LevelFilter::Off);
     assert_eq!(config.tables[5].name.as_deref(), Some("carts"));
     let limits = Limits {
@@ -472,7 +485,7 @@ limits:
         peer_queue: 16 << 20,
         backup: 32 << 20,
         idle: Duration::from_secs(60),
-        unread: Duration::from_millis(1500),
+        output_timeout: Duration::from_millis(1500),
         lock_wait: Duration::from_secs(120),
         failover_wait: Duration::ZERO,
         ..Limits::default()

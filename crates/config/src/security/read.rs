@@ -13,7 +13,7 @@ const ALL_RIGHTS: &str = "~* &* +@all";
 pub(crate) fn security(root: &Section<'_>, nodes: &[Node]) -> Result<Security, YamlError> {
     for name in ["requirepass", "users", "acl_file", "secret", "http_token", "tls"] {
         if root.contains(name) {
-            root.require(name, "give it a value, in quotes if that begins with !, & or #")?;
+            root.require(name, "set a value, in quotes if it begins with !, & or #")?;
         }
     }
     let mut security = Security::default();
@@ -26,9 +26,8 @@ pub(crate) fn security(root: &Section<'_>, nodes: &[Node]) -> Result<Security, Y
     }
     if let Some(field) = root.get("acl_file") {
         if security.has_users() {
-            return Err(
-                field.error("declare users in one place: there, or in `users` and `requirepass`")
-            );
+            return Err(field
+                .error("declare users either in the ACL file, or in `users` and `requirepass`"));
         }
         security.acl_file = Some(field.text()?.into());
     }
@@ -58,8 +57,13 @@ impl Security {
         if self.users.iter().any(|(known, _)| known.name() == named.name()) {
             return Err(name.error("this user is already declared; declare each once"));
         }
-        let rules = section
-            .require("rules", &format!("say what it may do; \"{ALL_RIGHTS}\" is everything"))?;
+        let rules = section.require(
+            "rules",
+            &format!(
+                "set the user's ACL rules; \"{ALL_RIGHTS}\" allows \
+                     everything"
+            ),
+        )?;
         let has = |sign| {
             rules
                 .text()
@@ -140,7 +144,7 @@ fn tls(field: Field<'_>, has_users: bool) -> Result<Tls, YamlError> {
         None => {
             let field = section.require(
                 name,
-                "name a PEM file, or give `dir`: a folder that --role certs has filled",
+                "set a PEM file, or set `dir` to a directory created by --role certs",
             )?;
             match field.text()? {
                 text if text.contains("-----") => {
@@ -151,7 +155,7 @@ fn tls(field: Field<'_>, has_users: bool) -> Result<Tls, YamlError> {
         }
     };
     let flag = |name, usual| section.get(name).map_or(Ok(usual), |field| field.flag());
-    let ways = [
+    let modes = [
         ("required", Encryption::Required),
         ("optional", Encryption::Optional),
         ("off", Encryption::Off),
@@ -161,7 +165,7 @@ fn tls(field: Field<'_>, has_users: bool) -> Result<Tls, YamlError> {
         identity: [path("cert", "node-{id}.crt")?, path("key", "node-{id}.key")?],
         clients: section
             .get("clients")
-            .map_or(Ok(Encryption::Required), |field| field.word(&ways))?,
+            .map_or(Ok(Encryption::Required), |field| field.word(&modes))?,
         // Require certificates by default if there are no users, because nothing else would
         // authenticate clients.
         client_certificates: flag("client_certificates", !has_users)?,

@@ -98,15 +98,15 @@ impl<M: StateMachine> Bucket<M> {
             // may be short of memory when this node is not.
             let collected_at = self.copies.collectors.get(from).and_then(|one| one.collected_at);
             let deletes = collected_at.is_some_and(|at| now.mono < at + BUSY_ROUND_MS);
-            let is_urgent = is_short || deletes && self.room < usize::MAX;
+            let is_urgent = is_short || deletes && self.memory_budget < usize::MAX;
             let longest = if is_urgent { ROUND_MS } else { BUSY_ROUND_MS };
             for to in others {
                 let between = (*from, *to);
-                let owed = self.copies.queues.entry(between).or_default();
-                owed.round.take_if(|round| {
+                let queue = self.copies.queues.entry(between).or_default();
+                queue.round.take_if(|round| {
                     round.is_waiting() && now.mono >= round.active_at + REPLY_TIMEOUT_MS
                 });
-                if let Some(round) = &mut owed.round {
+                if let Some(round) = &mut queue.round {
                     if !round.is_waiting() && round.repairs.is_empty() && !round.nodes.is_empty() {
                         let nodes =
                             round.nodes.split_off(round.nodes.len().saturating_sub(NODES_MAX));
@@ -117,20 +117,20 @@ impl<M: StateMachine> Bucket<M> {
                     }
                     continue;
                 }
-                if owed.changes != copy.changes {
-                    (owed.changes, owed.changed_at) = (copy.changes, now.mono);
+                if queue.changes != copy.changes {
+                    (queue.changes, queue.changed_at) = (copy.changes, now.mono);
                 }
                 // Recent differences are most likely in flight, so a round would only find them again.
-                let is_quiet = now.mono >= owed.changed_at + ROUND_MS && owed.is_empty();
-                let is_overdue = owed.compared.is_none_or(|at| now.mono >= at + longest);
-                let is_due = now.mono >= owed.compare_at && (is_quiet || is_overdue);
+                let is_quiet = now.mono >= queue.changed_at + ROUND_MS && queue.is_empty();
+                let is_overdue = queue.compared.is_none_or(|at| now.mono >= at + longest);
+                let is_due = now.mono >= queue.compare_at && (is_quiet || is_overdue);
                 if !is_due || !enabled(Rule::CopiesAreCompared) {
                     continue;
                 }
-                owed.compare_at = now.mono + ROUND_MS;
-                owed.first_round_at.get_or_insert(now.mono);
-                let number = owed.next_number();
-                owed.round = Some(RepairRound {
+                queue.compare_at = now.mono + ROUND_MS;
+                queue.first_round_at.get_or_insert(now.mono);
+                let number = queue.next_number();
+                queue.round = Some(RepairRound {
                     number,
                     summary: copy.progress.summary(partition.replica.last_timestamp()),
                     receiver: None,
@@ -166,9 +166,9 @@ impl<M: StateMachine> Bucket<M> {
             writers.filter(|one| one.node() == address.writer.node() && *one != address.writer);
         self.copies.collectors.entry(id.between.0).or_default().retire(replaced);
         (round.receiver, round.nodes, round.active_at) = (Some(address), nodes, now.mono);
-        let owed = self.copies.queues.entry(id.between).or_default();
-        (owed.compared, owed.stamp) = (Some(now.mono), Millis(stamp));
-        owed.round = Some(round);
+        let queue = self.copies.queues.entry(id.between).or_default();
+        (queue.compared, queue.stamp) = (Some(now.mono), Millis(stamp));
+        queue.round = Some(round);
     }
 
     /// Handles the reply for one node of [`RepairRequest::Keys`]; `None` if the request failed.
@@ -181,13 +181,13 @@ impl<M: StateMachine> Bucket<M> {
         else {
             return;
         };
-        let owed = self.copies.queues.entry(id.between).or_default();
-        owed.keys_compared += compared;
-        owed.repairs += repairs.len() as u64;
+        let queue = self.copies.queues.entry(id.between).or_default();
+        queue.keys_compared += compared;
+        queue.repairs += repairs.len() as u64;
         round.requested.remove(&node);
         round.repairs.extend(repairs);
         round.active_at = now.mono;
-        owed.round = Some(round);
+        queue.round = Some(round);
     }
 
     /// Removes the round if it `expects` a reply. The caller abandons the round by not putting it back.
@@ -196,8 +196,8 @@ impl<M: StateMachine> Bucket<M> {
         id: RepairId,
         expects: impl Fn(&RepairRound) -> bool,
     ) -> Option<RepairRound> {
-        let owed = self.copies.queues.get_mut(&id.between)?;
-        owed.round.take_if(|round| round.number == id.number && expects(round))
+        let queue = self.copies.queues.get_mut(&id.between)?;
+        queue.round.take_if(|round| round.number == id.number && expects(round))
     }
 
     /// Returns the hash tree nodes below which the local replica differs from the leaves in

@@ -72,7 +72,7 @@ impl<M: StateMachine> InPlace<'_, M> {
         };
         // An expiry must be logged before any client observes it.
         let is_known = is_plain && partition.replica.expired().is_none();
-        is_known && partition.journal_mut().is_some_and(|journal| journal.has_lease(now))
+        is_known && partition.pipeline_mut().is_some_and(|pipeline| pipeline.has_lease(now))
     }
 
     /// Applies or proposes the effects of the script at position `index` in the batch.
@@ -80,7 +80,7 @@ impl<M: StateMachine> InPlace<'_, M> {
         self.stamp = None;
         for (number, op) in (1..).zip(effects.iter()) {
             let Some(partition) = self.bucket.partition_mut(op.head.partition) else { continue };
-            let Some(journal) = partition.journal_mut() else {
+            let Some(pipeline) = partition.pipeline_mut() else {
                 let stamp = partition.timestamp(self.now);
                 partition.replica.run(&op, stamp, &mut Vec::new());
                 continue;
@@ -89,23 +89,23 @@ impl<M: StateMachine> InPlace<'_, M> {
             let is_last = number == effects.len();
             let parked = if is_last { self.parked } else { Parked::NONE };
             let waiter = OpWaiter { parked, index: index as u32 };
-            journal.propose(Mutation::Run(op), Completion::Reply(waiter));
+            pipeline.propose(Mutation::Run(op), Completion::Reply(waiter));
             self.holes += usize::from(is_last);
         }
     }
 
     /// Reserves the bytes by which a script enlarges values, until the next memory measurement.
     pub fn reserve_memory(&mut self, bytes: usize) {
-        if (1..usize::MAX).contains(&self.bucket.room) {
-            self.bucket.room = self.bucket.room.saturating_sub(bytes).max(1);
+        if (1..usize::MAX).contains(&self.bucket.memory_budget) {
+            self.bucket.memory_budget = self.bucket.memory_budget.saturating_sub(bytes).max(1);
         }
     }
 
     /// Records the value that the effects just proposed will leave in a key.
     pub fn record_pending_value(&mut self, key: KeyRef<'_>, held: Option<HeldValue>) {
         let partition = self.logged.and_then(|id| self.partition(id));
-        if let Some(journal) = partition.and_then(Partition::journal_mut) {
-            journal.record_pending_value(key, held);
+        if let Some(pipeline) = partition.and_then(Partition::pipeline_mut) {
+            pipeline.record_pending_value(key, held);
         }
     }
 
@@ -134,14 +134,14 @@ impl<M: StateMachine> InPlace<'_, M> {
 
 impl<M: StateMachine> Partition<M> {
     fn pending_value(&mut self, key: KeyRef<'_>) -> PendingValue<'_> {
-        self.journal_mut().map_or(PendingValue::Applied, |journal| journal.pending_value(key))
+        self.pipeline_mut().map_or(PendingValue::Applied, |pipeline| pipeline.pending_value(key))
     }
 }
 
 impl<M: StateMachine> KeySource for InPlace<'_, M> {
     fn open(&mut self, id: PartitionId, key: KeyRef<'_>) -> Option<Millis> {
         let partition = self.bucket.partitions.get_mut(id.index())?.as_mut()?;
-        let is_logged = partition.journal.is_some();
+        let is_logged = partition.pipeline.is_some();
         let is_one_step =
             if is_logged { id == self.home && !self.is_unlogged } else { self.logged.is_none() };
         let locks = &partition.locks;
@@ -183,6 +183,6 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
     }
 
     fn memory_budget(&self) -> usize {
-        self.bucket.room
+        self.bucket.memory_budget
     }
 }

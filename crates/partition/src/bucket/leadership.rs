@@ -87,18 +87,18 @@ impl<M: StateMachine> Bucket<M> {
         let mut left = 0;
         for index in 0..self.partitions.len() {
             let id = PartitionId(index as u16);
-            let (neighbours, generations) = (&self.liveness, &self.generations);
+            let (liveness, generations) = (&self.liveness, &self.generations);
             let Some(partition) = &mut self.partitions[index] else { continue };
-            let Some(journal) = partition.journal_mut() else { continue };
-            let group = journal.group_mut();
+            let Some(pipeline) = partition.pipeline_mut() else { continue };
+            let group = pipeline.group_mut();
             let reachable = |one: &Progress| {
-                let is_away = neighbours.is_unavailable(one.id.node());
+                let is_away = liveness.is_unavailable(one.id.node());
                 one.is_active && !is_away && is_current_generation(generations, id, one.id)
             };
-            let Some(heir) = transferee(group, reachable) else { continue };
+            let Some(successor) = transferee(group, reachable) else { continue };
             left += 1;
             if !group.is_transferring() {
-                journal.transfer(heir.id);
+                pipeline.transfer(successor.id);
             }
             self.mark_dirty(id);
         }
@@ -114,14 +114,14 @@ impl<M: StateMachine> Bucket<M> {
         self.balancer.overrides.insert(id, node);
         self.balancer.failbacks.remove(&id);
         let Some(Some(partition)) = self.partitions.get_mut(id.index()) else { return false };
-        let Some(journal) = partition.journal_mut() else { return false };
-        let group = journal.group_mut();
+        let Some(pipeline) = partition.pipeline_mut() else { return false };
+        let group = pipeline.group_mut();
         // Never transfer to a learner or to a replica of an obsolete generation.
         let generations = &self.generations;
         let begun = transferee(group, |one| {
             one.id.node() == node && is_current_generation(generations, id, one.id)
         })
-        .is_some_and(|heir| journal.transfer(heir.id));
+        .is_some_and(|successor| pipeline.transfer(successor.id));
         self.mark_dirty(id);
         begun
     }
@@ -135,7 +135,7 @@ impl<M: StateMachine> Bucket<M> {
     pub(super) fn transfer_to_preferred(&mut self, now: Now) {
         self.note_links(now.mono);
         let transfers = |one: &super::Partition<M>| {
-            one.journal().is_some_and(|journal| journal.group().is_transferring())
+            one.pipeline().is_some_and(|pipeline| pipeline.group().is_transferring())
         };
         let mut may_transfer = !self.balancer.is_draining && !self.partitions().any(transfers);
         for id in self.balancer.placement.partitions() {
@@ -143,9 +143,9 @@ impl<M: StateMachine> Bucket<M> {
                 continue;
             };
             let partition = self.partitions.get_mut(id.index()).and_then(Option::as_mut);
-            if let Some(journal) = partition.and_then(super::Partition::journal_mut)
+            if let Some(pipeline) = partition.and_then(super::Partition::pipeline_mut)
                 && let Some(failback) = self.balancer.failbacks.get_mut(&id)
-                && journal.transfer(target)
+                && pipeline.transfer(target)
             {
                 failback.transfer_began(now.mono);
                 self.mark_dirty(id);
@@ -160,8 +160,8 @@ impl<M: StateMachine> Bucket<M> {
         let partition = self.partitions.get_mut(id.index())?.as_mut()?;
         let preferred = self.balancer.preferred(id).filter(|node| *node != partition.node())?;
         let incarnation = *self.liveness.incarnations.get(&preferred)?;
-        let journal = partition.journal_mut()?;
-        let (leads, group) = (journal.leads(), journal.group_mut());
+        let pipeline = partition.pipeline_mut()?;
+        let (leads, group) = (pipeline.leads(), pipeline.group_mut());
 
         let fresh = || Failback::new(preferred, incarnation);
         let failback = self.balancer.failbacks.entry(id).or_insert_with(fresh);
@@ -190,13 +190,15 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Records since when each node has been connected, at the resolution of a tick.
     fn note_links(&mut self, mono: u64) {
-        let (lives, neighbours) = (&self.liveness.incarnations, &self.liveness);
+        let (incarnations, liveness) = (&self.liveness.incarnations, &self.liveness);
         let linked = &mut self.balancer.linked;
-        linked.retain(|node, (life, _)| {
-            !neighbours.is_unavailable(*node) && lives.get(node) == Some(life)
+        linked.retain(|node, (incarnation, _)| {
+            !liveness.is_unavailable(*node) && incarnations.get(node) == Some(incarnation)
         });
-        for (node, life) in lives.iter().filter(|(node, _)| !neighbours.is_unavailable(**node)) {
-            linked.entry(*node).or_insert((*life, mono));
+        for (node, incarnation) in
+            incarnations.iter().filter(|(node, _)| !liveness.is_unavailable(**node))
+        {
+            linked.entry(*node).or_insert((*incarnation, mono));
         }
     }
 
@@ -206,8 +208,8 @@ impl<M: StateMachine> Bucket<M> {
     pub fn leader_died(&mut self, node: NodeId, now: Now) {
         for index in 0..self.partitions.len() {
             let Some(partition) = &mut self.partitions[index] else { continue };
-            let Some(journal) = partition.journal_mut() else { continue };
-            if journal.group_mut().leader_is_dead(node) {
+            let Some(pipeline) = partition.pipeline_mut() else { continue };
+            if pipeline.group_mut().leader_is_dead(node) {
                 self.balancer.leaderless.insert(PartitionId(index as u16), (node, now.mono));
             }
         }
@@ -219,15 +221,14 @@ impl<M: StateMachine> Bucket<M> {
     /// node steps down in any group whose quorum is unresponsive.
     pub(super) fn leader_suspected(&mut self, node: NodeId, now: Now) {
         for index in 0..self.partitions.len() {
-            let neighbours = &self.liveness;
+            let liveness = &self.liveness;
             let Some(partition) = &mut self.partitions[index] else { continue };
-            let Some(journal) = partition.journal_mut() else { continue };
-            let voters = &journal.group().members().voters;
-            let near =
-                voters.iter().filter(|voter| !neighbours.is_unavailable(voter.node())).count();
-            if near <= voters.len() / 2 && journal.group_mut().resign() {
+            let Some(pipeline) = partition.pipeline_mut() else { continue };
+            let voters = &pipeline.group().members().voters;
+            let near = voters.iter().filter(|voter| !liveness.is_unavailable(voter.node())).count();
+            if near <= voters.len() / 2 && pipeline.group_mut().resign() {
                 self.mark_dirty(PartitionId(index as u16));
-            } else if journal.group().leader().is_some_and(|leader| leader.node() == node) {
+            } else if pipeline.group().leader().is_some_and(|leader| leader.node() == node) {
                 self.balancer.leaderless.insert(PartitionId(index as u16), (node, now.mono));
             }
         }
@@ -242,14 +243,14 @@ impl<M: StateMachine> Bucket<M> {
     /// Campaigns in each partition whose leader is dead or unresponsive, if this node is next in
     /// the campaign order.
     pub(super) fn campaign_if_leaderless(&mut self, now: Now) {
-        let orphans: Vec<_> =
+        let leaderless: Vec<_> =
             self.balancer.leaderless.iter().map(|(id, one)| (*id, *one)).collect();
-        for (id, (dead, since)) in orphans {
+        for (id, (dead, since)) in leaderless {
             let passed = now.mono.saturating_sub(since);
             let Some(Some(partition)) = self.partitions.get_mut(id.index()) else { continue };
             let node = partition.node();
-            let Some(journal) = partition.journal_mut() else { continue };
-            let group = journal.group_mut();
+            let Some(pipeline) = partition.pipeline_mut() else { continue };
+            let group = pipeline.group_mut();
             let led = group.leader().is_some_and(|leader| leader.node() != dead);
             if led || passed > ORDERED_CAMPAIGN_MS {
                 self.balancer.leaderless.remove(&id);

@@ -45,11 +45,11 @@ impl<M: StateMachine> Bucket<M> {
         setup: Option<&GroupConfig>,
     ) -> Result<(), String> {
         let known = self.partitions.get_mut(id.index()).and_then(Option::as_mut);
-        let Some(journal) = known.and_then(Partition::journal_mut) else { return Ok(()) };
+        let Some(pipeline) = known.and_then(Partition::pipeline_mut) else { return Ok(()) };
         if self.suspects.contains(&id)
             && let Some(setup) = setup
         {
-            journal.group_mut().rename(setup)?;
+            pipeline.group_mut().rename(setup)?;
         }
         self.suspects.remove(&id);
         self.mark_dirty(id);
@@ -76,11 +76,11 @@ impl<M: StateMachine> Bucket<M> {
             }
             let preferred = self.liveness.topology.placement().preferred(partition.id());
             let first = preferred == Some(partition.node());
-            if let Some(journal) = partition.journal_mut()
-                && (first && journal.group().term() == 0
-                    || journal.group().members().is_single_voter())
+            if let Some(pipeline) = partition.pipeline_mut()
+                && (first && pipeline.group().term() == 0
+                    || pipeline.group().members().is_single_voter())
             {
-                journal.group_mut().campaign();
+                pipeline.group_mut().campaign();
                 self.mark_dirty(PartitionId(index as u16));
             }
         }
@@ -114,21 +114,24 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Switches to a later incarnation of this node. Call this only before the node has served
     /// requests in its initial incarnation.
-    pub fn bump_incarnation(&mut self, life: Incarnation) {
-        self.incarnation = life;
-        self.partitions.iter_mut().flatten().for_each(|partition| partition.bump_incarnation(life));
+    pub fn bump_incarnation(&mut self, incarnation: Incarnation) {
+        self.incarnation = incarnation;
+        self.partitions
+            .iter_mut()
+            .flatten()
+            .for_each(|partition| partition.bump_incarnation(incarnation));
     }
 
     /// Records that this incarnation of a node is reachable.
-    pub fn node_up(&mut self, node: NodeId, life: Incarnation, out: &mut Outbox) {
+    pub fn node_up(&mut self, node: NodeId, incarnation: Incarnation, out: &mut Outbox) {
         let known = self.liveness.incarnations.get(&node).copied();
-        self.liveness.mark_alive(node, life);
+        self.liveness.mark_alive(node, incarnation);
         for index in 0..self.partitions.len() {
             let Some(partition) = &mut self.partitions[index] else { continue };
-            if known.is_some_and(|known| known < life) {
+            if known.is_some_and(|known| known < incarnation) {
                 partition.coordinator_lost(node, &mut out.effects);
             }
-            partition.record_incarnation(node, life);
+            partition.record_incarnation(node, incarnation);
             self.mark_dirty(PartitionId(index as u16));
         }
     }
@@ -138,17 +141,17 @@ impl<M: StateMachine> Bucket<M> {
     pub fn node_down(&mut self, node: NodeId, ended: Option<Incarnation>, out: &mut Outbox) {
         self.liveness.unreachable.insert(node);
         self.liveness.suspected.remove(&node);
-        if let Some(life) = ended {
-            self.liveness.mark_exited(node, life);
+        if let Some(incarnation) = ended {
+            self.liveness.mark_exited(node, incarnation);
         }
         for index in 0..self.partitions.len() {
             let Some(partition) = &mut self.partitions[index] else { continue };
             partition.coordinator_lost(node, &mut out.effects);
             partition.remove_node_waiters(node);
-            if let Some(journal) = partition.journal_mut() {
+            if let Some(pipeline) = partition.pipeline_mut() {
                 // Messages in flight to the node are lost, so the leader must resend them.
-                let there = journal.group().members().of_node(node);
-                there.into_iter().for_each(|id| journal.group_mut().unreachable(id));
+                let there = pipeline.group().members().of_node(node);
+                there.into_iter().for_each(|id| pipeline.group_mut().unreachable(id));
                 self.mark_dirty(PartitionId(index as u16));
             }
         }
@@ -169,8 +172,8 @@ impl<M: StateMachine> Bucket<M> {
     /// Extends the timeouts for a node that has reported long-running work.
     pub fn node_busy(&mut self, node: NodeId, now: Now) {
         self.timeout_clock.on_busy(now.mono);
-        let journals = self.partitions.iter_mut().flatten().filter_map(Partition::journal_mut);
-        journals.for_each(|journal| journal.group_mut().node_is_busy(node));
+        let journals = self.partitions.iter_mut().flatten().filter_map(Partition::pipeline_mut);
+        journals.for_each(|pipeline| pipeline.group_mut().node_is_busy(node));
     }
 
     /// Extends the timeouts for all reachable nodes, because this node is busy and their messages
@@ -185,8 +188,8 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Gives the disk more time before it counts as hung, because it is busy with a large write.
     pub fn disk_busy(&mut self) {
-        let journals = self.partitions.iter_mut().flatten().filter_map(Partition::journal_mut);
-        journals.for_each(|journal| journal.group_mut().disk_is_busy());
+        let journals = self.partitions.iter_mut().flatten().filter_map(Partition::pipeline_mut);
+        journals.for_each(|pipeline| pipeline.group_mut().disk_is_busy());
     }
 
     /// Records that a suspected node is responding again.
@@ -222,6 +225,6 @@ pub(super) fn is_current_generation(
 
 /// Returns whether the local replica is a raft voter. An in-memory partition always counts as one.
 fn is_voter<M: StateMachine>(partition: &Partition<M>) -> bool {
-    let group = partition.journal().map(ProposalPipeline::group);
+    let group = partition.pipeline().map(ProposalPipeline::group);
     group.is_none_or(|group| group.members().votes(group.id()))
 }

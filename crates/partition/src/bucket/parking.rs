@@ -106,10 +106,10 @@ impl<M: StateMachine> Bucket<M> {
         let Some(waiting) = self.parking.get_mut(parked) else { return };
         for head in waiting.batch.heads() {
             if let Some(Some(partition)) = self.partitions.get_mut(head.partition.index())
-                && let Some(journal) = partition.journal_mut()
-                && journal.has_open_entry()
+                && let Some(pipeline) = partition.pipeline_mut()
+                && pipeline.has_open_entry()
             {
-                journal.hold_reads_from(deadline);
+                pipeline.hold_reads_from(deadline);
             }
         }
     }

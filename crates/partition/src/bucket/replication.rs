@@ -146,7 +146,7 @@ impl HandoffQueue {
     /// Handles the failure of the unacknowledged message.
     fn fail(&mut self, retry_at: u64) {
         let Some(sent) = self.sent.take() else { return };
-        sent.records.iter().for_each(|news| self.queue_keys(news));
+        sent.records.iter().for_each(|delta| self.queue_keys(delta));
         // The message may have carried repairs.
         self.round.take_if(|round| round.receiver.is_some());
         self.not_before = retry_at;
@@ -164,27 +164,27 @@ impl HandoffQueue {
     }
 
     /// Queues a delta. If too many records are buffered, replaces them with their keys.
-    fn push_delta(&mut self, news: Arc<ReplicationDelta>) {
+    fn push_delta(&mut self, delta: Arc<ReplicationDelta>) {
         let room = QUEUED_KEYS_MAX.saturating_sub(self.keys.len());
-        self.keys.extend(news.names.iter().take(room).cloned());
-        if news.iter().next().is_some() {
-            self.deltas.push(news);
+        self.keys.extend(delta.names.iter().take(room).cloned());
+        if delta.iter().next().is_some() {
+            self.deltas.push(delta);
         }
         if count(&self.deltas) > DELTA_RECORDS_MAX {
-            for news in std::mem::take(&mut self.deltas) {
-                self.queue_keys(&news);
+            for delta in std::mem::take(&mut self.deltas) {
+                self.queue_keys(&delta);
             }
         }
     }
 
-    fn queue_keys(&mut self, news: &ReplicationDelta) {
+    fn queue_keys(&mut self, delta: &ReplicationDelta) {
         let room = QUEUED_KEYS_MAX.saturating_sub(self.keys.len());
-        self.keys.extend(news.iter().take(room).map(|(key, _)| (key.table, key.name.to_vec())));
+        self.keys.extend(delta.iter().take(room).map(|(key, _)| (key.table, key.name.to_vec())));
     }
 }
 
-fn count(news: &[Arc<ReplicationDelta>]) -> usize {
-    news.iter().map(|news| news.len()).sum()
+fn count(delta: &[Arc<ReplicationDelta>]) -> usize {
+    delta.iter().map(|delta| delta.len()).sum()
 }
 
 /// The replication status between a local replica and a remote replica.
@@ -222,24 +222,28 @@ pub(super) struct EventualReplicas {
 }
 
 impl EventualReplicas {
-    fn local_replica_for(&self, asked: PartitionId) -> PartitionId {
+    fn local_replica_for(&self, requested: PartitionId) -> PartitionId {
         let (first, own) = &self.own;
-        own.get(asked.index() - first).copied().flatten().unwrap_or(asked)
+        own.get(requested.index() - first).copied().flatten().unwrap_or(requested)
     }
 
     /// Returns the last known address of a remote replica.
     pub(super) fn address(&self, between: ReplicaPair) -> ReplicaAddress {
-        self.queues.get(&between).and_then(|owed| owed.address).unwrap_or(ReplicaAddress::UNKNOWN)
+        self.queues.get(&between).and_then(|queue| queue.address).unwrap_or(ReplicaAddress::UNKNOWN)
     }
 
     /// Initialises a partition's eventual replication state, if it is a replica of eventual tables.
-    pub(super) fn begin<M: StateMachine>(&self, partition: &mut Partition<M>, life: Incarnation) {
+    pub(super) fn begin<M: StateMachine>(
+        &self,
+        partition: &mut Partition<M>,
+        incarnation: Incarnation,
+    ) {
         let Some(others) = self.others.get(&partition.id()) else { return };
-        let replica = match partition.journal() {
-            Some(journal) => journal.group().id(),
+        let replica = match partition.pipeline() {
+            Some(pipeline) => pipeline.group().id(),
             // Without a log, every incarnation starts empty and needs a new writer ID.
             None if enabled(Rule::LostCopiesAreRenamed) => {
-                ReplicaId::new(partition.node(), life.0 as u32)
+                ReplicaId::new(partition.node(), incarnation.0 as u32)
             }
             None => ReplicaId::new(partition.node(), 0),
         };
@@ -280,32 +284,35 @@ impl<M: StateMachine> Bucket<M> {
     ///
     /// - `rules`: how each table presents concurrent writes.
     /// - `others`: the remote replicas of each local replica.
-    /// - `asked_for`: all replicas of each logical partition, which any one of them can serve.
+    /// - `requested_ids`: all replicas of each logical partition, which any one of them can serve.
     ///   Logical partitions are numbered after the raft groups.
     /// - `writers`: see [`WriterName`].
     pub fn set_eventual(
         &mut self,
         rules: [Option<SiblingRule>; TABLES],
         others: BTreeMap<PartitionId, Vec<PartitionId>>,
-        asked_for: &[Vec<PartitionId>],
+        requested_ids: &[Vec<PartitionId>],
         writers: &[WriterName],
     ) {
         self.copies.writers = writers.to_vec();
         let is_here = |copy: &&PartitionId| others.contains_key(copy);
-        let own = asked_for.iter().map(|copies| copies.iter().find(is_here).copied());
+        let own = requested_ids.iter().map(|copies| copies.iter().find(is_here).copied());
         self.copies.own = (self.partitions.len(), own.collect());
         (self.copies.rules, self.copies.others) = (rules, others);
-        let (copies, life) = (&self.copies, self.incarnation);
-        self.partitions.iter_mut().flatten().for_each(|partition| copies.begin(partition, life));
+        let (copies, incarnation) = (&self.copies, self.incarnation);
+        self.partitions
+            .iter_mut()
+            .flatten()
+            .for_each(|partition| copies.begin(partition, incarnation));
     }
 
     /// Maps a logical partition of eventual tables to the local replica that serves it. Other
     /// partition IDs are returned unchanged.
     #[inline]
-    pub(super) fn local_replica_for(&self, asked: PartitionId) -> PartitionId {
-        match asked.index() < self.partitions.len() {
-            true => asked,
-            false => self.copies.local_replica_for(asked),
+    pub(super) fn local_replica_for(&self, requested: PartitionId) -> PartitionId {
+        match requested.index() < self.partitions.len() {
+            true => requested,
+            false => self.copies.local_replica_for(requested),
         }
     }
 
@@ -339,7 +346,7 @@ impl<M: StateMachine> Bucket<M> {
             {
                 continue;
             }
-            let news = (!copy.delta.is_empty()).then(|| Arc::new(std::mem::take(&mut copy.delta)));
+            let delta = (!copy.delta.is_empty()).then(|| Arc::new(std::mem::take(&mut copy.delta)));
             let source = copy.address();
             for to in others {
                 let queues = queues.entry((*from, *to)).or_default();
@@ -348,8 +355,8 @@ impl<M: StateMachine> Bucket<M> {
                     queues.deltas.clear();
                     queues.keys.clear();
                 }
-                if let Some(news) = &news {
-                    queues.push_delta(news.clone());
+                if let Some(delta) = &delta {
+                    queues.push_delta(delta.clone());
                 }
                 queues.note_behind(now);
                 if !queues.can_send(now) {
@@ -390,7 +397,7 @@ impl<M: StateMachine> Bucket<M> {
         now: Now,
     ) {
         let is_current =
-            |owed: &HandoffQueue| owed.sent.as_ref().is_some_and(|sent| sent.number == number);
+            |queue: &HandoffQueue| queue.sent.as_ref().is_some_and(|sent| sent.number == number);
         if !self.copies.queues.get(&between).is_some_and(is_current) {
             return;
         }
@@ -398,14 +405,14 @@ impl<M: StateMachine> Bucket<M> {
             ReplicationReply::Misaddressed(address) => self.learn_address(between, address),
             ReplicationReply::Applied | ReplicationReply::Failed => false,
         };
-        let owed = self.copies.queues.entry(between).or_default();
+        let queue = self.copies.queues.entry(between).or_default();
         if reply != ReplicationReply::Applied {
-            return owed.fail(if has_learned { now.mono } else { now.mono + RETRY_MS });
+            return queue.fail(if has_learned { now.mono } else { now.mono + RETRY_MS });
         }
-        if let Some(summary) = owed.sent.take().and_then(|sent| sent.summary) {
-            owed.acked = Some(summary);
+        if let Some(summary) = queue.sent.take().and_then(|sent| sent.summary) {
+            queue.acked = Some(summary);
         }
-        owed.note_behind(now);
+        queue.note_behind(now);
     }
 
     /// Records the address of a remote replica. Returns false, and records nothing, while the local
@@ -414,13 +421,13 @@ impl<M: StateMachine> Bucket<M> {
         if !self.is_up_to_date(between.0) {
             return false;
         }
-        let owed = self.copies.queues.entry(between).or_default();
-        if owed.address.replace(address) != Some(address) {
+        let queue = self.copies.queues.entry(between).or_default();
+        if queue.address.replace(address) != Some(address) {
             // The replica at the new address has received neither the round's repairs nor any
             // summary.
-            owed.round.take_if(|round| round.receiver.is_some());
-            owed.acked = None;
-            owed.sent.iter_mut().for_each(|sent| sent.summary = None);
+            queue.round.take_if(|round| round.receiver.is_some());
+            queue.acked = None;
+            queue.sent.iter_mut().for_each(|sent| sent.summary = None);
         }
         true
     }
@@ -435,16 +442,16 @@ impl<M: StateMachine> Bucket<M> {
         let all = (from, PartitionId(0))..=(from, PartitionId(u16::MAX));
         let partition = self.partitions.get(from.index()).and_then(Option::as_ref);
         let copy = partition.and_then(|partition| partition.replica.tables().eventual());
-        let news = copy.map_or(0, |copy| copy.delta.len());
-        let standing =
-            |((_, copy), owed): (&(PartitionId, PartitionId), &HandoffQueue)| ReplicationStatus {
+        let delta = copy.map_or(0, |copy| copy.delta.len());
+        let readiness =
+            |((_, copy), queue): (&(PartitionId, PartitionId), &HandoffQueue)| ReplicationStatus {
                 copy: *copy,
-                queued_keys: owed.len() + news,
-                behind_ms: owed.behind_since.map_or(0, |since| now.mono.saturating_sub(since)),
-                compared_ms_ago: owed.compared.map(|at| now.mono.saturating_sub(at)),
-                keys_compared: owed.keys_compared,
-                repairs: owed.repairs,
+                queued_keys: queue.len() + delta,
+                behind_ms: queue.behind_since.map_or(0, |since| now.mono.saturating_sub(since)),
+                compared_ms_ago: queue.compared.map(|at| now.mono.saturating_sub(at)),
+                keys_compared: queue.keys_compared,
+                repairs: queue.repairs,
             };
-        self.copies.queues.range(all).map(standing).collect()
+        self.copies.queues.range(all).map(readiness).collect()
     }
 }

@@ -84,7 +84,7 @@ fn active_expiry_removes_a_bounded_number_of_keys_per_tick() {
     while bucket.counts().expired < KEYS as u64 {
         bucket.tick(at(1005 + ticks), &mut effects);
         let removed = before - held(&bucket);
-        assert!(removed > 0, "every tick comes nearer");
+        assert!(removed > 0, "every tick makes progress");
         assert!(removed <= 2 * EXPIRE_STEPS_MAX * 1024, "and none does too much: {removed}");
         before = held(&bucket);
         ticks += 1;
@@ -126,16 +126,16 @@ const KEYS: [&str; 3] = ["a", "b", "c"];
 impl SingleNodeBucket {
     fn new(seed: u64, logged: bool) -> SingleNodeBucket {
         let hasher = KeyHasher::new(7);
-        let (node, life) = (NodeId(1), Incarnation(1));
+        let (node, incarnation) = (NodeId(1), Incarnation(1));
         let owned: &[PartitionId] = if logged { &[] } else { &[PARTITION] };
         let mut bucket =
-            Bucket::new(node, life, Topology::of_leaders([node]), owned, hasher, 0, 60_000);
+            Bucket::new(node, incarnation, Topology::of_leaders([node]), owned, hasher, 0, 60_000);
         if logged {
             let own = ReplicaId::new(node, 1);
             let setup = GroupConfig::new(own, [own].into(), 7);
             let group = Group::new(&setup, Recovered::default(), 0).unwrap();
             let replica = Replica::new(PARTITION, hasher);
-            bucket.place(Partition::replicated(PARTITION, node, life, replica, group));
+            bucket.place(Partition::replicated(PARTITION, node, incarnation, replica, group));
             bucket.form(at(0));
         }
         let mut harness = SingleNodeBucket {
@@ -191,12 +191,12 @@ impl SingleNodeBucket {
     fn take(&mut self, out: Outbox) {
         self.unsynced.extend(out.persists.into_iter().map(|(_, persist)| persist));
         self.answered.extend(out.completed.into_iter().map(|(_, batch, replies)| (batch, replies)));
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for effect in out.effects {
             match effect {
                 PartitionEffect::Locks(message) => {
                     self.locks.push(message);
-                    self.locks.work(&mut { usize::MAX }, &mut told);
+                    self.locks.work(&mut { usize::MAX }, &mut reported);
                 }
                 PartitionEffect::Coordinator(_, message) => self.coordinators.push(message),
                 PartitionEffect::Partition(..)
@@ -204,7 +204,7 @@ impl SingleNodeBucket {
                 | PartitionEffect::Wake(_) => {}
             }
         }
-        self.grants.extend(told.into_iter().filter_map(|effect| match effect {
+        self.grants.extend(reported.into_iter().filter_map(|effect| match effect {
             lock_queue::LockEffect::Grant { ticket, .. } => Some(ticket),
             lock_queue::LockEffect::Wound { .. } => None,
         }));
@@ -303,8 +303,10 @@ fn batch_order_is_preserved_across_lock_waits() {
 #[test]
 fn a_watched_key_that_expires_while_its_transaction_is_logged_is_still_seen() {
     // With a shorter time to live, the transaction would have to lock its keys first.
-    const LIFE: u64 = 9_000;
-    for (late, logged) in [(0, true), (LIFE, true), (LIFE + 50, true), (LIFE, false), (0, false)] {
+    const INCARNATION: u64 = 9_000;
+    for (late, logged) in
+        [(0, true), (INCARNATION, true), (INCARNATION + 50, true), (INCARNATION, false), (0, false)]
+    {
         let mut harness = SingleNodeBucket::new(1, logged);
         for (code, words) in [(SET, &["a", "1", "PX", "9000"][..]), (WATCH, &["a"])] {
             let mut batch = Batch::new();
@@ -468,10 +470,10 @@ impl SingleNodeBucket {
     fn answer_all(&mut self, mut batch: Batch) -> Vec<Replies> {
         let mut parts = Vec::new();
         loop {
-            let (asked, replies) = self.answer(batch);
+            let (requested, replies) = self.answer(batch);
             let left = |index: &usize| replies.result(*index) == OpResult::Deferred;
             let mut rest = Batch::new();
-            (0..asked.len()).filter(left).for_each(|index| rest.push_op(&asked.op(index)));
+            (0..requested.len()).filter(left).for_each(|index| rest.push_op(&requested.op(index)));
             parts.push(replies);
             if rest.is_empty() {
                 return parts;
@@ -490,7 +492,7 @@ fn late_replies_have_the_same_limit_as_immediate_replies() {
     let offset = (BYTES - 1).to_string();
     let cases: [(&str, &[Line<'_>], OpCode, &str); 6] = [
         ("behind a write", &[(SET, &["a", "1"])], GET, "b"),
-        ("writes that answer with values", &[], GETEX, "b"),
+        ("writes that return values", &[], GETEX, "b"),
         ("behind the write of a long value", &[(SET, &["a", &long])], GET, "a"),
         ("behind one that makes it long", &[(SETRANGE, &["a", &offset, "v"])], GET, "a"),
         ("behind a copy", &[(COPY, &["b", "c"])], GET, "c"),
@@ -501,8 +503,8 @@ fn late_replies_have_the_same_limit_as_immediate_replies() {
         harness.run(&[(SET, &["a", "0"]), (SET, &["b", &long])]);
         let txn = TxnId { node: NodeId(2), incarnation: Incarnation(1), sequence: 1, attempt: 0 };
         if what == "behind a lock" {
-            let granule = LockKey::Key(TableIndex::default(), b"b".to_vec());
-            let claim = LockRequest { key: granule, access: Access::Write };
+            let lock_key = LockKey::Key(TableIndex::default(), b"b".to_vec());
+            let claim = LockRequest { key: lock_key, access: Access::Write };
             let share = TxnPart { batch: Batch::new(), locks: vec![claim], watched: Vec::new() };
             let age = Age { time: 0, node: NodeId(2), tie: 1 };
             let lock = Lock {
@@ -570,7 +572,7 @@ fn underestimated_replies_are_bounded() {
         assert_eq!(replies.deferred.is_empty(), long || batch.len() == 3, "{replies:?}");
         assert!((0..batch.len()).step_by(2).all(|at| replies.get(at) == b"+OK\r\n"));
     }
-    assert_eq!(counts, [16, 12, 12], "given, refused, left");
+    assert_eq!(counts, [16, 12, 12], "answered, refused, deferred");
     // A retried read returns the whole value.
     let (_, replies) = harness.run(&[(GET, &["a"])]);
     assert!(replies.bytes.len() > 4 << 20);

@@ -118,8 +118,8 @@ impl<M: StateMachine> Bucket<M> {
     /// replicas.
     pub(super) fn is_short_of_memory(&self) -> bool {
         let copies = self.copies.others.keys().filter_map(|id| self.partition(*id));
-        self.room < usize::MAX
-            && self.room
+        self.memory_budget < usize::MAX
+            && self.memory_budget
                 <= copies.map(|one| one.replica.tables().bytes()).sum::<usize>() / RESERVE_PART
     }
 
@@ -199,10 +199,10 @@ impl<M: StateMachine> Bucket<M> {
     /// monotonic time since. The estimate keeps advancing while a replica is unreachable.
     fn slowest_peer_clock(&self, id: PartitionId, is_short: bool, now: Now) -> Millis {
         let clock = |to: &PartitionId| {
-            let Some(owed) = self.copies.queues.get(&(id, *to)) else { return Millis(0) };
-            let has_waited = owed.first_round_at.is_some_and(|at| now.mono >= at + FIRST_CLOCK_MS);
-            match owed.compared {
-                Some(at) => Millis(owed.stamp.0.saturating_add(now.mono.saturating_sub(at))),
+            let Some(queue) = self.copies.queues.get(&(id, *to)) else { return Millis(0) };
+            let has_waited = queue.first_round_at.is_some_and(|at| now.mono >= at + FIRST_CLOCK_MS);
+            match queue.compared {
+                Some(at) => Millis(queue.stamp.0.saturating_add(now.mono.saturating_sub(at))),
                 None if is_short && has_waited => Millis::LATEST,
                 None => Millis(0),
             }

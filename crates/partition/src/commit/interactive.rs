@@ -72,8 +72,8 @@ impl<M: StateMachine> Partition<M> {
     ) {
         self.tickets.remove(&lock.txn);
         self.hold_more(&lock, claims);
-        let calm = self.locks.remove_waiter(claims);
-        self.report_uncontended(calm, effects);
+        let uncontended = self.locks.remove_waiter(claims);
+        self.report_uncontended(uncontended, effects);
         self.lock(lock, now, effects);
     }
 
@@ -107,7 +107,7 @@ impl<M: StateMachine> Partition<M> {
             LockKey::Whole => 0,
         });
         let is_large = bytes.sum::<usize>() > SENT_BYTES_MAX;
-        let group = self.journal.as_mut()?.group_mut();
+        let group = self.pipeline.as_mut()?.group_mut();
         (is_large && group.send_commit_index(lock.txn.node)).then(|| group.applied_index())
     }
 
@@ -116,22 +116,22 @@ impl<M: StateMachine> Partition<M> {
         let node = lock.txn.node;
         let intents = self.replica.intents().iter().filter(|(_, intent)| intent.is_applied());
         let committed = intents.map(|(txn, _)| *txn).collect();
-        let referral =
+        let follower_read =
             FollowerRead { lock, index, committed, term: self.term, time: self.clock, stamp };
-        PartitionEffect::Replica(node, self.id, ToPartition::FollowerRead(Box::new(referral)))
+        PartitionEffect::Replica(node, self.id, ToPartition::FollowerRead(Box::new(follower_read)))
     }
 
     /// Serves the delegated grants for which this replica has caught up, and returns timed-out ones
     /// to the leader.
     pub(crate) fn serve_follower_reads(&mut self, now: Now, effects: &mut Vec<PartitionEffect>) {
-        let applied = self.journal.as_ref().map_or(0, |journal| journal.group().applied_index());
-        for (referral, since) in std::mem::take(&mut self.follower_reads) {
-            let FollowerRead { index, term, time, stamp, .. } = referral;
+        let applied = self.pipeline.as_ref().map_or(0, |pipeline| pipeline.group().applied_index());
+        for (follower_read, since) in std::mem::take(&mut self.follower_reads) {
+            let FollowerRead { index, term, time, stamp, .. } = follower_read;
             if applied >= index || !enabled(Rule::FollowerReadsWaitForTheLog) {
                 if enabled(Rule::FollowerReadsCarryCommits) {
-                    referral.committed.iter().for_each(|txn| self.replica.apply_early(*txn));
+                    follower_read.committed.iter().for_each(|txn| self.replica.apply_early(*txn));
                 }
-                let Lock { txn, mode, part, .. } = referral.lock;
+                let Lock { txn, mode, part, .. } = follower_read.lock;
                 let images = self.replica.key_snapshots(&part.locks, stamp);
                 let (partition, replies) = (self.id, Replies::default());
                 let expiries = self.replica.expiries(&part.locks, mode, stamp);
@@ -149,12 +149,12 @@ impl<M: StateMachine> Partition<M> {
             } else if now.mono >= since.saturating_add(FOLLOWER_READ_TIMEOUT_MS) {
                 let lock = Lock {
                     mode: Mode::Interactive { allows_follower_reads: false },
-                    ..referral.lock
+                    ..follower_read.lock
                 };
                 let again = ToPartition::Extend(Box::new(lock), term);
                 effects.push(PartitionEffect::Partition(self.id, again));
             } else {
-                self.follower_reads.push((referral, since));
+                self.follower_reads.push((follower_read, since));
             }
         }
     }

@@ -21,7 +21,7 @@ impl<M: StateMachine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
     ) {
         let Decide { txn, decision, primary, deciding } = decide;
-        if self.journal.is_some() && !deciding {
+        if self.pipeline.is_some() && !deciding {
             let has_intent = self.replica.intents().contains_key(&txn);
             match decision {
                 Decision::Abort if !has_intent => {
@@ -56,10 +56,10 @@ impl<M: StateMachine> Partition<M> {
     pub(super) fn act_on_outcome(
         &mut self,
         txn: TxnId,
-        verdict: Decision,
+        decision: Decision,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        match (verdict, self.exchange.close(txn)) {
+        match (decision, self.exchange.close(txn)) {
             (Decision::Commit, true) => {
                 let replies = self.replica.apply_and_reply(txn);
                 self.sent_replies.insert(txn, &replies);
@@ -68,20 +68,20 @@ impl<M: StateMachine> Partition<M> {
             (Decision::Commit, false) => self.replica.apply_early(txn),
             (Decision::Abort, _) => {}
         }
-        self.queue_marker(txn, verdict);
+        self.queue_marker(txn, decision);
         self.polls.remove(&txn);
         self.release(txn, effects);
     }
 
     /// Queues an outcome marker, which is logged before any later proposal.
-    pub(crate) fn queue_marker(&mut self, txn: TxnId, verdict: Decision) {
-        let Some(journal) = &mut self.journal else { return };
+    pub(crate) fn queue_marker(&mut self, txn: TxnId, decision: Decision) {
+        let Some(pipeline) = &mut self.pipeline else { return };
         // Only commits need a sync. A lost abort is rediscovered, but other participants discard a
         // commit once it is confirmed.
-        let committed = self.replica.intents().get(&txn).filter(|_| verdict == Decision::Commit);
+        let committed = self.replica.intents().get(&txn).filter(|_| decision == Decision::Commit);
         let synced = committed.is_some_and(|intent| intent.synced);
         let confirm_to = committed.map(|intent| intent.query_targets(self.id)).unwrap_or_default();
-        journal.queue_marker(OutcomeMarker { txn, verdict, synced, confirm_to });
+        pipeline.queue_marker(OutcomeMarker { txn, decision, synced, confirm_to });
     }
 
     /// Releases the locks and queued request of a finished attempt. Votes no if this drops a
@@ -119,8 +119,8 @@ impl<M: StateMachine> Partition<M> {
     pub(super) fn on_resolve(
         &mut self,
         txn: TxnId,
-        asker: PartitionId,
-        primary_life: Incarnation,
+        requester: PartitionId,
+        primary_incarnation: Incarnation,
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
@@ -132,11 +132,11 @@ impl<M: StateMachine> Partition<M> {
             return;
         }
         let known = self.replica.txn_status(txn).is_some();
-        if !known && self.journal.is_none() && primary_life != self.incarnation {
-            effects.push(PartitionEffect::Partition(asker, ToPartition::Lost { txn }));
+        if !known && self.pipeline.is_none() && primary_incarnation != self.incarnation {
+            effects.push(PartitionEffect::Partition(requester, ToPartition::Lost { txn }));
             return;
         }
-        let completion = Completion::SendDecision { txn, asker };
+        let completion = Completion::SendDecision { txn, requester };
         self.propose(Mutation::Decide(txn, Decision::Abort), completion, now, effects);
     }
 
@@ -159,40 +159,40 @@ impl<M: StateMachine> Partition<M> {
     pub(super) fn on_inquire(
         &mut self,
         txn: TxnId,
-        asker: PartitionId,
+        requester: PartitionId,
         now: Now,
-        neighbours: &Liveness,
+        liveness: &Liveness,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let knowledge = if self.replica.outcomes().contains(txn) {
+        let status = if self.replica.outcomes().contains(txn) {
             TxnStatus::Committed
         } else if self.replica.intents().contains_key(&txn) {
-            if !self.no_outcome_can_arrive(txn, neighbours, effects) {
+            if !self.no_outcome_can_arrive(txn, liveness, effects) {
                 return;
             }
             TxnStatus::Undecided
         } else {
             match self.replica.outcome_of(txn) {
-                Some(verdict) => verdict.into(),
+                Some(decision) => decision.into(),
                 None => {
-                    let completion = Completion::SendStatus { txn, asker };
+                    let completion = Completion::SendStatus { txn, requester };
                     self.propose(Mutation::Decide(txn, Decision::Abort), completion, now, effects);
                     return;
                 }
             }
         };
-        self.send_status(txn, asker, knowledge, effects);
+        self.send_status(txn, requester, status, effects);
     }
 
     pub(super) fn send_status(
         &self,
         txn: TxnId,
-        asker: PartitionId,
+        requester: PartitionId,
         status: TxnStatus,
         effects: &mut Vec<PartitionEffect>,
     ) {
         let answer = ToPartition::Status { txn, from: self.id, status };
-        effects.push(PartitionEffect::Partition(asker, answer));
+        effects.push(PartitionEffect::Partition(requester, answer));
     }
 
     /// Handles a participant's confirmation of commits that are retained here, or will be once
@@ -230,7 +230,7 @@ impl<M: StateMachine> Partition<M> {
         if to == self.id {
             return;
         }
-        if self.journal.is_none() {
+        if self.pipeline.is_none() {
             let applied =
                 ToPartition::Applied { floors: Vec::new(), txns: vec![txn], from: self.id };
             return effects.push(PartitionEffect::Partition(to, applied));
@@ -269,10 +269,10 @@ impl<M: StateMachine> Partition<M> {
         applied: Applied,
         effects: &mut Vec<PartitionEffect>,
     ) -> Option<Decision> {
-        let Applied::Decided(verdict) = applied else { return None };
+        let Applied::Decided(decision) = applied else { return None };
         self.status_queries.remove(&txn);
         self.polls.remove(&txn);
         self.release_finished(txn, effects);
-        Some(verdict)
+        Some(decision)
     }
 }

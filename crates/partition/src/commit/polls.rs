@@ -18,28 +18,28 @@ impl<M: StateMachine> Partition<M> {
     pub(super) fn on_poll(
         &mut self,
         txn: TxnId,
-        asker: Option<PartitionId>,
+        requester: Option<PartitionId>,
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        if let Some(knowledge) = self.replica.txn_status(txn) {
-            return self.answer_poll(txn, asker, knowledge, effects);
+        if let Some(status) = self.replica.txn_status(txn) {
+            return self.answer_poll(txn, requester, status, effects);
         }
-        if asker.is_none() && self.has_waiting_prepare(txn) {
+        if requester.is_none() && self.has_waiting_prepare(txn) {
             // This is the only copy of the prepare, so a wound can drop it without a log entry.
             return self.vote_against(txn, effects);
         }
-        let is_filed = self.has_proposed_intent(txn);
-        if !is_filed && !enabled(Rule::RefusalIsLoggedBeforeSent) {
-            return self.answer_poll(txn, asker, TxnStatus::Aborted, effects);
+        let is_proposed = self.has_proposed_intent(txn);
+        if !is_proposed && !enabled(Rule::RefusalIsLoggedBeforeSent) {
+            return self.answer_poll(txn, requester, TxnStatus::Aborted, effects);
         }
-        if asker.is_none() {
+        if requester.is_none() {
             self.send_pending(txn, effects);
         }
         // If the intent is already proposed, the Coordinator will receive the vote without a poll.
-        if asker.is_some() || !is_filed {
+        if requester.is_some() || !is_proposed {
             let refusal = Mutation::Decide(txn, Decision::Abort);
-            self.propose(refusal, Completion::Poll { txn, asker }, now, effects);
+            self.propose(refusal, Completion::Poll { txn, requester }, now, effects);
         }
     }
 
@@ -59,11 +59,11 @@ impl<M: StateMachine> Partition<M> {
     pub(super) fn answer_poll(
         &mut self,
         txn: TxnId,
-        asker: Option<PartitionId>,
+        requester: Option<PartitionId>,
         status: TxnStatus,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        match (asker, status) {
+        match (requester, status) {
             (Some(primary), _) => {
                 let polled = ToPartition::Polled { txn, from: self.id, status };
                 effects.push(PartitionEffect::Partition(primary, polled));
@@ -102,13 +102,13 @@ impl<M: StateMachine> Partition<M> {
         &mut self,
         txn: TxnId,
         from: PartitionId,
-        knowledge: TxnStatus,
+        status: TxnStatus,
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
         let Some(waiting) = self.polls.get_mut(&txn) else { return };
         waiting.retain(|id| *id != from);
-        match knowledge {
+        match status {
             TxnStatus::Undecided if !waiting.is_empty() => {}
             TxnStatus::Undecided | TxnStatus::Committed => self.resolve_as_committed(txn, effects),
             TxnStatus::Aborted => self.resolve_as_aborted(txn, now, effects),
@@ -133,10 +133,10 @@ impl<M: StateMachine> Partition<M> {
         let mut others = intent.participants.clone();
         others.retain(|id| *id != self.id);
         self.act_on_outcome(txn, Decision::Abort, effects);
-        for asker in others {
+        for requester in others {
             self.propose(
                 Mutation::Decide(txn, Decision::Abort),
-                Completion::SendDecision { txn, asker },
+                Completion::SendDecision { txn, requester },
                 now,
                 effects,
             );

@@ -18,13 +18,13 @@ use quorate_txn::protocol::{Decision, LockKey, LockRequest, ToCoordinator, ToPar
 impl<M: StateMachine> Partition<M> {
     /// Logs a node's new incarnation, so that transactions of its earlier incarnations can no
     /// longer prepare.
-    pub(crate) fn record_incarnation(&mut self, node: NodeId, life: Incarnation) {
-        if !self.is_led_here() || self.replica.incarnation_of(node) >= Some(life) {
+    pub(crate) fn record_incarnation(&mut self, node: NodeId, incarnation: Incarnation) {
+        if !self.is_led_here() || self.replica.incarnation_of(node) >= Some(incarnation) {
             return;
         }
-        let mutation = Mutation::Began(node, life);
-        match &mut self.journal {
-            Some(journal) => journal.propose(mutation, Completion::Nothing),
+        let mutation = Mutation::Began(node, incarnation);
+        match &mut self.pipeline {
+            Some(pipeline) => pipeline.propose(mutation, Completion::Nothing),
             None => {
                 let stamp = self.replica.last_timestamp();
                 self.replica.apply(mutation, stamp, &mut Vec::new());
@@ -54,10 +54,10 @@ impl<M: StateMachine> Partition<M> {
 
     /// Runs periodic maintenance: queries the outcomes of old intents and resends unconfirmed
     /// commits.
-    pub fn tick(&mut self, now: Now, neighbours: &Liveness, effects: &mut Vec<PartitionEffect>) {
+    pub fn tick(&mut self, now: Now, liveness: &Liveness, effects: &mut Vec<PartitionEffect>) {
         self.serve_follower_reads(now, effects);
-        if let Some(journal) = &mut self.journal {
-            journal.prune_pending();
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.prune_pending();
         }
         self.confirm_commits(effects);
         self.discard_stray_votes();
@@ -90,12 +90,12 @@ impl<M: StateMachine> Partition<M> {
             let IntentTimer { since, next } = *aged.entry(*txn).or_insert(fresh);
             (now.mono.saturating_sub(since), now.mono >= next)
         };
-        let (mut ask, mut late) = (Vec::new(), Vec::new());
+        let (mut query, mut late) = (Vec::new(), Vec::new());
         // An intent without locks has finished, and its marker is about to be logged.
         let open = self.replica.intents().iter().filter(|(txn, _)| self.held.contains_key(txn));
         for (txn, intent) in open {
-            let coordinator_lost = neighbours.is_unavailable(txn.node)
-                || neighbours.has_exited(txn.node, txn.incarnation);
+            let coordinator_lost =
+                liveness.is_unavailable(txn.node) || liveness.has_exited(txn.node, txn.incarnation);
             let (timeout, first) = match self.inherited.contains(txn) {
                 true => (RESOLVE_INHERITED_AFTER_MS, RESOLVE_INHERITED_AFTER_MS),
                 false => (RESOLVE_AFTER_MS, REPEAT_AFTER_MS),
@@ -104,7 +104,7 @@ impl<M: StateMachine> Partition<M> {
             self.is_stuck |= age >= DECIDE_MAX_MS;
             let old = age >= timeout || self.polls.contains_key(txn);
             if (old || coordinator_lost) && due && enabled(Rule::OldIntentsQueryPrimary) {
-                ask.push((*txn, intent.primary, intent.primary_life));
+                query.push((*txn, intent.primary, intent.primary_incarnation));
             } else if due && intent.is_direct {
                 late.push(*txn);
             }
@@ -114,18 +114,18 @@ impl<M: StateMachine> Partition<M> {
             self.cast_vote(txn, false);
         }
         self.send_votes(effects);
-        for (txn, primary, primary_incarnation) in ask {
+        for (txn, primary, primary_incarnation) in query {
             self.schedule_retry(txn, now.mono);
             if primary == self.id && self.is_in_doubt(txn) {
                 self.poll(txn, effects);
             } else if primary == self.id {
                 self.propose_decision(txn, Decision::Abort, now, effects);
-            } else if neighbours.primary_lost_state(primary, primary_incarnation) {
-                self.query_status(txn, neighbours, effects);
-                self.conclude(txn, now, neighbours, effects);
+            } else if liveness.primary_lost_state(primary, primary_incarnation) {
+                self.query_status(txn, liveness, effects);
+                self.conclude(txn, now, liveness, effects);
             } else {
-                let ask = ToPartition::Resolve { txn, requester: self.id, primary_incarnation };
-                effects.push(PartitionEffect::Partition(primary, ask));
+                let query = ToPartition::Resolve { txn, requester: self.id, primary_incarnation };
+                effects.push(PartitionEffect::Partition(primary, query));
             }
         }
     }
@@ -148,8 +148,8 @@ impl<M: StateMachine> Partition<M> {
 
     /// Returns the rejection for a message whose lock request should fail instead of waiting.
     pub(crate) fn fail_fast_reply(&self, message: &ToPartition) -> Option<PartitionEffect> {
-        let (txn, share) = message.part().filter(|_| self.is_stuck || !self.busy.is_empty())?;
-        let answer = match self.fail_fast_reason(&locks_for_part::<M>(share))? {
+        let (txn, part) = message.part().filter(|_| self.is_stuck || !self.busy.is_empty())?;
+        let answer = match self.fail_fast_reason(&locks_for_part::<M>(part))? {
             Refusal::Busy if !self.busy.contains(&txn) => ToCoordinator::Busy { txn },
             Refusal::Locked if !self.held.contains_key(&txn) => ToCoordinator::Stuck { txn },
             _ => return None,
@@ -190,8 +190,8 @@ impl<M: StateMachine> Partition<M> {
             if let Some(held) = self.held.get_mut(&txn) {
                 held.since = now.mono;
             }
-            let ask = ToCoordinator::QueryStatus { txn, requester: self.id };
-            effects.push(PartitionEffect::Coordinator(txn.node, ask));
+            let query = ToCoordinator::QueryStatus { txn, requester: self.id };
+            effects.push(PartitionEffect::Coordinator(txn.node, query));
         }
     }
 }

@@ -54,7 +54,7 @@ impl<M: StateMachine> Partition<M> {
     /// collections are not counted if they `are_shared` rather than copied.
     fn exceeds_collect_limit(&self, claims: &[LockRequest], are_shared: bool) -> bool {
         let tables = self.replica.tables();
-        let (mut effort, mut elements) = (TxnCost::default(), 0);
+        let (mut cost, mut elements) = (TxnCost::default(), 0);
         let mut keys = claims.iter().filter_map(|claim| match &claim.key {
             LockKey::Key(table, key) => Some((*table, key)),
             _ => None,
@@ -66,7 +66,7 @@ impl<M: StateMachine> Partition<M> {
                 return false;
             }
             elements += more;
-            effort.add(tables.value_bytes(table, hash, key)).is_err() || elements > TXN_ELEMENTS_MAX
+            cost.add(tables.value_bytes(table, hash, key)).is_err() || elements > TXN_ELEMENTS_MAX
         })
     }
 
@@ -80,11 +80,13 @@ impl<M: StateMachine> Partition<M> {
         let referred = self.follower_read_index(&lock);
         let held = self.held.get(&lock.txn).map_or(&[][..], |held| &held.claims);
         let is_interactive = matches!(lock.mode, Mode::Interactive { .. });
-        let asked = if is_interactive { &lock.part.locks[..] } else { held };
-        let expiries = self.replica.expiries(asked, lock.mode, stamp);
+        let requested = if is_interactive { &lock.part.locks[..] } else { held };
+        let expiries = self.replica.expiries(requested, lock.mode, stamp);
         let (shown, are_shared) = match lock.mode {
             Mode::ReadModifyWrite => (held, false),
-            Mode::Interactive { .. } => (asked, referred.is_some() || lock.txn.node == self.node),
+            Mode::Interactive { .. } => {
+                (requested, referred.is_some() || lock.txn.node == self.node)
+            }
             Mode::Read | Mode::Conditional | Mode::Write => (&[][..], false),
         };
         if self.exceeds_collect_limit(shown, are_shared) {
@@ -101,7 +103,7 @@ impl<M: StateMachine> Partition<M> {
         if let Some(mut expired) = self.replica.expired() {
             // A key that another transaction's intent reads cannot be removed until that
             // transaction finishes. Skip keys that the log already shows as expired.
-            let is_logged = self.journal.is_some();
+            let is_logged = self.pipeline.is_some();
             expired
                 .retain(|(table, key)| !is_logged || !self.replica.is_expired_in_log(*table, key));
             for (table, key) in &expired {
@@ -191,7 +193,7 @@ impl<M: StateMachine> Partition<M> {
             return self.vote(txn, None, effects);
         }
         let claims = match &prepare.work {
-            Prepared::Share(share) => locks_for_part::<M>(share),
+            Prepared::Share(part) => locks_for_part::<M>(part),
             // A prepare with computed key values is valid only after a `Lock`.
             Prepared::Images(_) | Prepared::Whole(..) => {
                 self.vote(txn, None, effects);
@@ -220,9 +222,7 @@ impl<M: StateMachine> Partition<M> {
     /// Returns whether a prepare would have to queue for its locks.
     pub(crate) fn would_queue(&self, prepare: &Prepare) -> bool {
         match (&prepare.work, prepare.term) {
-            (Prepared::Share(share), None) => {
-                self.conflict(prepare.txn, &locks_for_part::<M>(share))
-            }
+            (Prepared::Share(part), None) => self.conflict(prepare.txn, &locks_for_part::<M>(part)),
             _ => false,
         }
     }
@@ -266,7 +266,7 @@ impl<M: StateMachine> Partition<M> {
             held.unlogged = None;
             // Borrow the claims while the entry is encoded. An in-memory partition applies the
             // prepare immediately and may release the locks, so it needs a clone.
-            claims = match self.journal {
+            claims = match self.pipeline {
                 Some(_) => std::mem::take(&mut held.claims),
                 None => held.claims.clone(),
             };
@@ -276,7 +276,7 @@ impl<M: StateMachine> Partition<M> {
             released = claims.extract_if(.., |claim| claim.access == Access::Read).collect();
         }
         let locks_on = self.propose_prepare(prepare, checked, &claims, now, effects);
-        if let (Some(_), Some(held)) = (&self.journal, self.held.get_mut(&txn)) {
+        if let (Some(_), Some(held)) = (&self.pipeline, self.held.get_mut(&txn)) {
             held.claims = claims;
         }
         self.release_claims(released, txn, effects);
@@ -288,7 +288,7 @@ impl<M: StateMachine> Partition<M> {
     /// Returns whether a part of a one-round commit depends on a key that may expire before the
     /// other parts run.
     fn needs_timestamp(&mut self, prepare: &Prepare, now: Now) -> bool {
-        let Prepared::Share(share) = &prepare.work else { return false };
+        let Prepared::Share(part) = &prepare.work else { return false };
         if prepare.checked.is_some() || prepare.participants.len() < 2 {
             return false;
         }
@@ -304,7 +304,7 @@ impl<M: StateMachine> Partition<M> {
         };
         // An operation with a constant reply, such as MSET, overwrites its keys without reading them.
         held.claims.iter().any(expires_soon)
-            && (!share.watched.is_empty() || constant_replies::<M>(share.batch.iter()).is_none())
+            && (!part.watched.is_empty() || constant_replies::<M>(part.batch.iter()).is_none())
     }
 
     /// Proposes a prepare, unless its replies may be too large and must be measured first. Returns
@@ -326,9 +326,9 @@ impl<M: StateMachine> Partition<M> {
         }
         prepare.checked = checked;
         self.propose(Mutation::Prepare(prepare, claims), Completion::Vote(txn), now, effects);
-        if let Some(journal) = self.journal.as_mut().filter(|_| is_sole) {
-            journal.note_unlocked(now.mono);
-            if let Some((pending, proposed)) = journal.pending() {
+        if let Some(pipeline) = self.pipeline.as_mut().filter(|_| is_sole) {
+            pipeline.note_unlocked(now.mono);
+            if let Some((pending, proposed)) = pipeline.pending() {
                 pending.note_claims(claims, self.replica.tables().hasher(), proposed);
             }
         }
@@ -358,10 +358,12 @@ impl<M: StateMachine> Partition<M> {
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let Some(journal) = &mut self.journal else { return self.confirm(txn, term, effects) };
-        match journal.read_mode(now) {
+        let Some(pipeline) = &mut self.pipeline else { return self.confirm(txn, term, effects) };
+        match pipeline.read_mode(now) {
             ReadMode::Lease => self.confirm(txn, term, effects),
-            ReadMode::ReadIndex(asked) => self.deferred.push(Deferred::Confirm(txn, term, asked)),
+            ReadMode::ReadIndex(requested) => {
+                self.deferred.push(Deferred::Confirm(txn, term, requested))
+            }
             ReadMode::None => self.refuse(txn, effects),
         }
     }
@@ -379,7 +381,7 @@ impl<M: StateMachine> Partition<M> {
 
 fn watched(prepare: &Prepare) -> &[Watched] {
     match &prepare.work {
-        Prepared::Share(share) => &share.watched,
+        Prepared::Share(part) => &part.watched,
         Prepared::Images(_) | Prepared::Whole(..) => &[],
     }
 }

@@ -37,10 +37,10 @@ impl Script {
         on: NodeId,
     ) -> Result<(), Failure> {
         let client: u64 = args.next()?;
-        let atlas = SlotMap::new(SlotRanges::new(1), |_| 0);
+        let slots = SlotMap::new(SlotRanges::new(1), |_| 0);
         let (hasher, table) = (self.hasher, TableIndex::default());
-        let placing = RoutingContext {
-            slot_map: &atlas,
+        let routing = RoutingContext {
+            slot_map: &slots,
             hasher,
             table,
             resp3: false,
@@ -50,7 +50,7 @@ impl Script {
             let words = args.positional();
             let argv: ArgvBuf = words.iter().map(|word| word.as_bytes()).collect();
             let spec = spec::lookup(argv.argv().name()).ok_or("no such command")?;
-            let call = BlockedCall::new(spec, argv.argv(), &placing);
+            let call = BlockedCall::new(spec, argv.argv(), &routing);
             let (mut call, _) = call.ok_or("it does not wait")?;
             call.set_waiter(Waiter { node: AT, worker: 0, client, call: 1, key: 0 });
             self.clients.insert(client, call);
@@ -68,13 +68,13 @@ impl Script {
                 batches
             }
             _ => {
-                let (batch, at) = match call.pop(&placing) {
+                let (batch, at) = match call.pop(&routing) {
                     Pop::One(_, batch, at) => (batch, at),
                     // Golden tests have no Coordinator, so a pop from a later key runs as one
                     // batch. Its guards cannot stop it: use this only where the earlier keys are
                     // empty.
                     Pop::Transaction(mut work, _) => {
-                        let mut batch = work.parts.pop().ok_or("no share")?.1.batch;
+                        let mut batch = work.parts.pop().ok_or("no part")?.1.batch;
                         let at = batch.len() - 1;
                         for (_, leaves) in call.leave() {
                             leaves.iter().for_each(|op| batch.push_op(&op));
@@ -108,7 +108,7 @@ impl Script {
         let Some(call) = self.clients.get_mut(&client.parse()?) else { return Ok(()) };
         let line = match what {
             ASKS => match call.on_join_replies(PartitionId(number.parse()?), replies) {
-                Ok(()) if call.is_due() => "may come at once".to_owned(),
+                Ok(()) if call.is_due() => "may retry immediately".to_owned(),
                 Ok(()) => "waits".to_owned(),
                 Err(error) => reply(&error),
             },

@@ -6,7 +6,7 @@
 
 use super::{
     DecisionArg, Failure, TxnArg, TxnStatusArg, Versions, age, contents, effect, format_op,
-    is_operation, name, part, prepare_from, push, share,
+    is_operation, name, part, part_from, prepare_from, push,
 };
 use crate::bucket::{Bucket, Executed, Outbox, Parked};
 use crate::replica::Replica;
@@ -78,7 +78,7 @@ impl Script {
     /// Starts a cluster. If `logged` is true, every node replicates every partition; otherwise each
     /// partition is in memory on one node.
     fn start(&mut self, nodes: u16, partitions: u16, logged: bool) -> Result<(), Failure> {
-        let life = Incarnation(1);
+        let incarnation = Incarnation(1);
         let ids: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
         let partitions: Vec<PartitionId> = (0..partitions).map(PartitionId).collect();
         let home = |id: &PartitionId| ids[id.index() % ids.len()];
@@ -93,13 +93,14 @@ impl Script {
             let owned = partitions.iter().copied().filter(|id| !logged && home(id) == node);
             let owned: Vec<PartitionId> = owned.collect();
             let topology = Arc::new(Topology::new(placement.clone()));
-            let mut bucket = Bucket::new(node, life, topology, &owned, self.hasher, 0, 1_000);
+            let mut bucket =
+                Bucket::new(node, incarnation, topology, &owned, self.hasher, 0, 1_000);
             for &id in partitions.iter().filter(|_| logged) {
                 let voters = ids.iter().map(|node| ReplicaId::new(*node, 1)).collect();
                 let setup = GroupConfig::new(ReplicaId::new(node, 1), voters, u64::from(id.0));
                 let group = Group::new(&setup, Recovered::default(), 0)?;
                 let replica = Replica::new(id, self.hasher);
-                bucket.place(Partition::replicated(id, node, life, replica, group));
+                bucket.place(Partition::replicated(id, node, incarnation, replica, group));
             }
             let (waiting, unsynced) = (BTreeMap::new(), VecDeque::new());
             let (disk_held, locks_held, cut_off, stopped) = (false, false, false, false);
@@ -112,7 +113,7 @@ impl Script {
             let now = self.now(one);
             let node = self.node(one)?;
             for &other in ids.iter().filter(|other| **other != one) {
-                node.bucket.node_up(other, life, &mut Outbox::default());
+                node.bucket.node_up(other, incarnation, &mut Outbox::default());
             }
             node.bucket.form(now);
         }
@@ -295,18 +296,18 @@ impl Script {
             let (prepare, _) = prepare_from(args, to, hasher, versions)?;
             return Ok(ToPartition::Prepare(Box::new(prepare)));
         }
-        if matches!(command, "applied" | "floors" | "votes") {
+        if matches!(command, "applied" | "watermarks" | "votes") {
             let from = PartitionId(args.key("from", 1)?);
             let txns = args.positional().into_iter().map(|word| Ok(word.parse::<TxnArg>()?.0));
             let txns = txns.collect::<Result<_, Failure>>()?;
             return Ok(match command {
                 "votes" => ToPartition::Votes { txns, from },
-                "floors" => ToPartition::Applied { floors: txns, txns: Vec::new(), from },
+                "watermarks" => ToPartition::Applied { floors: txns, txns: Vec::new(), from },
                 _ => ToPartition::Applied { floors: Vec::new(), txns, from },
             });
         }
         let TxnArg(txn) = args.next()?;
-        let requester = PartitionId(args.key("asker", 1)?);
+        let requester = PartitionId(args.key("requester", 1)?);
         Ok(match command {
             "lock" => {
                 let mode = match args.key("mode", "read".to_owned())?.as_str() {
@@ -318,7 +319,7 @@ impl Script {
                 let time = args.key("age", txn.sequence)?;
                 let done_below = args.key("below", 0)?;
                 let pinned = Some(Millis(args.key("pinned", 0)?)).filter(|stamp| stamp.0 > 0);
-                let part = share(args, to, hasher, versions)?;
+                let part = part_from(args, to, hasher, versions)?;
                 let age = age(txn, time);
                 let lock = Box::new(Lock { txn, age, mode, part, done_below, pinned });
                 match pinned {
@@ -328,7 +329,7 @@ impl Script {
             }
             // `decide` requests a decision from the primary; `output` announces the outcome to a
             // participant.
-            "decide" | "told" => {
+            "decide" | "outcome" => {
                 let deciding = command == "decide";
                 let own = if deciding { to.0 } else { 1 };
                 let primary = PartitionId(args.key("primary", own)?);
@@ -337,19 +338,19 @@ impl Script {
             }
             "confirm" => ToPartition::Confirm { txn, term: Term(args.key("term", 1)?) },
             "resolve" => {
-                let primary_incarnation = Incarnation(args.key("life", 0)?);
+                let primary_incarnation = Incarnation(args.key("incarnation", 0)?);
                 ToPartition::Resolve { txn, requester, primary_incarnation }
             }
             // `urge` is a poll from the Coordinator; `poll` is one from the primary.
-            "urge" => ToPartition::Poll { txn, requester: None },
+            "request_vote" => ToPartition::Poll { txn, requester: None },
             "poll" => ToPartition::Poll { txn, requester: Some(requester) },
             "polled" => {
                 let TxnStatusArg(status) = args.next()?;
                 ToPartition::Polled { txn, from: PartitionId(args.key("from", 1)?), status }
             }
             "lost" => ToPartition::Lost { txn },
-            "inquire" => ToPartition::QueryStatus { txn, requester },
-            "knows" => {
+            "query_status" => ToPartition::QueryStatus { txn, requester },
+            "status" => {
                 let TxnStatusArg(status) = args.next()?;
                 ToPartition::Status { txn, from: PartitionId(args.key("from", 2)?), status }
             }
@@ -357,7 +358,7 @@ impl Script {
                 let TxnStatusArg(status) = args.next()?;
                 ToPartition::CoordinatorStatus { txn, status }
             }
-            other => return Err(format!("no command {other}").into()),
+            other => return Err(format!("unknown command {other}").into()),
         })
     }
 
@@ -369,13 +370,13 @@ impl Script {
         on: NodeId,
     ) -> Result<(), Failure> {
         let other = NodeId(args.next()?);
-        let life: u64 = args.key("life", 1)?;
+        let incarnation: u64 = args.key("incarnation", 1)?;
         let ended: u64 = args.key("ended", 0)?;
         let now = self.now(on);
         let mut out = Outbox::default();
         let bucket = &mut self.node(on)?.bucket;
         match command {
-            "up" => bucket.node_up(other, Incarnation(life), &mut out),
+            "up" => bucket.node_up(other, Incarnation(incarnation), &mut out),
             "down" => {
                 let ended = (ended > 0).then_some(Incarnation(ended));
                 bucket.node_down(other, ended, &mut out);
@@ -384,7 +385,7 @@ impl Script {
             "busy" => bucket.node_busy(other, now),
             "trust" => bucket.node_trusted(other),
             "died" => bucket.leader_died(other, now),
-            _ => return Err(format!("no command {command}").into()),
+            _ => return Err(format!("unknown command {command}").into()),
         }
         self.process_outbox(on, out)?;
         Ok(())
@@ -438,7 +439,7 @@ impl goldenscript::Runner for Script {
             // - `copies`: three nodes, each with a replica of every partition.
             "memory" => self.start(1, args.key("partitions", 1)?, false)?,
             "log" => self.start(1, args.key("partitions", 1)?, true)?,
-            "copies" => self.start(3, args.key("partitions", 1)?, true)?,
+            "replicated" => self.start(3, args.key("partitions", 1)?, true)?,
             operation if is_operation(operation) => {
                 let mut words = vec![operation];
                 words.extend(args.positional());
@@ -520,16 +521,16 @@ impl goldenscript::Runner for Script {
                 self.process_outbox(on, out)?;
                 self.granted(on, effects)?;
             }
-            "hand_over" => {
+            "transfer" => {
                 let left = self.node(on)?.bucket.hand_over();
-                self.print(on, &format!("{left} to hand over"))?;
+                self.print(on, &format!("{left} to transfer"))?;
             }
             "prefer" => {
                 let node = NodeId(args.next()?);
                 let begins = self.node(on)?.bucket.prefer(to, node);
-                self.print(on, if begins { "hands over" } else { "does not lead it" })?;
+                self.print(on, if begins { "transferring" } else { "does not lead it" })?;
             }
-            "room" => {
+            "allow_growth" => {
                 let bytes = args.next()?;
                 self.node(on)?.bucket.allow_growth(bytes);
             }
@@ -541,7 +542,7 @@ impl goldenscript::Runner for Script {
                 let mut lines = Vec::new();
                 for (id, node) in &self.nodes {
                     if node.stopped {
-                        lines.push(format!("node {id} stands still"));
+                        lines.push(format!("node {id} is paused"));
                         continue;
                     }
                     let led = node.bucket.partitions().filter(|one| one.is_led_here());
@@ -560,7 +561,7 @@ impl goldenscript::Runner for Script {
                     self.print(on, &line)?;
                 }
                 if !rest {
-                    self.print(on, "not at rest")?;
+                    self.print(on, "not quiescent")?;
                 }
             }
             other => {

@@ -67,7 +67,7 @@ impl Script {
         let logged = std::mem::take(&mut self.logged);
         if let Err(damaged) = self.leader.apply_entry(entry, true, &mut led) {
             *self = Script::new();
-            writeln!(output, "{damaged}; the replica is given up")?;
+            writeln!(output, "{damaged}; the replica stops")?;
             return Ok(());
         }
         self.follower.apply_entry(entry, false, &mut followed)?;
@@ -79,22 +79,22 @@ impl Script {
                     run += 1;
                 }
                 Logged::Mutation(what) => {
-                    let came_to = match applied.next().ok_or("it came to nothing")? {
+                    let came_to = match applied.next().ok_or("no effect")? {
                         Applied::Done => "done".to_owned(),
                         Applied::Voted(replies) => {
                             format!("prepared, replies {}", answers(replies))
                         }
                         Applied::Refused => "refused".to_owned(),
-                        Applied::ReplyTooLarge => "asks for too much".to_owned(),
+                        Applied::ReplyTooLarge => "cost limit exceeded".to_owned(),
                         Applied::Prepared => "prepared".to_owned(),
-                        Applied::Decided(verdict) => ended(*verdict).to_owned(),
+                        Applied::Decided(decision) => ended(*decision).to_owned(),
                     };
                     writeln!(output, "{what}: {came_to}")?;
                 }
             }
         }
         if self.leader.digest() != self.follower.digest() {
-            writeln!(output, "the follower is not like the leader")?;
+            writeln!(output, "the follower differs from the leader")?;
         }
         Ok(())
     }
@@ -144,14 +144,14 @@ impl goldenscript::Runner for Script {
                 self.note(format!("prepare {}", name(prepare.txn)));
             }
             "decide" => {
-                let (TxnArg(txn), DecisionArg(verdict)) = (args.next()?, args.next()?);
-                self.writer.decide(txn, verdict);
+                let (TxnArg(txn), DecisionArg(decision)) = (args.next()?, args.next()?);
+                self.writer.decide(txn, decision);
                 self.note(format!("decide {}", name(txn)));
             }
             "mark" => {
-                let (TxnArg(txn), DecisionArg(verdict)) = (args.next()?, args.next()?);
+                let (TxnArg(txn), DecisionArg(decision)) = (args.next()?, args.next()?);
                 let confirm_to = Default::default();
-                self.marks.push(OutcomeMarker { txn, verdict, synced: false, confirm_to });
+                self.marks.push(OutcomeMarker { txn, decision, synced: false, confirm_to });
             }
             "applied" => {
                 let from = PartitionId(args.key("from", 9)?);
@@ -162,10 +162,10 @@ impl goldenscript::Runner for Script {
                 self.writer.applied(&txns, from);
                 self.note(format!("p{from} has applied {}", names(&txns)));
             }
-            "began" => {
-                let (node, life) = (NodeId(args.next()?), Incarnation(args.next()?));
-                self.writer.new_incarnation(node, life);
-                self.note(format!("node {node} began life {}", life.0));
+            "new_incarnation" => {
+                let (node, incarnation) = (NodeId(args.next()?), Incarnation(args.next()?));
+                self.writer.new_incarnation(node, incarnation);
+                self.note(format!("node {node} started incarnation {}", incarnation.0));
             }
             // `apply STAMP [cut=BYTES]`: applies the entry, optionally truncated by BYTES.
             "apply" => {
@@ -176,7 +176,7 @@ impl goldenscript::Runner for Script {
                 self.apply(&entry[..entry.len().saturating_sub(cut)], &mut output)?;
             }
             // Commands that access the leader's replica without going through the log.
-            "look" => {
+            "read" => {
                 let stamp = Millis(args.key("at", 0)?);
                 let words = args.positional();
                 let batch = Script::single(&words)?;
@@ -203,28 +203,28 @@ impl goldenscript::Runner for Script {
                     writeln!(output, "{key}: {}", if is { "unchanged" } else { "changed" })?;
                 }
             }
-            "heard" => {
-                let (node, life) =
-                    (NodeId(args.key("node", 2)?), Incarnation(args.key("life", 1)?));
-                self.leader.done_below(node, life, args.key("below", 0)?);
+            "done_below" => {
+                let (node, incarnation) =
+                    (NodeId(args.key("node", 2)?), Incarnation(args.key("incarnation", 1)?));
+                self.leader.done_below(node, incarnation, args.key("below", 0)?);
             }
             "linger" => {
                 let sequences = args.next()?;
                 self.leader.linger(sequences);
                 self.follower.linger(sequences);
             }
-            "over" => {
+            "finished" => {
                 for word in args.positional() {
                     let TxnArg(txn) = word.parse()?;
                     let over = match (self.leader.is_finished(txn), self.leader.outcome_of(txn)) {
-                        (true, Some(verdict)) => format!("over, {}", ended(verdict)),
-                        (true, None) => "over, its end is not remembered".to_owned(),
+                        (true, Some(decision)) => format!("finished, {}", ended(decision)),
+                        (true, None) => "finished, outcome forgotten".to_owned(),
                         (false, _) => "may prepare".to_owned(),
                     };
                     let follower =
                         match self.follower.is_finished(txn) == self.leader.is_finished(txn) {
                             true => "",
-                            false => "; the follower has not heard of it",
+                            false => "; unknown to the follower",
                         };
                     writeln!(output, "{word}: {over}{follower}")?;
                 }
@@ -246,7 +246,7 @@ impl goldenscript::Runner for Script {
                 let pieces: usize = args.key("pieces", usize::MAX)?;
                 let step = |_: &usize| self.leader.snapshot_step(&mut self.snapshot, PIECE_BYTES);
                 let copied = (0..pieces).take_while(step).count();
-                let how = if copied < pieces { "to its end" } else { "in part" };
+                let how = if copied < pieces { "completely" } else { "in part" };
                 writeln!(output, "copied {how}")?;
             }
             // `restore [cut=BYTES] [flip=BYTE]`: restores from the stream, optionally truncated or
@@ -263,7 +263,7 @@ impl goldenscript::Runner for Script {
                 match restored {
                     Err(damaged) => writeln!(output, "{damaged}")?,
                     Ok(replica) => {
-                        let same = |yes| if yes { "like" } else { "not like" };
+                        let same = |yes| if yes { "identical to" } else { "different from" };
                         let (then, now) = (self.digest, self.leader.digest());
                         let then = same(replica.digest() == then);
                         let now = same(replica.digest() == now);
@@ -281,10 +281,10 @@ impl goldenscript::Runner for Script {
                     self.follower.apply_entry(entry, false, &mut ApplyResults::default())?;
                 }
                 let same = self.follower.digest() == self.leader.digest();
-                let same = if same { "like" } else { "not like" };
+                let same = if same { "identical to" } else { "different from" };
                 writeln!(output, "{} entries later it is {same} the replica", self.since.len())?;
             }
-            other => return Err(format!("no command {other}").into()),
+            other => return Err(format!("unknown command {other}").into()),
         }
         args.end()?;
         Ok(output)

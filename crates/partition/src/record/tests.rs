@@ -46,7 +46,7 @@ fn prepare(work: Prepared) -> (Prepare, Vec<LockRequest>) {
     (prepare, vec![LockRequest { key, access: Access::Write }, whole])
 }
 
-fn share() -> Prepared {
+fn part() -> Prepared {
     Prepared::Share(TxnPart { batch: batch(), ..TxnPart::default() })
 }
 
@@ -65,7 +65,7 @@ fn sample(writer: &mut EntryWriter) -> Bytes {
     let batch = batch();
     batch.iter().for_each(|op| writer.run(&op));
     writer.expire(TableIndex::default(), b"old");
-    for work in [share(), images()] {
+    for work in [part(), images()] {
         let (prepare, claims) = prepare(work);
         writer.prepare(&prepare, &claims);
     }
@@ -85,15 +85,15 @@ fn decoded(entry: &[u8]) -> Result<Vec<String>, Damaged> {
     while let Some(section) = entry.next_section()? {
         let runs = match section {
             Section::Runs(runs) => runs,
-            Section::Share(share) => {
-                let participants: Vec<PartitionId> = share.participants().collect();
-                let claims: Vec<LockRequest> = share.locks.iter().map(LockRequest::from).collect();
-                decoded.push(format!("{:?} {participants:?} {claims:?}", share.head));
+            Section::Share(part) => {
+                let participants: Vec<PartitionId> = part.participants().collect();
+                let claims: Vec<LockRequest> = part.locks.iter().map(LockRequest::from).collect();
+                decoded.push(format!("{:?} {participants:?} {claims:?}", part.head));
                 assert_eq!(
-                    EncodedOps::read(share.ops_bytes, 0).map(|ops| ops.len()),
-                    Some(share.ops.len())
+                    EncodedOps::read(part.ops_bytes, 0).map(|ops| ops.len()),
+                    Some(part.ops.len())
                 );
-                share.ops
+                part.ops
             }
             section => {
                 decoded.push(format!("{section:?}"));
@@ -115,8 +115,8 @@ fn entry_round_trips_mutations_in_order() {
     let mut writer = EntryWriter::new();
     assert!(writer.is_empty());
     let entry = sample(&mut writer);
-    let told = decoded(&entry).unwrap();
-    let (one, its_claims) = prepare(share());
+    let sections = decoded(&entry).unwrap();
+    let (one, its_claims) = prepare(part());
     let (prepare, claims) = prepare(images());
     let ops: Vec<String> = batch()
         .iter()
@@ -142,7 +142,7 @@ fn entry_round_trips_mutations_in_order() {
         format!("{:?}", Section::Began(NodeId(3), Incarnation(8))),
         ops[1].clone(),
     ];
-    assert_eq!(told, expected);
+    assert_eq!(sections, expected);
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn damaged_entries_are_refused_or_safe_to_read() {
     let boundaries: Vec<usize> =
         (0..=whole.len()).filter(|len| decoded(&whole[..*len]).is_ok()).collect();
     assert_eq!(boundaries.len(), 10, "an entry may end after its prefix and each section");
-    assert_eq!(decoded(b"").unwrap_err().to_string(), "damaged at byte 0: an entry cut short");
+    assert_eq!(decoded(b"").unwrap_err().to_string(), "damaged at byte 0: truncated entry");
 }
 
 #[test]

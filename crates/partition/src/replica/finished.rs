@@ -45,8 +45,8 @@ impl CoordinatorHistory {
     /// Switches to a newer incarnation of the Coordinator, retaining only the commits of the old
     /// one.
     fn begin(&mut self, incarnation: Incarnation) {
-        for ((sequence, attempt), verdict) in std::mem::take(&mut self.ended).iter() {
-            if verdict == Decision::Commit {
+        for ((sequence, attempt), decision) in std::mem::take(&mut self.ended).iter() {
+            if decision == Decision::Commit {
                 self.remember((self.incarnation, sequence, attempt));
             }
         }
@@ -107,7 +107,7 @@ impl FinishedTxns {
     }
 
     /// Records the outcome of an attempt.
-    pub(super) fn finish(&mut self, txn: TxnId, verdict: Decision) {
+    pub(super) fn finish(&mut self, txn: TxnId, decision: Decision) {
         let linger = self.lingers();
         let finished = self.by_node.entry(txn.node).or_default();
         if txn.incarnation > finished.incarnation {
@@ -116,9 +116,9 @@ impl FinishedTxns {
         let attempt = (txn.sequence, txn.attempt);
         let remembered = finished.below.saturating_sub(linger);
         if txn.incarnation == finished.incarnation && txn.sequence >= remembered {
-            finished.ended.insert(attempt, verdict);
+            finished.ended.insert(attempt, decision);
         }
-        if txn.incarnation < finished.incarnation && verdict == Decision::Commit {
+        if txn.incarnation < finished.incarnation && decision == Decision::Commit {
             finished.remember((txn.incarnation, txn.sequence, txn.attempt));
         }
     }

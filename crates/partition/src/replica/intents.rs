@@ -32,7 +32,7 @@ pub struct Intent {
     /// The number of participants that are voters.
     pub(super) voters: u16,
     /// The incarnation of the primary's node in which the transaction prepared.
-    pub primary_life: Incarnation,
+    pub primary_incarnation: Incarnation,
     /// Whether this intent and its outcome must be synced, because some participant's writes must
     /// survive a power failure.
     pub synced: bool,
@@ -80,8 +80,8 @@ impl<M: StateMachine> Replica<M> {
         let locked =
             || self.intents.unordered().flat_map(|(_, intent)| intent.claims.borrow().iter());
         may && locked().any(|other| {
-            let meet = other.key == claim.key || other.key.is_none() || claim.key.is_none();
-            meet && other.access.max(claim.access) == Access::Write
+            let overlaps = other.key == claim.key || other.key.is_none() || claim.key.is_none();
+            overlaps && other.access.max(claim.access) == Access::Write
         })
     }
 
@@ -102,11 +102,11 @@ impl<M: StateMachine> Replica<M> {
         let head = PrepareHead::from(&prepare);
         let claims = PackedLockRequests::of(claims);
         let writes = match prepare.work {
-            Prepared::Share(share) => {
+            Prepared::Share(part) => {
                 let mut bytes = Vec::new();
-                share.batch.encode(&mut bytes);
+                part.batch.encode(&mut bytes);
                 let participants = prepare.participants.into_iter();
-                let ops = (share.batch.as_batch_ref(), &bytes[..]);
+                let ops = (part.batch.as_batch_ref(), &bytes[..]);
                 return self.prepare_part(head, participants, claims.borrow(), ops, true);
             }
             Prepared::Images(images) => images.into_iter().map(Write::State).collect(),
@@ -175,13 +175,13 @@ impl<M: StateMachine> Replica<M> {
     /// Recomputes the replies of an unapplied intent. Its keys are locked, so the replies are the
     /// same as at prepare time.
     pub(crate) fn replies_of(&mut self, txn: TxnId) -> Replies {
-        let share = self.intents.get(&txn).and_then(|intent| match &intent.writes {
+        let part = self.intents.get(&txn).and_then(|intent| match &intent.writes {
             Writes::Share(bytes) => {
                 Some((EncodedOps::read(bytes, 0)?.to_batch().ok()?, intent.since))
             }
             Writes::Outcome(_) | Writes::Applied => None,
         });
-        let Some((batch, since)) = share else { return Replies::default() };
+        let Some((batch, since)) = part else { return Replies::default() };
         self.evaluate(batch.as_batch_ref(), since)
             .unwrap_or_else(|_| too_large_replies::<M>(batch.as_batch_ref()))
     }
@@ -215,7 +215,7 @@ impl<M: StateMachine> Replica<M> {
             primary,
             participants,
             voters,
-            primary_life: primary_incarnation,
+            primary_incarnation,
             synced,
             claims,
             since,
@@ -225,30 +225,30 @@ impl<M: StateMachine> Replica<M> {
         self.add_intent(txn, intent);
     }
 
-    pub(super) fn decide(&mut self, txn: TxnId, verdict: Decision) -> Applied {
+    pub(super) fn decide(&mut self, txn: TxnId, decision: Decision) -> Applied {
         let intent = self.intents.get(&txn);
         let has_voted = intent.is_some_and(|intent| intent.voters().contains(&self.id));
-        let verdict = match (verdict, self.txn_status(txn)) {
+        let decision = match (decision, self.txn_status(txn)) {
             (Decision::Abort, _) if has_voted && enabled(Rule::FirstRecordStands) => {
                 return Applied::Refused;
             }
-            _ if intent.is_some() => verdict,
+            _ if intent.is_some() => decision,
             (Decision::Commit, _) if !enabled(Rule::CommitNeedsIntent) => Decision::Commit,
             (_, Some(TxnStatus::Committed)) if enabled(Rule::FirstDecisionStands) => {
                 return Applied::Decided(Decision::Commit);
             }
             _ => Decision::Abort,
         };
-        self.apply_outcome(txn, verdict);
-        Applied::Decided(verdict)
+        self.apply_outcome(txn, decision);
+        Applied::Decided(decision)
     }
 
     /// Finishes an attempt whose outcome is certain. Returns false for an abort of an intent that
     /// is already applied, which can happen only if a voter has lost logged data.
-    pub(super) fn apply_outcome(&mut self, txn: TxnId, verdict: Decision) -> bool {
-        self.finished.finish(txn, verdict);
+    pub(super) fn apply_outcome(&mut self, txn: TxnId, decision: Decision) -> bool {
+        self.finished.finish(txn, decision);
         let Some(intent) = self.take_intent(txn) else { return true };
-        if verdict == Decision::Abort {
+        if decision == Decision::Abort {
             return !intent.is_applied();
         }
         self.outcomes
@@ -336,7 +336,7 @@ impl<M: StateMachine> Replica<M> {
     ) -> T {
         let mut layout = std::mem::take(&mut self.layout);
         let ops = EncodedOps::read(bytes, 0).and_then(|runs| runs.decode(&mut layout).ok());
-        assert!(ops.is_some(), "an intent holds what was read when it was prepared");
+        assert!(ops.is_some(), "an intent was validated when it was prepared");
         let result = ops.map(|ops| work(self, ops)).unwrap_or_default();
         self.layout = layout;
         result

@@ -44,39 +44,40 @@ impl Outcomes {
         self.0.range(of_it).any(|(_, queue)| queue.get(txn).is_some())
     }
 
-    /// Returns whether `asker` has yet to confirm this commit.
-    pub fn awaits(&self, txn: TxnId, asker: PartitionId) -> bool {
-        self.0.get(&(txn.node, asker)).is_some_and(|queue| queue.get(txn).is_some())
+    /// Returns whether `requester` has yet to confirm this commit.
+    pub fn awaits(&self, txn: TxnId, requester: PartitionId) -> bool {
+        self.0.get(&(txn.node, requester)).is_some_and(|queue| queue.get(txn).is_some())
     }
 
     /// Returns the transaction, participant and commit timestamp of each missing confirmation.
     pub(crate) fn unconfirmed(&self) -> impl Iterator<Item = (TxnId, PartitionId, Millis)> {
         let queues = self.0.iter();
-        queues.flat_map(|((_, asker), queue)| queue.iter().map(|(txn, at)| (txn, *asker, at)))
+        queues
+            .flat_map(|((_, requester), queue)| queue.iter().map(|(txn, at)| (txn, *requester, at)))
     }
 
     /// Returns the missing confirmations, grouped by transaction.
     pub(crate) fn by_commit(&self) -> BTreeMap<TxnId, Outcome> {
         let mut all = BTreeMap::new();
-        for (txn, asker, since) in self.unconfirmed() {
+        for (txn, requester, since) in self.unconfirmed() {
             let first = Outcome { unconfirmed: Participants::new(), since };
-            all.entry(txn).or_insert(first).unconfirmed.push(asker);
+            all.entry(txn).or_insert(first).unconfirmed.push(requester);
         }
         all
     }
 
     pub(super) fn insert(&mut self, txn: TxnId, outcome: &Outcome) {
-        for asker in &outcome.unconfirmed {
-            self.0.entry((txn.node, *asker)).or_default().insert(txn, outcome.since);
+        for requester in &outcome.unconfirmed {
+            self.0.entry((txn.node, *requester)).or_default().insert(txn, outcome.since);
         }
     }
 
-    pub(super) fn confirm(&mut self, txn: TxnId, asker: PartitionId) {
-        self.shorten((txn.node, asker), |queue| queue.remove(txn));
+    pub(super) fn confirm(&mut self, txn: TxnId, requester: PartitionId) {
+        self.shorten((txn.node, requester), |queue| queue.remove(txn));
     }
 
-    pub(super) fn confirm_below(&mut self, floor: TxnId, asker: PartitionId) {
-        self.shorten((floor.node, asker), |queue| queue.remove_below(floor));
+    pub(super) fn confirm_below(&mut self, floor: TxnId, requester: PartitionId) {
+        self.shorten((floor.node, requester), |queue| queue.remove_below(floor));
     }
 
     fn shorten(&mut self, which: (NodeId, PartitionId), shorten: impl FnOnce(&mut CommitQueue)) {

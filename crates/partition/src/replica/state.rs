@@ -87,7 +87,7 @@ impl<M: StateMachine> Replica<M> {
             }),
         };
         if !known || self.intents.contains_key(&txn) {
-            return Err(format!("an intent of {txn} that is not known, or twice"));
+            return Err(format!("invalid or duplicate intent of {txn}"));
         }
         self.add_intent(txn, intent);
         Ok(())
@@ -96,7 +96,7 @@ impl<M: StateMachine> Replica<M> {
     pub(crate) fn restore_outcome(&mut self, content: &[u8]) -> Result<(), String> {
         let (txn, outcome): (TxnId, Outcome) = pages::read_value(content)?;
         if self.outcomes.contains(txn) {
-            return Err(format!("two outcomes of {txn}"));
+            return Err(format!("duplicate outcome of {txn}"));
         }
         self.outcomes.insert(txn, &outcome);
         Ok(())
@@ -106,7 +106,7 @@ impl<M: StateMachine> Replica<M> {
         let (node, ends): (NodeId, CoordinatorHistory) = pages::read_value(content)?;
         match self.finished.by_node.insert(node, ends) {
             None => Ok(()),
-            Some(_) => Err(format!("the ends of node {node} twice")),
+            Some(_) => Err(format!("duplicate finished transactions of node {node}")),
         }
     }
 
@@ -138,10 +138,18 @@ impl<M: StateMachine> Replica<M> {
     fn describe(&self, show: &mut dyn FnMut(&[u8])) {
         show(format!("partition {} stamp {}", self.id, self.stamp.0).as_bytes());
         for (txn, intent) in self.intents.iter() {
-            let Intent { age, primary, participants, primary_life, claims, since, writes, .. } =
-                intent;
+            let Intent {
+                age,
+                primary,
+                participants,
+                primary_incarnation,
+                claims,
+                since,
+                writes,
+                ..
+            } = intent;
             let line = format!(
-                "intent {txn} {age} {primary} {participants:?} {primary_life:?} {claims:?} \
+                "intent {txn} {age} {primary} {participants:?} {primary_incarnation:?} {claims:?} \
                  {since:?} {writes:?} {} {}",
                 intent.voters, intent.is_direct
             );

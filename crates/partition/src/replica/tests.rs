@@ -28,7 +28,7 @@ pub(crate) fn code(name: &str) -> OpCode {
         let (code, known) = line.split_once(' ')?;
         (known == name).then(|| OpCode(code.parse().unwrap()))
     });
-    found.unwrap_or_else(|| panic!("no command {name}"))
+    found.unwrap_or_else(|| panic!("unknown command {name}"))
 }
 
 /// A seeded generator of random log entries with a wide mix of mutations.
@@ -165,9 +165,9 @@ impl LogGenerator {
                 }
                 (1, _) if self.open.len() < 6 => self.prepare(),
                 (2..5, Some(open)) => {
-                    let verdict =
+                    let decision =
                         if self.random_below(4) == 0 { Decision::Abort } else { Decision::Commit };
-                    self.writer.decide(self.open[open], verdict);
+                    self.writer.decide(self.open[open], decision);
                     if self.random_below(3) > 0 {
                         self.open.swap_remove(open);
                     }
@@ -204,8 +204,8 @@ impl LogGenerator {
                 replica.read(&op.op(0), stamp, &mut Vec::new());
             }
             let (table, key) = (self.table(), self.key());
-            let granule = LockKey::Key(table, key);
-            replica.key_snapshots(&[LockRequest { key: granule, access: Access::Read }], stamp);
+            let lock_key = LockKey::Key(table, key);
+            replica.key_snapshots(&[LockRequest { key: lock_key, access: Access::Read }], stamp);
         }
         replica.sweep(TableIndex::default(), 0, 100, stamp);
         replica.expired();
@@ -262,12 +262,12 @@ fn single(name: &str, args: &[&str]) -> Batch {
     batch
 }
 
-fn share(batch: Batch, sequence: u64, done_below: u64) -> (Prepare, Vec<LockRequest>) {
+fn part(batch: Batch, sequence: u64, done_below: u64) -> (Prepare, Vec<LockRequest>) {
     let mut claims = Vec::new();
     for op in batch.iter() {
         Redis::keys(&op, &mut |table, key| {
-            let granule = LockKey::Key(table, key.to_vec());
-            claims.push(LockRequest { key: granule, access: Redis::access(op.head.code) });
+            let lock_key = LockKey::Key(table, key.to_vec());
+            claims.push(LockRequest { key: lock_key, access: Redis::access(op.head.code) });
         });
     }
     let txn = TxnId { node: NodeId(1), incarnation: Incarnation(5), sequence, attempt: 1 };
@@ -299,10 +299,10 @@ fn write_with_oversized_reply_is_not_reported_as_rejected() {
     }
     let mut answers = ApplyResults { waiting: REPLIES_BYTES_MAX, ..ApplyResults::default() };
     replica.apply_entry(&writer.take(Millis(5)), true, &mut answers).unwrap();
-    let untold = "-UNKNOWN the write was applied, and its reply is too long to be given\r\n";
-    assert_eq!(answers.replies.get(0), untold.as_bytes());
-    assert_eq!(answers.replies.result(1), OpResult::Deferred, "a read may be asked for again");
-    assert_eq!(answers.replies.get(2), untold.as_bytes());
+    let too_large = "-UNKNOWN the write was applied, but its reply is too large to return\r\n";
+    assert_eq!(answers.replies.get(0), too_large.as_bytes());
+    assert_eq!(answers.replies.result(1), OpResult::Deferred, "a read can be retried");
+    assert_eq!(answers.replies.get(2), too_large.as_bytes());
     let mut value = Vec::new();
     replica.read(&single("get", &["a"]).op(0), Millis(6), &mut value);
     assert_eq!(value, b"$1\r\n2\r\n");
@@ -320,7 +320,7 @@ fn replies_of_a_txn_part_are_bounded() {
     let mut batch = single("incr", &["b"]);
     (0..READS).for_each(|_| batch.push_op(&single("get", &["a"]).op(0)));
     batch.push_op(&single("incr", &["b"]).op(0));
-    let (prepare, claims) = share(batch, 7, 0);
+    let (prepare, claims) = part(batch, 7, 0);
     writer.prepare(&prepare, &claims);
     let mut answers = ApplyResults::default();
     replica.apply_entry(&writer.take(Millis(5)), true, &mut answers).unwrap();
@@ -339,7 +339,7 @@ fn every_operation_gets_a_reply_even_if_rejected() {
     let mut replica = replica();
     let mut answers = ApplyResults::default();
     let mut writer = EntryWriter::new();
-    let (prepare, claims) = share(single("set", &["a", "2"]), 7, 0);
+    let (prepare, claims) = part(single("set", &["a", "2"]), 7, 0);
     let run = |writer: &mut EntryWriter, name, args: &[&str]| {
         writer.run(&single(name, args).op(0));
     };
@@ -356,7 +356,7 @@ fn every_operation_gets_a_reply_even_if_rejected() {
     let replies: Vec<String> = (0..answers.replies.len())
         .map(|index| answers.replies.get(index).escape_ascii().to_string())
         .collect();
-    let locked = r"-TRYAGAIN a transaction holds the key for too long\r\n";
+    let locked = r"-TRYAGAIN timed out waiting for a key locked by a transaction\r\n";
     assert_eq!(replies, [r"+OK\r\n", r":1\r\n", locked, r":2\r\n", r"$1\r\n2\r\n", r"$-1\r\n"]);
     let mut vote = Replies::default();
     vote.push(b"+OK\r\n");
@@ -370,7 +370,7 @@ fn every_operation_gets_a_reply_even_if_rejected() {
 fn a_prepare_over_another_intent_is_refused() {
     let mut replica = replica();
     let mut apply = |batch: Batch, sequence| {
-        let (prepare, claims) = share(batch, sequence, 0);
+        let (prepare, claims) = part(batch, sequence, 0);
         replica.apply(Mutation::Prepare(Box::new(prepare), &claims), Millis(1), &mut Vec::new())
     };
     assert!(matches!(apply(single("get", &["a"]), 1), Applied::Voted(_)));
@@ -388,7 +388,7 @@ fn only_the_log_decides_which_prepares_are_rejected() {
     };
     // Only one replica receives the watermark. That may stop a proposal, but must not reject a
     // logged prepare.
-    let (late, claims) = share(single("set", &["a", "1"]), 3, 0);
+    let (late, claims) = part(single("set", &["a", "1"]), 3, 0);
     one.done_below(NodeId(1), Incarnation(5), 10);
     assert!(one.is_finished(late.txn) && !other.is_finished(late.txn));
     for replica in [&mut one, &mut other] {
@@ -397,15 +397,15 @@ fn only_the_log_decides_which_prepares_are_rejected() {
         apply(replica, Mutation::Decide(late.txn, Decision::Abort));
     }
     // A logged watermark applies to both replicas.
-    let (next, next_claims) = share(single("set", &["b", "1"]), 12, 11);
-    let (later, later_claims) = share(single("set", &["c", "1"]), 10, 0);
+    let (next, next_claims) = part(single("set", &["b", "1"]), 12, 11);
+    let (later, later_claims) = part(single("set", &["c", "1"]), 10, 0);
     for replica in [&mut one, &mut other] {
         apply(replica, Mutation::Prepare(Box::new(next.clone()), &next_claims));
         assert!(replica.is_finished(later.txn));
         let refused = apply(replica, Mutation::Prepare(Box::new(later.clone()), &later_claims));
         assert_eq!(refused, Applied::Refused);
         apply(replica, Mutation::Began(NodeId(1), Incarnation(6)));
-        let (old, claims) = share(single("set", &["d", "1"]), 99, 0);
+        let (old, claims) = part(single("set", &["d", "1"]), 99, 0);
         assert_eq!(
             apply(replica, Mutation::Prepare(Box::new(old.clone()), &claims)),
             Applied::Refused
@@ -435,7 +435,7 @@ fn applied_timestamps_never_decrease() {
     assert_eq!((one.last_timestamp(), other.last_timestamp()), (Millis(600), Millis(600)));
     let mut reply = Vec::new();
     one.read(&single("get", &["a"]).op(0), Millis(600), &mut reply);
-    assert_eq!(reply, b"$1\r\n3\r\n", "it expired at 600, and began anew");
+    assert_eq!(reply, b"$1\r\n3\r\n", "it expired at 600 and was recreated");
 }
 
 #[test]
@@ -468,7 +468,7 @@ fn unknown_operation_fails_the_entry() {
     batch.iter().for_each(|op| writer.run(&op));
     let mut replica = replica();
     let applied = replica.apply_entry(&writer.take(Millis(1)), true, &mut ApplyResults::default());
-    assert_eq!(applied.unwrap_err().what, "an operation that is not known");
+    assert_eq!(applied.unwrap_err().problem, "unknown operation");
     assert_eq!(replica.tables().len(TableIndex::default()), 0, "nothing of the section was run");
 }
 
@@ -478,7 +478,7 @@ fn unknown_operation_from_a_peer_is_detected_before_logging() {
     let mut unknown = known.clone();
     unknown.push(OpHead { code: OpCode(9_999), ..known.head(0) }, []);
     for (batch, expected) in [(known, true), (unknown, false)] {
-        let (prepare, _) = share(batch.clone(), 1, 0);
+        let (prepare, _) = part(batch.clone(), 1, 0);
         let whole = Prepare { work: Prepared::Whole(batch.clone(), vec![]), ..prepare.clone() };
         let lock = Lock {
             txn: prepare.txn,

@@ -170,11 +170,11 @@ fn corruption_is_detected_with_its_offset() {
         let error = restore(&damaged, &mut generator).err();
         assert!(error.is_some_and(|error| error.at <= stream.len() as u64), "flipped at {at}");
         let error = restore(&stream[..at], &mut generator).err().unwrap();
-        assert_eq!((error.at, &*error.what), (at as u64, "a snapshot that breaks off"));
+        assert_eq!((error.at, &*error.problem), (at as u64, "truncated snapshot"));
     }
     let longer = [&stream[..], &stream[5..]].concat();
     let error = restore(&longer, &mut generator).err().unwrap();
-    assert_eq!((error.at, &*error.what), (stream.len() as u64, "a block after the end"));
+    assert_eq!((error.at, &*error.problem), (stream.len() as u64, "block after the end marker"));
 }
 
 #[test]
@@ -184,20 +184,20 @@ fn wrong_partition_or_format_is_rejected() {
     let other = PartitionId(ID.0 + 1);
     let mut restorer = Restorer::<Redis>::new(other, hasher(), LENGTH);
     let error = restorer.push(&stream).unwrap_err();
-    assert_eq!(error.to_string(), "damaged at byte 5: a snapshot of partition 3, not 4");
+    assert_eq!(error.to_string(), "damaged at byte 5: snapshot is for partition 3, expected 4");
     assert_eq!(restorer.push(b"").unwrap_err(), error, "and stays refused");
     assert_eq!(restorer.finish().err(), Some(error));
     let mut later = stream.clone();
     later[4] = 4;
     let error = Restorer::<Redis>::new(ID, hasher(), LENGTH).push(&later).unwrap_err();
-    assert_eq!(error.to_string(), "damaged at byte 0: snapshot version 4, not 3");
+    assert_eq!(error.to_string(), "damaged at byte 0: unsupported snapshot version 4, expected 3");
     let error = Restorer::<Redis>::new(ID, hasher(), LENGTH).push(b"*1\r\n$4\r\n").unwrap_err();
-    assert_eq!(error.to_string(), "damaged at byte 0: no snapshot");
+    assert_eq!(error.to_string(), "damaged at byte 0: not a snapshot");
     // An impossible block length fails immediately, without waiting for the data.
     let mut long = stream.clone();
     long[6..10].copy_from_slice(&u32::MAX.to_le_bytes());
     let error = Restorer::<Redis>::new(ID, hasher(), LENGTH).push(&long).unwrap_err();
-    assert_eq!(error.to_string(), "damaged at byte 5: a block longer than there can be");
+    assert_eq!(error.to_string(), "damaged at byte 5: block exceeds the maximum length");
 }
 
 /// A head block can have a valid checksum and still claim an impossible item count.

@@ -47,11 +47,18 @@ impl Nodes {
             let mut setup = GroupConfig::new(ReplicaId::new(*id, 1), voters.clone(), 7);
             setup.retain_bytes = 0;
             let group = Group::new(&setup, Recovered::default(), 0).expect("a new group");
-            let life = Incarnation(1);
+            let incarnation = Incarnation(1);
             let replica = Replica::new(PARTITION, hasher);
-            let mut bucket =
-                Bucket::new(*id, life, Topology::of_leaders([NodeId(1)]), &[], hasher, 0, 1000);
-            bucket.place(Partition::replicated(PARTITION, *id, life, replica, group));
+            let mut bucket = Bucket::new(
+                *id,
+                incarnation,
+                Topology::of_leaders([NodeId(1)]),
+                &[],
+                hasher,
+                0,
+                1000,
+            );
+            bucket.place(Partition::replicated(PARTITION, *id, incarnation, replica, group));
             let (out, orders) = (Outbox::default(), VecDeque::new());
             Node { bucket, out, orders, covered: Vec::new(), logged: BTreeMap::new(), installed: 0 }
         };
@@ -73,8 +80,8 @@ impl Nodes {
     }
 
     fn members(&self, node: usize) -> Members {
-        let journal = self.partition(node).journal().expect("it is replicated");
-        journal.group().members().clone()
+        let pipeline = self.partition(node).pipeline().expect("it is replicated");
+        pipeline.group().members().clone()
     }
 
     /// Drives all replicas until none has pending work.
@@ -151,10 +158,10 @@ impl Nodes {
         assert_eq!(completed[0].2.get(0), b"+OK\r\n");
     }
 
-    fn deliver_event(&mut self, node: usize, news: FromSnapshotStore<Redis>) {
+    fn deliver_event(&mut self, node: usize, event: FromSnapshotStore<Redis>) {
         let now = self.now();
         let Node { bucket, out, .. } = &mut self.nodes[node];
-        bucket.on_snapshot_event(PARTITION, news, now, out);
+        bucket.on_snapshot_event(PARTITION, event, now, out);
         self.run_until_idle();
     }
 
@@ -297,10 +304,10 @@ fn snapshot_is_point_in_time_and_compacts_the_log() {
     });
     assert!(next > 600, "the snapshot took some pieces");
     let restored = nodes.restore(&bytes);
-    assert_eq!(restored.digest(), before, "a snapshot is of one moment");
+    assert_eq!(restored.digest(), before, "a snapshot is point-in-time");
     let partition = nodes.partition(0);
     assert_ne!(partition.replica().digest(), before);
-    let group = partition.journal().expect("it is replicated").group();
+    let group = partition.pipeline().expect("it is replicated").group();
     let since = group.applied_index() - meta.index;
     assert_eq!(since, next as u64);
     assert!(group.log_bytes() < since * 200, "{} bytes stay in memory", group.log_bytes());
@@ -354,8 +361,8 @@ fn lagging_follower_catches_up_from_a_snapshot() {
             ReceivedSnapshot { meta: meta.clone(), replica, message, bytes: bytes.len() as u64 };
         FromSnapshotStore::ReceivedSnapshot(Box::new(arrived))
     };
-    let news = arrived(&nodes);
-    nodes.deliver_event(2, news);
+    let event = arrived(&nodes);
+    nodes.deliver_event(2, event);
     nodes.deliver_event(0, FromSnapshotStore::Sent { to: outgoing.to, arrived: true });
     nodes.pass(500);
     assert_eq!(nodes.nodes[2].installed, 1);
@@ -364,8 +371,8 @@ fn lagging_follower_catches_up_from_a_snapshot() {
 
     // A duplicate snapshot has no effect.
     nodes.set(1, "later");
-    let news = arrived(&nodes);
-    nodes.deliver_event(2, news);
+    let event = arrived(&nodes);
+    nodes.deliver_event(2, event);
     nodes.pass(500);
     assert_eq!(nodes.nodes[2].installed, 1);
     let digests = [0, 1, 2].map(|node| nodes.partition(node).replica().digest());

@@ -43,9 +43,11 @@ pub(crate) fn follower_read_reaches_lagging_replica() -> Result<(), String> {
     run.hold(link.0, link.1);
     run.submit_and_wait(&[1], APPEND, 1, 1)?;
     run.submit(&[1], APPEND_STEPWISE, 2);
-    let is_referral = |message: &Message| matches!(message, Message::Partition(..));
-    run.until(SOON_MS, |run| run.world.queues.get(&link).into_iter().flatten().any(is_referral))?;
-    run.world.queues.entry(link).or_default().retain(is_referral);
+    let is_follower_read = |message: &Message| matches!(message, Message::Partition(..));
+    run.until(SOON_MS, |run| {
+        run.world.queues.get(&link).into_iter().flatten().any(is_follower_read)
+    })?;
+    run.world.queues.entry(link).or_default().retain(is_follower_read);
     run.finish_and_check()
 }
 

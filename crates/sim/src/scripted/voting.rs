@@ -203,11 +203,15 @@ fn locked_key_blocks_only_its_own_group_member() {
     run.hold(bucket(1), Actor::Coordinator(BYSTANDER));
     run.submit(&BOTH, APPEND, BYSTANDER);
     run.pass_time(MOMENT_MS);
-    let asked = [(BOTH.to_vec(), APPEND), (vec![PARTITIONS, PARTITIONS + 1], APPEND)];
-    let first = run.world.submit_burst(COORDINATOR, &asked);
+    let commands = [(BOTH.to_vec(), APPEND), (vec![PARTITIONS, PARTITIONS + 1], APPEND)];
+    let first = run.world.submit_burst(COORDINATOR, &commands);
     run.until(SOON_MS, |run| run.is_done(first + 1)).unwrap();
     assert!(!run.is_done(first));
-    assert_eq!(run.world.coordinators[COORDINATOR].counts().aborts, 1, "they were a bundle");
+    assert_eq!(
+        run.world.coordinators[COORDINATOR].counts().aborts,
+        1,
+        "they were committed as a group"
+    );
     run.finish_and_check().unwrap();
 }
 
@@ -239,7 +243,7 @@ fn commit_with_lost_direct_votes_survives_crashes() {
 /// Returns the last log index of partition `n` on node `n`.
 fn entries(run: &Run, node: usize) -> u64 {
     let partition = run.world.partition(node, PartitionId(node as u16)).unwrap();
-    partition.journal().unwrap().group().last_index()
+    partition.pipeline().unwrap().group().last_index()
 }
 
 #[test]

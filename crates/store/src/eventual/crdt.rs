@@ -451,7 +451,7 @@ mod tests {
                 let held = fields.entry(vec![field]).or_default();
                 *held = add(held);
             }
-            other => panic!("{other:?} is no counter"),
+            other => panic!("{other:?} is not a counter"),
         });
     }
 

@@ -120,7 +120,7 @@ impl Record {
 
     /// Adds a sibling without replacing any other.
     pub fn add(&mut self, sibling: Sibling) {
-        debug_assert!(!self.seen.contains(sibling.dot), "a dot is given once");
+        debug_assert!(!self.seen.contains(sibling.dot), "dots are unique");
         self.seen.add(sibling.dot);
         let at = self.siblings.partition_point(|other| other.dot < sibling.dot);
         self.siblings.insert(at, sibling);
@@ -254,9 +254,9 @@ impl Record {
     pub fn winner(
         &self,
         rule: SiblingRule,
-        lives: impl Fn(&Sibling) -> bool,
+        is_live: impl Fn(&Sibling) -> bool,
     ) -> Result<Option<&Sibling>, MultipleSiblings> {
-        let mut living = self.siblings.iter().filter(|sibling| lives(sibling));
+        let mut living = self.siblings.iter().filter(|sibling| is_live(sibling));
         match rule {
             SiblingRule::All => match (living.next(), living.next()) {
                 (_, Some(_)) => Err(MultipleSiblings),
@@ -330,9 +330,9 @@ impl Record {
         let (mut last, mut earlier) = (Some(Millis(0)), None);
         while siblings.left > 0 {
             let one = siblings.next()?;
-            let is_sound = earlier.is_none_or(|earlier| earlier < one.dot);
+            let is_valid = earlier.is_none_or(|earlier| earlier < one.dot);
             let is_known = seen.contains(one.dot) || watermark.contains(one.dot);
-            if is_known || one.holding != ValueHeld::Held || !is_sound {
+            if is_known || one.holding != ValueHeld::Held || !is_valid {
                 return None;
             }
             last = last.and_then(|last| Some(last.max(one.expires?)));
@@ -658,7 +658,7 @@ mod tests {
                     assert_eq!(
                         has_new_writes,
                         before != self.records[at],
-                        "it tells whether it changed"
+                        "the result reports whether the record changed"
                     );
                     self.models[at].merge(&model);
                 }
@@ -722,7 +722,7 @@ mod tests {
                     let (record, _) = self.replicas.entry((*replica).into()).or_default();
                     self.clients.insert((*client).into(), record.seen().clone());
                 }
-                ("hear", [replica, other]) => {
+                ("merge", [replica, other]) => {
                     let (theirs, _) = self.replicas.entry((*other).into()).or_default().clone();
                     self.replicas.entry((*replica).into()).or_default().0.merge(&theirs);
                 }
@@ -739,7 +739,7 @@ mod tests {
                         out += &format!("{replica}: {}\n", values.join(" and "));
                     }
                 }
-                (name, _) => return Err(format!("no command {name} of this form").into()),
+                (name, _) => return Err(format!("unknown command or arguments: {name}").into()),
             }
             Ok(out)
         }
@@ -856,7 +856,7 @@ mod tests {
                 if let Some(read) = Record::read_from(&bytes) {
                     let mut again = Vec::new();
                     read.write_to(&mut again);
-                    prop_assert_eq!(again, bytes, "a record has one form");
+                    prop_assert_eq!(again, bytes, "the encoding is canonical");
                 }
             }
         }

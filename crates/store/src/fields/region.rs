@@ -294,7 +294,7 @@ impl<const COLUMNS: usize> Region<COLUMNS> {
         for (at, block) in self.blocks.iter().enumerate() {
             let end = self.starts.get(at + 1).map_or(end, |next| next - 1);
             for hash in block.hashes(hasher) {
-                assert!((self.starts[at]..=end).contains(&place(hash)), "out of its block");
+                assert!((self.starts[at]..=end).contains(&place(hash)), "out of block bounds");
                 assert_eq!(range_of(&self.starts, end, place(hash)), at);
             }
             let earliest_expiry = block.iter().filter_map(|element| element.expires).min();

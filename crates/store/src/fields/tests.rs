@@ -223,7 +223,7 @@ proptest! {
         if fields.take(&piece).is_ok() {
             let mut back = Vec::new();
             fields.piece(0, usize::MAX, &mut back);
-            assert_eq!(back.len(), piece.len(), "each hash has one way to be written, but for the order");
+            assert_eq!(back.len(), piece.len(), "the encoding is canonical except for field order");
         }
         if members.take(&piece).is_ok() {
             let mut back = Vec::new();
@@ -238,7 +238,7 @@ proptest! {
     fn replicas_pick_the_same_member(
         members in proptest::collection::btree_set(name(), 0..300),
         gone in proptest::collection::btree_set(name(), 0..300),
-        dice in any::<u64>(),
+        rng in any::<u64>(),
     ) {
         let mut one = MemberSet::new(hasher());
         members.iter().for_each(|member| assert!(one.insert(member)));
@@ -249,13 +249,13 @@ proptest! {
         gone.difference(&members).for_each(|member| assert!(other.remove(member)));
         other.tree.check();
         assert_eq!(one.len(), other.len());
-        for dice in dice..dice.saturating_add(20) {
-            let picked = one.pick(dice);
+        for rng in rng..rng.saturating_add(20) {
+            let picked = one.pick(rng);
             assert_eq!(picked.is_none(), members.is_empty());
             assert!(picked.is_none_or(|picked| members.contains(picked)));
-            assert_eq!(other.pick(dice), picked);
+            assert_eq!(other.pick(rng), picked);
             let members = members.iter().rev().map(Vec::as_slice);
-            assert_eq!(pick_from(hasher(), members.len(), members, dice), picked);
+            assert_eq!(pick_from(hasher(), members.len(), members, rng), picked);
         }
     }
 }
@@ -265,7 +265,7 @@ fn pick_is_uniform() {
     let mut members = MemberSet::new(hasher());
     (0..100u8).for_each(|member| assert!(members.insert(&[member])));
     let mut counts = [0u32; 100];
-    (0..100_000).for_each(|dice| counts[usize::from(members.pick(dice).unwrap()[0])] += 1);
+    (0..100_000).for_each(|rng| counts[usize::from(members.pick(rng).unwrap()[0])] += 1);
     // Expect 1,000 picks per member, within six standard deviations.
     assert!(counts.iter().all(|count| (810..1190).contains(count)), "{counts:?}");
 }

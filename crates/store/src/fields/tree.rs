@@ -280,11 +280,12 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
     /// Returns the first region at or after index `from` that contains an unexpired element at
     /// `now`.
     pub(super) fn find_live_region(&self, from: usize, now: Millis) -> Option<usize> {
-        let lives = |element: StoredField<'_>| element.expires.is_none_or(|expires| expires > now);
+        let is_live =
+            |element: StoredField<'_>| element.expires.is_none_or(|expires| expires > now);
         (from..self.regions.len()).find(|at| {
             let mut blocks = self.regions[*at].blocks().iter();
             blocks.any(|block| {
-                block.len() > 0 && block.earliest_expiry() > now || block.iter().any(lives)
+                block.len() > 0 && block.earliest_expiry() > now || block.iter().any(is_live)
             })
         })
     }

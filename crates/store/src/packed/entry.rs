@@ -74,7 +74,7 @@ impl<'a> Element<'a> {
     /// # Panics
     /// If `score` is NaN.
     pub(crate) fn from_score(score: f64) -> Element<'static> {
-        assert!(!score.is_nan(), "a score is a number");
+        assert!(!score.is_nan(), "a score is never NaN");
         let integer = score as i64;
         let whole = integer.unsigned_abs() <= INTEGER_SCORE_MAX
             && (integer as f64).to_bits() == score.to_bits();
@@ -212,7 +212,7 @@ impl EntryForm<'_> {
 
     /// Encodes the entry into `out`, which must be exactly the entry's size.
     pub(super) fn write(self, out: &mut [u8]) {
-        assert!(out.len() == self.size(), "an entry is given the room it takes");
+        assert!(out.len() == self.size(), "the buffer must match the entry's size");
         let (mark, last) = (self.marker(), out.len() - 1);
         out[0] = mark;
         out[last] = mark;
@@ -284,7 +284,7 @@ fn format_int(integer: i64, digits: &mut Digits) -> &[u8] {
     &digits[at..]
 }
 
-const TRUNCATED: &str = "an entry goes on beyond the end";
+const TRUNCATED: &str = "truncated entry";
 
 /// Returns the distance from an entry's first byte to its last. `length` reads the length field,
 /// given its width in bytes.
@@ -299,7 +299,7 @@ fn span(mark: u8, length: impl FnOnce(usize) -> Option<usize>) -> Result<usize, 
         }
         INTEGER..=INTEGER_LAST => 1 + usize::from(mark - INTEGER) + 1,
         FLOAT => 1 + size_of::<u64>(),
-        _ => return Err("a mark that means nothing"),
+        _ => return Err("unknown entry tag"),
     })
 }
 
@@ -307,7 +307,7 @@ fn span(mark: u8, length: impl FnOnce(usize) -> Option<usize>) -> Result<usize, 
 /// length.
 #[inline]
 pub(super) fn entry_end(bytes: &[u8], at: usize) -> Result<usize, &'static str> {
-    let &mark = bytes.get(at).ok_or("fewer entries than their number says")?;
+    let &mark = bytes.get(at).ok_or("fewer entries than the entry count")?;
     let span = span(mark, |width| bytes.get(at + 1..at + 1 + width).map(read_length))?;
     if span < bytes.len() - at { Ok(at + span + 1) } else { Err(TRUNCATED) }
 }

@@ -189,12 +189,12 @@ impl<'a> IntSetMut<'a> {
 
 /// Validates that `bytes` is an encoded integer set. The width may be larger than necessary.
 pub fn check(bytes: &[u8]) -> Result<(), &'static str> {
-    let [width, integers @ ..] = bytes else { return Err("no width") };
+    let [width, integers @ ..] = bytes else { return Err("missing integer width") };
     if !matches!(width, 2 | 4 | 8) {
-        return Err("a width that is none");
+        return Err("invalid integer width");
     }
     if !integers.len().is_multiple_of(usize::from(*width)) {
-        return Err("an integer that goes on beyond the end");
+        return Err("truncated integer");
     }
     let set = IntSet::new(bytes);
     if set.iter().zip(set.iter().skip(1)).all(|(integer, next)| integer < next) {

@@ -142,7 +142,7 @@ fn score() -> BoxedStrategy<f64> {
         2 => proptest::sample::select(CHOSEN),
         2 => (-3i32..120).prop_map(f64::from),
         1 => any::<i64>().prop_map(|integer| integer as f64),
-        1 => any::<f64>().prop_filter("a score is a number", |score| !score.is_nan()),
+        1 => any::<f64>().prop_filter("a score is never NaN", |score| !score.is_nan()),
     ]
     .boxed()
 }
@@ -592,66 +592,66 @@ fn validation_enforces_every_format_rule() {
     let entries =
         |number: u16, entries: &[&[u8]]| [&number.to_le_bytes()[..], &entries.concat()].concat();
     let lists: &[(Vec<u8>, &str)] = &[
-        (vec![], "no number of entries"),
-        (vec![0], "no number of entries"),
-        (entries(1, &[]), "fewer entries than their number says"),
-        (entries(2, &[&[0x80]]), "fewer entries than their number says"),
-        (entries(0, &[&[0x80]]), "bytes after the last entry"),
-        (entries(1, &[&[0x80], &[0]]), "bytes after the last entry"),
-        (entries(1, &[&[2, b'a', b'b']]), "an entry goes on beyond the end"),
-        (entries(1, &[&[3, b'a', b'b', 3]]), "an entry goes on beyond the end"),
-        (entries(1, &[&[0xf3, 255, 255, 255, 255, 0]]), "an entry goes on beyond the end"),
-        (entries(1, &[&[0xfb, 1, 2]]), "an entry goes on beyond the end"),
-        (entries(1, &[&[0xe4]]), "a mark that means nothing"),
-        (entries(1, &[&[0xef]]), "a mark that means nothing"),
-        (entries(1, &[&[0xff]]), "a mark that means nothing"),
-        (entries(1, &[&[1, b'a', 2]]), "an entry whose ends differ"),
-        (entries(1, &[&[1, b'a', 0xf4]]), "an entry whose ends differ"),
-        (entries(1, &[&[0xf4, 100, 1]]), "an entry whose ends differ"),
-        (entries(1, &[&[0xf0, 128], &[b'x'; 128], &[127, 0xf0]]), "an entry whose ends differ"),
-        (entries(1, &[&[0xf4, 99, 0xf4]]), "a number in more bytes than it needs"),
-        (entries(1, &[&[0xf4, 0, 0xf4]]), "a number in more bytes than it needs"),
-        (entries(1, &[&[0xf5, 100, 0, 0xf5]]), "a number in more bytes than it needs"),
-        (entries(1, &[&[0xf5, 255, 255, 0xf5]]), "a number in more bytes than it needs"),
-        (entries(1, &[&[0xf0, 1, b'a', 1, 0xf0]]), "a number in more bytes than it needs"),
+        (vec![], "missing entry count"),
+        (vec![0], "missing entry count"),
+        (entries(1, &[]), "fewer entries than the entry count"),
+        (entries(2, &[&[0x80]]), "fewer entries than the entry count"),
+        (entries(0, &[&[0x80]]), "trailing bytes after the last entry"),
+        (entries(1, &[&[0x80], &[0]]), "trailing bytes after the last entry"),
+        (entries(1, &[&[2, b'a', b'b']]), "truncated entry"),
+        (entries(1, &[&[3, b'a', b'b', 3]]), "truncated entry"),
+        (entries(1, &[&[0xf3, 255, 255, 255, 255, 0]]), "truncated entry"),
+        (entries(1, &[&[0xfb, 1, 2]]), "truncated entry"),
+        (entries(1, &[&[0xe4]]), "unknown entry tag"),
+        (entries(1, &[&[0xef]]), "unknown entry tag"),
+        (entries(1, &[&[0xff]]), "unknown entry tag"),
+        (entries(1, &[&[1, b'a', 2]]), "entry header and trailer differ"),
+        (entries(1, &[&[1, b'a', 0xf4]]), "entry header and trailer differ"),
+        (entries(1, &[&[0xf4, 100, 1]]), "entry header and trailer differ"),
         (
-            entries(1, &[&[0xf1, 200, 0], &[b'x'; 200], &[200, 0, 0xf1]]),
-            "a number in more bytes than it needs",
+            entries(1, &[&[0xf0, 128], &[b'x'; 128], &[127, 0xf0]]),
+            "entry header and trailer differ",
         ),
-        (entries(1, &[&[1, b'7', 1]]), "an integer as text"),
-        (entries(1, &[&[2, b'-', b'1', 2]]), "an integer as text"),
-        (entries(1, &[&float(1.5)]), "a score among elements"),
+        (entries(1, &[&[0xf4, 99, 0xf4]]), "overlong number encoding"),
+        (entries(1, &[&[0xf4, 0, 0xf4]]), "overlong number encoding"),
+        (entries(1, &[&[0xf5, 100, 0, 0xf5]]), "overlong number encoding"),
+        (entries(1, &[&[0xf5, 255, 255, 0xf5]]), "overlong number encoding"),
+        (entries(1, &[&[0xf0, 1, b'a', 1, 0xf0]]), "overlong number encoding"),
+        (entries(1, &[&[0xf1, 200, 0], &[b'x'; 200], &[200, 0, 0xf1]]), "overlong number encoding"),
+        (entries(1, &[&[1, b'7', 1]]), "integer encoded as text"),
+        (entries(1, &[&[2, b'-', b'1', 2]]), "integer encoded as text"),
+        (entries(1, &[&float(1.5)]), "score in place of an element"),
     ];
     for (bytes, why) in lists {
         assert_eq!(check(bytes), Err(*why), "{bytes:x?}");
         assert_rejected_or_valid(bytes);
     }
-    assert_eq!(check_pairs(&entries(1, &[&[0x80]])), Err("half a pair"));
+    assert_eq!(check_pairs(&entries(1, &[&[0x80]])), Err("incomplete pair"));
     let twice = entries(4, &[&[0x80], &[0x81], &[0x80], &[0x82]]);
     assert_eq!(check(&twice), Ok(()));
-    assert_eq!(check_set(&twice), Err("an element that is there twice"));
-    assert_eq!(check_pairs(&twice), Err("an element that is there twice"));
+    assert_eq!(check_set(&twice), Err("duplicate element"));
+    assert_eq!(check_pairs(&twice), Err("duplicate element"));
     let once = entries(4, &[&[0x80], &[0x82], &[0x81], &[0x82]]);
     assert_eq!(check_pairs(&once), Ok(()));
 
     let sets: &[(Vec<u8>, &str)] = &[
-        (entries(1, &[&[0x80]]), "half a pair"),
-        (entries(2, &[&float(1.5), &float(1.5)]), "a score among elements"),
-        (entries(2, &[&[1, b'7', 1], &float(1.5)]), "an integer as text"),
+        (entries(1, &[&[0x80]]), "incomplete pair"),
+        (entries(2, &[&float(1.5), &float(1.5)]), "score in place of an element"),
+        (entries(2, &[&[1, b'7', 1], &float(1.5)]), "integer encoded as text"),
         (entries(2, &[&[0x80], &[1, b'a', 1]]), "bytes in place of a score"),
-        (entries(2, &[&[0x80], &float(f64::NAN)]), "a score that is not a number"),
-        (entries(2, &[&[0x80], &float(2.0)]), "a score in the form of another"),
+        (entries(2, &[&[0x80], &float(f64::NAN)]), "score is NaN"),
+        (entries(2, &[&[0x80], &float(2.0)]), "non-canonical score encoding"),
         (
             entries(2, &[&[0x80], &[0xfa, 1, 0, 0, 0, 0, 0, 0x20, 0xfa]]),
-            "a score in the form of another",
+            "non-canonical score encoding",
         ),
         (entries(4, &[&[0x80], &[0x82], &[0x81], &[0x81]]), "members out of order"),
         (entries(4, &[&[0x81], &[0x81], &[0x80], &[0x81]]), "members out of order"),
-        (entries(4, &[&[0x80], &[0x81], &[0x80], &[0x81]]), "an element that is there twice"),
-        (entries(4, &[&[0x80], &[0x81], &[0x80], &[0x82]]), "an element that is there twice"),
+        (entries(4, &[&[0x80], &[0x81], &[0x80], &[0x81]]), "duplicate element"),
+        (entries(4, &[&[0x80], &[0x81], &[0x80], &[0x82]]), "duplicate element"),
         (
             entries(2, &[&[0x80], &[0xfa, 2, 0, 0, 0, 0, 0, 0x20, 0xfa]]),
-            "a score in the form of another",
+            "non-canonical score encoding",
         ),
         // 0.0 and -0.0 are equal scores.
         (entries(4, &[&[0x81], &float(-0.0), &[0x80], &[0x80]]), "members out of order"),
@@ -662,11 +662,11 @@ fn validation_enforces_every_format_rule() {
     }
 
     let int_sets: &[(&[u8], &str)] = &[
-        (&[], "no width"),
-        (&[0], "a width that is none"),
-        (&[3, 1, 1, 1], "a width that is none"),
-        (&[16], "a width that is none"),
-        (&[4, 1, 0, 0, 0, 1], "an integer that goes on beyond the end"),
+        (&[], "missing integer width"),
+        (&[0], "invalid integer width"),
+        (&[3, 1, 1, 1], "invalid integer width"),
+        (&[16], "invalid integer width"),
+        (&[4, 1, 0, 0, 0, 1], "truncated integer"),
         (&[2, 1, 0, 1, 0], "integers out of order"),
         (&[2, 1, 0, 255, 255], "integers out of order"),
     ];
@@ -800,7 +800,7 @@ fn out_of_bounds_edit_panics() {
 }
 
 #[test]
-#[should_panic(expected = "a score is a number")]
+#[should_panic(expected = "a score is never NaN")]
 fn nan_score_panics() {
     Element::from_score(f64::NAN);
 }

@@ -626,7 +626,7 @@ impl IndexSegment {
             while bits > CELL_TAG_BITS_MIN && leaf >= u32::MAX >> bits {
                 bits -= 1;
             }
-            assert!(leaf < u32::MAX >> bits, "more leaves than any machine has memory for");
+            assert!(leaf < u32::MAX >> bits, "too many leaves");
             self.rebuild(self.cells.len(), bits);
         }
         let cell = self.cell(tag, leaf);

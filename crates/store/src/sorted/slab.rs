@@ -155,7 +155,7 @@ impl<T: Clone + Default, const CHUNK: usize> Slab<T, CHUNK> {
             return number;
         }
         // Memory runs out long before a slab reaches 2^32 rows.
-        assert!(self.rows.len() < u32::MAX as usize, "a slab has no more numbers");
+        assert!(self.rows.len() < u32::MAX as usize, "slab indexes exhausted");
         self.rows.push(row);
         (self.rows.len() - 1) as u32
     }

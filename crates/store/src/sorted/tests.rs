@@ -495,7 +495,7 @@ fn a_set_filled_in_order_has_full_leaves() {
         }
         set.check();
         let each = set.bytes() as f64 / 20_000.0 - 16.0;
-        assert!(each < 17.5, "{each} bytes a member");
+        assert!(each < 17.5, "{each} bytes per member");
     }
 }
 
@@ -524,7 +524,7 @@ fn scan_terminates_while_segments_split_and_merge() {
     loop {
         cursor = set.scan(cursor, 1, |_| seen += 1);
         calls += 1;
-        assert!(calls < 3000, "the scan does not come to its end");
+        assert!(calls < 3000, "the scan does not terminate");
         if cursor == 0 {
             break;
         }

@@ -286,7 +286,7 @@ impl EntryBlock {
 
     /// Decodes and consumes a block that [`EntryBlock::put`] wrote. Rejects invalid input.
     pub(super) fn take(bytes: &mut &[u8]) -> Result<EntryBlock, &'static str> {
-        let cut = "a block that is cut off";
+        let cut = "truncated block";
         let first = EntryId::take(bytes).ok_or(cut)?;
         let last = EntryId::take(bytes).ok_or(cut)?;
         let mut count = || take_varint(bytes).and_then(|number| u16::try_from(number).ok());
@@ -306,17 +306,17 @@ impl EntryBlock {
         let (mut own, mut entries) = self
             .bytes
             .split_at_checked(usize::from(self.names))
-            .ok_or("a block that is shorter than its names")?;
-        let number = take_varint(&mut own).ok_or("a block without names")?;
+            .ok_or("block is shorter than its field names")?;
+        let number = take_varint(&mut own).ok_or("block has no field names")?;
         if !(0..number).all(|_| take_bytes(&mut own).is_some()) || !own.is_empty() {
-            return Err("names that end elsewhere");
+            return Err("field names have the wrong length");
         }
         if usize::from(self.names) > NAMES_MAX {
-            return Err("too many names of a block");
+            return Err("too many field names in a block");
         }
-        let count = self.live.checked_add(self.removed).ok_or("too many entries of a block")?;
+        let count = self.live.checked_add(self.removed).ok_or("too many entries in a block")?;
         if self.live == 0 || count > ENTRIES_MAX {
-            return Err("a block with too many entries, or none");
+            return Err("invalid entry count in a block");
         }
         let mut before = None;
         for _ in 0..self.live {
@@ -327,13 +327,13 @@ impl EntryBlock {
             before = Some(id);
         }
         if !entries.is_empty() {
-            return Err("bytes behind the last entry");
+            return Err("trailing bytes after the last entry");
         }
         let gone = usize::from(self.removed);
         let whole =
             before == Some(self.last) && self.iter().next().map(|e| e.id) == Some(self.first);
         if before.is_some_and(|before| before > self.last) || (gone == 0 && !whole) {
-            return Err("a block with ids of another");
+            return Err("block ids do not match its entries");
         }
         Ok(())
     }
@@ -341,7 +341,7 @@ impl EntryBlock {
 
 /// Validates and consumes the first encoded entry in `entries`, and returns its id.
 fn check_entry(first: EntryId, names: u64, entries: &mut &[u8]) -> Result<EntryId, &'static str> {
-    let cut = "an entry that is cut off";
+    let cut = "truncated entry";
     let ms = take_varint(entries).ok_or(cut)?;
     let head = take_varint(entries).ok_or(cut)?;
     let size = usize::try_from(head >> 2).map_err(|_| cut)?;
@@ -349,19 +349,19 @@ fn check_entry(first: EntryId, names: u64, entries: &mut &[u8]) -> Result<EntryI
     *entries = rest;
     let seq = match head & 1 {
         0 => 0,
-        _ => take_varint(&mut body).filter(|&seq| seq > 0).ok_or("a number that is left out")?,
+        _ => take_varint(&mut body).filter(|&seq| seq > 0).ok_or("missing number")?,
     };
     let base = if ms == 0 { first.seq } else { 0 };
     let (ms, seq) = (first.ms.checked_add(ms), base.checked_add(seq));
-    let id = ms.zip(seq).map(|(ms, seq)| EntryId { ms, seq }).ok_or("an id past the last")?;
+    let id = ms.zip(seq).map(|(ms, seq)| EntryId { ms, seq }).ok_or("entry id out of range")?;
     let common = head & 2 == 0;
     let fields = if common { Some(names) } else { take_varint(&mut body) };
-    let fields = fields.filter(|&fields| fields > 0).ok_or("an entry without fields")?;
+    let fields = fields.filter(|&fields| fields > 0).ok_or("entry has no fields")?;
     for field in 1..=fields {
         let name = common || take_bytes(&mut body).is_some();
         let value = field == fields || take_bytes(&mut body).is_some();
         if !name || !value {
-            return Err("an entry that is shorter than its fields");
+            return Err("entry is shorter than its fields");
         }
     }
     Ok(id)

@@ -35,7 +35,7 @@ const CONSUMERS: u64 = 2;
 const PENDING: u64 = 3;
 const ENTRIES: u64 = 4;
 
-const TRUNCATED: &str = "a piece that is cut off";
+const TRUNCATED: &str = "truncated piece";
 
 /// The content of one serialised part.
 enum StreamPart<'a> {
@@ -170,16 +170,16 @@ impl Stream {
                 ENTRIES => self.log.push(EntryBlock::take(&mut rest)?)?,
                 GROUPS | CONSUMERS | PENDING => {
                     if !self.log.is_empty() {
-                        return Err("groups behind entries");
+                        return Err("consumer groups after entries");
                     }
-                    let groups = self.groups.as_deref_mut().ok_or("groups of a stream without")?;
+                    let groups = self.groups.as_deref_mut().ok_or("unexpected consumer groups")?;
                     match mark {
                         GROUPS => groups.take_groups(&mut rest)?,
                         CONSUMERS => groups.take_consumers(&mut rest)?,
                         _ => groups.take_pending(&mut rest)?,
                     }
                 }
-                _ => return Err("a part of an unknown kind"),
+                _ => return Err("unknown part kind"),
             }
         }
         Ok(())
@@ -187,7 +187,7 @@ impl Stream {
 
     fn take_metadata(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
         if !self.log.is_empty() || self.log.last_id() != EntryId::MIN || self.groups.is_some() {
-            return Err("a second beginning");
+            return Err("duplicate stream header");
         }
         let last = EntryId::take(rest).ok_or(TRUNCATED)?;
         let removed = EntryId::take(rest).ok_or(TRUNCATED)?;
@@ -217,7 +217,7 @@ impl Groups {
         {
             (0, 0) => None,
             (1, read) => Some(read.min(COUNTER_MAX)),
-            _ => return Err("a group that has read and has not"),
+            _ => return Err("inconsistent read counter of a group"),
         };
         if self.groups.last().is_some_and(|(last, _)| **last >= *name) {
             return Err("groups out of order");
@@ -231,25 +231,25 @@ impl Groups {
         let group = take_bytes(rest).ok_or(TRUNCATED)?;
         let name = take_bytes(rest).ok_or(TRUNCATED)?;
         let seen = take_time(rest)?;
-        let (group, facts) = self.groups.row(&group).ok_or("a consumer of no group")?;
-        let (group, facts) = (group.clone(), *facts);
+        let (group, state) = self.groups.row(&group).ok_or("consumer without a group")?;
+        let (group, state) = (group.clone(), *state);
         let in_order = self.consumers.last().is_none_or(|(last, _)| *last < number);
         if !in_order || number == 0 {
             return Err("consumers out of order");
         }
-        if self.numbers.get(&(facts.number, name)).is_some() {
-            return Err("a consumer that is there twice");
+        if self.numbers.get(&(state.number, name)).is_some() {
+            return Err("duplicate consumer");
         }
         self.groups.edit(&group, |group| group.consumers += 1);
         let consumer = Consumer { group, name: name.into(), seen, pending: 0 };
-        self.add_consumer(facts.number, number, consumer);
+        self.add_consumer(state.number, number, consumer);
         Ok(())
     }
 
     fn take_pending(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
         let name = take_bytes(rest).ok_or(TRUNCATED)?;
         let rows = take_varint(rest).ok_or(TRUNCATED)?;
-        let group = self.get(name).ok_or("entries pending for no group")?;
+        let group = self.get(name).ok_or("pending entries without a group")?;
         let number = group.state().number;
         let mut before = group.last_pending().map(|entry| entry.id);
         for _ in 0..rows {
@@ -258,7 +258,7 @@ impl Groups {
             let time = take_time(rest)?;
             let count = take_varint(rest).ok_or(TRUNCATED)?;
             if self.consumers.get(&consumer.0).is_none_or(|owner| *owner.group != *name) {
-                return Err("an entry pending for no consumer of its group");
+                return Err("pending entry for an unknown consumer");
             }
             if before.is_some_and(|before| id <= before) {
                 return Err("pending entries out of order");

@@ -42,7 +42,7 @@ fn content(stream: &Stream) -> StreamModel {
     let log = stream.log();
     let everything = log.range(EntryId::MIN, EntryId::MAX);
     let groups = stream.groups().map(|group| {
-        let facts = group.state();
+        let state = group.state();
         let consumers = group.consumers().map(|c| (c.name().to_vec(), c.seen().0)).collect();
         let pending = group.pending(EntryId::MIN).map(|PendingEntry { id, delivery }| {
             let name = group.consumer_name(delivery.consumer).to_vec();
@@ -51,7 +51,7 @@ fn content(stream: &Stream) -> StreamModel {
         let pending = pending.collect();
         (
             group.name().to_vec(),
-            GroupModel { last: facts.last, read: facts.read, consumers, pending },
+            GroupModel { last: state.last, read: state.read, consumers, pending },
         )
     });
     StreamModel {
@@ -467,10 +467,10 @@ fn a_stream_of_one_entry_is_small() {
 /// Returns the encoding of a stream with one entry, one group and one consumer, and these counters.
 fn encoded(added: u64, read: u64, consumer: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let facts = [0, 1, 0, 0, 0, added, u64::MAX];
+    let state = [0, 1, 0, 0, 0, added, u64::MAX];
     let group = [1, 1, 1, u64::from(b'g'), 0, 0, 1, read];
     let consumer = [2, 1, consumer, 1, u64::from(b'g'), 1, u64::from(b'c'), u64::MAX];
-    for number in [&facts[..], &group, &consumer, &[4]].concat() {
+    for number in [&state[..], &group, &consumer, &[4]].concat() {
         put_varint(&mut bytes, number);
     }
     block::EntryBlock::new(id(1, 0), [(&b"f"[..], &b"v"[..])].into_iter(), 0).put(&mut bytes);

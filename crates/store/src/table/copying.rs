@@ -31,7 +31,7 @@ use std::collections::{BTreeSet, VecDeque};
 /// The size in bytes above which an item is copied separately from its segment.
 const LARGE_BYTES: usize = 2048;
 
-const _: () = assert!(LARGE_BYTES < PAGE_BYTES, "what has pages is copied by itself");
+const _: () = assert!(LARGE_BYTES < PAGE_BYTES, "paged items are copied separately");
 
 /// The purpose of a copy. Copies with different purposes are independent, and each has its own
 /// point in time.
@@ -92,7 +92,7 @@ enum Paging {
 impl Table {
     /// Starts a copy of the table's current contents. No copy with this purpose may be in progress.
     pub(crate) fn begin_copy(&mut self, purpose: CopyPurpose, label: TableIndex) {
-        assert!(!self.is_copying(purpose), "a table is copied once at a time for one purpose");
+        assert!(!self.is_copying(purpose), "a table has at most one active copy per purpose");
         self.epochs ^= purpose.bit();
         self.copies.push(TableCopy {
             purpose,
@@ -198,7 +198,7 @@ impl Table {
     /// Looks up a large item that still needs copying.
     fn large_item(&self, key: &[u8], rehash: impl Fn(&[u8]) -> u64) -> Option<ItemRef<'_>> {
         let place = self.find(rehash(key), key);
-        assert!(place.is_some(), "a large item is copied before it goes");
+        assert!(place.is_some(), "a large item is copied before it is removed");
         place.map(|place| self.at(place))
     }
 
@@ -254,7 +254,7 @@ impl Table {
                 copying.large.insert(item.key().to_vec());
             } else {
                 let paged = items.put(&item);
-                debug_assert!(!paged, "what has pages is large");
+                debug_assert!(!paged, "a paged item is large");
             }
         }
         items.end();

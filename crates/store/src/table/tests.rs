@@ -44,7 +44,7 @@ impl Table {
             items += segment.check(|tag, item| {
                 let hash = rehash(item.key());
                 assert_eq!(tag, hash as u16);
-                assert_eq!(self.route(hash), index, "an item in a segment of others");
+                assert_eq!(self.route(hash), index, "item in the wrong segment");
                 bytes += item.bytes();
                 volatile += usize::from(item.expires().is_some());
                 prefixes.insert(hash >> 1 >> (63 - depth));
@@ -129,7 +129,7 @@ fn table_matches_a_set_for_any_hash_distribution() {
         }
         for budget in [1, 100, usize::MAX] {
             let keys = table.keys(budget);
-            assert_eq!(keys.len(), model.len(), "nothing changes, so nothing is met twice");
+            assert_eq!(keys.len(), model.len(), "an unchanged table yields no duplicates");
             assert_eq!(keys.into_iter().collect::<BTreeSet<_>>(), model);
         }
         for key in &model {
@@ -264,10 +264,10 @@ fn pick_is_fair_and_finds_a_sole_match() {
     assert!(table.pick(rng.next_u64(), |_| true).is_none());
     let keys: Vec<_> = (0..steps(2000)).map(|_| key(rng.next_u64(), 0)).collect();
     keys.iter().for_each(|key| put(&mut table, key));
-    for dice in (0..30).map(|_| rng.next_u64()) {
-        let only = table.pick(dice, |item| item.key() == keys[3]);
+    for random in (0..30).map(|_| rng.next_u64()) {
+        let only = table.pick(random, |item| item.key() == keys[3]);
         assert_eq!(only.map(|item| item.key().to_vec()), Some(keys[3].clone()));
-        assert!(table.pick(dice, |_| false).is_none());
+        assert!(table.pick(random, |_| false).is_none());
     }
     let mut picked = BTreeMap::new();
     for _ in 0..keys.len() * 20 {
@@ -407,7 +407,7 @@ impl goldenscript::Runner for Runner {
                     }
                 }
             }
-            name => return Err(format!("no command {name}").into()),
+            name => return Err(format!("unknown command {name}").into()),
         }
         args.reject_next()?;
         self.table.check();

@@ -245,7 +245,7 @@ mod tests {
             let piece = tables.backup_piece(token, stream.len() as u64).unwrap().to_vec();
             assert!(piece.len() <= PIECE_BYTES, "{}", piece.len());
             let again = tables.backup_piece(token, stream.len() as u64).unwrap();
-            assert!(again == piece, "a piece that is asked for again is the same");
+            assert!(again == piece, "a retried piece is identical");
             if piece.is_empty() {
                 break;
             }
@@ -315,12 +315,12 @@ mod tests {
         assert!(tables.backup_piece(first.token + 1, piece).is_none());
         assert!(tables.backup_piece(first.token, piece * 3).is_none(), "not copied yet");
         assert!(tables.backup_piece(first.token, piece).is_some());
-        assert!(tables.backup_piece(first.token, 0).is_none(), "given up with the next one");
+        assert!(tables.backup_piece(first.token, 0).is_none(), "aborted by the next backup");
 
         assert!(tables.begin_backup(2).is_none(), "one at a time");
         let second = tables.begin_backup(1).unwrap();
         assert!(second.token > first.token);
-        assert!(tables.backup_piece(first.token, piece).is_none(), "another moment's");
+        assert!(tables.backup_piece(first.token, piece).is_none(), "belongs to another backup");
         tables.release_backup(2);
         assert!(tables.backup_piece(second.token, 0).is_some());
         tables.release_backup(1);
@@ -334,7 +334,7 @@ mod tests {
         let fourth = tables.begin_backup(3).unwrap();
         assert!(fourth.token > third.token + 1000);
         pull(&mut tables, fourth.token, |_, _| ());
-        assert!(tables.begin_backup(4).is_none(), "the other partitions may not be whole");
+        assert!(tables.begin_backup(4).is_none(), "the other partitions may be incomplete");
     }
 
     #[test]

@@ -93,7 +93,7 @@ impl Tables {
         let value = match draft.form {
             Form::Packed(encoding, content) => ValueBuf::Encoded(encoding, std::mem::take(content)),
             Form::Grown(large) => ValueBuf::Large(large),
-            Form::Large(_) => unreachable!("a collection that is new lies in no item"),
+            Form::Large(_) => unreachable!("a new collection is not stored in an item yet"),
         };
         (value, result)
     }
@@ -116,19 +116,22 @@ impl Tables {
         let KeyRef { table, hash, name } = key;
         let found = self.live_mut(table, hash, name).map(|(items, place)| items.at(place).value());
         if encoding.is_string() {
-            let len =
-                found.and_then(|value| value.string().ok()).ok_or("a piece of no string")?.len();
+            let len = found
+                .and_then(|value| value.string().ok())
+                .ok_or("piece for a value that is not a string")?
+                .len();
             let start = usize::try_from(progress).unwrap_or(usize::MAX);
             let end = start.saturating_add(piece.len());
             if start > len || end > VALUE_BYTES_MAX {
-                return Err("a piece beyond the end of its string");
+                return Err("piece is beyond the end of its string");
             }
             self.value_mut(table, hash, name, len.max(end))[start..end].copy_from_slice(piece);
             return Ok(());
         }
         // Work on a clone, so that a corrupt piece leaves the stored collection unchanged.
         let mut large = match found {
-            None => Large::new(encoding, self.hasher).ok_or("a piece of no large collection")?,
+            None => Large::new(encoding, self.hasher)
+                .ok_or("piece for a value that is not a large collection")?,
             Some(Value::Large(large)) if large.encoding() == encoding => {
                 let begun = large.progress().is_some_and(|now| now > progress || progress == 0);
                 if begun {
@@ -136,12 +139,12 @@ impl Tables {
                 }
                 large.clone()
             }
-            Some(_) => return Err("a piece of another value"),
+            Some(_) => return Err("piece belongs to a different value"),
         };
         match large.progress() {
             None => large.merge(piece, self.hasher)?,
             Some(now) if now == progress => large.take(piece)?,
-            Some(_) => return Err("a piece that is not the next one"),
+            Some(_) => return Err("piece out of order"),
         }
         let large = Box::new(large);
         match self.live_mut(table, hash, name) {

@@ -42,7 +42,7 @@ impl Tables {
     /// recording, each with its event codes.
     pub fn take_changed_keys(&mut self) -> BTreeMap<(TableIndex, Vec<u8>), Vec<u8>> {
         let mut changed: BTreeMap<_, Vec<u8>> = BTreeMap::new();
-        let events = self.events.take().map(|mut news| news.take()).unwrap_or_default();
+        let events = self.events.take().map(|mut recorder| recorder.take()).unwrap_or_default();
         for KeyEvent { table, key, event, .. } in events {
             if let Some(key) = key {
                 changed.entry((table, key.into_vec())).or_default().push(event.0);

@@ -350,9 +350,9 @@ fn a_small_item_takes_little_memory() {
         }
     }
     assert_eq!(tables.len(table), 1_000_000);
-    assert!(most <= 126.0, "{most} bytes a key at worst");
+    assert!(most <= 126.0, "{most} bytes per key at worst");
     let last = tables.bytes() as f64 / 1e6;
-    assert!(last <= 116.0, "{last} bytes a key");
+    assert!(last <= 116.0, "{last} bytes per key");
 }
 
 #[test]
@@ -432,7 +432,7 @@ fn recorded_expired_keys_are_bounded() {
 }
 
 #[test]
-#[should_panic(expected = "an operation that reads does not write")]
+#[should_panic(expected = "a read-only operation must not write")]
 fn write_during_a_read_panics() {
     let mut tables = Tables::new(KeyHasher::new(1));
     tables.begin(Millis(0), Access::Read);
@@ -576,7 +576,7 @@ impl goldenscript::Runner for Runner {
                 let (len, volatile) = (tables.len(table), tables.volatile(table));
                 writeln!(out, "{len} items, {volatile} volatile")?;
             }
-            name => return Err(format!("no command {name}").into()),
+            name => return Err(format!("unknown command {name}").into()),
         }
         args.reject_next()?;
         Ok(out)
@@ -585,7 +585,7 @@ impl goldenscript::Runner for Runner {
 
 #[test]
 fn scripts() {
-    for script in ["values", "expiry", "images"] {
+    for script in ["values", "expiry", "key_snapshots"] {
         let mut runner = Runner { tables: Tables::new(KeyHasher::new(1)) };
         goldenscript::run(&mut runner, format!("tests/golden/table/{script}")).unwrap();
     }

@@ -68,7 +68,7 @@ impl Tables {
                 Some(BlockKind::Page) => reader.page(content, add),
                 _ => reader.items(content, add),
             };
-            assert!(read.is_ok(), "what was just copied can be read: {read:?}");
+            assert!(read.is_ok(), "a fresh copy must be readable: {read:?}");
             for unreadable in reader.take_unreadable() {
                 *digest = digest.wrapping_add(hasher.hash(&unreadable.key));
             }

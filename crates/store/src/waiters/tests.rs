@@ -57,7 +57,7 @@ fn one_element_notifies_only_the_oldest_client() {
     assert_eq!(queue.push(1), [0]);
     assert_eq!(queue.pop(0, places[0]), (vec![], vec![]));
     assert_eq!(queue.push(1), [1]);
-    assert_eq!(queue.push(1), NONE, "the next one is told when this one has come");
+    assert_eq!(queue.push(1), NONE, "the next waiter is woken after this one returns");
     assert_eq!(queue.pop(1, places[1]), (vec![2], vec![]));
     assert_eq!(queue.pop(2, places[2]), (vec![], vec![]));
     assert_eq!(queue.waiters.len(), 997);
@@ -105,7 +105,7 @@ fn unresponsive_notified_client_is_dropped() {
     assert_eq!(queue.notified(), [2]);
     // The dropped client is still alive and registers again.
     queue.wait(1, first);
-    assert_eq!(queue.notified(), [1], "it does not wait for a client with a later place");
+    assert_eq!(queue.notified(), [1], "it does not wait for a client later in the queue");
 }
 
 #[test]
@@ -118,9 +118,9 @@ fn a_client_that_is_behind_is_notified_once_when_the_key_is_emptied() {
     queue.waiters.note_behind(waiter(1, 3), stand(LIST, last));
     queue.waiters.leave(waiter(1, 1), stand(LIST, first));
     queue.waiters.serve(Millis(0), |_| 0);
-    let told = queue.waiters.take_notifications();
-    assert!(matches!(told[..], [one] if one.client == 3 && one.is_drained()), "{told:?}");
-    assert_eq!(told[0].key_index(), 0);
+    let notified = queue.waiters.take_notifications();
+    assert!(matches!(notified[..], [one] if one.client == 3 && one.is_drained()), "{notified:?}");
+    assert_eq!(notified[0].key_index(), 0);
     queue.elements = 0;
     assert_eq!(queue.push(0), NONE);
     assert_eq!(queue.push(1), [2]);
@@ -133,7 +133,7 @@ fn deadline_applies_only_to_its_own_turn() {
     assert_eq!(queue.push(1), [1]);
     queue.now = NOTIFY_TIMEOUT_MS - 1;
     queue.wait(1, first);
-    assert_eq!(queue.notified(), [1], "it is told again");
+    assert_eq!(queue.notified(), [1], "it is woken again");
     queue.waiters.tick(Millis(NOTIFY_TIMEOUT_MS));
     assert_eq!(queue.waiters.len(), 1);
     queue.waiters.take(waiter(1, 1), stand(LIST, first), 1, Millis(queue.now));
@@ -217,7 +217,7 @@ fn new_leader_waits_for_clients_to_register_again() {
     queue.wait(1, old + 1);
     queue.waiters.tick(Millis(queue.now));
     assert_eq!(queue.notified(), NONE);
-    assert!(!queue.waiters.has_work(), "no turn is wanted for what cannot go on yet");
+    assert!(!queue.waiters.has_work(), "blocked waiters request no turn");
     queue.now += 1;
     queue.waiters.tick(Millis(queue.now));
     assert!(queue.waiters.has_work());
@@ -233,7 +233,7 @@ fn waiter_change_checks_only_its_own_queue() {
     const MANY: u64 = 4_000;
     let mut waiters = Waiters::default();
     let mut looked = 0;
-    let mut look = |waiters: &mut Waiters| {
+    let mut poll = |waiters: &mut Waiters| {
         looked = 0;
         waiters.serve(Millis(1), |_| {
             looked += 1;
@@ -246,15 +246,15 @@ fn waiter_change_checks_only_its_own_queue() {
         .iter()
         .map(|want| {
             let place = waiters.wait(waiter(1, 1), stand(want, 0), Millis(0)).unwrap();
-            assert_eq!(look(&mut waiters), 1);
+            assert_eq!(poll(&mut waiters), 1);
             place
         })
         .collect();
     waiters.touch(TableIndex::default(), 7);
-    assert_eq!(look(&mut waiters), MANY, "the key may have come to hold something for each");
+    assert_eq!(poll(&mut waiters), MANY, "the key may now have an element for each waiter");
     for (want, place) in wants.iter().zip(places) {
         waiters.leave(waiter(1, 1), stand(want, place));
-        assert_eq!(look(&mut waiters), 0);
+        assert_eq!(poll(&mut waiters), 0);
     }
     assert!(waiters.is_empty() && waiters.bytes() == 0);
 }

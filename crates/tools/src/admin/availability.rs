@@ -11,7 +11,7 @@ pub(super) struct Unavailable {
     partition: u16,
     /// The tables that have keys in the partition.
     pub(super) tables: Vec<u8>,
-    why: String,
+    reason: String,
 }
 
 /// Returns the partitions that all answering nodes report as unavailable.
@@ -30,12 +30,12 @@ pub(super) fn unavailable(nodes: &[Node]) -> Vec<Unavailable> {
 /// are unavailable (its leader, node 3, cannot be reached)`.
 pub(super) fn describe(partitions: &[Unavailable]) -> String {
     let mut groups: BTreeMap<(&[u8], &str), Vec<u16>> = BTreeMap::new();
-    for Unavailable { partition, tables, why } in partitions {
-        groups.entry((tables, why)).or_default().push(*partition);
+    for Unavailable { partition, tables, reason } in partitions {
+        groups.entry((tables, reason)).or_default().push(*partition);
     }
-    let lines = groups.into_iter().map(|((tables, why), partitions)| {
+    let lines = groups.into_iter().map(|((tables, reason), partitions)| {
         let (partitions, tables) = (runs(partitions), runs(tables.iter().copied().map(u16::from)));
-        format!("partitions {partitions} of tables {tables} are unavailable ({why})")
+        format!("partitions {partitions} of tables {tables} are unavailable ({reason})")
     });
     lines.collect::<Vec<_>>().join("; ")
 }

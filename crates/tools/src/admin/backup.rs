@@ -106,11 +106,11 @@ pub(super) fn take(
     let copied = loop {
         match copy(&mut client, &job, dir) {
             Err(Failure::SnapshotLost(why)) if attempts < ATTEMPTS_MAX => {
-                output::eprint_line(&format!("{why}; the backup is begun anew"));
+                output::eprint_line(&format!("{why}; restarting the backup"));
                 attempts += 1;
             }
             Err(Failure::SnapshotLost(why)) => {
-                break Err(format!("{why} ({attempts} backups begun)"));
+                break Err(format!("{why} (after {attempts} attempts)"));
             }
             Err(Failure::Fatal(why)) => break Err(why),
             Ok(copied) => break Ok(copied),
@@ -143,11 +143,11 @@ fn prepare(dir: &Path) -> Result<(), String> {
         let parent = parent.unwrap_or(Path::new("."));
         return File::open(parent).and_then(|parent| parent.sync_all()).map_err(problem);
     }
-    let what = match dir.join(MANIFEST).exists() || !dir.join(image_name(0)).exists() {
+    let detail = match dir.join(MANIFEST).exists() || !dir.join(image_name(0)).exists() {
         true => "",
-        false => " (it has a backup that was not finished)",
+        false => " (it contains an incomplete backup)",
     };
-    Err(format!("{} is not empty{what}: a backup takes a new directory", dir.display()))
+    Err(format!("{} is not empty{detail}: use a new directory", dir.display()))
 }
 
 /// Removes the files of a failed backup, so that the directory can be reused.
@@ -220,7 +220,9 @@ fn copy(
     let functions = functions::dump(client)?;
     let mut pulls = begin(client, job, dir)?;
     if functions::dump(client)? != functions {
-        return Err(Failure::SnapshotLost("the functions have changed at that moment".into()));
+        return Err(Failure::SnapshotLost(
+            "the functions changed while the backup was starting".into(),
+        ));
     }
     let keys: u64 = pulls.iter().map(|pull| pull.keys).sum();
     output::eprint_line(&format!("backing up {keys} keys of {} partitions", pulls.len()));
@@ -236,7 +238,10 @@ fn copy(
             last_report = Instant::now();
             let bytes: u64 = pulls.iter().map(|pull| pull.position).sum();
             let (whole, all) = (pulls.iter().filter(|pull| pull.is_complete).count(), pulls.len());
-            output::eprint_line(&format!("{} MiB, {whole} of {all} partitions whole", bytes >> 20));
+            output::eprint_line(&format!(
+                "{} MiB, {whole} of {all} partitions complete",
+                bytes >> 20
+            ));
         }
     }
     Ok((pulls.iter().map(SnapshotDownload::finish).collect::<Result<_, _>>()?, functions))
@@ -275,7 +280,7 @@ fn begin(
     for (number, copy) in copies.into_iter().enumerate() {
         let Value::Array(copy) = copy else { return Err(Failure::Fatal(unexpected_reply(&copy))) };
         let [Value::Bulk(token), Value::Int(keys), Value::Int(partition)] = copy.as_slice() else {
-            return Err(Failure::Fatal("an answer of the wrong kind".into()));
+            return Err(Failure::Fatal("unexpected reply type".into()));
         };
         let token = String::from_utf8_lossy(token).into_owned();
         let (keys, path) = (keys.unsigned_abs(), dir.join(image_name(number)));
@@ -426,7 +431,11 @@ mod tests {
             }
         };
         let taken = fake::cluster(&mut answer, |cluster| take(cluster, dir, &[], timeout));
-        assert!(partitions.iter().all(|tables| tables.backup_backlog() == 0), "all is released");
+        assert!(
+            partitions.iter().all(|tables| tables.backup_backlog() == 0),
+            "all snapshots are \
+                     released"
+        );
         (taken, log)
     }
 
@@ -446,8 +455,8 @@ mod tests {
 
     #[test]
     fn lost_or_rejected_chunks_are_retried() {
-        let folder = TempDir::new().unwrap();
-        let (taken, log) = back_up(TIMEOUT, folder.path(), |piece| match piece {
+        let dir = TempDir::new().unwrap();
+        let (taken, log) = back_up(TIMEOUT, dir.path(), |piece| match piece {
             2 => ChunkFault::CutBefore,
             4 => ChunkFault::CutAfter,
             5 => ChunkFault::Refused("CLUSTERDOWN partition 1 has no leader"),
@@ -455,18 +464,18 @@ mod tests {
             _ => ChunkFault::Healthy,
         });
         assert_eq!((taken, log), (Ok(()), vec!["begun", "released"]));
-        assert_eq!(rounds(folder.path()), [0]);
+        assert_eq!(rounds(dir.path()), [0]);
     }
 
     #[test]
     fn backup_restarts_after_losing_a_snapshot() {
-        let folder = TempDir::new().unwrap();
-        let (taken, log) = back_up(TIMEOUT, folder.path(), |piece| match piece {
+        let dir = TempDir::new().unwrap();
+        let (taken, log) = back_up(TIMEOUT, dir.path(), |piece| match piece {
             3 | 6 => ChunkFault::LeaderChanged,
             _ => ChunkFault::Healthy,
         });
         assert_eq!((taken, log), (Ok(()), vec!["begun", "begun", "begun", "released"]));
-        assert_eq!(rounds(folder.path()), [2]);
+        assert_eq!(rounds(dir.path()), [2]);
     }
 
     #[test]
@@ -474,16 +483,16 @@ mod tests {
         for (fault, words) in [
             (
                 (|_| ChunkFault::LeaderChanged) as fn(u64) -> ChunkFault,
-                "NOCOPY gone (5 backups begun)",
+                "NOCOPY gone (after 5 attempts)",
             ),
             (|_| ChunkFault::Refused("CLUSTERDOWN no leader"), "CLUSTERDOWN no leader (after"),
             (|_| ChunkFault::Refused("ERR what is this"), "ERR what is this"),
         ] {
-            let folder = TempDir::new().unwrap();
-            let (taken, _) = back_up(Duration::ZERO, folder.path(), fault);
+            let dir = TempDir::new().unwrap();
+            let (taken, _) = back_up(Duration::ZERO, dir.path(), fault);
             let why = taken.unwrap_err();
             assert!(why.starts_with(words), "{why}");
-            assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+            assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
         }
     }
 }

@@ -65,7 +65,7 @@ impl ImageFile {
     /// Reads exactly `bytes.len()` bytes and adds them to the checksum.
     fn fill(&mut self, bytes: &mut [u8]) -> Result<(), String> {
         let Some(left) = self.left.checked_sub(bytes.len() as u64) else {
-            return Err(self.damaged("it breaks off"));
+            return Err(self.damaged("unexpected end of file"));
         };
         let read = self.file.read_exact(bytes);
         read.map_err(|error| format!("{}: {error}", self.path.display()))?;
@@ -90,7 +90,7 @@ impl ImageFile {
         let length = ImageReader::content_bytes(head).map_err(|why| self.damaged(&why))?;
         // Check before allocating, so that a corrupt length cannot exhaust memory.
         if length as u64 > self.left {
-            return Err(self.damaged("it breaks off"));
+            return Err(self.damaged("unexpected end of file"));
         }
         let mut content = std::mem::take(&mut self.content);
         content.resize(length, 0);

@@ -124,10 +124,10 @@ impl Manifest {
         let path = dir.join(MANIFEST);
         let damaged = |why: &str| format!("{} is damaged: {why}", path.display());
         let unfinished =
-            |error: std::io::Error| format!("{}: {error}: not a finished backup", path.display());
+            |error: std::io::Error| format!("{}: {error}: not a complete backup", path.display());
         let length = fs::metadata(&path).map_err(unfinished)?.len();
         if length > BYTES_MAX {
-            return Err(damaged("it is too long"));
+            return Err(damaged("too large"));
         }
         let text = fs::read(&path).map_err(unfinished)?;
         let json: serde_json::Value =
@@ -136,15 +136,18 @@ impl Manifest {
             Some(version) if version == u64::from(VERSION) => {}
             Some(version) => {
                 let path = path.display();
-                return Err(format!("{path}: version {version}, where {VERSION} can be read"));
+                return Err(format!(
+                    "{path}: unsupported backup version {version}, expected \
+                     {VERSION}"
+                ));
             }
-            None => return Err(damaged("it has no version")),
+            None => return Err(damaged("missing version")),
         }
         let sealed: ManifestFile =
             serde_json::from_value(json).map_err(|error| damaged(&error.to_string()))?;
         let manifest = sealed.backup;
         if manifest.checksum()? != sealed.crc32 {
-            return Err(damaged("its checksum differs"));
+            return Err(damaged("checksum mismatch"));
         }
         manifest.check().map_err(|why| damaged(&why))?;
         manifest.check_directory(dir)?;
@@ -159,19 +162,19 @@ impl Manifest {
     /// Checks that the manifest is internally consistent.
     fn check(&self) -> Result<(), String> {
         if self.images.is_empty() {
-            return Err("it has no images".into());
+            return Err("no backup files listed".into());
         }
         for (number, image) in self.images.iter().enumerate() {
             let name = image_name(number);
             // Accepting only generated names prevents path traversal.
             if image.file != name {
-                return Err(format!("it has '{}' in the place of {name}", image.file));
+                return Err(format!("unexpected file '{}', expected {name}", image.file));
             }
         }
         let whole = Manifest::new(&self.cluster, self.taken_at_ms, self.images.clone());
         match (whole.keys, whole.bytes) == (self.keys, self.bytes) {
             true => Ok(()),
-            false => Err("its sums differ from its images".into()),
+            false => Err("totals do not match the listed files".into()),
         }
     }
 
@@ -184,7 +187,7 @@ impl Manifest {
                 .len();
             if length != image.bytes {
                 let (path, bytes) = (path.display(), image.bytes);
-                return Err(format!("{path} is damaged: {length} bytes of {bytes}"));
+                return Err(format!("{path} is damaged: {length} bytes, expected {bytes}"));
             }
         }
         let problem = |error: std::io::Error| format!("{}: {error}", dir.display());
@@ -192,7 +195,7 @@ impl Manifest {
             let path = entry.map_err(problem)?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             if name.ends_with(IMAGE) && !self.images.iter().any(|image| image.file == name) {
-                return Err(format!("{} is not of this backup", path.display()));
+                return Err(format!("{} does not belong to this backup", path.display()));
             }
         }
         Ok(())
@@ -206,26 +209,26 @@ mod tests {
 
     /// Writes a backup of three two-byte files.
     fn written() -> (TempDir, Manifest) {
-        let folder = TempDir::new().unwrap();
+        let dir = TempDir::new().unwrap();
         let image = |number: usize| {
             let file = image_name(number);
-            fs::write(folder.path().join(&file), b"ab").unwrap();
+            fs::write(dir.path().join(&file), b"ab").unwrap();
             Image { file, bytes: 2, keys: 7, crc32: 9 }
         };
         let manifest = Manifest::new("c", 5, (0..3).map(image).collect());
-        manifest.write(folder.path()).unwrap();
-        (folder, manifest)
+        manifest.write(dir.path()).unwrap();
+        (dir, manifest)
     }
 
     #[track_caller]
-    fn refused(folder: &TempDir, word: &str) {
-        let error = Manifest::read(folder.path()).unwrap_err();
+    fn refused(dir: &TempDir, word: &str) {
+        let error = Manifest::read(dir.path()).unwrap_err();
         assert!(error.contains(word), "{word} in {error}");
     }
 
     /// Edits the manifest's JSON. If `sealed` is set, also updates the checksum to match.
-    fn change(folder: &TempDir, sealed: bool, change: impl FnOnce(&mut serde_json::Value)) {
-        let path = folder.path().join(MANIFEST);
+    fn change(dir: &TempDir, sealed: bool, change: impl FnOnce(&mut serde_json::Value)) {
+        let path = dir.path().join(MANIFEST);
         let mut json: serde_json::Value =
             serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
         change(&mut json["backup"]);
@@ -238,13 +241,13 @@ mod tests {
 
     #[test]
     fn a_manifest_is_read_as_it_was_written() {
-        let (folder, manifest) = written();
+        let (dir, manifest) = written();
         assert_eq!((manifest.keys, manifest.bytes), (21, 6));
-        assert_eq!(Manifest::read(folder.path()), Ok(manifest));
-        assert!(!folder.path().join(UNFINISHED).exists());
+        assert_eq!(Manifest::read(dir.path()), Ok(manifest));
+        assert!(!dir.path().join(UNFINISHED).exists());
         // Whitespace does not affect the checksum.
-        change(&folder, false, |_| ());
-        assert!(Manifest::read(folder.path()).is_ok());
+        change(&dir, false, |_| ());
+        assert!(Manifest::read(dir.path()).is_ok());
     }
 
     #[test]
@@ -252,60 +255,60 @@ mod tests {
         let images = |backup: &mut serde_json::Value| -> Vec<serde_json::Value> {
             backup["images"].as_array().unwrap().clone()
         };
-        let (folder, _) = written();
-        change(&folder, false, |backup| backup["images"] = Vec::<u8>::new().into());
-        refused(&folder, "checksum");
-        change(&folder, true, |_| ());
-        refused(&folder, "no images");
+        let (dir, _) = written();
+        change(&dir, false, |backup| backup["images"] = Vec::<u8>::new().into());
+        refused(&dir, "checksum");
+        change(&dir, true, |_| ());
+        refused(&dir, "no backup files");
 
-        for (left_out, word) in [(0, "in the place of"), (1, "in the place of"), (2, "sums")] {
-            let (folder, _) = written();
+        for (left_out, word) in [(0, "unexpected file"), (1, "unexpected file"), (2, "totals")] {
+            let (dir, _) = written();
             let without = |backup: &mut serde_json::Value| {
                 let mut images = images(backup);
                 images.remove(left_out);
                 backup["images"] = images.into();
             };
-            change(&folder, false, without);
-            refused(&folder, "checksum");
-            change(&folder, true, |_| ());
-            refused(&folder, word);
+            change(&dir, false, without);
+            refused(&dir, "checksum");
+            change(&dir, true, |_| ());
+            refused(&dir, word);
         }
 
         for name in ["../partition-0000.image", "/etc/passwd", "a/b", "..", "", "other.image"] {
-            let (folder, _) = written();
-            change(&folder, true, |backup| backup["images"][0]["file"] = name.into());
-            refused(&folder, "in the place of");
+            let (dir, _) = written();
+            change(&dir, true, |backup| backup["images"][0]["file"] = name.into());
+            refused(&dir, "unexpected file");
         }
         for field in ["keys", "bytes"] {
-            let (folder, _) = written();
-            change(&folder, true, |backup| backup[field] = 1.into());
-            refused(&folder, "sums");
+            let (dir, _) = written();
+            change(&dir, true, |backup| backup[field] = 1.into());
+            refused(&dir, "totals");
         }
-        let (folder, _) = written();
-        change(&folder, false, |backup| backup["more"] = 1.into());
-        refused(&folder, "more");
+        let (dir, _) = written();
+        change(&dir, false, |backup| backup["more"] = 1.into());
+        refused(&dir, "more");
     }
 
     #[test]
     fn missing_and_extra_files_are_rejected() {
-        let (folder, _) = written();
-        let path = |number| folder.path().join(image_name(number));
+        let (dir, _) = written();
+        let path = |number| dir.path().join(image_name(number));
         fs::write(path(3), b"ab").unwrap();
-        refused(&folder, "partition-0003.image is not of this backup");
+        refused(&dir, "partition-0003.image does not belong to this backup");
         fs::remove_file(path(3)).unwrap();
         fs::write(path(1), b"a").unwrap();
-        refused(&folder, "partition-0001.image is damaged: 1 bytes of 2");
+        refused(&dir, "partition-0001.image is damaged: 1 bytes, expected 2");
         fs::remove_file(path(1)).unwrap();
-        refused(&folder, "partition-0001.image is missing");
-        fs::remove_file(folder.path().join(MANIFEST)).unwrap();
-        refused(&folder, "not a finished backup");
+        refused(&dir, "partition-0001.image is missing");
+        fs::remove_file(dir.path().join(MANIFEST)).unwrap();
+        refused(&dir, "not a complete backup");
     }
 
     #[test]
     fn older_version_is_reported_by_number() {
-        let folder = TempDir::new().unwrap();
+        let dir = TempDir::new().unwrap();
         let text = r#"{"version": 1, "cluster": "c", "taken_at_ms": 1, "keys": 0, "images": []}"#;
-        fs::write(folder.path().join(MANIFEST), text).unwrap();
-        refused(&folder, "version 1, where 2 can be read");
+        fs::write(dir.path().join(MANIFEST), text).unwrap();
+        refused(&dir, "unsupported backup version 1, expected 2");
     }
 }

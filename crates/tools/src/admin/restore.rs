@@ -72,7 +72,7 @@ pub(super) fn verify(dir: &Path) -> Result<Verified<'_>, String> {
         })?;
         let Image { bytes: bytes_then, keys: keys_then, crc32: crc32_then, .. } = *image;
         if (bytes, keys, crc32) != (bytes_then, keys_then, crc32_then) {
-            return Err(format!("{} is damaged: its checksum differs", path.display()));
+            return Err(format!("{} is damaged: checksum mismatch", path.display()));
         }
         eventual.extend(has_records.then_some(path));
     }
@@ -139,7 +139,8 @@ impl Verified<'_> {
         put.map_err(|why: String| {
             let dir = self.dir.display();
             format!(
-                "{why}; {done} of {keys} keys are restored, go on with: restore {dir} --from {done}"
+                "{why}; {done} of {keys} keys are restored, resume with: restore {dir} --from \
+                 {done}"
             )
         })?;
         let without = self.manifest.describe_skipped();
@@ -153,9 +154,9 @@ impl Verified<'_> {
 /// Returns the chunk size for large values, in bytes, taking the cluster's argument limit into
 /// account.
 fn piece_bytes(client: &mut RetryingClient<'_>) -> Result<usize, String> {
-    let told = client.call(&["CONFIG", "GET", "proto-max-bulk-len"])?;
-    let Value::Array(told) = told else { return Err(unexpected_reply(&told)) };
-    let taken = told.get(1).and_then(|value| match value {
+    let reply = client.call(&["CONFIG", "GET", "proto-max-bulk-len"])?;
+    let Value::Array(reply) = reply else { return Err(unexpected_reply(&reply)) };
+    let taken = reply.get(1).and_then(|value| match value {
         Value::Bulk(bytes) => std::str::from_utf8(bytes).ok()?.parse::<usize>().ok(),
         _ => None,
     });
@@ -174,8 +175,8 @@ fn handle_existing_keys(
             let keys = count_keys(client, [usize::from(*table)])?;
             if keys > 0 {
                 return Err(format!(
-                    "--force would delete the {keys} keys of table {table}, which the backup omits: \
-                     nothing was changed; run FLUSHALL first if you want to delete them"
+                    "--force would delete the {keys} keys of table {table}, which the backup \
+                     omits: nothing was changed; run FLUSHALL first to delete them"
                 ));
             }
         }
@@ -183,11 +184,12 @@ fn handle_existing_keys(
     let keys = count_keys(client, 0..TABLES)?;
     match held {
         ExistingKeys::Resume(1..) if keys == 0 => {
-            Err("the cluster holds no keys: there is no restore to go on with".into())
+            Err("the cluster holds no keys, so there is no restore to resume: omit --from".into())
         }
-        ExistingKeys::Reject if keys > 0 => {
-            Err(format!("the cluster holds {keys} keys: --force deletes them before it restores"))
-        }
+        ExistingKeys::Reject if keys > 0 => Err(format!(
+            "the cluster holds {keys} keys: use --force to delete them before \
+                     restoring"
+        )),
         ExistingKeys::Delete if keys > 0 => match client.call(&["FLUSHALL"])? {
             Value::Simple(_) => Ok(()),
             other => Err(unexpected_reply(&other)),
@@ -428,7 +430,7 @@ mod tests {
 
     /// Creates a backup of three files, and returns its directory and contents.
     fn backup() -> (TempDir, Keys) {
-        let folder = TempDir::new().unwrap();
+        let dir = TempDir::new().unwrap();
         let mut keys = Keys::new();
         let image = |number: usize| {
             let mut tables = Tables::new(KeyHasher::new(1));
@@ -441,11 +443,11 @@ mod tests {
                 tables.put(table, tables.hasher().hash(&key), &key, &value, expiry);
                 keys.insert((table.into(), key), (value, expires.map(|at| at.0)));
             }
-            write_image(folder.path(), number, tables)
+            write_image(dir.path(), number, tables)
         };
         let manifest = Manifest::new("c", 1, (0..3).map(image).collect());
-        manifest.write(folder.path()).unwrap();
-        (folder, keys)
+        manifest.write(dir.path()).unwrap();
+        (dir, keys)
     }
 
     /// The fake node's behaviour for a write, given the connection number and the write's index on
@@ -483,10 +485,7 @@ mod tests {
                     format!("*2\r\n$18\r\nproto-max-bulk-len\r\n${}\r\n{taken}", taken.len())
                 }
                 write => {
-                    assert!(
-                        args.iter().all(|word| word.len() <= ARGUMENT_BYTES_MAX),
-                        "it is too long"
-                    );
+                    assert!(args.iter().all(|word| word.len() <= ARGUMENT_BYTES_MAX), "too large");
                     let (is_done, reply) = behaviour(connection, writes);
                     writes += 1;
                     let key = (table, args[1].clone());
@@ -503,7 +502,7 @@ mod tests {
                             value[at..at + piece.len()].copy_from_slice(piece);
                         }
                         b"PEXPIREAT" => {
-                            let held = keys.get_mut(&key).expect("its value is there");
+                            let held = keys.get_mut(&key).expect("the key exists");
                             held.1 = Some(text(2).parse().unwrap());
                         }
                         other => panic!("{}", other.escape_ascii()),
@@ -529,7 +528,7 @@ mod tests {
 
     #[test]
     fn replicas_in_a_backup_without_watermarks_are_merged() {
-        let (folder, mut record) = (TempDir::new().unwrap(), Record::default());
+        let (dir, mut record) = (TempDir::new().unwrap(), Record::default());
         let writer = ReplicaId::new(NodeId(1), 1);
         let image = |(number, value): (usize, &str)| {
             let (seen, value) = (record.seen().clone(), Some((value.into(), None)));
@@ -545,10 +544,10 @@ mod tests {
                 expires: None,
                 last_access: 0
             }));
-            write_image(folder.path(), number, tables)
+            write_image(dir.path(), number, tables)
         };
         let images = ["stale", "current"].into_iter().enumerate().map(image).collect();
-        Manifest::new("c", 1, images).write(folder.path()).unwrap();
+        Manifest::new("c", 1, images).write(dir.path()).unwrap();
         let mut merged = Vec::new();
         let mut answer = |_, args: &[Vec<u8>]| {
             let reply = match args[0].to_ascii_uppercase().as_slice() {
@@ -562,14 +561,14 @@ mod tests {
             Some(reply.into())
         };
         let restored = fake::cluster(&mut answer, |cluster| {
-            verify(folder.path())?.restore(cluster, ExistingKeys::Reject, TIMEOUT)
+            verify(dir.path())?.restore(cluster, ExistingKeys::Reject, TIMEOUT)
         });
         assert_eq!((restored, merged), (Ok(()), vec![record.to_bytes()]));
     }
 
     #[test]
     fn restore_retries_rejected_and_lost_writes() {
-        let (folder, expected) = backup();
+        let (dir, expected) = backup();
         let behaviour: WriteBehaviour = |connection, write| match (connection, write) {
             (0, _) => (false, Some("-LOADING waiting for nodes 2")),
             (1, 50) => (true, None),
@@ -580,47 +579,47 @@ mod tests {
             _ => (true, Some("+OK")),
         };
         let mut keys = Keys::new();
-        restore(folder.path(), ExistingKeys::Reject, behaviour, &mut keys).unwrap();
+        restore(dir.path(), ExistingKeys::Reject, behaviour, &mut keys).unwrap();
         assert!(keys == expected, "{} keys of {}", keys.len(), expected.len());
     }
 
     #[test]
     fn failed_restore_reports_resume_position() {
-        let (folder, expected) = backup();
+        let (dir, expected) = backup();
         let mut keys = Keys::new();
         let full: WriteBehaviour = |_, write| match write {
             0..700 => (true, Some("+OK")),
             _ => (false, Some("-OOM command not allowed")),
         };
-        let why = restore(folder.path(), ExistingKeys::Reject, full, &mut keys).unwrap_err();
-        let (said, from) = why.rsplit_once(" --from ").unwrap();
+        let why = restore(dir.path(), ExistingKeys::Reject, full, &mut keys).unwrap_err();
+        let (message, from) = why.rsplit_once(" --from ").unwrap();
         let from: u64 = from.parse().unwrap();
-        assert!(said.starts_with("key \"key"), "{why}");
-        assert!(said.contains(": OOM command not allowed; "), "{why}");
-        assert!(said.contains(&format!("{from} of 3000 keys are restored")), "{why}");
+        assert!(message.starts_with("key \"key"), "{why}");
+        assert!(message.contains(": OOM command not allowed; "), "{why}");
+        assert!(message.contains(&format!("{from} of 3000 keys are restored")), "{why}");
         assert!((1..=700).contains(&from), "{why}");
         let well: WriteBehaviour = |_, _| (true, Some("+OK"));
         // Without `--from` or `--force`, a non-empty cluster is rejected.
-        let refused = restore(folder.path(), ExistingKeys::Reject, well, &mut keys).unwrap_err();
+        let refused = restore(dir.path(), ExistingKeys::Reject, well, &mut keys).unwrap_err();
         assert!(refused.contains("--force"), "{refused}");
         let before = keys.len() as u64;
-        restore(folder.path(), ExistingKeys::Resume(from), well, &mut keys).unwrap();
+        restore(dir.path(), ExistingKeys::Resume(from), well, &mut keys).unwrap();
         assert!(keys == expected && before >= from);
 
         // Resuming into an empty cluster fails.
         let lost =
-            restore(folder.path(), ExistingKeys::Resume(1), well, &mut Keys::new()).unwrap_err();
+            restore(dir.path(), ExistingKeys::Resume(1), well, &mut Keys::new()).unwrap_err();
         assert!(lost.contains("no keys"), "{lost}");
-        let far = restore(folder.path(), ExistingKeys::Resume(3001), well, &mut keys).unwrap_err();
+        let far = restore(dir.path(), ExistingKeys::Resume(3001), well, &mut keys).unwrap_err();
         assert!(far.contains("3000 keys"), "{far}");
     }
 
     #[test]
     fn restore_times_out_without_progress() {
-        let (folder, _) = backup();
+        let (temp, _) = backup();
         let mut keys = Keys::new();
         let never: WriteBehaviour = |_, _| (false, Some("-CLUSTERDOWN partition 3 has no leader"));
-        let (dir, held) = (folder.path(), ExistingKeys::Reject);
+        let (dir, held) = (temp.path(), ExistingKeys::Reject);
         let why = restore_within(Duration::ZERO, dir, held, never, &mut keys).unwrap_err();
         assert!(why.starts_with("CLUSTERDOWN partition 3 has no leader (after"), "{why}");
         assert!(why.contains("; 0 of 3000 keys are restored"), "{why}");
@@ -628,22 +627,22 @@ mod tests {
 
     #[test]
     fn a_damaged_backup_deletes_nothing() {
-        let (folder, expected) = backup();
-        let path = folder.path().join(image_name(1));
-        let sound = fs::read(&path).unwrap();
+        let (dir, expected) = backup();
+        let path = dir.path().join(image_name(1));
+        let original = fs::read(&path).unwrap();
         let well: WriteBehaviour = |_, _| (true, Some("+OK"));
         let mut keys = expected.clone();
-        for at in [0, 4, 6, sound.len() / 2, sound.len() - 1] {
-            let mut bytes = sound.clone();
+        for at in [0, 4, 6, original.len() / 2, original.len() - 1] {
+            let mut bytes = original.clone();
             bytes[at] ^= 1;
             fs::write(&path, bytes).unwrap();
-            let why = restore(folder.path(), ExistingKeys::Delete, well, &mut keys).unwrap_err();
+            let why = restore(dir.path(), ExistingKeys::Delete, well, &mut keys).unwrap_err();
             assert!(why.contains("partition-0001.image is damaged"), "{at}: {why}");
             assert!(keys == expected, "{at}");
         }
-        fs::write(&path, sound).unwrap();
+        fs::write(&path, original).unwrap();
         keys.insert((3, b"other".to_vec()), (Vec::new(), None));
-        restore(folder.path(), ExistingKeys::Delete, well, &mut keys).unwrap();
+        restore(dir.path(), ExistingKeys::Delete, well, &mut keys).unwrap();
         assert!(keys == expected);
     }
 }

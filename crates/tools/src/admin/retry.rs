@@ -79,7 +79,7 @@ impl RetryingClient<'_> {
                     self.record_progress();
                     return Ok(answer);
                 }
-                Ok(None) => "no answer".to_owned(),
+                Ok(None) => "no response".to_owned(),
                 Err(why) => why,
             };
             self.back_off(&why)?;

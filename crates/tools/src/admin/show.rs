@@ -18,7 +18,7 @@ pub(super) fn status(cluster: &Cluster, as_json: bool) -> Result<(), String> {
     } else {
         show(table(cluster).trim_end())?;
     }
-    let silent: Vec<String> = cluster
+    let unreachable: Vec<String> = cluster
         .nodes
         .iter()
         .filter(|node| node.status.is_none())
@@ -29,9 +29,9 @@ pub(super) fn status(cluster: &Cluster, as_json: bool) -> Result<(), String> {
         .filter(|(_, leader)| leader.is_none())
         .map(|(id, _)| id.to_string())
         .collect();
-    match (silent.as_slice(), leaderless.as_slice()) {
+    match (unreachable.as_slice(), leaderless.as_slice()) {
         ([], []) => Ok(()),
-        (_, []) => Err(format!("no answer from nodes {}", silent.join(", "))),
+        (_, []) => Err(format!("no response from nodes {}", unreachable.join(", "))),
         _ => Err(format!("partitions without a leader: {}", leaderless.join(", "))),
     }
 }
@@ -41,7 +41,10 @@ fn partitions(cluster: &Cluster) -> BTreeMap<u64, Option<&Json>> {
     // A partition whose nodes are all down has no report, but every status names its last leader.
     let statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
     let nodes = statuses.filter_map(|status| status["nodes"].as_array()).flatten();
-    let ids = nodes.filter_map(|node| node["leads"].as_array()).flatten().filter_map(Json::as_u64);
+    let ids = nodes
+        .filter_map(|node| node["partitions_led"].as_array())
+        .flatten()
+        .filter_map(Json::as_u64);
     let mut all: BTreeMap<u64, Option<&Json>> = ids.map(|id| (id, None)).collect();
     for one in cluster.nodes.iter().flat_map(replicas) {
         let best = all.entry(one["id"].as_u64().unwrap_or_default()).or_default();
@@ -73,11 +76,11 @@ fn table(cluster: &Cluster) -> String {
         text += &format!("tables {tables}: {mode}, {replicas} replica{plural}, {durability}\n");
     }
     text +=
-        "\nNODE  CLIENTS AT             STATE     LEADS  HOLDS  LOG BYTES  SEGMENTS      SYNCS\n";
+        "\nNODE  ADDRESS                STATE     LEADS  HOLDS  LOG BYTES  SEGMENTS      SYNCS\n";
     for node in &cluster.nodes {
         let address = format!("{}:{}", node.host, node.client);
         let Some(status) = &node.status else {
-            text += &format!("{:<5} {address:<22} silent\n", node.id);
+            text += &format!("{:<5} {address:<22} unreachable\n", node.id);
             continue;
         };
         let state = status["health"].as_str().unwrap_or("?");
@@ -127,7 +130,7 @@ fn follower(one: &Json) -> String {
     let lag = one["lag"].as_u64().unwrap_or_default();
     match (one["active"].as_bool(), one["awaits_snapshot"].as_bool()) {
         (Some(false), _) => format!("{node} (lost, {lag} behind)"),
-        (_, Some(true)) => format!("{node} (takes a snapshot)"),
+        (_, Some(true)) => format!("{node} (receiving a snapshot)"),
         _ if lag > 0 => format!("{node} ({lag} behind)"),
         _ => node.to_string(),
     }

@@ -71,9 +71,9 @@ impl TablesNeeded {
             if *was != is {
                 let (key, was, is) = (super::show_key(key), was.name(), is.name());
                 return Err(format!(
-                    "table {table} was {was} in the backup (key {key:?}), and is {is} in the cluster: nothing was \
-                     changed; restore into a cluster in whose cluster.yaml the table is {was}. If the \
-                     table was {is} and only this key differs, delete the key and back up again"
+                    "table {table} was {was} in the backup (key {key:?}), and is {is} in the \
+                     cluster: nothing was changed; restore into a cluster where the table is \
+                     {was} (if only this key differs, delete it and back up again)"
                 ));
             }
         }

@@ -29,7 +29,7 @@ pub(super) fn compare(mut cluster: Cluster) -> Result<(), String> {
     for partition in wanted.keys() {
         let words = ["CLUSTER", "VERIFY", &partition.to_string(), &token];
         let mut answers = cluster.nodes.iter().filter(|node| node.status.is_some());
-        let node = answers.next().ok_or("no node answers")?;
+        let node = answers.next().ok_or("no node is reachable")?;
         match call(&mut node.link()?, &words)? {
             Value::Simple(_) => {}
             other => return Err(format!("partition {partition}: {}", unexpected_reply(&other))),
@@ -92,9 +92,9 @@ fn report(
             nodes.iter().filter(|node| !digests.contains_key(node)).map(u16::to_string).collect();
         let different: BTreeSet<&String> = digests.values().collect();
         if different.len() > 1 {
-            let told: Vec<String> =
+            let by_node: Vec<String> =
                 digests.iter().map(|(node, digest)| format!("node {node} {digest}")).collect();
-            lines.push(format!("partition {partition}: copies DIFFER: {}", told.join(", ")));
+            lines.push(format!("partition {partition}: replicas DIFFER: {}", by_node.join(", ")));
         } else if !missing.is_empty() {
             lines.push(format!(
                 "partition {partition}: no digest from nodes {}",
@@ -104,7 +104,7 @@ fn report(
             equal += 1;
         }
     }
-    show(&format!("{equal} of {} partitions: all copies hold the same", wanted.len()))?;
+    show(&format!("{equal} of {} partitions: all replicas match", wanted.len()))?;
     if lines.is_empty() { Ok(()) } else { Err(lines.join("\n")) }
 }
 
@@ -121,7 +121,7 @@ mod tests {
         let wanted = BTreeMap::from([(4, BTreeSet::from([1, 2, 3]))]);
         assert!(report(&wanted, &digests(&[(1, "a"), (2, "a"), (3, "a")])).is_ok());
         let differ = report(&wanted, &digests(&[(1, "a"), (2, "b"), (3, "a")])).unwrap_err();
-        assert!(differ.contains("partition 4: copies DIFFER: node 1 a, node 2 b"), "{differ}");
+        assert!(differ.contains("partition 4: replicas DIFFER: node 1 a, node 2 b"), "{differ}");
         let silent = report(&wanted, &digests(&[(1, "a"), (2, "a")])).unwrap_err();
         assert_eq!(silent, "partition 4: no digest from nodes 3");
     }

@@ -118,15 +118,15 @@ mod tests {
 
     #[test]
     fn chart_omits_unused_kinds_and_handles_short_runs() -> DrawResult {
-        let folder = tempfile::tempdir()?;
-        let path = folder.path().join("seconds.svg");
+        let dir = tempfile::tempdir()?;
+        let path = dir.path().join("seconds.svg");
         for seconds in [0, 1, 5] {
             let seconds: Vec<_> = (1..=seconds).map(second).collect();
             draw(&path, &seconds)?;
             let picture = std::fs::read_to_string(&path)?;
             assert!(picture.contains("operations a second") && picture.ends_with("</svg>\n"));
             assert_eq!(picture.contains("\nset\n"), !seconds.is_empty());
-            assert!(!picture.contains("\nmultiput\n"), "nobody asked for it");
+            assert!(!picture.contains("\nmultiput\n"), "not in the mix");
         }
         Ok(())
     }

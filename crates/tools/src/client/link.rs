@@ -32,7 +32,7 @@ impl fmt::Display for LinkError {
             LinkError::Closed => f.write_str("Error: Server closed the connection"),
             LinkError::Broken(error) => match error.kind() {
                 io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-                    f.write_str("Error: no answer in time")
+                    f.write_str("Error: timed out waiting for a reply")
                 }
                 _ => write!(f, "Error: {}", without_error_code(error)),
             },

@@ -142,17 +142,17 @@ impl<M: StateMachine> Transactions<M> {
     /// that commits by votes alone.
     fn can_join_group(&self, work: &TxnRequest) -> bool {
         let [(first, _), _, ..] = work.parts[..] else { return false };
-        let is_plain = |(id, share): &(PartitionId, TxnPart)| {
+        let is_plain = |(id, part): &(PartitionId, TxnPart)| {
             self.durability_level(*id) == self.durability_level(first)
-                && share.watched.is_empty()
-                && share.locks.is_empty()
-                && share.batch.iter().all(|op| {
+                && part.watched.is_empty()
+                && part.locks.is_empty()
+                && part.batch.iter().all(|op| {
                     M::scope(op.head.code) == Scope::Keys
                         && M::max_growth(&op) == 0
                         && !M::repeats(op.head.code)
                 })
         };
-        let bytes: usize = work.parts.iter().map(|(_, share)| share.batch.encoded_len()).sum();
+        let bytes: usize = work.parts.iter().map(|(_, part)| part.batch.encoded_len()).sum();
         work.mode == Mode::Write
             && !work.is_all_or_nothing
             && bytes <= MEMBER_BYTES_MAX
@@ -183,11 +183,11 @@ impl<M: StateMachine> Transactions<M> {
     /// Splits a group into separate transactions, which inherit its age and deadline. The group
     /// must be aborted or not yet started.
     pub(super) fn split_group(&mut self, sequence: u64, now: Now, effects: &mut Vec<TxnEffect>) {
-        let Some(bundle) = self.remove_active(sequence) else { return };
-        self.group_commit.members_max = self.group_commit.members_max.min(bundle.members.len() / 2);
-        for (client, work) in bundle.members {
+        let Some(group) = self.remove_active(sequence) else { return };
+        self.group_commit.members_max = self.group_commit.members_max.min(group.members.len() / 2);
+        for (client, work) in group.members {
             let Some(txn) = self.admit(client, work, now, effects) else { continue };
-            (txn.age.time, txn.deadline) = (bundle.age.time, bundle.deadline);
+            (txn.age.time, txn.deadline) = (group.age.time, group.deadline);
             let sequence = txn.id.sequence;
             self.attempt(sequence, now, effects);
         }
@@ -218,8 +218,8 @@ impl<M: StateMachine> Transactions<M> {
 /// Returns the hash of the first key of each operation in a write. Most operations have only one
 /// key.
 fn first_keys(work: &TxnRequest) -> impl Iterator<Item = u64> {
-    let shares = work.parts.iter().filter(|_| work.mode == Mode::Write);
-    shares.flat_map(|(_, share)| share.batch.heads()).map(|head| head.hash)
+    let parts = work.parts.iter().filter(|_| work.mode == Mode::Write);
+    parts.flat_map(|(_, part)| part.batch.heads()).map(|head| head.hash)
 }
 
 /// Merges the members into one request. Returns `None` if that saves too few prepares.
@@ -231,30 +231,33 @@ fn join(members: &[ClientTxn]) -> Option<TxnRequest> {
     if all.is_empty() || by_partition().count() * SAVING_MIN > all.len() {
         return None;
     }
-    let shares = by_partition().map(|shares| {
-        (shares[0].0, Batch::concat(shares.iter().map(|(_, share)| &share.batch)).into())
+    let merged = by_partition().map(|same_partition| {
+        (
+            same_partition[0].0,
+            Batch::concat(same_partition.iter().map(|(_, part)| &part.batch)).into(),
+        )
     });
     Some(TxnRequest {
         mode: Mode::Write,
-        parts: shares.collect(),
+        parts: merged.collect(),
         coordinator_ops: Batch::new(),
         is_all_or_nothing: false,
     })
 }
 
 /// Distributes the replies of a committed group to its members.
-fn split_replies(bundle: &Txn, replies: &[Replies], effects: &mut Vec<TxnEffect>) {
+fn split_replies(group: &Txn, replies: &[Replies], effects: &mut Vec<TxnEffect>) {
     let mut unread: Vec<_> =
         replies.iter().map(|all| (0..all.len()).map(|index| all.get(index))).collect();
-    for (client, work) in &bundle.members {
-        let parts = work.parts.iter().map(|(id, share)| {
-            let place = bundle.request.parts.partition_point(|(other, _)| other < id);
-            let mut part = Replies::with_capacity(share.batch.len());
+    for (client, work) in &group.members {
+        let parts = work.parts.iter().map(|(id, request)| {
+            let place = group.request.parts.partition_point(|(other, _)| other < id);
+            let mut part = Replies::with_capacity(request.batch.len());
             unread
                 .get_mut(place)
                 .into_iter()
                 .flatten()
-                .take(share.batch.len())
+                .take(request.batch.len())
                 .for_each(|reply| part.push(reply));
             part
         });

@@ -64,9 +64,9 @@ impl Txn {
     pub(super) fn send_reads(&mut self, is_consistent: bool, effects: &mut Vec<TxnEffect>) {
         let Phase::Locking { grants, .. } = &mut self.phase else { return };
         let shown = self.request.parts.iter().zip(grants.values_mut());
-        let shown = shown.map(|((partition, share), grant)| LockedRead {
+        let shown = shown.map(|((partition, part), grant)| LockedRead {
             partition: *partition,
-            is_whole: is_whole(share),
+            is_whole: is_whole(part),
             timestamp: grant.timestamp,
             received_at: grant.received,
             is_consistent,
@@ -77,8 +77,8 @@ impl Txn {
     }
 }
 
-fn is_whole(share: &TxnPart) -> bool {
-    share.locks.iter().any(|claim| claim.key == LockKey::Whole)
+fn is_whole(part: &TxnPart) -> bool {
+    part.locks.iter().any(|claim| claim.key == LockKey::Whole)
 }
 
 impl<M: StateMachine> Transactions<M> {
@@ -115,13 +115,13 @@ impl<M: StateMachine> Transactions<M> {
         let Some(txn) = self.current(id) else { return };
         txn.round = Round::new(now);
         txn.round.is_extension = true;
-        for (partition, share) in &more {
-            let shares = &mut txn.request.parts;
-            let at = shares.partition_point(|(other, _)| other < partition);
-            if shares.get(at).is_none_or(|(other, _)| other != partition) {
-                shares.insert(at, (*partition, TxnPart::default()));
+        for (partition, part) in &more {
+            let parts = &mut txn.request.parts;
+            let at = parts.partition_point(|(other, _)| other < partition);
+            if parts.get(at).is_none_or(|(other, _)| other != partition) {
+                parts.insert(at, (*partition, TxnPart::default()));
             }
-            shares[at].1.locks.extend_from_slice(&share.locks);
+            parts[at].1.locks.extend_from_slice(&part.locks);
         }
         let Some(work) = self.active.get(&id.sequence).map(|txn| &txn.request) else { return };
         if let Some(refusal) = self.fail_fast_reason(work) {
@@ -140,13 +140,13 @@ impl<M: StateMachine> Transactions<M> {
     fn request_reads(
         &mut self,
         id: TxnId,
-        shares: BTreeMap<PartitionId, TxnPart>,
+        parts: BTreeMap<PartitionId, TxnPart>,
         effects: &mut Vec<TxnEffect>,
     ) {
         let done_below = self.done_below();
         let Some(txn) = self.current(id) else { return };
         let Phase::Locking { waiting, grants } = &mut txn.phase else { return };
-        for (partition, part) in shares {
+        for (partition, part) in parts {
             let mode = Mode::Interactive { allows_follower_reads: true };
             let lock =
                 Box::new(Lock { txn: id, age: txn.age, mode, part, done_below, pinned: None });
@@ -172,8 +172,8 @@ impl<M: StateMachine> Transactions<M> {
             return self.confirm(id, grants, Some(Replies::default()), effects);
         }
         let work = grants.iter().map(|(partition, grant)| {
-            let share = TxnPart::from(writes.remove(partition).unwrap_or_default());
-            (*partition, Some((grant.term, grant.timestamp)), Prepared::Share(share))
+            let part = TxnPart::from(writes.remove(partition).unwrap_or_default());
+            (*partition, Some((grant.term, grant.timestamp)), Prepared::Share(part))
         });
         self.prepare_granted(id, work.collect(), Replies::default(), effects);
     }

@@ -21,7 +21,7 @@ impl<M: StateMachine> Transactions<M> {
         if !self.topology.learn(id, node, term) {
             return;
         }
-        let touches = |txn: &&Txn| txn.request.parts.iter().any(|(share, _)| *share == id);
+        let touches = |txn: &&Txn| txn.request.parts.iter().any(|(part, _)| *part == id);
         let active = self.active.values().map(Box::as_ref);
         let hit: Vec<u64> = active.filter(touches).map(|txn| txn.id.sequence).collect();
         for sequence in hit {
@@ -43,7 +43,7 @@ impl<M: StateMachine> Transactions<M> {
             Phase::Pausing { .. } => {}
             // The first decision is final, so resending the request is safe. Wait for the next
             // tick, because the new leader may not be known yet.
-            Phase::Deciding { asked, .. } if txn.primary == partition => *asked = 0,
+            Phase::Deciding { sent_ms, .. } if txn.primary == partition => *sent_ms = 0,
             Phase::Deciding { .. } => {}
             Phase::Voting(_) => {
                 let id = txn.id;
@@ -60,14 +60,14 @@ impl<M: StateMachine> Transactions<M> {
     pub fn node_up(
         &mut self,
         node: NodeId,
-        life: Incarnation,
+        incarnation: Incarnation,
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        if self.reachable.get(&node).is_some_and(|known| *known != life) {
+        if self.reachable.get(&node).is_some_and(|known| *known != incarnation) {
             self.node_down(node, now, effects);
         }
-        self.reachable.insert(node, life);
+        self.reachable.insert(node, incarnation);
         self.suspected.remove(&node);
     }
 
@@ -164,7 +164,7 @@ impl<M: StateMachine> Transactions<M> {
     /// Returns the reason to fail fast, if any: the Coordinator would have to fetch too many keys,
     /// or a partition without a log is unreachable.
     pub(super) fn fail_fast_reason(&self, work: &TxnRequest) -> Option<Refusal> {
-        let gathered: usize = work.parts.iter().map(|(_, share)| share.locks.len()).sum();
+        let gathered: usize = work.parts.iter().map(|(_, part)| part.locks.len()).sum();
         if work.mode == Mode::ReadModifyWrite && gathered > GATHERED_KEYS_MAX {
             return Some(Refusal::TooManyKeys(gathered.try_into().unwrap_or(u32::MAX)));
         }

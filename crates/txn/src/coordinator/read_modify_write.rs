@@ -44,13 +44,13 @@ impl<M: StateMachine> Transactions<M> {
         let Some(txn) = self.current(id) else { return };
         scratch.record_events(true);
         let mut replies = Replies::default();
-        let (mut effort, mut answers) = (TxnCost::default(), TxnReplyBytes::default());
+        let (mut cost, mut answers) = (TxnCost::default(), TxnReplyBytes::default());
         scratch.take_missed();
         let too_much = txn.request.coordinator_ops.iter().any(|op| {
             let bytes = cost_of::<M>(&op, |table, key| {
                 scratch.value_bytes(table, scratch.hasher().hash(key), key)
             });
-            if effort.add(bytes).is_err() {
+            if cost.add(bytes).is_err() {
                 return true;
             }
             timestamps.run::<M>(&op, &mut scratch, &mut replies.bytes);
@@ -71,10 +71,10 @@ impl<M: StateMachine> Transactions<M> {
             baseline::<M>(scratch.hasher(), &txn.request, &grants, timestamps.latest);
         let mut outcome: BTreeMap<PartitionId, Vec<KeyState>> = BTreeMap::new();
         let mut changed = false;
-        for (partition, share) in &txn.request.parts {
+        for (partition, part) in &txn.request.parts {
             let snapshots = outcome.entry(*partition).or_default();
-            changed |= !share.batch.is_empty();
-            for claim in locks_for_part::<M>(share) {
+            changed |= !part.batch.is_empty();
+            for claim in locks_for_part::<M>(part) {
                 let LockKey::Key(table, key) = &claim.key else { continue };
                 // Compare versions, not values: setting a key to its old value is still a write.
                 let version = scratch.watches().version(*table, scratch.hasher().hash(key));
@@ -96,15 +96,15 @@ impl<M: StateMachine> Transactions<M> {
             self.confirm(id, grants, Some(replies), effects);
             return;
         }
-        let shares = txn.request.parts.iter().map(|(partition, share)| {
+        let parts = txn.request.parts.iter().map(|(partition, part)| {
             let snapshots = outcome.remove(partition).unwrap_or_default();
             let grant = granted(&grants, *partition);
-            match share.batch.is_empty() {
+            match part.batch.is_empty() {
                 true => (*partition, grant, Prepared::Images(snapshots)),
-                false => (*partition, grant, Prepared::Whole(share.batch.clone(), snapshots)),
+                false => (*partition, grant, Prepared::Whole(part.batch.clone(), snapshots)),
             }
         });
-        let work: Vec<_> = shares.collect();
+        let work: Vec<_> = parts.collect();
         self.prepare_granted(id, work, replies, effects);
     }
 }
@@ -120,17 +120,17 @@ impl<M: StateMachine> Transactions<M> {
         effects: &mut Vec<TxnEffect>,
     ) {
         self.abort(id.sequence, effects);
-        let Some(atlas) = self.slot_map.clone() else { return };
+        let Some(slot_map) = self.slot_map.clone() else { return };
         let Some(txn) = self.current(id) else { return };
         for (table, key) in missed {
-            let partition = atlas.partition_of_key(table, &key);
-            let shares = &mut txn.request.parts;
-            let at = shares.partition_point(|(other, _)| *other < partition);
-            if shares.get(at).is_none_or(|(other, _)| *other != partition) {
-                shares.insert(at, (partition, TxnPart::default()));
+            let partition = slot_map.partition_of_key(table, &key);
+            let parts = &mut txn.request.parts;
+            let at = parts.partition_point(|(other, _)| *other < partition);
+            if parts.get(at).is_none_or(|(other, _)| *other != partition) {
+                parts.insert(at, (partition, TxnPart::default()));
             }
-            let granule = LockKey::Key(table, key);
-            shares[at].1.locks.push(LockRequest { key: granule, access: Access::Read });
+            let lock_key = LockKey::Key(table, key);
+            parts[at].1.locks.push(LockRequest { key: lock_key, access: Access::Read });
         }
         let work = txn.request.clone();
         if let Some(refusal) = self.fail_fast_reason(&work) {
@@ -149,9 +149,9 @@ impl<M: StateMachine> Transactions<M> {
     ) {
         let Some(txn) = self.current(id) else { return };
         let mut answers = Vec::new();
-        for ((_, share), Grant { replies, .. }) in txn.request.parts.iter().zip(grants.values()) {
-            let count = share.batch.len().min(replies.len());
-            let answer = |at| Answered { op: share.batch.op(at), reply: replies.get(at) };
+        for ((_, part), Grant { replies, .. }) in txn.request.parts.iter().zip(grants.values()) {
+            let count = part.batch.len().min(replies.len());
+            let answer = |at| Answered { op: part.batch.op(at), reply: replies.get(at) };
             answers.extend((0..count).map(answer));
         }
         let mut replies = Replies::default();
@@ -167,11 +167,11 @@ impl<M: StateMachine> Transactions<M> {
         if follows.is_empty() {
             return self.confirm(id, grants, Some(replies), effects);
         }
-        let work = txn.request.parts.iter().map(|(partition, share)| {
+        let work = txn.request.parts.iter().map(|(partition, part)| {
             let batch = follows.remove(partition).unwrap_or_default();
-            let share = TxnPart { batch, locks: share.locks.clone(), ..TxnPart::default() };
+            let part = TxnPart { batch, locks: part.locks.clone(), ..TxnPart::default() };
             let grant = granted(&grants, *partition);
-            (*partition, grant, Prepared::Share(share))
+            (*partition, grant, Prepared::Share(part))
         });
         let work: Vec<_> = work.collect();
         self.prepare_granted(id, work, replies, effects);

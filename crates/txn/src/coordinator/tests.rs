@@ -27,21 +27,21 @@ fn key(partition: PartitionId) -> Vec<u8> {
 }
 
 fn work(mode: Mode, partitions: &[PartitionId]) -> TxnRequest {
-    let share = |id: &PartitionId| {
-        let mut share = TxnPart::default();
-        let granule = LockKey::Key(TableIndex::default(), key(*id));
+    let part = |id: &PartitionId| {
+        let mut part = TxnPart::default();
+        let lock_key = LockKey::Key(TableIndex::default(), key(*id));
         match mode {
-            Mode::Read => share.batch.push(head(0, *id), [key(*id).as_slice()]),
-            Mode::Write => share.batch.push(head(1, *id), [key(*id).as_slice(), b"tag1"]),
+            Mode::Read => part.batch.push(head(0, *id), [key(*id).as_slice()]),
+            Mode::Write => part.batch.push(head(1, *id), [key(*id).as_slice(), b"tag1"]),
             Mode::ReadModifyWrite | Mode::Interactive { .. } => {
-                share.locks.push(LockRequest { key: granule, access: Access::Write })
+                part.locks.push(LockRequest { key: lock_key, access: Access::Write })
             }
             Mode::Conditional => {
-                share.locks.push(LockRequest { key: granule, access: Access::Write });
-                share.batch.push(head(0, *id), [key(*id).as_slice()]);
+                part.locks.push(LockRequest { key: lock_key, access: Access::Write });
+                part.batch.push(head(0, *id), [key(*id).as_slice()]);
             }
         }
-        (*id, share)
+        (*id, part)
     };
     let mut coordinator_ops = Batch::new();
     if matches!(mode, Mode::ReadModifyWrite | Mode::Conditional) {
@@ -51,7 +51,7 @@ fn work(mode: Mode, partitions: &[PartitionId]) -> TxnRequest {
     }
     TxnRequest {
         mode,
-        parts: partitions.iter().map(share).collect(),
+        parts: partitions.iter().map(part).collect(),
         coordinator_ops,
         is_all_or_nothing: false,
     }
@@ -68,8 +68,8 @@ fn describe(effect: &TxnEffect) -> String {
         },
         TxnEffect::Partition(to, ToPartition::Prepare(prepare)) => {
             let work = match &prepare.work {
-                Prepared::Share(share) if share.batch.is_empty() => "nothing".to_owned(),
-                Prepared::Share(_) => "its share".to_owned(),
+                Prepared::Share(part) if part.batch.is_empty() => "nothing".to_owned(),
+                Prepared::Share(_) => "its part".to_owned(),
                 Prepared::Images(images) => format!("{} images", images.len()),
                 Prepared::Whole(batch, images) => {
                     format!("{} operations, {} images", batch.len(), images.len())
@@ -89,7 +89,7 @@ fn describe(effect: &TxnEffect) -> String {
             )
         }
         TxnEffect::Partition(to, ToPartition::Decide(decide)) => {
-            let what = if decide.deciding { "decide" } else { "told" };
+            let what = if decide.deciding { "decide" } else { "outcome" };
             format!("p{to} {what} {:?} attempt={}", decide.decision, decide.txn.attempt)
         }
         TxnEffect::Partition(to, ToPartition::Confirm { txn, .. }) => {
@@ -99,7 +99,9 @@ fn describe(effect: &TxnEffect) -> String {
             format!("p{to} poll attempt={}", txn.attempt)
         }
         TxnEffect::Partition(to, message) => format!("p{to} {message:?}"),
-        TxnEffect::KeysLocked(client, ..) => format!("client {} is shown its keys", client.0),
+        TxnEffect::KeysLocked(client, ..) => {
+            format!("client {} receives its locked keys", client.0)
+        }
         TxnEffect::Reply(client, TxnResult::Done(replies)) => {
             format!("client {} done, {} replies", client.0, replies.len())
         }
@@ -131,7 +133,7 @@ impl goldenscript::Runner for CoordinatorRunner {
                 let mode = match args.next::<String>()?.as_str() {
                     "read" => Mode::Read,
                     "write" => Mode::Write,
-                    "ask" => Mode::Conditional,
+                    "conditional" => Mode::Conditional,
                     _ => Mode::ReadModifyWrite,
                 };
                 let (is_all_or_nothing, sets_ttl) =
@@ -140,8 +142,8 @@ impl goldenscript::Runner for CoordinatorRunner {
                 let ids = args.positional().into_iter().map(|word| word.parse().map(PartitionId));
                 let ids = ids.collect::<Result<Vec<_>, _>>()?;
                 let mut work = TxnRequest { is_all_or_nothing, ..work(mode, &ids) };
-                for (id, share) in work.parts.iter_mut().filter(|_| sets_ttl) {
-                    share.batch.push(head(EXPIRE.0, *id), [key(*id).as_slice()]);
+                for (id, part) in work.parts.iter_mut().filter(|_| sets_ttl) {
+                    part.batch.push(head(EXPIRE.0, *id), [key(*id).as_slice()]);
                 }
                 self.0.begin(client, work, now, &mut effects);
             }
@@ -217,7 +219,7 @@ impl goldenscript::Runner for CoordinatorRunner {
                 handle(&mut self.0, ToCoordinator::Pending { txn, partition }, &mut effects);
             }
             "wound" => handle(&mut self.0, ToCoordinator::Wound { txn }, &mut effects),
-            "inquire" => {
+            "query_status" => {
                 let inquire = ToCoordinator::QueryStatus { txn, requester: PartitionId(2) };
                 handle(&mut self.0, inquire, &mut effects);
             }
@@ -227,8 +229,8 @@ impl goldenscript::Runner for CoordinatorRunner {
                     "process" => Persistence::Process,
                     _ => Persistence::Power,
                 };
-                let strength = DurabilityLevel { replicas: args.key("copies", 1)?, survives };
-                self.0.set_durability_level(PartitionId(args.next()?), strength);
+                let durability = DurabilityLevel { replicas: args.key("copies", 1)?, survives };
+                self.0.set_durability_level(PartitionId(args.next()?), durability);
             }
             "up" => self.0.node_up(NodeId(args.next()?), Incarnation(1), now, &mut effects),
             "down" => self.0.node_down(NodeId(args.next()?), now, &mut effects),
@@ -241,7 +243,7 @@ impl goldenscript::Runner for CoordinatorRunner {
                 self.0.tick(now, &mut effects);
             }
             "busy" => self.0.node_busy(now),
-            name => return Err(format!("no command {name}").into()),
+            name => return Err(format!("unknown command {name}").into()),
         }
         args.end()?;
         let mut output = String::new();
@@ -321,8 +323,8 @@ fn evaluation_retries_with_missed_keys() {
     let homes = Topology::of_leaders([NodeId(1); 3]).view();
     let mut transactions: Transactions<Lists> =
         Transactions::new(NodeId(1), Incarnation(1), homes, KeyHasher::new(0), 100);
-    let atlas = SlotMap::new(SlotRanges::new(3), |_| 0);
-    transactions.set_slot_map(atlas.clone());
+    let slot_map = SlotMap::new(SlotRanges::new(3), |_| 0);
+    transactions.set_slot_map(slot_map.clone());
     let (now, mut effects, table) = (Now::default(), Vec::new(), TableIndex::default());
     let mut work = work(Mode::ReadModifyWrite, &[PartitionId(0)]);
     work.coordinator_ops = Batch::new();
@@ -362,7 +364,7 @@ fn evaluation_retries_with_missed_keys() {
     };
     assert_eq!(grant(&mut transactions, 1), [(PartitionId(0), b"k0".to_vec())]);
     let mut all = vec![(PartitionId(0), b"k0".to_vec())];
-    all.extend([b"a", b"b", b"c"].map(|key| (atlas.partition_of_key(table, key), key.to_vec())));
+    all.extend([b"a", b"b", b"c"].map(|key| (slot_map.partition_of_key(table, key), key.to_vec())));
     all.sort();
     assert_eq!(grant(&mut transactions, 2), all);
     let prepares = effects.iter().filter(|effect| {
@@ -376,17 +378,17 @@ fn scripts() {
     let scripts = [
         "write",
         "read",
-        "gather",
-        "ask",
+        "read_modify_write",
+        "conditional",
         "one",
         "wounds",
         "votes_against",
         "lost_nodes",
-        "patience",
+        "timeouts",
         "classes",
         "one_round",
         "missing_votes",
-        "bundles",
+        "group_commit",
         "timestamps",
     ];
     for name in scripts {

@@ -162,7 +162,7 @@ fn near_expiry(grants: &Grants, now: Now) -> Option<u64> {
 
 /// Returns whether the request has several participants, and sets an expiry or reads a TTL.
 pub(super) fn uses_clock<M: StateMachine>(work: &TxnRequest) -> bool {
-    let batches = work.parts.iter().map(|(_, share)| &share.batch).chain([&work.coordinator_ops]);
+    let batches = work.parts.iter().map(|(_, part)| &part.batch).chain([&work.coordinator_ops]);
     work.parts.len() > 1 && batches.flat_map(|batch| batch.iter()).any(|op| M::uses_clock(&op))
 }
 

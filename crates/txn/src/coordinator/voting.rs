@@ -55,7 +55,7 @@ pub(super) enum PollReason {
 #[derive(Debug)]
 struct OpenPoll {
     reason: PollReason,
-    asked: u64,
+    sent_ms: u64,
     /// The voters to which the prepare may still be in flight.
     unreached: Awaiting,
     /// The time at which the outcome is reported as unknown.
@@ -79,8 +79,8 @@ impl VoteState {
 
     fn poll(&mut self, txn: TxnId, reason: PollReason, waited: u64, effects: &mut Vec<TxnEffect>) {
         let (unreached, until) = (self.waiting.clone(), waited + DECIDE_MAX_MS);
-        let poll = self.poll.get_or_insert(OpenPoll { reason, asked: waited, unreached, until });
-        (poll.reason, poll.asked) = (reason, waited);
+        let poll = self.poll.get_or_insert(OpenPoll { reason, sent_ms: waited, unreached, until });
+        (poll.reason, poll.sent_ms) = (reason, waited);
         for id in &self.waiting {
             effects.push(TxnEffect::Partition(*id, ToPartition::Poll { txn, requester: None }));
         }
@@ -94,17 +94,17 @@ impl<M: StateMachine> Transactions<M> {
     /// A partition without a log votes only if it is the sole participant and is led by this node,
     /// so that it cannot fail independently of the Coordinator.
     pub(super) fn is_voter(&self, txn: &Txn, primary: PartitionId, id: PartitionId) -> bool {
-        let strength = self.durability_level(id);
-        match strength.is_logged() {
+        let durability = self.durability_level(id);
+        match durability.is_logged() {
             _ if txn.may_veto => false,
-            true => strength.replicas == self.durability_level(primary).replicas,
+            true => durability.replicas == self.durability_level(primary).replicas,
             false => txn.request.parts.len() == 1 && self.leader(id) == Some(self.node),
         }
     }
 
     fn vote_state(&mut self, id: TxnId) -> Option<&mut VoteState> {
         match &mut self.current(id)?.phase {
-            Phase::Voting(ballot) => Some(ballot),
+            Phase::Voting(votes) => Some(votes),
             _ => None,
         }
     }
@@ -118,20 +118,20 @@ impl<M: StateMachine> Transactions<M> {
         effects: &mut Vec<TxnEffect>,
     ) {
         let Some(txn) = self.current(id) else { return };
-        let Phase::Voting(ballot) = &mut txn.phase else { return };
-        if !received(&mut ballot.waiting, partition) {
+        let Phase::Voting(votes) = &mut txn.phase else { return };
+        if !received(&mut votes.waiting, partition) {
             return;
         }
         if txn.request.mode == Mode::Write {
-            ballot.replies.push((partition, replies));
+            votes.replies.push((partition, replies));
         }
-        if !ballot.waiting.is_empty() {
+        if !votes.waiting.is_empty() {
             return;
         }
-        let replies = in_order(&mut ballot.replies);
+        let replies = in_order(&mut votes.replies);
         // A sole participant committed when it voted, and direct voters learn the outcome from each
         // other. But if the Coordinator had to poll, the leaders may be missing votes too.
-        let is_known = txn.request.parts.len() == 1 || ballot.is_direct && ballot.poll.is_none();
+        let is_known = txn.request.parts.len() == 1 || votes.is_direct && votes.poll.is_none();
         if !is_known {
             txn.broadcast_decision(Decision::Commit, effects);
         }
@@ -147,8 +147,8 @@ impl<M: StateMachine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let Some(ballot) = self.vote_state(id) else { return };
-        let cause = cause.or(ballot.poll.as_ref().map(|poll| poll.reason));
+        let Some(votes) = self.vote_state(id) else { return };
+        let cause = cause.or(votes.poll.as_ref().map(|poll| poll.reason));
         let waited = self.timeout_clock.advance(now.mono);
         let Some(txn) = self.active.get(&id.sequence) else { return };
         if let Some(refusal) = self.fail_fast_reason(&txn.request) {
@@ -188,15 +188,15 @@ impl<M: StateMachine> Transactions<M> {
     /// needed only for their replies.
     pub(super) fn on_committed(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {
         let waited = self.timeout_clock.advance(now.mono);
-        let Some(Txn { phase: Phase::Voting(ballot), request, .. }) = self.current(id) else {
+        let Some(Txn { phase: Phase::Voting(votes), request, .. }) = self.current(id) else {
             return;
         };
-        if let Some(poll) = &mut ballot.poll {
+        if let Some(poll) = &mut votes.poll {
             poll.unreached.clear();
             poll.until = poll.until.min(waited + REPLIES_WAIT_MS);
         }
-        let known = request.parts.iter().filter_map(|(partition, share)| match request.mode {
-            Mode::Write => Some((*partition, constant_replies::<M>(share.batch.iter())?)),
+        let known = request.parts.iter().filter_map(|(partition, part)| match request.mode {
+            Mode::Write => Some((*partition, constant_replies::<M>(part.batch.iter())?)),
             _ => Some((*partition, Replies::default())),
         });
         for (partition, replies) in known.collect::<Vec<_>>() {
@@ -214,16 +214,16 @@ impl<M: StateMachine> Transactions<M> {
     pub(super) fn poll_voters(
         &mut self,
         id: TxnId,
-        urge: PollReason,
+        reason: PollReason,
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
         let waited = self.timeout_clock.advance(now.mono);
-        let Some(ballot) = self.vote_state(id) else { return };
+        let Some(votes) = self.vote_state(id) else { return };
         // Many requests may wound the same attempt. Only a leader change justifies polling again at
         // once.
-        if ballot.poll.is_none() || matches!(urge, PollReason::Lost(_)) {
-            ballot.poll(id, urge, waited, effects);
+        if votes.poll.is_none() || matches!(reason, PollReason::Lost(_)) {
+            votes.poll(id, reason, waited, effects);
         }
     }
 
@@ -235,16 +235,16 @@ impl<M: StateMachine> Transactions<M> {
     /// after the prepare.
     pub(super) fn tick_voting(&mut self, id: TxnId, waited: u64, effects: &mut Vec<TxnEffect>) {
         let Some(txn) = self.active.get_mut(&id.sequence) else { return };
-        let Phase::Voting(ballot) = &mut txn.phase else { return };
-        let Some(poll) = &mut ballot.poll else {
+        let Phase::Voting(votes) = &mut txn.phase else { return };
+        let Some(poll) = &mut votes.poll else {
             if txn.deadline <= waited {
-                ballot.poll(id, PollReason::Late, waited, effects);
+                votes.poll(id, PollReason::Late, waited, effects);
             }
             return;
         };
         let answers = |node| self.reachable.contains_key(&node) && !self.suspected.contains(&node);
         let may_arrive = |voter: &PartitionId| {
-            ballot.waiting.contains(voter) && self.topology.leader(*voter).is_some_and(answers)
+            votes.waiting.contains(voter) && self.topology.leader(*voter).is_some_and(answers)
         };
         if poll.unreached.iter().any(may_arrive) {
             poll.until = waited + DECIDE_MAX_MS;
@@ -255,11 +255,11 @@ impl<M: StateMachine> Transactions<M> {
             POLL_INTERVAL_MS
         };
         if poll.until <= waited {
-            let missing = ballot.waiting.first().copied().unwrap_or(txn.primary);
+            let missing = votes.waiting.first().copied().unwrap_or(txn.primary);
             self.finish(id.sequence, TxnResult::Unknown(Refusal::Unknown(missing)), effects);
-        } else if poll.asked + again_ms <= waited {
-            let urge = poll.reason;
-            ballot.poll(id, urge, waited, effects);
+        } else if poll.sent_ms + again_ms <= waited {
+            let reason = poll.reason;
+            votes.poll(id, reason, waited, effects);
         }
     }
 }

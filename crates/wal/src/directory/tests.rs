@@ -60,21 +60,21 @@ fn state_survives_power_loss() {
 fn missing_sync_marker_is_rejected_once_recorded() {
     let disk = FaultyDisk::new(7);
     let mut directory = open(&disk).expect("a new directory");
-    let note = directory.synced_file();
+    let marker = directory.synced_file();
     directory.mark_running("boot-1", Millis(5), []).expect("marked");
     drop(directory);
 
     // The sync marker is not required yet, as in a directory from an earlier version.
     let mut directory = open(&disk).expect("the directory");
-    disk.create(&note).expect("a note");
+    disk.create(&marker).expect("a note");
     directory.mark_running("boot-1", Millis(5), []).expect("marked");
     drop(directory);
 
     disk.cut_power();
-    drop(open(&disk).expect("the note outlives what speaks of it"));
-    disk.remove(&note).expect("removed");
-    let told = refusal(open(&disk));
-    assert!(told.contains("synced") && told.contains("the file is missing"), "{told}");
+    drop(open(&disk).expect("the sync marker exists"));
+    disk.remove(&marker).expect("removed");
+    let message = refusal(open(&disk));
+    assert!(message.contains("synced") && message.contains("the file is missing"), "{message}");
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn directory_of_another_node_is_rejected() {
             expected
         );
     }
-    open(&disk).expect("and left as it was");
+    open(&disk).expect("the directory is unchanged");
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn a_second_process_is_refused() {
     assert_eq!(refusal(open()), expected);
     assert!(first.log_dir().is_dir() && first.snapshots_dir().is_dir());
     drop(first);
-    open().expect("free again");
+    open().expect("the lock is released");
 }
 
 #[test]
@@ -177,9 +177,9 @@ fn data_without_an_identity_is_refused() {
     let disk = FaultyDisk::new(1);
     disk.make_dir(&Path::new(DIR).join("log")).expect("made");
     disk.put(&Path::new(DIR).join("log/0000000001.log"), b"whose?");
-    let expected = format!("{DIR}/log holds data, but {DIR} does not say whose: its file identity");
+    let expected = format!("{DIR}/log holds data, but {DIR}/identity is missing");
     let text = refusal(open(&disk));
-    assert!(text.starts_with(&expected) && text.contains("Put that back"), "{text}");
+    assert!(text.starts_with(&expected) && text.contains("restore that file"), "{text}");
 }
 
 #[test]
@@ -203,12 +203,12 @@ fn a_damaged_identity_is_refused() {
     let (fields, _) = newer.split_once("crc: ").expect("a checksum");
     let crc = crc32fast::hash(fields.as_bytes());
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
-    let expected = format!("{DIR}/identity is of format 7, which is not known");
+    let expected = format!("{DIR}/identity has unknown format 7; upgrade Quorate");
     assert_eq!(refusal(open(&disk)), expected);
     let fields = fields.replace("format: 7", "format: 3");
     let crc = crc32fast::hash(fields.as_bytes());
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
-    assert!(refusal(open(&disk)).contains("is of format 3, which this version does not read"));
+    assert!(refusal(open(&disk)).contains("has unsupported format 3"));
     let fields = fields.replace("format: 3", "format: 5");
     let crc = crc32fast::hash(fields.as_bytes());
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
@@ -227,7 +227,7 @@ fn power_loss_leaves_old_or_new_identity() {
                 directory.mark_formed()
             });
             disk.cut_power();
-            let directory = open(&disk).expect("a whole identity");
+            let directory = open(&disk).expect("a complete identity file");
             assert!(directory.is_formed() || marked.is_err(), "seed {seed}, {steps} steps");
         }
         for steps in 0..8 {
@@ -235,7 +235,7 @@ fn power_loss_leaves_old_or_new_identity() {
             disk.fail_after(steps);
             let made = open(&disk).is_ok();
             disk.cut_power();
-            let directory = open(&disk).expect("none, or a whole one");
+            let directory = open(&disk).expect("no identity file, or a complete one");
             assert!(!made || !directory.is_new(), "seed {seed}, {steps} steps");
         }
     }
@@ -253,7 +253,8 @@ fn old_format_is_rejected_with_instructions() {
         let crc = crc32fast::hash(text.as_bytes());
         disk.put(&Path::new(DIR).join("identity"), format!("{text}crc: {crc:08x}\n").as_bytes());
         let refused = refusal(open(&disk));
-        for words in [format!("is of format {format}"), "--role admin backup".to_owned()] {
+        for words in [format!("has unsupported format {format}"), "--role admin backup".to_owned()]
+        {
             assert!(refused.contains(&words), "{refused}");
         }
     }
@@ -272,17 +273,20 @@ fn stored_placement_overrides_new_placement() {
     };
     assert_eq!(opened("1,2 2,1").as_deref(), Some("1,2 2,1"));
     assert_eq!(opened("2,1 1,2").as_deref(), Some("1,2 2,1"));
-    assert_eq!(opened("2,1 1,2").as_deref(), Some("1,2 2,1"), "and after it was written again");
+    assert_eq!(opened("2,1 1,2").as_deref(), Some("1,2 2,1"), "after the file is rewritten");
 }
 
 #[test]
 fn incarnations_and_generations_increase_despite_clock() {
     let disk = FaultyDisk::new(1);
-    let life = |clock| {
+    let incarnation = |clock| {
         let mut directory = open(&disk).expect("the directory");
         directory.mark_running("boot-1", Millis(clock), []).expect("marked").0
     };
-    assert_eq!([1_000, 2_000, 1_500, 0, 3_000].map(life), [1_000, 2_000, 2_001, 2_002, 3_000]);
+    assert_eq!(
+        [1_000, 2_000, 1_500, 0, 3_000].map(incarnation),
+        [1_000, 2_000, 2_001, 2_002, 3_000]
+    );
     let mut directory = open(&disk).expect("the directory");
     // Other nodes supply the generation that the lost directory had.
     assert_eq!(directory.reset_replicas(100, 7_000).expect("anew"), 7_001);
@@ -293,7 +297,7 @@ fn incarnations_and_generations_increase_despite_clock() {
 #[test]
 fn new_directory_bumps_incarnation_and_old_copy_is_rejected() {
     let disk = FaultyDisk::new(1);
-    let seen = |life, generation| LastSeen { incarnation: Incarnation(life), generation };
+    let seen = |number, generation| LastSeen { incarnation: Incarnation(number), generation };
     let mut directory = open(&disk).expect("a new directory");
     directory.mark_running("boot-1", Millis(10), []).expect("marked");
     assert_eq!(directory.last_incarnation(), None);
@@ -316,10 +320,13 @@ fn new_directory_bumps_incarnation_and_old_copy_is_rejected() {
     assert_eq!(directory.last_seen(NodeId(1)), seen(40, 2));
     assert_eq!(directory.last_seen(NodeId(3)), seen(0, 0));
     assert_eq!(directory.last_incarnation(), Some(Incarnation(502)));
-    assert_eq!(directory.mark_running("boot-1", Millis(10), []).expect("life"), Incarnation(503));
-    let refused = directory.bump_incarnation(NodeId(1), seen(600, 9)).expect_err("an earlier copy");
+    assert_eq!(
+        directory.mark_running("boot-1", Millis(10), []).expect("an incarnation"),
+        Incarnation(503)
+    );
+    let refused = directory.bump_incarnation(NodeId(1), seen(600, 9)).expect_err("a stale copy");
     let text = refused.to_string();
-    assert!(text.contains("is older than what node 1 has seen") && text.contains("600"), "{text}");
+    assert!(text.contains("node 1 has seen") && text.contains("600"), "{text}");
 }
 
 #[test]
@@ -332,7 +339,7 @@ fn layout_mismatch_names_the_changed_field() {
     let mut directory = open_as(&[]).expect("a new directory");
     directory.mark_running("boot-1", Millis(5), []).expect("marked");
     drop(directory);
-    let mut directory = open_as(&layout("12")).expect("it held nothing");
+    let mut directory = open_as(&layout("12")).expect("the directory was empty");
     directory.mark_running("boot-1", Millis(5), []).expect("marked");
     drop(directory);
     let text = refusal(open_as(&layout("6")));
@@ -348,15 +355,15 @@ fn layout_mismatch_names_the_changed_field() {
     let of = |classes: &str, tables: &str| describe_layout_change("classes", classes, tables);
     assert_eq!(
         of("strong,3,disk strong,1,memory", "strong,2,disk"),
-        "in how many ways tables are kept (mode, replicas, durability) was 2 (strong with replicas: 3 \
-         and a log (sync or interval); strong with replicas: 1 and none) when it was made, and \
-         the configuration says 1 (strong with replicas: 2 and a log (sync or interval))"
+        "the number of storage classes was 2 (strong, replicas: 3, durability: sync or interval; \
+         strong, replicas: 1, durability: none), but the configuration says 1 (strong, replicas: \
+         2, durability: sync or interval)"
     );
     assert_eq!(
         describe_layout_change("tables", "0 1 0", "0 0 0"),
-        "which tables are kept alike was 0 2 | 1 when it was made, and the configuration says 0 1 2"
+        "the grouping of tables by storage class was 0 2 | 1, but the configuration says 0 1 2"
     );
-    drop(open_as(&layout("12")).expect("and left as it was"));
+    drop(open_as(&layout("12")).expect("the directory is unchanged"));
 }
 
 #[test]
@@ -373,8 +380,8 @@ fn unknown_boot_id_counts_as_reboot() {
         }
         suspects
     };
-    assert_eq!(suspects("", true), 0, "it never ran");
-    assert_eq!(suspects("", false), 0, "it had stopped");
+    assert_eq!(suspects("", true), 0, "the node never ran");
+    assert_eq!(suspects("", false), 0, "the node stopped cleanly");
     assert_eq!(suspects("", false), 1);
     assert_eq!(suspects("boot-1", false), 1);
     assert_eq!(suspects("boot-1", false), 0);

@@ -85,7 +85,7 @@ fn direct_and_cached_writes_produce_identical_files() {
         let path = dir.path().join(direct.to_string());
         let options = Options { segment_bytes: 256 << 10, direct, ..Options::new(owner()) };
         let (mut log, _) = SegmentLog::open(RealDisk, &path, options).expect("a new log");
-        assert!(direct || log.direct.is_none(), "not asked for");
+        assert!(direct || log.direct.is_none(), "direct I/O was not requested");
         for index in 1..=200 {
             let payload = vec![index as u8; (index as usize * 97) % 10_000];
             log.write(&entry(BUSY, index, &payload)).expect("written");
@@ -109,7 +109,7 @@ fn direct_and_cached_writes_produce_identical_files() {
 fn rejected_direct_io_falls_back_to_page_cache() {
     let disk = FaultyDisk::new(1);
     let (mut log, _) = open(&disk).expect("a log");
-    assert!(log.direct.is_some(), "it has a way");
+    assert!(log.direct.is_some(), "direct I/O is available");
     log.write(&entry(BUSY, 1, b"past the cache")).expect("written");
     disk.reject_direct_io();
     for index in 2..=20 {
@@ -177,7 +177,7 @@ fn collect_reports_group_pinning_the_oldest_segment() {
     let collected = log.collect().expect("collected");
     assert!(!collected.dropped);
     let names: Vec<PartitionId> = collected.pinned_by.iter().map(|(group, _)| *group).collect();
-    assert_eq!(names, [BUSY], "what the other needs is copied");
+    assert_eq!(names, [BUSY], "the idle partition's records are copied");
 
     let mut covered = Records::default();
     covered.covered(BUSY, 400);
@@ -299,17 +299,17 @@ fn corrupt_entry_is_not_served() {
     let at = FIRST_BATCH + (BATCH_HEADER + RECORD_HEADER) as u64;
     file.write_at(b"q", at).expect("flipped");
     let error = log.read_entries(BUSY, 1, 2, usize::MAX).expect_err("damage");
-    assert!(matches!(error, Error::Corrupt(corrupt) if corrupt.file == path), "file and place");
+    assert!(matches!(error, Error::Corrupt(corrupt) if corrupt.file == path), "file and offset");
 }
 
 #[test]
 fn full_disk_is_reported_and_loses_no_data() {
     // At every capacity, synced entries survive, rejected entries are absent, and the log continues
     // once space is available.
-    for room in (0..40_000).step_by(509) {
+    for capacity in (0..40_000).step_by(509) {
         for restart in [false, true] {
-            let disk = FaultyDisk::new(room);
-            disk.limit(room);
+            let disk = FaultyDisk::new(capacity);
+            disk.limit(capacity);
             let (mut log, mut written) = match open(&disk) {
                 Ok((log, _)) => (Some(log), 0),
                 Err(error) => (assert_full(&error), 0),
@@ -347,7 +347,7 @@ fn full_disk_is_reported_and_loses_no_data() {
 fn assert_full(error: &Error) -> Option<SegmentLog<FaultyDisk>> {
     let Error::DiskFull(full) = error else { panic!("{error}") };
     assert!(full.file.starts_with(DIR) && full.needed > 0, "{error}");
-    assert!(error.to_string().starts_with("no room for "), "{error}");
+    assert!(error.to_string().starts_with("not enough disk space"), "{error}");
     None
 }
 
@@ -378,8 +378,14 @@ fn a_failed_sync_is_final() {
     assert_eq!(error.to_string(), "cannot sync /data/log/0000000001.log: input/output error");
     // The disk would accept another sync, but the log must refuse.
     for outcome in [log.sync(), log.write(&entry(BUSY, 3, b"more")), log.collect().map(|_| ())] {
-        let error = outcome.expect_err("out of use").to_string();
-        assert!(error.starts_with("the log in /data/log is out of use: cannot sync"), "{error}");
+        let error = outcome.expect_err("disabled").to_string();
+        assert!(
+            error.starts_with(
+                "the log in /data/log is disabled after an I/O error: cannot \
+                     sync"
+            ),
+            "{error}"
+        );
     }
 }
 
@@ -412,7 +418,10 @@ fn leftover_dropped_segment_is_deleted_on_open() {
     log.write(&covered).expect("written");
     let spare = log.collect().expect("collected");
     assert!(spare.dropped && spare.file_to_remove.is_none(), "{spare:?}");
-    let left = log.collect().expect("collected").file_to_remove.expect("there is a spare already");
+    let left = log.collect().expect("collected").file_to_remove.expect(
+        "a spare segment already \
+                     exists",
+    );
     assert!(disk.files().contains(&left));
 
     disk.cut_power();
@@ -434,7 +443,7 @@ fn large_write_is_split_into_bounded_batches() {
     log.write(&records).expect("written");
     log.sync().expect("synced");
     assert_eq!(log.usage().batches - before, 3);
-    assert!(log.frame.capacity() <= 4 << 20, "what a long batch took is given back");
+    assert!(log.frame.capacity() <= 4 << 20, "the buffer shrinks after a large batch");
     // After the buffer has shrunk, the next batch still starts where the previous one ended.
     log.write(&entry(BUSY, 11, b"more")).expect("written");
     log.sync().expect("synced");
@@ -465,7 +474,7 @@ fn idle_log_shrinks() {
     assert!(log.collect().expect("collected").dropped);
     assert!(disk.files().iter().any(|path| path.ends_with(SPARE)));
     let long = disk.bytes();
-    assert_eq!(collect_all(&mut log, &disk), 0, "what is written to is needed");
+    assert_eq!(collect_all(&mut log, &disk), 0, "the current segment is retained");
 
     let mut records = Records::default();
     records.covered(BUSY, 20);

@@ -61,7 +61,7 @@ fn apply_to_model(groups: &mut Groups, record: &Record<'_>) {
             log.entries.clear();
             log.covered = index;
         }
-        Kind::Kept => unreachable!("only the log keeps"),
+        Kind::Copied => unreachable!("only the log writes copied entries"),
     }
 }
 
@@ -115,7 +115,7 @@ fn batch_torn_at_any_byte_is_discarded_and_reported() {
             }
             let disk = disk.copy(1);
             disk.put(&path(1), &torn);
-            let (_, recovered) = open(&disk).expect("a torn tail is no damage");
+            let (_, recovered) = open(&disk).expect("a torn tail is not corruption");
             // Zeroing changes nothing if the batch already ends in zeros.
             let is_whole = torn.get(..starts[3] as usize) == whole.get(..starts[3] as usize);
             let left = if is_whole { 3 } else { 2 };
@@ -134,9 +134,9 @@ fn hole_is_torn_tail_if_unsynced_and_corruption_if_synced() {
     disk.flip(&path(1), (starts[1] + 60) * 8);
     let (_, recovered) = open(&disk).expect("a tail");
     assert_eq!(recovered.groups, model(&batches[..1]));
-    let torn = recovered.torn.expect("told");
+    let torn = recovered.torn.expect("a torn tail is reported");
     assert_eq!((torn.offset, torn.bytes), (starts[1], starts[3] - starts[1]));
-    let line = format!("log tail torn at byte {} of {}, cut", starts[1], path(1).display());
+    let line = format!("log tail torn at byte {} of {}, truncated", starts[1], path(1).display());
     assert_eq!(torn.to_string(), line);
 
     // The last batch proves that the earlier ones were synced, so a hole is corruption.
@@ -165,10 +165,11 @@ fn discarded_batch_is_never_revived() {
 fn finished() -> (FaultyDisk, Groups) {
     let disk = FaultyDisk::new(0);
     let mut batches = Vec::new();
-    for life in 0..2 {
+    for incarnation in 0..2 {
         let (mut log, _) = open(&disk).expect("a log");
         for index in 1..4 {
-            let mut batch = entries(A, life * 3 + index..life * 3 + index + 1, b"payload");
+            let mut batch =
+                entries(A, incarnation * 3 + index..incarnation * 3 + index + 1, b"payload");
             batch.state(B, b"state");
             log.write(&batch).expect("written");
             log.sync().expect("synced");
@@ -277,7 +278,7 @@ fn damage_to_last_synced_batch_is_corruption() {
     let other = disk.copy(2);
     other.flip(Path::new(SYNCED), 8 * 12);
     other.flip(&path(1), (starts[1] + 20) * 8);
-    let (_, recovered) = open_with_marker(&other, 1).expect("what seems a tail");
+    let (_, recovered) = open_with_marker(&other, 1).expect("treated as a torn tail");
     assert_eq!(recovered.groups, model(&batches[..1]));
 }
 
@@ -306,7 +307,7 @@ fn log_missing_its_newest_segment_is_rejected() {
             assert!(matches!(&error, Error::Corrupt(c) if c.file == path(newest)), "{error}");
         }
     }
-    open_with_marker(&disk, newest).expect("all of it is there");
+    open_with_marker(&disk, newest).expect("the log is complete");
 }
 
 /// A randomised crash test: a log and a model of its permitted states.
@@ -476,7 +477,7 @@ impl CrashTest {
         let seed = self.seed;
         let found = self.states.iter().rposition(|groups| *groups == recovered.groups);
         let Some(found) = found else {
-            panic!("seed {seed}: {:#?}\nis none of what was written", recovered.groups)
+            panic!("seed {seed}: {:#?}\nmatches no written state", recovered.groups)
         };
         assert!(
             found >= self.synced_batches,

@@ -43,7 +43,7 @@ fn snapshot_round_trips() {
     }
     write(&snapshots, 50, &[]).expect("written");
     disk.cut_power();
-    let latest = snapshots.latest(P).expect("listed").expect("there is one");
+    let latest = snapshots.latest(P).expect("listed").expect("a snapshot exists");
     assert_eq!((latest.partition, latest.index), (P, 100));
     assert_eq!(read(&snapshots, &latest).expect("read"), chunks());
     snapshots.read(&latest).expect("opened").verify().expect("whole");
@@ -65,7 +65,7 @@ fn power_loss_leaves_old_or_new_snapshot() {
             finished += u64::from(done);
             disk.cut_power();
             let snapshots = open(&disk);
-            let latest = snapshots.latest(P).expect("listed").expect("there is one");
+            let latest = snapshots.latest(P).expect("listed").expect("a snapshot exists");
             let found = read(&snapshots, &latest).expect("whole");
             match latest.index {
                 2 => assert_eq!(found, chunks()),
@@ -73,7 +73,7 @@ fn power_loss_leaves_old_or_new_snapshot() {
             }
             let left =
                 disk.files().iter().any(|path| path.to_string_lossy().ends_with(TEMP_SUFFIX));
-            assert!(!left, "what was not finished is removed");
+            assert!(!left, "incomplete files are removed");
         }
     }
     assert!((30..600).contains(&finished), "{finished}");
@@ -110,7 +110,7 @@ fn full_disk_is_reported() {
     let disk = FaultyDisk::new(1);
     let snapshots = open(&disk);
     disk.limit(1_000);
-    let error = write(&snapshots, 5, &chunks()).expect_err("there is no room");
+    let error = write(&snapshots, 5, &chunks()).expect_err("the disk is full");
     assert!(matches!(&error, Error::DiskFull(full) if full.needed == 2_000), "{error}");
     disk.limit(u64::MAX);
     assert_eq!(snapshots.latest(P).expect("listed"), None);

@@ -34,15 +34,15 @@ fn preferred() -> Vec<NodeId> {
     (0..PARTITIONS).map(|id| NodeId(id / 2 + 1)).collect()
 }
 
-fn bucket(node: NodeId, life: Incarnation, mono: u64) -> Bucket<Redis> {
+fn bucket(node: NodeId, incarnation: Incarnation, mono: u64) -> Bucket<Redis> {
     let hasher = KeyHasher::new(7);
     let mut bucket =
-        Bucket::new(node, life, Topology::of_leaders(preferred()), &[], hasher, 0, 1000);
+        Bucket::new(node, incarnation, Topology::of_leaders(preferred()), &[], hasher, 0, 1000);
     for id in (0..PARTITIONS).map(PartitionId) {
         let voters = nodes().map(|node| ReplicaId::new(node, 1)).collect();
         let setup = GroupConfig::new(ReplicaId::new(node, 1), voters, u64::from(id.0));
         let group = Group::new(&setup, Recovered::default(), mono).unwrap();
-        bucket.place(Partition::replicated(id, node, life, Replica::new(id, hasher), group));
+        bucket.place(Partition::replicated(id, node, incarnation, Replica::new(id, hasher), group));
     }
     bucket
 }
@@ -68,9 +68,9 @@ impl Cluster {
     }
 
     fn link(&mut self, one: NodeId, other: NodeId) {
-        let Some(life) = self.buckets.get(&other).map(Bucket::incarnation) else { return };
+        let Some(incarnation) = self.buckets.get(&other).map(Bucket::incarnation) else { return };
         if let Some(bucket) = self.buckets.get_mut(&one) {
-            bucket.node_up(other, life, &mut Outbox::default());
+            bucket.node_up(other, incarnation, &mut Outbox::default());
         }
     }
 
@@ -167,8 +167,8 @@ impl Cluster {
         self.sync_ms.insert(NodeId(3), u64::from(u32::MAX));
         let bucket = self.buckets.get_mut(&NodeId(3)).unwrap();
         for id in [4, 5].map(PartitionId) {
-            let journal = bucket.partition_mut(id).unwrap().journal_mut().unwrap();
-            journal.group_mut().propose_empty().unwrap();
+            let pipeline = bucket.partition_mut(id).unwrap().pipeline_mut().unwrap();
+            pipeline.group_mut().propose_empty().unwrap();
             bucket.mark_dirty(id);
         }
         self.run(1_500);
@@ -237,7 +237,7 @@ fn dead_leader_is_replaced_without_an_election_timeout() {
     let mut cluster = Cluster::formed();
     cluster.kill(NodeId(1), false);
     cluster.run(2 * CAMPAIGN_SLOT_MS);
-    assert_eq!(cluster.led(), [0, 2, 2], "silence is no evidence");
+    assert_eq!(cluster.led(), [0, 2, 2], "silence does not prove a failure");
     cluster.run(2_000);
     assert_eq!(cluster.led().iter().sum::<usize>(), 6);
 }
@@ -252,7 +252,7 @@ fn leadership_returns_to_the_preferred_node() {
     cluster.run(500);
     assert_eq!(cluster.led()[2], 0);
     cluster.run(FAILBACK_AFTER_MS - 1_000);
-    assert_eq!(cluster.led()[2], 0, "not before it has been there for a while");
+    assert_eq!(cluster.led()[2], 0, "not until it has been connected for a while");
     cluster.run(2_500);
     assert_eq!(cluster.led(), [2, 2, 2]);
 }
@@ -263,7 +263,7 @@ fn operator_preference_persists() {
     let (id, chosen) = (PartitionId(0), NodeId(3));
     let begun: Vec<bool> =
         cluster.buckets.values_mut().map(|bucket| bucket.prefer(id, chosen)).collect();
-    assert_eq!(begun, [true, false, false], "the leader hands over");
+    assert_eq!(begun, [true, false, false], "the leader transfers leadership");
     cluster.run_until_idle();
     assert_eq!(cluster.led(), [1, 2, 3]);
     cluster.run(FAILBACK_AFTER_MS + 2_000);
@@ -332,14 +332,14 @@ fn leader_steps_down_when_it_receives_no_messages() {
     let one = NodeId(1);
     cluster.deaf = Some(one);
     cluster.run(500);
-    assert_eq!(cluster.led()[0], 2, "it is heard");
+    assert_eq!(cluster.led()[0], 2, "the leader is reachable");
     for other in [NodeId(2), NodeId(3)] {
         cluster.suspect(other, one);
         cluster.suspect(one, other);
     }
     cluster.run(2 * CAMPAIGN_SLOT_MS);
     let led = cluster.led();
-    assert_eq!((led[0], led[1] + led[2]), (0, 6), "who hears it keeps no promise to it");
+    assert_eq!((led[0], led[1] + led[2]), (0, 6), "its followers hold no lease for it");
 }
 
 #[test]
@@ -369,7 +369,7 @@ fn no_transfer_begins_while_the_preferred_disk_hangs() {
     for _ in 0..200 {
         cluster.run(100);
         let mut partitions = cluster.buckets.values().flat_map(Bucket::partitions);
-        assert!(!partitions.any(|one| one.journal().unwrap().group().is_transferring()));
+        assert!(!partitions.any(|one| one.pipeline().unwrap().group().is_transferring()));
     }
 }
 

@@ -1,0 +1,133 @@
+"""Draws the README's chart of throughput ratios from existing CSV results.
+
+Measure first, against Redis or Valkey:
+
+  bench/run strings --only single --pipelines 1,16 --against redis-server
+  bench/run durable --only writes,mset --against redis-server
+"""
+
+import argparse
+import csv
+import math
+from html import escape
+from pathlib import Path
+
+from .system import REPOSITORY, Failure
+
+# The cases are fixed, so that a new measurement cannot drop an unfavourable result.
+# Each group is (title, suite, section, {case: label}).
+GROUPS = [
+    ("One node in memory / {peer} without persistence", "strings", "single", {
+        "get P=1": "GET, no pipeline",
+        "get P=16": "GET, pipeline of 16",
+        "set P=1": "SET, no pipeline",
+        "set P=16": "SET, pipeline of 16"}),
+    ("One synced node / {peer} with appendfsync always", "durable", "writes", {
+        "one replica c=50 P=1": "SET, 50 clients",
+        "one replica c=200 P=16": "SET, 200 clients, pipeline of 16"}),
+    ("Three synced replicas / one {peer} with appendfsync always", "durable", "writes", {
+        "leaders spread c=50 P=1": "SET, 50 clients",
+        "leaders spread c=200 P=16": "SET, 200 clients, pipeline of 16"}),
+    ("The same, with writes across partitions", "durable", "mset", {
+        "2 keys c=50 P=1": "MSET of 2 keys, 50 clients",
+        "2 keys c=50 P=16": "MSET of 2 keys, 50 clients, pipeline of 16"}),
+]
+SUITES = list(dict.fromkeys(suite for _, suite, _, _ in GROUPS))
+
+# In pixels. The plot extends from LEFT to RIGHT.
+WIDTH, MARGIN, LEFT, RIGHT, ROW = 820, 20, 330, 660, 24
+INK, GRID, FASTER, SLOWER = "#1f2328", "#d0d7de", "#54aeff", "#f0883e"
+
+
+def add_subcommand(subparsers):
+    parser = subparsers.add_parser("chart", help=__doc__.splitlines()[0], description=__doc__,
+                                   formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--results", type=Path, default=REPOSITORY / "bench/results", metavar="DIR",
+                        help="the directory of the CSV files (default: bench/results)")
+    parser.add_argument("--output", type=Path, default=REPOSITORY / "docs/pictures/benchmark.svg",
+                        metavar="FILE", help="default: docs/pictures/benchmark.svg")
+    parser.set_defaults(run=run)
+
+
+def run(options, _build):
+    results = {suite: list(csv.DictReader((options.results / f"{suite}.csv").read_text().splitlines()))
+               for suite in SUITES}
+    options.output.write_text(draw(results), encoding="utf-8")
+    print(f"the chart is in {options.output}")
+    return 0
+
+
+def find(results, suite, section, case):
+    """Returns the throughput row of a case, which must compare Quorate with Redis or Valkey."""
+    for row in results[suite]:
+        if ((row["section"], row["case"], row["metric"]) == (section, case, "throughput")
+                and row["binary"].startswith("quorate") and row.get("cores")
+                and row["peer"].startswith(("redis", "valkey"))):
+            return row
+    raise Failure(f"{suite}.csv has no result against Redis for {section}, {case}: "
+                  "run the commands in `bench/run chart --help`")
+
+
+def _text(x, y, content, attributes=""):
+    return f'<text x="{x:.0f}" y="{y}" {attributes}>{escape(content)}</text>'
+
+
+def draw(results):
+    """Returns the SVG document, given the CSV rows of each suite."""
+    groups = [(title, suite, {label: find(results, suite, section, case)
+                              for case, label in cases.items()})
+              for title, suite, section, cases in GROUPS]
+    rows = [row for _, _, bars in groups for row in bars.values()]
+    conditions = {(row["binary"], row["peer"], row["cores"]) for row in rows}
+    if len(conditions) > 1:
+        raise Failure(f"the results mix builds or machines: {sorted(conditions)}; measure again")
+    (binary, peer, cores), = conditions
+    peer_name = peer.split()[0].capitalize()
+
+    # On a logarithmic axis, half and double the throughput have bars of equal length.
+    lowest = min(-1, math.floor(math.log2(min(float(row["min"]) for row in rows))))
+    highest = max(1, math.ceil(math.log2(max(float(row["max"]) for row in rows))))
+
+    def position(ratio):
+        return LEFT + (RIGHT - LEFT) * (math.log2(ratio) - lowest) / (highest - lowest)
+
+    parts = [_text(MARGIN, 30, f"Throughput of Quorate divided by that of {peer.capitalize()}",
+                   'font-size="17" font-weight="bold"'),
+             _text(position(1) - 8, 56, "← slower", 'text-anchor="end"'),
+             _text(position(1) + 8, 56, "faster →")]
+    y = 56
+    for title, _, bars in groups:
+        y += ROW + 4
+        parts.append(_text(MARGIN, y, title.format(peer=peer_name), 'font-weight="bold"'))
+        for power in range(lowest, highest + 1):
+            parts.append(f'<path d="M{position(2 ** power):.1f} {y + 8}v{ROW * len(bars)}" '
+                         f'stroke="{GRID if power else INK}"/>')
+        for label, row in bars.items():
+            y += ROW
+            ratio, low, high = (float(row[column]) for column in ("ratio", "min", "max"))
+            start, end = sorted((position(1), position(ratio)))
+            parts += [
+                _text(MARGIN + 12, y, label),
+                f'<rect x="{start:.1f}" y="{y - 12}" width="{end - start:.1f}" height="16" '
+                f'fill="{FASTER if ratio >= 1 else SLOWER}"/>',
+                f'<path d="M{position(low):.1f} {y - 8}v8m0 -4H{position(high):.1f}m0 -4v8" '
+                f'stroke="{INK}" fill="none"/>',
+                _text(RIGHT + 14, y, f"{ratio:.2f}× ({low:.2f}–{high:.2f})")]
+    y += ROW
+    parts += [_text(position(2 ** power), y, f"{2 ** power:g}×", 'text-anchor="middle"')
+              for power in range(lowest, highest + 1)]
+    settings = {suite: row["settings"] for _, suite, bars in groups for row in bars.values()}
+    y += 8
+    for line in ["Bars show the median of alternating rounds; whiskers show the minimum and maximum.",
+                 f"{binary}, one worker thread per node, against {peer}.",
+                 f"All servers and the load generator share one machine with {cores} cores.",
+                 *(f"bench/run {suite}: {text}" for suite, text in settings.items())]:
+        y += 17
+        parts.append(_text(MARGIN, y, line, 'font-size="12"'))
+    height = y + MARGIN
+    # The opaque background keeps the chart readable on light and dark pages.
+    return "\n".join([
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" '
+        f'viewBox="0 0 {WIDTH} {height}" font-family="Helvetica, Arial, sans-serif" '
+        f'font-size="13" fill="{INK}">',
+        f'<rect width="{WIDTH}" height="{height}" rx="8" fill="#ffffff"/>', *parts, "</svg>\n"])
