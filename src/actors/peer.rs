@@ -283,8 +283,8 @@ impl Peer {
                 let packet = match word {
                     LinkMessage::Claim(nonce) => Packet::Claim(nonce),
                     LinkMessage::Yours(nonce, yours) => Packet::ClaimReply(nonce, yours),
-                    LinkMessage::Ping { number, seen, abandoned, busy } => {
-                        Packet::Ping { number, seen, abandoned, busy }
+                    LinkMessage::Ping { number, seen, abandoned, busy, extension_ms } => {
+                        Packet::Ping { number, seen, abandoned, busy, extension_ms }
                     }
                     LinkMessage::Pong(number) => Packet::Pong(number),
                     // Only the control thread reports that this node is busy.
@@ -392,8 +392,8 @@ impl Peer {
     }
 
     fn tick(&mut self, ctx: &mut Context<Self>) {
-        let now = self.now_ms();
-        self.link.tick(now, &mut self.effects);
+        let now = (self.clock)();
+        self.link.tick(self.elapsed.at(now), now.mono, &mut self.effects);
         self.apply_effects(ctx);
         if self.link.is_suspected() {
             self.fail_abandoned();

@@ -226,6 +226,12 @@ fn an_earlier_copy_of_a_data_directory_is_refused() {
     let status = cluster.process(3).wait();
     assert_eq!(status.code(), Some(1), "{status}");
     cluster.wait_log(3, &["is a stale copy", "move it away"]);
+
+    // The refusal outlasts a restart, even without the peers.
+    cluster.ids().for_each(|id| cluster.kill(id));
+    cluster.spawn(3);
+    assert!(!cluster.process(3).wait().success());
+    cluster.wait_log(3, &["is a stale copy", "`stale`"]);
 }
 
 /// With a different number of partitions or nodes, keys would be looked up in the wrong place.

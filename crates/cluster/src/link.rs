@@ -39,25 +39,29 @@
 //! [`SILENCE_MS`], the node is *lost* and both streams are closed. Neither state proves that its
 //! process has exited; only a refused connection or a newer incarnation does.
 //!
-//! A node that works on one long command answers no ping. Its [watchdog](crate::watchdog) sends
-//! [`LinkMessage::Busy`] on the control connection instead, and this node waits, as clients of Redis do.
-//! Between two commands it both pings and answers pings. If it only pings, it is not receiving, and its
-//! busy reports stop counting.
+//! **Busy nodes.** A node that runs a long command answers no pings. Its
+//! [watchdog](crate::watchdog) sends [`LinkMessage::Busy`] on the control connection instead, and
+//! this node waits, as Redis clients do. Between two commands, a busy node both sends and answers
+//! pings. If it only sends them, it is not receiving, and its busy reports stop counting.
 //!
-//! How long another node has been silent is counted while this process runs: a gap between two ticks
-//! counts for one ping interval at most. After a gap of [`STOPPED_MS`] this process was itself stopped, or its
-//! machine was, and no ping has left it meanwhile. So the other node has a fresh interval before it is
-//! suspected, or lost. It has one of these in each silence: a process that is stopped again and again
-//! must not wait for a dead node for ever.
+//! **Run time.** Timeouts count the time for which this process has run: a gap between two ticks
+//! counts as one ping interval at most. A gap of [`STOPPED_MS`] means that this process was paused
+//! and sent no pings, so the peer's timeouts restart. They restart only once until the next pong,
+//! or a process with repeated pauses would never detect a dead peer.
 //!
-//! **Serving lease.** A node executes what another one asks only while that one surely still waits
-//! for the answer. Pings say which pong came last, so the receiver knows a moment at which the sender
-//! had heard of it, and the sender gives nothing up before an election timeout after that moment. So
-//! the lease has expired by the time that the sender abandons a request.
+//! **Serving lease.** A node executes a peer's request only while the peer certainly still waits
+//! for the response. Each ping names the last pong that its sender received, and the sender
+//! abandons no request until an election timeout after that. The lease starts when that pong was
+//! sent, so it expires before the sender abandons a request.
 //!
 //! Later pings renew the lease, and they can overtake that request. So every request has an id
-//! ([`Link::next_request`]), and every ping names the last id that its sender may have abandoned. The
-//! receiver never executes a request up to that id ([`Link::is_revoked`]), however late it arrives.
+//! ([`Link::next_request`]), and every ping names the last id that its sender may have abandoned.
+//! The receiver never executes a request up to that id ([`Link::is_revoked`]), however late it
+//! arrives.
+//!
+//! A node that runs long commands back to back acknowledges each pong too late for such a lease.
+//! Its pings therefore carry an *extension*: a promise to wait that much longer before it abandons
+//! a forwarded write ([`Link::may_abandon_writes`]).
 
 mod log_limiter;
 
@@ -104,6 +108,13 @@ pub(crate) const PENDING_TIMEOUT_MS: u64 = 4_000;
 /// The maximum number of sent pongs that are retained until the peer acknowledges them.
 const PONGS_MAX: usize = 64;
 
+/// The longest extension of the serving lease, in ms.
+const EXTENSION_MS_MAX: u64 = 10_000;
+
+/// The length of an extension, in pauses of the sender. Its next request arrives up to three pauses
+/// after the pong on which the lease is based.
+const EXTENSION_PAUSES: u64 = 4;
+
 /// A warning is logged when the other node has been busy for this long, in ms.
 const BUSY_LOGGED_MS: u64 = 5_000;
 
@@ -145,6 +156,8 @@ pub enum LinkMessage {
         abandoned: u64,
         /// The stamp of the last busy report that restarted the sender's timeout.
         busy: Option<BusyStamp>,
+        /// The sender's extension of the serving lease, in ms.
+        extension_ms: u64,
     },
     /// The response to the ping with this number.
     Pong(u64),
@@ -266,8 +279,8 @@ struct AcceptedStream {
 #[derive(Debug)]
 pub struct Link {
     own: Hello,
-    /// This node's previous incarnation, if its data directory is known to record all incarnations.
-    previous_incarnation: Option<Incarnation>,
+    /// This node's recent incarnations, oldest first. Empty if its data directory may be a new one.
+    past_incarnations: Vec<Incarnation>,
     other: NodeId,
     suspect_ms: u64,
     dialling: Dialling,
@@ -287,6 +300,16 @@ pub struct Link {
     log_limiter: LogRateLimiter,
     /// The time of the last tick.
     ticked_ms: Option<u64>,
+    /// The monotonic time of the last tick, in ms.
+    ticked_mono_ms: Option<u64>,
+    /// The length of the last pause between two ticks, and the run time at its end, in ms.
+    last_pause: Option<(u64, u64)>,
+    /// The monotonic time until which this node has promised to abandon no forwarded write, in ms.
+    promised_until_ms: u64,
+    /// The end of the serving lease according to the peer's extensions, in ms.
+    extended_until_ms: u64,
+    /// The run time from which the next received ping counts as evidence of a stall, in ms.
+    next_counted_ping_ms: u64,
     /// The run time at the last tick, in ms. See [`Link::run_time_ms`].
     ran_ms: u64,
     /// When the control connection last delivered a packet, in ms of run time.
@@ -331,7 +354,7 @@ impl Link {
     pub fn new(own: Hello, other: NodeId, suspect_ms: u64) -> Link {
         Link {
             own,
-            previous_incarnation: None,
+            past_incarnations: Vec::new(),
             other,
             suspect_ms: suspect_ms.clamp(PINGS * TICK_MS, SUSPECT_MS_MAX),
             dialling: Dialling::Idle,
@@ -345,6 +368,11 @@ impl Link {
             backoff_ms: BACKOFF_MS_MIN,
             log_limiter: LogRateLimiter::default(),
             ticked_ms: None,
+            ticked_mono_ms: None,
+            last_pause: None,
+            promised_until_ms: 0,
+            extended_until_ms: 0,
+            next_counted_ping_ms: 0,
             ran_ms: 0,
             control_received_ms: 0,
             data_received_ms: 0,
@@ -366,11 +394,10 @@ impl Link {
         }
     }
 
-    /// Sets this node's previous incarnation, for a node whose data directory records all its
-    /// incarnations.
+    /// Sets the recent incarnations that this node's data directory records, oldest first.
     #[must_use]
-    pub fn with_previous_incarnation(self, previous_incarnation: Option<Incarnation>) -> Link {
-        Link { previous_incarnation, ..self }
+    pub fn with_past_incarnations(self, past: impl IntoIterator<Item = Incarnation>) -> Link {
+        Link { past_incarnations: past.into_iter().collect(), ..self }
     }
 
     /// Records the peer's latest known incarnation and generation, and emits [`LinkEffect::Seen`]
@@ -386,7 +413,9 @@ impl Link {
     /// not know.
     fn is_own_incarnation_stale(&self, hello: &Hello) -> bool {
         let (seen, own) = (hello.seen.incarnation, self.own.incarnation);
-        seen > own || seen < own && self.previous_incarnation.is_some_and(|last| seen > last)
+        let past = &self.past_incarnations;
+        let is_unknown = past.first().is_some_and(|first| seen > *first) && !past.contains(&seen);
+        seen > own || seen < own && is_unknown
     }
 
     /// Sets a newer incarnation for this node, and reconnects with it.
@@ -476,9 +505,26 @@ impl Link {
     /// Returns the end of the serving lease, in ms. The lease does not cover revoked requests.
     #[inline]
     pub fn serves_until(&self) -> u64 {
+        self.lease_end_ms(self.suspect_ms)
+    }
+
+    /// Returns the end of the serving lease for forwarded batches, in ms. It includes the peer's
+    /// extensions, which do not apply to prepares.
+    pub fn serves_batches_until(&self) -> u64 {
+        self.serves_until().max(self.extended_until_ms)
+    }
+
+    /// Returns the end of a lease for a peer that waits for `wait_ms` after the start of the lease.
+    #[inline]
+    fn lease_end_ms(&self, wait_ms: u64) -> u64 {
         // Subtract an eighth to allow for clock drift.
-        let lease_ms = self.suspect_ms - self.suspect_ms / 8;
-        self.lease_start_ms.map_or(0, |start_ms| start_ms.saturating_add(lease_ms))
+        self.lease_start_ms.map_or(0, |start_ms| start_ms.saturating_add(wait_ms - wait_ms / 8))
+    }
+
+    /// Returns whether every extension that this node has granted is over. Until then, the peer may
+    /// execute a forwarded write even if it is suspected.
+    pub fn may_abandon_writes(&self) -> bool {
+        self.ticked_mono_ms.unwrap_or(0) >= self.promised_until_ms
     }
 
     /// Extends the serving lease after a ping has confirmed a busy report from `sent_ms`. The
@@ -707,12 +753,11 @@ impl Link {
                     self.reject_pending(nonce, now_ms, effects);
                 }
             }
-            LinkMessage::Ping { number, seen, abandoned, .. } => {
+            LinkMessage::Ping { number, seen, abandoned, extension_ms, .. } => {
                 if !self.up {
                     return false;
                 }
-                self.pings_without_data += 1;
-                self.pings_without_pong += u64::from(self.seen < self.pings);
+                self.count_ping(now_ms);
                 if abandoned > self.revoked {
                     self.revoked = abandoned;
                     effects.push(LinkEffect::Revoke);
@@ -723,6 +768,8 @@ impl Link {
                     self.lease_start_ms = self.lease_start_ms.max(Some(sent_ms));
                     self.pongs.pop_front();
                 }
+                let wait_ms = self.suspect_ms + extension_ms.min(EXTENSION_MS_MAX);
+                self.extended_until_ms = self.extended_until_ms.max(self.lease_end_ms(wait_ms));
                 if self.pongs.len() < PONGS_MAX {
                     self.pongs.push_back((number, now_ms));
                 }
@@ -747,6 +794,17 @@ impl Link {
             LinkMessage::Keepalive => return self.up,
         }
         true
+    }
+
+    /// Counts a received ping as evidence that the peer is running. Pings that queued up during a
+    /// pause of this node arrive together, and count once.
+    fn count_ping(&mut self, now_ms: u64) {
+        let ran_ms = self.run_time_ms(now_ms);
+        if ran_ms >= self.next_counted_ping_ms {
+            self.next_counted_ping_ms = ran_ms + self.ping_interval_ms() / 2;
+            self.pings_without_data += 1;
+            self.pings_without_pong += u64::from(self.seen < self.pings);
+        }
     }
 
     /// Restarts the timeout for a busy node, unless it is suspected or does not receive pings.
@@ -888,7 +946,27 @@ impl Link {
     /// at most, so a node is suspected only after it has missed several pings.
     fn run_time_ms(&self, now_ms: u64) -> u64 {
         let since_tick = self.ticked_ms.map_or(0, |ticked_ms| now_ms.saturating_sub(ticked_ms));
-        self.ran_ms + since_tick.min((self.suspect_ms / PINGS).max(2 * TICK_MS))
+        self.ran_ms + self.counted_ms(since_tick)
+    }
+
+    /// Returns the run time for a gap between two ticks.
+    fn counted_ms(&self, gap_ms: u64) -> u64 {
+        gap_ms.min(self.ping_interval_ms().max(2 * TICK_MS))
+    }
+
+    fn ping_interval_ms(&self) -> u64 {
+        self.suspect_ms / PINGS
+    }
+
+    /// Returns the extension to grant after a gap between two ticks, in ms. A single pause needs none.
+    fn extension_after(&mut self, gap_ms: u64) -> u64 {
+        if gap_ms <= self.counted_ms(gap_ms) {
+            return 0;
+        }
+        let previous = self.last_pause.replace((gap_ms, self.ran_ms));
+        let recent = previous.filter(|(_, ended_ms)| self.ran_ms - ended_ms <= self.suspect_ms);
+        let pause_ms = recent.map_or(0, |(previous_ms, _)| previous_ms.min(gap_ms));
+        pause_ms.saturating_mul(EXTENSION_PAUSES).min(EXTENSION_MS_MAX)
     }
 
     /// Handles a stream that has closed, or must close because of invalid input. `in_order` is true
@@ -931,7 +1009,7 @@ impl Link {
     fn go_down(&mut self, why: &str, now_ms: u64, effects: &mut Vec<LinkEffect>) {
         self.drop_dialled(effects);
         self.drop_accepted(effects);
-        self.lease_start_ms = None;
+        (self.lease_start_ms, self.extended_until_ms) = (None, 0);
         if std::mem::take(&mut self.up) {
             self.suspected = false;
             self.lost_link_pong_ms = Some(self.ponged_ms);
@@ -948,8 +1026,14 @@ impl Link {
     }
 
     /// Advances time: dials, sends pings, and enforces the timeouts.
-    pub fn tick(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
-        self.ran_ms = self.run_time_ms(now_ms);
+    ///
+    /// `now_ms` may overestimate elapsed time, which only shortens leases. `mono_ms` must not, because
+    /// it decides when requests are abandoned.
+    pub fn tick(&mut self, now_ms: u64, mono_ms: u64, effects: &mut Vec<LinkEffect>) {
+        let gap_ms =
+            mono_ms.saturating_sub(self.ticked_mono_ms.replace(mono_ms).unwrap_or(mono_ms));
+        self.ran_ms += self.counted_ms(gap_ms);
+        let extension_ms = self.extension_after(gap_ms);
         let ticked_ms = self.ticked_ms.replace(now_ms).unwrap_or(now_ms);
         let was_stopped = now_ms.saturating_sub(ticked_ms) >= STOPPED_MS;
         if was_stopped && !std::mem::replace(&mut self.timeouts_restarted, true) {
@@ -971,7 +1055,7 @@ impl Link {
             self.warn(complaint, now_ms, effects);
         }
         let is_final = |since_ms: u64| self.ran_ms.saturating_sub(since_ms) >= self.suspect_ms;
-        if self.lost_link_pong_ms.is_some_and(is_final) {
+        if self.lost_link_pong_ms.is_some_and(is_final) && self.may_abandon_writes() {
             self.finalise_lost_requests(effects);
         }
         if !self.up {
@@ -984,11 +1068,17 @@ impl Link {
         if quiet_ms >= self.suspect_ms && !std::mem::replace(&mut self.suspected, true) {
             effects.push(LinkEffect::Suspect);
         }
-        if now_ms.saturating_sub(self.pinged_ms) >= self.suspect_ms / PINGS {
+        if now_ms.saturating_sub(self.pinged_ms) >= self.ping_interval_ms() {
             self.pinged_ms = now_ms;
             self.pings += 1;
             let Link { pings: number, seen, abandoned, busy_seen: busy, .. } = *self;
-            let ping = LinkMessage::Ping { number, seen, abandoned, busy };
+            // The pending writes to a suspected peer may have been abandoned already.
+            let extension_ms = if self.suspected { 0 } else { extension_ms };
+            if extension_ms > 0 {
+                let until_ms = mono_ms + self.suspect_ms + extension_ms;
+                self.promised_until_ms = self.promised_until_ms.max(until_ms);
+            }
+            let ping = LinkMessage::Ping { number, seen, abandoned, busy, extension_ms };
             effects.extend(self.control_stream().map(|stream| LinkEffect::Send(stream, ping)));
             effects.extend(
                 self.data_stream().map(|stream| LinkEffect::Send(stream, LinkMessage::Keepalive)),

@@ -79,6 +79,8 @@ struct IdentityFile {
     /// The layout's fields as ordered name-value pairs.
     layout: Vec<(String, String)>,
     incarnation: Incarnation,
+    /// The earlier incarnations since the cluster formed, oldest first.
+    past: Vec<Incarnation>,
     segment: u32,
     /// Whether the log has a sync marker.
     has_sync_marker: bool,
@@ -102,6 +104,10 @@ const UPGRADABLE_FORMAT: [&str; 2] = ["4", "5"];
 /// Unsupported older formats, which encoded values or transactions differently.
 const UNSUPPORTED_FORMATS: [&str; 3] = ["1", "2", "3"];
 const IDENTITY: &str = "identity";
+/// An empty file that marks the directory as a stale copy. The node does not start while it exists.
+const STALE: &str = "stale";
+/// The number of earlier incarnations that the identity file keeps.
+const PAST_INCARNATIONS_MAX: usize = 64;
 const LOCK: &str = "lock";
 const LOG: &str = "log";
 const SNAPSHOTS: &str = "snapshots";
@@ -323,12 +329,12 @@ impl<D: Disk> Directory<D> {
         })
     }
 
-    /// Returns the incarnation of the previous run, which is the highest that other nodes can have
-    /// seen before this process started. Returns `None` if there was no previous run or the cluster
-    /// had not formed, since the directory may then replace a lost one.
-    pub fn last_incarnation(&self) -> Option<Incarnation> {
-        (self.was_formed && self.last_incarnation != Incarnation::default())
-            .then_some(self.last_incarnation)
+    /// Returns the incarnations of recent runs, oldest first. A peer that has seen a later, unlisted
+    /// incarnation proves that this directory is a stale copy.
+    ///
+    /// The list is empty if the cluster had not formed, since the directory may then replace a lost one.
+    pub fn past_incarnations(&self) -> &[Incarnation] {
+        &self.record.past
     }
 
     /// Handles a report that node `by` has seen a newer incarnation or replica generation of this
@@ -339,6 +345,10 @@ impl<D: Disk> Directory<D> {
     /// have been restored from an old copy, and lacks the writes acknowledged since.
     pub fn bump_incarnation(&mut self, by: NodeId, seen: LastSeen) -> Result<Incarnation> {
         if self.was_formed {
+            // A supervisor will restart the node, perhaps while the peer with the proof is down.
+            let marker = self.path.join(STALE);
+            self.disk.create(&marker).map_err(write_failed(&marker, 0))?;
+            self.disk.sync_dir(&self.path).map_err(failed("sync", &self.path))?;
             let (shown, owner) = (self.path.display(), &self.record.owner);
             let own = self.last_incarnation.0;
             return Err(Error::Directory(format!(
@@ -420,6 +430,10 @@ impl<D: Disk> Directory<D> {
             }
             record.boot = Some(boot).filter(|boot| !boot.is_empty());
             record.clean = false;
+            if record.formed && record.incarnation != Incarnation::default() {
+                record.past.push(record.incarnation);
+                record.past.drain(..record.past.len().saturating_sub(PAST_INCARNATIONS_MAX));
+            }
             record.incarnation = record.incarnation.next(clock);
         })?;
         Ok(self.record.incarnation)
@@ -464,12 +478,19 @@ fn load<D: Disk>(
     let shown = path.display();
     let names = disk.list(path).map_err(failed("list", path))?;
     let is_new = !names.iter().any(|name| name == IDENTITY);
+    if !is_new && names.iter().any(|name| name == STALE) {
+        return Err(Error::Directory(format!(
+            "data directory {shown} is a stale copy (see its file `{STALE}`); move it away and \
+             restart the node to rejoin with new replicas"
+        )));
+    }
     let layout: Vec<(String, String)> =
         layout.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
     let new = IdentityFile {
         owner,
         layout,
         incarnation: Incarnation::default(),
+        past: Vec::new(),
         segment: 0,
         replica: 1,
         replaced: BTreeMap::new(),
@@ -622,9 +643,10 @@ impl IdentityFile {
         let formed = if *formed { "yes" } else { "no" };
         let stopped = if *clean { "cleanly" } else { "not yet" };
         let text = format!(
-            "{HEAD}format: {FORMAT}\ncluster: {cluster}\nnode: {node}\n{layout}{}{}{}replica: {replica}\n\
+            "{HEAD}format: {FORMAT}\ncluster: {cluster}\nnode: {node}\n{layout}{}{}{}{}replica: {replica}\n\
              {}{}{}{}formed: {formed}\n{}boot: {boot}\nstopped: {stopped}\n",
             line("life", (incarnation.0 > 0).then(|| incarnation.0.to_string()).into_iter()),
+            line("past", self.past.iter().map(|one| one.0.to_string())),
             line("segment", (self.segment > 0).then(|| self.segment.to_string()).into_iter()),
             line("noted", self.has_sync_marker.then(|| "yes".to_owned()).into_iter()),
             line("replaced", self.replaced.iter().map(|(id, number)| format!("{id}={number}"))),
@@ -662,6 +684,7 @@ impl IdentityFile {
             incarnation: Incarnation(
                 word("life").map_or(Some(0), |incarnation| incarnation.parse().ok())?,
             ),
+            past: list(word("past"), |one| Some(Incarnation(one.parse().ok()?)))?,
             segment: word("segment").map_or(Some(0), |segment| segment.parse().ok())?,
             has_sync_marker: word("noted").is_some(),
             replica: word("replica")?.parse().ok()?,

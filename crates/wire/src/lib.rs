@@ -127,6 +127,8 @@ pub enum Packet {
         abandoned: u64,
         /// The timestamp of the last [`Packet::Busy`] that extended the sender's timeout.
         busy: Option<BusyStamp>,
+        /// The additional time for which the sender waits for its forwarded writes, in ms.
+        extension_ms: u64,
     },
     /// The response to the ping with this number.
     Pong(u64),

@@ -423,7 +423,8 @@ impl StartupContext {
         formed_sender: oneshot::Sender<()>,
     ) -> Actors {
         let was_ready = persisted.was_ready();
-        let last_incarnation = persisted.directory().and_then(Directory::last_incarnation);
+        let past =
+            persisted.directory().map(Directory::past_incarnations).unwrap_or_default().to_vec();
         let seen = self.last_seen(persisted.directory());
         let PersistedState { recovered, record, incarnation, placement } = persisted;
         let Cores { cores, logged, unverified, .. } = cores;
@@ -432,7 +433,7 @@ impl StartupContext {
             recovered.log_summary();
             self.start_disk(recovered, log_counts)
         });
-        let peers = self.start_peers(&hello, &seen, last_incarnation);
+        let peers = self.start_peers(&hello, &seen, &past);
         let locks = LockManager::default().start();
         let mut transactions = Transactions::new(
             self.id,
@@ -510,7 +511,7 @@ impl StartupContext {
         &self,
         hello: &Hello,
         seen: &BTreeMap<NodeId, LastSeen>,
-        last_incarnation: Option<Incarnation>,
+        past: &[Incarnation],
     ) -> BTreeMap<NodeId, Addr<Peer>> {
         let (config, env) = (&self.config, self.env);
         let suspect_after = config.replication.election_timeout.as_millis() as u64;
@@ -523,8 +524,8 @@ impl StartupContext {
             };
             let seen = seen.get(&node.id).copied().unwrap_or_default();
             let hello = Hello { seen, ..hello.clone() };
-            let link = Link::new(hello, node.id, suspect_after)
-                .with_previous_incarnation(last_incarnation);
+            let link =
+                Link::new(hello, node.id, suspect_after).with_past_incarnations(past.to_vec());
             let queue_max = config.limits.peer_queue;
             let control =
                 peer::ControlThread { arbiter: self.layout.control(), busy: self.busy.subscribe() };

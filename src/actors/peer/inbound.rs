@@ -161,10 +161,10 @@ impl Peer {
             Packet::ClaimReply(nonce, yours) => {
                 self.on_link_message(stream, LinkMessage::Yours(nonce, yours), ctx)
             }
-            Packet::Ping { number, seen, abandoned, busy } => {
+            Packet::Ping { number, seen, abandoned, busy, extension_ms } => {
                 self.on_link_message(
                     stream,
-                    LinkMessage::Ping { number, seen, abandoned, busy },
+                    LinkMessage::Ping { number, seen, abandoned, busy, extension_ms },
                     ctx,
                 );
                 let now = (self.clock)();

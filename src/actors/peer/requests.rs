@@ -43,12 +43,15 @@ impl Peer {
         for (batch, _) in self.pending.values().chain(&self.orphaned) {
             batch.heads().for_each(|head| router.avoid(other, head.partition));
         }
-        let settled = |batch: &Batch| can_abandon(batch, other, &router);
+        let only_reads = |batch: &Batch| batch.heads().all(|head| reads(head.code));
+        let may_abandon_writes = self.link.may_abandon_writes();
+        let settled = |batch: &Batch| {
+            can_abandon(batch, other, &router) && (may_abandon_writes || only_reads(batch))
+        };
         for (_, (batch, answer)) in self.pending.extract_if(.., |_, (batch, _)| settled(batch)) {
             fail(answer, batch, Failure::Unknown(other));
         }
         // Orphaned writes wait until the link reports them final, which happens soon.
-        let only_reads = |batch: &Batch| batch.heads().all(|head| reads(head.code));
         let settled = |batch: &Batch| only_reads(batch) && settled(batch);
         for (batch, answer) in self.orphaned.extract_if(.., |(batch, _)| settled(batch)) {
             fail(answer, batch, Failure::Unknown(other));
@@ -80,7 +83,7 @@ impl Peer {
     /// Publishes the end of the serving lease to the requests that wait on this node.
     pub(super) fn renew_lease(&mut self) {
         let now = (self.clock)();
-        let left_ms = self.link.serves_until().saturating_sub(self.elapsed.at(now));
+        let left_ms = self.link.serves_batches_until().saturating_sub(self.elapsed.at(now));
         self.lease.send_replace(now.plus(left_ms));
     }
 

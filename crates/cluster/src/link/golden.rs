@@ -40,7 +40,7 @@ fn scripts() {
 
 /// Returns the link after its first tick.
 fn begun(mut link: Link, now: u64) -> Link {
-    link.tick(now, &mut Vec::new());
+    link.tick(now, now, &mut Vec::new());
     link
 }
 
@@ -134,7 +134,7 @@ impl LinkRunner {
             }
             self.due = self.due.filter(|due| *due > self.now);
             let mut effects = Vec::new();
-            self.link.tick(self.now, &mut effects);
+            self.link.tick(self.now, self.now, &mut effects);
             let mut answers = Vec::new();
             effects.retain(|effect| match effect {
                 LinkEffect::Send(stream, LinkMessage::Ping { number, .. }) => {
@@ -233,8 +233,8 @@ impl goldenscript::Runner for LinkRunner {
                 let other = NodeId(args.key("other", 2)?);
                 let last: u64 = args.key("last", 0)?;
                 let last = (last > 0).then_some(Incarnation(last));
-                let link = Link::new(own, other, args.key("suspect", 600)?)
-                    .with_previous_incarnation(last);
+                let link =
+                    Link::new(own, other, args.key("suspect", 600)?).with_past_incarnations(last);
                 self.link = begun(link, self.now);
             }
             // `linked [incarnation=LIFE]` establishes the link over streams 1 and 2.
@@ -279,7 +279,13 @@ impl goldenscript::Runner for LinkRunner {
             }
             "ping" => {
                 let (seen, abandoned) = (args.key("seen", 0)?, args.key("abandoned", 0)?);
-                let word = |number| LinkMessage::Ping { number, seen, abandoned, busy: None };
+                let word = |number| LinkMessage::Ping {
+                    number,
+                    seen,
+                    abandoned,
+                    busy: None,
+                    extension_ms: 0,
+                };
                 self.receive(&mut args, word, &mut output, &mut effects)?;
             }
             // busy MS: the peer sends a busy report every 100 ms for MS, and answers no ping.

@@ -158,7 +158,7 @@ impl LinkPair {
                 for side in 0..2 {
                     let mut effects = Vec::new();
                     if !self.stopped[side] {
-                        self.links[side].tick(self.now, &mut effects);
+                        self.links[side].tick(self.now, self.now, &mut effects);
                     }
                     self.apply_effects(side, effects);
                     self.check_abandoned(side);
@@ -171,7 +171,11 @@ impl LinkPair {
     fn check_abandoned(&self, side: usize) {
         let (Some(request), there) = (self.abandoned[side], &self.links[1 - side]) else { return };
         let is_same_link = self.of_link[side].iter().all(|stream| there.has(*stream));
-        let is_served = there.serves_until() > self.now && !there.is_revoked(request);
+        let until = match self.links[side].may_abandon_writes() {
+            true => there.serves_batches_until(),
+            false => there.serves_until(),
+        };
+        let is_served = until > self.now && !there.is_revoked(request);
         assert!(!(is_same_link && is_served), "request {request} at {}", self.now);
     }
 
@@ -180,7 +184,7 @@ impl LinkPair {
         let link = &mut self.links[side];
         match event {
             Event::Begin => link.begin(&mut effects),
-            Event::Tick => link.tick(self.now, &mut effects),
+            Event::Tick => link.tick(self.now, self.now, &mut effects),
             Event::IncomingHello(stream, hello) => {
                 match link.on_hello(stream, hello, "somewhere", self.now, &mut effects) {
                     HandshakeResult::Accept(own) | HandshakeResult::Stale(own) => {
@@ -275,7 +279,11 @@ impl LinkPair {
                     }
                     let there = &self.links[1 - side];
                     let reads = |stream: &StreamId| there.is_up() && there.has(*stream);
-                    let late = there.serves_until() > self.now && requests.iter().any(reads);
+                    let until = match effect {
+                        LinkEffect::Final => there.serves_batches_until(),
+                        _ => there.serves_until(),
+                    };
+                    let late = until > self.now && requests.iter().any(reads);
                     assert!(!late, "{effect:?} at {}", self.now);
                 }
                 LinkEffect::Up(_) => {
@@ -486,6 +494,25 @@ fn paused_process_neither_suspects_peer_nor_executes_late() {
     assert!(wire.links[1].serves_until() > wire.now);
 }
 
+#[test]
+fn node_with_repeated_pauses_keeps_a_lease_for_its_batches() {
+    let mut wire = LinkPair::linked();
+    for round in 0..8 {
+        // The peer must not suspect the paused node, so the pauses are shorter than the timeout.
+        wire.stopped[0] = true;
+        wire.run(400);
+        wire.stopped[0] = false;
+        let lease_ms = wire.links[1].serves_batches_until().saturating_sub(wire.now);
+        assert!(round < 3 || lease_ms > 400, "round {round}: {lease_ms} ms");
+        wire.run(TICK_MS);
+    }
+    assert!(!wire.links[0].may_abandon_writes());
+    // `run` checks that the lease ends before the promise does.
+    wire.stopped[1] = true;
+    wire.run(2_500);
+    assert!(wire.links[0].is_suspected() && wire.links[0].may_abandon_writes());
+}
+
 /// Injects delays, cuts, pauses and resets. [`LinkPair::apply_effects`] checks that the peer never executes a
 /// request after its sender has abandoned it.
 #[test]
@@ -520,4 +547,17 @@ fn abandoned_request_is_never_executed_under_network_faults() {
         assert!(wire.links.iter().all(Link::is_up), "seed {seed}: {:?}", wire.effects);
     }
     assert!(served > 1_000, "served too rarely: {served}");
+}
+
+#[test]
+fn incarnation_between_two_recorded_ones_proves_a_stale_directory() {
+    let link = Link::new(hello(1, 40), NodeId(2), SUSPECT_MS);
+    let link = link.with_past_incarnations([10, 30].map(Incarnation));
+    let is_stale = |seen| {
+        let mut other = hello(2, 1);
+        other.seen.incarnation = Incarnation(seen);
+        link.is_own_incarnation_stale(&other)
+    };
+    assert_eq!([5, 10, 30, 40].map(is_stale), [false; 4]);
+    assert_eq!([20, 35, 50].map(is_stale), [true; 3]);
 }

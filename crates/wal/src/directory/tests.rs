@@ -50,7 +50,7 @@ fn state_survives_power_loss() {
     assert_eq!(
         fields,
         "# Whose data this directory holds. Kept by the node; do not edit.\nformat: 6\n\
-         cluster: shop\nnode: 2\nlayout.partitions: 12\nlayout.nodes: 1 2 3\nlife: 6\n\
+         cluster: shop\nnode: 2\nlayout.partitions: 12\nlayout.nodes: 1 2 3\nlife: 6\npast: 5\n\
          replica: 1700000000\nready: yes\nformed: yes\n\
          boot: boot-2\nstopped: cleanly\n"
     );
@@ -300,7 +300,7 @@ fn new_directory_bumps_incarnation_and_old_copy_is_rejected() {
     let seen = |number, generation| LastSeen { incarnation: Incarnation(number), generation };
     let mut directory = open(&disk).expect("a new directory");
     directory.mark_running("boot-1", Millis(10), []).expect("marked");
-    assert_eq!(directory.last_incarnation(), None);
+    assert_eq!(directory.past_incarnations(), []);
     assert_eq!(
         directory.bump_incarnation(NodeId(1), seen(500, 3)).expect("raised"),
         Incarnation(501)
@@ -319,11 +319,11 @@ fn new_directory_bumps_incarnation_and_old_copy_is_rejected() {
     let mut directory = open(&disk).expect("the directory");
     assert_eq!(directory.last_seen(NodeId(1)), seen(40, 2));
     assert_eq!(directory.last_seen(NodeId(3)), seen(0, 0));
-    assert_eq!(directory.last_incarnation(), Some(Incarnation(502)));
     assert_eq!(
         directory.mark_running("boot-1", Millis(10), []).expect("an incarnation"),
         Incarnation(503)
     );
+    assert_eq!(directory.past_incarnations(), [Incarnation(502)]);
     let refused = directory.bump_incarnation(NodeId(1), seen(600, 9)).expect_err("a stale copy");
     let text = refused.to_string();
     assert!(text.contains("node 1 has seen") && text.contains("600"), "{text}");
