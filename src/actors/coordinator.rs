@@ -98,8 +98,8 @@ pub struct Begin(pub Vec<Start>);
 pub struct Start {
     /// The transaction's operations and locks.
     pub work: TxnRequest,
-    /// Whether the transaction is rejected after a short wait for a lock or a leader.
-    pub fails_fast: bool,
+    /// A shorter limit than usual for each wait for a lock or a leader, in ms.
+    pub wait_ms: Option<u64>,
     /// The channel that receives the result.
     pub ended: oneshot::Sender<TxnResult>,
 }
@@ -513,12 +513,13 @@ impl Handler<Begin> for Coordinator {
     type Result = ();
 
     fn handle(&mut self, Begin(starts): Begin, _: &mut Context<Self>) {
-        for Start { work, fails_fast, ended } in starts {
+        for Start { work, wait_ms, ended } in starts {
             self.next_client += 1;
             let client = ClientId(self.next_client);
             self.clients.insert(client, ended);
-            if fails_fast {
-                self.transactions.begin_fail_fast(client, work, (self.clock)(), &mut self.effects);
+            if let Some(wait_ms) = wait_ms {
+                let now = (self.clock)();
+                self.transactions.begin_fail_fast(client, work, wait_ms, now, &mut self.effects);
             } else {
                 self.arrivals.push((client, work));
             }

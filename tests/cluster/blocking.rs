@@ -328,7 +328,7 @@ fn clients_stuck_on_an_earlier_key_neither_fail_nor_hold_up_a_later_key() {
     let _holder = hold(&cluster, 1, &high);
     let mut client = cluster.connect(1);
     client.call(&format!("RPUSH {low} 1 2"));
-    // If each stuck client kept its turn for a second, this would time out.
+    // If the stuck clients took their turns one at a time, this would time out.
     assert_eq!(recv_reply(&free), popped(&low, 1));
     assert_eq!(client.call("FUNCTION KILL"), "OK");
     let reply = eventually("a stuck client is served", TIMEOUT, || {
@@ -336,6 +336,30 @@ fn clients_stuck_on_an_earlier_key_neither_fail_nor_hold_up_a_later_key() {
     });
     assert_eq!(reply, popped(&low, 2));
     assert!(stuck.iter().all(|one| one.try_recv().is_err()));
+}
+
+#[test]
+fn group_readers_stuck_on_one_stream_do_not_hold_up_another() {
+    let cluster = Cluster::start_with("limits: { script_time: 600s }\n");
+    cluster.connect(1).call("CONFIG SET lua-time-limit 50");
+    let (locked, live) = (cluster.key_on(1, "locked"), cluster.key_on(2, "live"));
+    let mut client = cluster.connect(1);
+    for stream in [&locked, &live] {
+        assert_eq!(client.call(&format!("XGROUP CREATE {stream} g $ MKSTREAM")), "OK");
+    }
+    let read = "XREADGROUP GROUP g c COUNT 1 BLOCK 0 STREAMS";
+    let line = format!("{read} {locked} {live} > >");
+    let stuck: Vec<_> = (0..40).map(|_| start_blocked(&cluster, 3, &line)).collect();
+    let free = start_blocked(&cluster, 3, &format!("{read} {live} >"));
+    let _holder = hold(&cluster, 1, &locked);
+    client.call(&format!("XADD {live} 1-1 f v"));
+    assert!(recv_reply(&free).contains("1-1"));
+    assert_eq!(client.call("FUNCTION KILL"), "OK");
+    client.call(&format!("XADD {live} 2-1 f v"));
+    let reply = eventually("a stuck client is served", TIMEOUT, || {
+        stuck.iter().find_map(|one| one.try_recv().ok())
+    });
+    assert!(reply.contains("2-1"), "{reply}");
 }
 
 #[test]
@@ -360,16 +384,26 @@ fn moves_to_an_unavailable_key_neither_fail_nor_hold_up_their_source() {
 
 #[test]
 fn a_client_that_leaves_while_an_earlier_key_is_locked_pops_nothing() {
+    leave_while_earlier_key_is_locked(0, GRACE_PERIOD);
+}
+
+#[test]
+fn a_client_that_leaves_after_its_timeout_pops_nothing() {
+    // The client leaves when its command has begun to skip the queues.
+    leave_while_earlier_key_is_locked(2, std::time::Duration::from_millis(4_500));
+}
+
+fn leave_while_earlier_key_is_locked(timeout_s: u64, delay: std::time::Duration) {
     let cluster = Cluster::start_with("limits: { script_time: 600s, lock_wait: 60s }\n");
     cluster.connect(1).call("CONFIG SET lua-time-limit 0");
     let (high, low) = (cluster.key_on(1, "high"), cluster.key_on(2, "low"));
     let mut leaver = dial(cluster.ports(3).client);
-    leaver.write_all(format!("BLPOP {high} {low} 0\r\n").as_bytes()).unwrap();
+    leaver.write_all(format!("BLPOP {high} {low} {timeout_s}\r\n").as_bytes()).unwrap();
     eventually("the client is blocked", TIMEOUT, || (blocked(&cluster, 3) == 1).then_some(()));
     let _holder = hold(&cluster, 1, &high);
     let mut client = cluster.connect(1);
     client.call(&format!("RPUSH {low} job"));
-    std::thread::sleep(GRACE_PERIOD);
+    std::thread::sleep(delay);
     drop(leaver);
     eventually("the client has disconnected", TIMEOUT, || {
         (blocked(&cluster, 3) == 0).then_some(())

@@ -57,28 +57,39 @@ fn a_long_computation_on_any_worker_deposes_no_leader() {
     assert_eq!(terms(&cluster), before);
 }
 
-#[test]
-fn forwarded_commands_run_between_long_computations() {
+/// Sends `command` for keys led by node 2 through node 1, while both workers of node `busy` run the
+/// computation named `echo` back to back.
+fn forward_while_busy(busy: u16, echo: &str, command: impl Fn(&str) -> String, expected: &str) {
     let cluster = start();
     let keys = cluster.keys_on(2, "forwarded", 2);
+    let mut client = cluster.connect(1);
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
         let (spun, spinning) = channel();
-        for mut stream in connect_to_each_worker(&cluster, 2) {
+        for mut stream in connect_to_each_worker(&cluster, busy) {
             let (stop, spun) = (&stop, spun.clone());
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
-                    stream.write_all(b"ECHO spin\r\n").unwrap();
-                    expect(&mut stream, "$4\r\nspin\r\n");
+                    stream.write_all(format!("ECHO {echo}\r\n").as_bytes()).unwrap();
+                    expect(&mut stream, &format!("$4\r\n{echo}\r\n"));
                     let _ = spun.send(());
                 }
             });
         }
         assert_eq!(spinning.iter().take(2).count(), 2);
-        let mut client = cluster.connect(1);
-        keys.iter().for_each(|key| assert_eq!(client.call(&format!("GET {key}")), "nil"));
+        keys.iter().for_each(|key| assert_eq!(client.call(&command(key)), expected));
     });
+}
+
+#[test]
+fn forwarded_commands_run_between_long_computations_of_the_leader() {
+    forward_while_busy(2, "spin", |key| format!("GET {key}"), "nil");
+}
+
+#[test]
+fn forwarded_commands_run_between_long_computations_of_the_sender() {
+    forward_while_busy(1, "turn", |key| format!("SET {key} x"), "OK");
 }
 
 #[test]
@@ -137,4 +148,19 @@ fn sigterm_stops_a_node_that_runs_an_endless_command() {
     cluster.process(2).signal("TERM");
     eventually("node 2 exits", 3 * TIMEOUT, || cluster.process(2).exit_status());
     cluster.wait_log(2, &["has delayed the shutdown"]);
+}
+
+#[test]
+fn blocking_commands_over_several_nodes_complete_on_slow_disks() {
+    let cluster = start();
+    let (first, second) = (cluster.key_on(1, "first"), cluster.key_on(2, "second"));
+    let mut client = cluster.connect(3);
+    assert_eq!(client.call(&format!("RPUSH {second} a b")), "2");
+    for id in cluster.ids() {
+        let mut stream = dial(cluster.ports(id).client);
+        stream.write_all(b"ECHO slow\r\n").unwrap();
+        expect(&mut stream, "$4\r\nslow\r\n");
+    }
+    assert_eq!(client.call(&format!("BLPOP {first} {second} 0")), format!("[\"{second}\" \"a\"]"));
+    assert_eq!(client.call(&format!("BLMOVE {second} {first} LEFT LEFT 0")), "\"b\"");
 }

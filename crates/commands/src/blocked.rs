@@ -1,4 +1,4 @@
-//! A client that waits: a Session's side of `BLPOP` and its like.
+//! The Session's state machine for blocking commands such as `BLPOP`.
 //!
 //! Inside `MULTI`, a blocking command is an ordinary command that returns nil if its keys are empty.
 //! Outside, the Session joins the queue of each key at the key's leader ([`waits`](super::waits)) and
@@ -9,9 +9,9 @@
 //!
 //! | [`QueueState`] on a, b, c | Action |
 //! | --- | --- |
-//! | Told, any, any | Pop from `a`. |
+//! | HasTurn, any, any | Pop from `a`. |
 //! | Behind, any, any | Wait for the turn on `a`, or until the clients ahead have emptied it. |
-//! | Empty, Told, any | Pop from `b`, in a transaction that fails unless `a` is empty. |
+//! | Empty, HasTurn, any | Pop from `b`, in a transaction that fails unless `a` is empty. |
 //! | Empty, Empty, Empty | Sleep. At the timeout, return nil if one read finds all three empty. |
 //!
 //! After a failed attempt the client rejoins the queues at its old places.
@@ -20,9 +20,14 @@
 //! joins its queues in the order of its keys: the client ahead on `a` joined `a` earlier, so each link
 //! in a chain of waiting clients leads back in time.
 //!
-//! If a key's leader does not answer, the client cannot use a turn on a later key. It then leaves the
-//! later queues, so that it delays no other client, and rejoins them in order. Likewise, a move whose
-//! destination is unavailable leaves the queue of its source until a read of the destination succeeds.
+//! A client must not keep a turn that it cannot use. If one of its keys is unavailable, it leaves
+//! other queues, and rejoins them when the key is available again:
+//!
+//! | Command | Unavailable key | Queues that the client leaves |
+//! | --- | --- | --- |
+//! | A pop | Any of its keys | The queues of the later keys |
+//! | `XREADGROUP` | Any of its streams | The queues of all other streams |
+//! | A move | The destination | The queue of the source |
 //!
 //! This module has no clock or socket: the Session reports timeouts.
 
@@ -35,8 +40,9 @@ use super::waits::{
 };
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_batch::{Batch, OpHead, OpResult, Replies};
+use quorate_store::tables::Access;
 use quorate_store::waiters::Waiter;
-use quorate_txn::protocol::{Mode, TxnRequest};
+use quorate_txn::protocol::{LockKey, LockRequest, Mode, TxnRequest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -65,9 +71,9 @@ pub struct BlockedCall {
     has_slept: bool,
     /// Whether it has a single key, and a linearizable read during the call found that key empty.
     was_empty: bool,
-    /// Whether a request to join a queue was slow or failed, and some queue is still to be joined.
-    is_stalled: bool,
-    /// The destination key of a move, if another partition holds it.
+    /// The index of a key whose queue could not be joined, while that is still so.
+    stalled_on: Option<usize>,
+    /// The destination key of a move.
     destination: Option<OpHead>,
     /// Whether the client stays out of the queue until the destination is available.
     awaits_destination: bool,
@@ -96,6 +102,8 @@ enum CallDeadline {
     Expired,
     /// The call runs without waiting for its turn.
     Overdue,
+    /// The next attempt is the last one, even if it fails.
+    Final,
 }
 
 /// An atomic step that can produce the client's reply.
@@ -107,7 +115,7 @@ enum Attempt {
     AllKeys,
     /// Return nil if all keys are empty.
     ConfirmEmpty,
-    /// Read the destination of a move, to find out whether it is available. This produces only errors.
+    /// Lock the destination of a move, to find out whether it is available. Only an error is a reply.
     Probe,
 }
 
@@ -202,9 +210,8 @@ impl BlockedCall {
             let (partition, hash) = (place.partition_of(key), place.hasher.hash(key));
             OpHead { code: GUARD, partition, table: place.table, resp3: false, hash }
         };
-        let destination = matches!(spec.name, "blmove" | "brpoplpush")
-            .then(|| head_of(DESTINATION_WORD))
-            .filter(|destination| destination.partition != head_of(1).partition);
+        let destination =
+            matches!(spec.name, "blmove" | "brpoplpush").then(|| head_of(DESTINATION_WORD));
         let awaited = |(arg_index, want): (usize, WaitCondition)| {
             let (head, place, state) = (head_of(arg_index), 0, QueueState::Unqueued);
             AwaitedKey { head, arg_index, want: want.bytes(), place, state, is_queued: false }
@@ -222,7 +229,7 @@ impl BlockedCall {
             kind,
             has_slept: false,
             was_empty: false,
-            is_stalled: false,
+            stalled_on: None,
             destination,
             awaits_destination: false,
             deadline: CallDeadline::Pending,
@@ -254,10 +261,11 @@ impl BlockedCall {
         let joins = self.next_to_join();
         let joining = self.keys.iter().filter(|key| key.is_joining());
         let in_flight: BTreeSet<PartitionId> = joining.map(|key| key.head.partition).collect();
-        for index in 0..self.usable_keys() {
+        for index in self.usable_keys() {
             let key = &self.keys[index];
+            let is_stalled = self.kind == BlockingKind::ReadGroup && self.stalled_on.is_some();
             if key.state == QueueState::Unqueued
-                && (key.place != 0 || joins.contains(&index))
+                && (key.place != 0 || joins.contains(&index) || is_stalled)
                 && !in_flight.contains(&key.head.partition)
             {
                 self.push(batches.entry(key.head.partition).or_default(), index, QueueStep::Wait);
@@ -272,17 +280,14 @@ impl BlockedCall {
     /// Records that a request to join a queue is slow or has failed, or that an attempt was
     /// rejected.
     pub fn stall(&mut self) {
-        self.is_stalled = self.kind == BlockingKind::Pop;
-    }
-
-    /// Returns the partition of a move's destination, if it differs from that of the source.
-    pub fn destination(&self) -> Option<PartitionId> {
-        self.destination.map(|head| head.partition)
-    }
-
-    /// Makes a move give up its turn, and stay out of the queue until its destination is available.
-    pub fn await_destination(&mut self) {
-        self.awaits_destination = self.destination.is_some();
+        let joining = self.keys.iter().position(AwaitedKey::is_joining);
+        let unknown = self.keys.iter().position(AwaitedKey::is_unknown);
+        self.stalled_on = match self.kind {
+            BlockingKind::Pop => unknown,
+            BlockingKind::ReadGroup => self.stalled_on.or(joining).or(unknown),
+            // `XREAD` consumes nothing, so it delays no other client.
+            BlockingKind::Read => None,
+        };
     }
 
     /// Returns whether the next attempt only probes the destination.
@@ -293,19 +298,26 @@ impl BlockedCall {
     /// Returns the requests to leave the queues in which a stalled client would only delay other
     /// clients.
     pub fn release(&mut self) -> Vec<(PartitionId, Batch)> {
-        self.is_stalled = self.is_stalled && self.keys.iter().any(AwaitedKey::is_unknown);
-        let later = self.usable_keys()..self.keys.len();
-        let later: Vec<usize> = later.filter(|index| !self.keys[*index].is_joining()).collect();
-        self.leave_keys(later)
+        self.stalled_on = self.stalled_on.and_then(|index| match self.kind {
+            // The keys are rejoined one at a time, because the next one may be the unavailable one.
+            BlockingKind::Pop => self.keys.iter().position(AwaitedKey::is_unknown),
+            _ => self.keys[index].is_unknown().then_some(index),
+        });
+        let usable = self.usable_keys();
+        let is_unusable =
+            |index: &usize| !usable.contains(index) && !self.keys[*index].is_joining();
+        let unusable: Vec<usize> = (0..self.keys.len()).filter(is_unusable).collect();
+        self.leave_keys(unusable, QueueStep::Yield)
     }
 
-    /// Returns the number of leading keys whose queues the client may be in.
-    fn usable_keys(&self) -> usize {
-        if self.awaits_destination {
-            return 0;
+    /// Returns the keys whose queues the client may be in.
+    fn usable_keys(&self) -> Range<usize> {
+        match self.stalled_on {
+            _ if self.awaits_destination => 0..0,
+            None => 0..self.keys.len(),
+            Some(index) if self.kind == BlockingKind::Pop => 0..index + 1,
+            Some(index) => index..index + 1,
         }
-        let stalled_at = self.is_stalled.then(|| self.keys.iter().position(AwaitedKey::is_unknown));
-        stalled_at.flatten().map_or(self.keys.len(), |index| index + 1)
     }
 
     /// Returns whether the call has more than one key.
@@ -424,12 +436,22 @@ impl BlockedCall {
         self.deadline = CallDeadline::Expired;
     }
 
+    /// Makes the next attempt the last one, even if it fails.
+    pub fn stop_retrying(&mut self) {
+        self.deadline = CallDeadline::Final;
+    }
+
+    /// Returns whether the call runs without waiting for its turn.
+    pub fn skips_queues(&self) -> bool {
+        self.deadline >= CallDeadline::Overdue
+    }
+
     /// Returns whether the client's timeout has passed.
     pub fn is_expired(&self) -> bool {
         self.deadline >= CallDeadline::Expired
     }
 
-    /// Makes the next attempt the last one, without waiting for the turn.
+    /// Makes further attempts run without waiting for the turn.
     pub fn skip_queues(&mut self) {
         self.deadline = CallDeadline::Overdue;
     }
@@ -463,7 +485,7 @@ impl BlockedCall {
         };
         match attempt {
             Some(Attempt::ConfirmEmpty) => attempt,
-            _ if self.deadline == CallDeadline::Overdue => Some(self.overdue_attempt()),
+            _ if self.skips_queues() => Some(self.overdue_attempt()),
             _ if self.awaits_destination => Some(Attempt::Probe),
             _ => attempt,
         }
@@ -494,7 +516,12 @@ impl BlockedCall {
                 if let Some(head) = self.destination {
                     read.push(head, [key, &WaitCondition::List.bytes()]);
                 }
-                let (work, layout) = all_or_nothing(&read, Mode::Read);
+                let (mut work, layout) = all_or_nothing(&read, Mode::Write);
+                // The move needs a write lock, which a long read also blocks.
+                let key = LockKey::Key(place.table, key.to_vec());
+                for (_, part) in &mut work.parts {
+                    part.locks.push(LockRequest { key: key.clone(), access: Access::Write });
+                }
                 return Pop::Transaction(work, layout);
             }
         };
@@ -597,9 +624,10 @@ impl BlockedCall {
             _ if is_nil(reply) => {
                 self.is_expired() && saw_all_keys && self.attempt != Attempt::Probe
             }
-            // The command was not executed. `CLUSTERDOWN` has already waited for a failover.
-            _ if reply.starts_with(b"-CLUSTERDOWN ") => self.is_expired(),
-            _ if reply.starts_with(b"-TRYAGAIN ") => self.deadline == CallDeadline::Overdue,
+            // The command was not executed.
+            _ if reply.starts_with(b"-CLUSTERDOWN ") || reply.starts_with(b"-TRYAGAIN ") => {
+                self.deadline == CallDeadline::Final
+            }
             // As in Redis, a long script does not fail a client that is already blocked.
             _ if reply.starts_with(b"-BUSY ") => !self.has_slept || self.is_expired(),
             _ => true,
@@ -608,15 +636,19 @@ impl BlockedCall {
 
     /// Returns the requests that remove the client from all its queues, one batch per partition.
     pub fn leave(&mut self) -> Vec<(PartitionId, Batch)> {
-        self.leave_keys(0..self.keys.len())
+        self.leave_keys(0..self.keys.len(), QueueStep::Leave)
     }
 
-    fn leave_keys(&mut self, keys: impl IntoIterator<Item = usize>) -> Vec<(PartitionId, Batch)> {
+    fn leave_keys(
+        &mut self,
+        keys: impl IntoIterator<Item = usize>,
+        step: QueueStep,
+    ) -> Vec<(PartitionId, Batch)> {
         let mut batches: BTreeMap<PartitionId, Batch> = BTreeMap::new();
         for index in keys {
             if std::mem::take(&mut self.keys[index].is_queued) {
                 let batch = batches.entry(self.keys[index].head.partition).or_default();
-                self.push(batch, index, QueueStep::Leave);
+                self.push(batch, index, step);
                 self.keys[index].state = QueueState::Unqueued;
             }
         }

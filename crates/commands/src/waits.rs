@@ -103,6 +103,8 @@ pub(crate) enum QueueStep {
     Take(u32),
     /// Leaves the queue.
     Leave,
+    /// Leaves the queue because another key of the command is unavailable.
+    Yield,
 }
 
 /// The leader's reply to a client that joins a wait queue.
@@ -144,6 +146,7 @@ pub(crate) fn push(
         QueueStep::Wait => (0, 0),
         QueueStep::Take(elements) => (1, elements),
         QueueStep::Leave => (2, 0),
+        QueueStep::Yield => (3, 0),
     };
     let mut words = Vec::with_capacity(HEAD_BYTES + want.len());
     words.push(step);
@@ -184,6 +187,7 @@ fn read(bytes: &mut &[u8]) -> Option<(QueueStep, Waiter, u64)> {
         0 => QueueStep::Wait,
         1 => QueueStep::Take(elements),
         2 => QueueStep::Leave,
+        3 => QueueStep::Yield,
         _ => return None,
     };
     Some((step, waiter, place))
@@ -236,6 +240,10 @@ fn wait(call: &mut Call<'_>) {
         }
         QueueStep::Leave => {
             call.tables.waiters_mut().leave(waiter, target);
+            call.reply.ok();
+        }
+        QueueStep::Yield => {
+            call.tables.waiters_mut().yield_turn(waiter, target, now);
             call.reply.ok();
         }
     }

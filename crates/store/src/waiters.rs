@@ -26,6 +26,11 @@
 //! ([`Waiters::note_behind`]). It cannot move on to its next key yet, so it is also notified if the
 //! clients ahead of it empty the key.
 //!
+//! A notified client may be unable to use its turn, because another of its keys is unavailable. It
+//! needs 250 ms to find that out, and then yields ([`Waiters::yield_turn`]). After several yields in
+//! a row, the queue notifies more clients at once, doubling their number in each round. A usable
+//! client behind N such clients thus waits for about log2(N) rounds, but may overtake another one.
+//!
 //! This state exists only in the leader's memory. Neither the log nor snapshots depend on it.
 
 use quorate_base::ids::{Millis, NodeId, TableIndex};
@@ -42,6 +47,9 @@ pub(crate) const NOTIFY_TIMEOUT_MS: u64 = 1_000;
 /// for a lock.
 pub(crate) const CLAIM_TIMEOUT_MS: u64 = 10_000;
 const _: () = assert!(NOTIFY_TIMEOUT_MS < CLAIM_TIMEOUT_MS);
+
+/// The number of consecutive yields after which a queue still notifies one client at a time.
+const ORDERED_YIELDS_MAX: usize = 2;
 
 /// The grace period in milliseconds during which a new leader sends no notifications, so that the
 /// previous leader's clients can re-register at their places. It is long compared with network
@@ -167,6 +175,8 @@ struct WaitQueue {
     behind: BTreeSet<(u64, Waiter)>,
     /// The number of elements claimed by the clients that have the turn.
     taken: usize,
+    /// The number of consecutive yields, and the time at which the next one no longer follows them.
+    yields: (usize, Millis),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -188,6 +198,11 @@ impl WaiterState {
 }
 
 impl WaitQueue {
+    /// Returns the number of consecutive yields that ended recently.
+    fn recent_yields(&self, now: Millis) -> usize {
+        if now < self.yields.1 { self.yields.0 } else { 0 }
+    }
+
     /// Updates `taken` when a waiter's state changes from `was` to `is`.
     fn recount(&mut self, was: Option<WaiterState>, is: Option<WaiterState>) {
         if let Some(WaiterState::Claiming(elements, _)) = was {
@@ -279,6 +294,7 @@ impl Waiters {
             order: BTreeMap::new(),
             behind: BTreeSet::new(),
             taken: 0,
+            yields: (0, Millis(0)),
         });
         let before = queue.order.len();
         queue.set((place, waiter), WaiterState::Waiting);
@@ -326,6 +342,18 @@ impl Waiters {
         if let Some(place) = place {
             self.remove(at, &name, (place, waiter));
         }
+    }
+
+    /// Removes a client that cannot use a turn, because another of its keys is unavailable.
+    pub fn yield_turn(&mut self, waiter: Waiter, target: WaitTarget<'_>, now: Millis) {
+        let awaited = self.keys.get_mut(&(target.table, target.hash));
+        if let Some(queue) = awaited.and_then(|awaited| awaited.queues.get_mut(&target.queue()[..]))
+            && let Some(WaiterState::Notified(_)) = queue.order.get(&(target.place, waiter))
+        {
+            let until = Millis(now.0.saturating_add(NOTIFY_TIMEOUT_MS));
+            queue.yields = (queue.recent_yields(now) + 1, until);
+        }
+        self.leave(waiter, target);
     }
 
     /// Removes a waiter, and removes its queue if that becomes empty.
@@ -412,6 +440,7 @@ impl Waiters {
                 if available != ALL && queue.taken >= available {
                     return;
                 }
+                let mut turns = queue.recent_yields(now).saturating_sub(ORDERED_YIELDS_MAX) + 1;
                 // A client never waits for a client with a later place, even if that one already has
                 // the turn. Otherwise two clients with several keys could wait for each other.
                 for (&one, state) in &mut queue.order {
@@ -428,6 +457,9 @@ impl Waiters {
                         });
                     }
                     if available != ALL && matches!(state, WaiterState::Notified(_)) {
+                        turns -= 1;
+                    }
+                    if turns == 0 {
                         break;
                     }
                 }

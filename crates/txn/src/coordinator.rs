@@ -61,9 +61,8 @@ const FAILURES_MAX: u32 = 16;
 /// The delay before retrying an attempt that found a partition without a leader, in ms.
 const PAUSE_MS: u64 = 20;
 
-/// How long a transaction started by [`Transactions::begin_fail_fast`] waits for locks or a leader,
-/// in ms.
-const FAIL_FAST_MS: u64 = 250;
+/// The usual wait for [`Transactions::begin_fail_fast`], in ms.
+pub const FAIL_FAST_MS: u64 = 250;
 
 /// The interval at which a decision request is resent, in case the primary's leader changed, in ms.
 const REDECIDE_AFTER_MS: u64 = 300;
@@ -369,7 +368,7 @@ impl<M: StateMachine> Transactions<M> {
         self.attempt(sequence, now, effects);
     }
 
-    /// As [`Transactions::begin`], but each wait for locks or a leader lasts at most [`FAIL_FAST_MS`].
+    /// Starts a transaction in which each wait for locks or a leader lasts at most `wait_ms`.
     ///
     /// This is for a batch of independent script calls. Its client splits the batch after a refusal, so
     /// that the other calls do not wait for the keys of one. Blocking commands also use it, and retry.
@@ -377,12 +376,13 @@ impl<M: StateMachine> Transactions<M> {
         &mut self,
         client: ClientId,
         work: TxnRequest,
+        wait_ms: u64,
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
         let waited = self.timeout_clock.advance(now.mono);
         let Some(txn) = self.admit(client, work, now, effects) else { return };
-        txn.wait_ms = txn.wait_ms.min(FAIL_FAST_MS);
+        txn.wait_ms = txn.wait_ms.min(wait_ms);
         txn.deadline = waited + txn.wait_ms;
         let sequence = txn.id.sequence;
         self.attempt(sequence, now, effects);
@@ -650,6 +650,10 @@ impl<M: StateMachine> Transactions<M> {
         replies: Replies,
         effects: &mut Vec<TxnEffect>,
     ) {
+        // With all locks held, the commit waits only for disks, so it does not fail fast.
+        if let Some(txn) = self.active.get_mut(&id.sequence) {
+            txn.deadline = txn.deadline.saturating_add(self.wait_ms - txn.wait_ms);
+        }
         self.prepare(id.sequence, work, Some(replies), effects);
     }
 

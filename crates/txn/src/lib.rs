@@ -53,7 +53,7 @@
 //! The voters are the logged participants with the most replicas, and any others prepare first.
 //! Without voters, the primary decides. Up to four voters exchange votes directly. With more
 //! voters, with non-voters or in a group commit, the Coordinator announces the outcome.
-//! `docs/commit.md` describes the failure cases.
+//! `docs/internals/commit.md` describes the failure cases.
 //!
 //! # Modules
 //!

@@ -14,6 +14,7 @@ use quorate_base::ids::PartitionId;
 use quorate_batch::Replies;
 use quorate_commands::blocked::{BlockedCall, Pop, is_failure, is_nil};
 use quorate_commands::reply::Reply;
+use quorate_txn::coordinator::FAIL_FAST_MS;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
@@ -26,7 +27,7 @@ use tokio_util::io::poll_read_buf;
 /// The delay before a client retries after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The pause between two reads of a move's unavailable destination.
+/// The pause between two probes of a move's unavailable destination.
 const PROBE_PAUSE: Duration = Duration::from_millis(250);
 
 /// The number of unsuccessful attempts after which a client pauses, because other clients keep
@@ -41,6 +42,10 @@ const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";
 
 /// A leader that has not answered for this long counts as unavailable: see [`BlockedCall::stall`].
 const STALL: Duration = Duration::from_millis(250);
+
+/// The longest wait of a transactional attempt, in ms. The first attempt waits for [`FAIL_FAST_MS`].
+/// The wait doubles if attempts time out although no key is locked, as with slow disks.
+const ATTEMPT_MS_MAX: u64 = 2_000;
 
 /// A leader's answer to a request to join its queues.
 type PendingJoin = Pin<Box<dyn Future<Output = io::Result<(PartitionId, Replies)>>>>;
@@ -74,6 +79,8 @@ struct Wait {
     leaders_changed: bool,
     /// The number of attempts that found no data.
     misses: u32,
+    /// How often the wait of a transactional attempt has been doubled.
+    doublings: u32,
     /// The leader of each partition at the time when the client joined its queues.
     leaders: Vec<(PartitionId, LeaderTenure)>,
 }
@@ -131,8 +138,7 @@ impl Session {
             if call.is_timed_out() {
                 return Ok(self.timeout_reply());
             }
-            let is_probe_early = call.awaits_destination() && wait.pause.is_some();
-            if call.is_due() && !wait.is_paused && !is_probe_early {
+            if call.is_due() && !wait.is_paused && wait.pause.is_none() {
                 match self.take_turn(call, &mut wait).await? {
                     Some(reply) => return Ok(reply),
                     None => continue,
@@ -146,16 +152,24 @@ impl Session {
             }
             match poll_fn(|context| self.poll_event(&mut wait, context)).await? {
                 Event::Gone => return Err(io::Error::other("the client disconnected")),
+                Event::TimedOut if call.skips_queues() => {
+                    call.stop_retrying();
+                    wait.late = None;
+                }
                 Event::TimedOut if call.is_expired() => {
                     call.skip_queues();
-                    wait.late = None;
+                    let left = self.local.setup.limits.failover_wait.saturating_sub(OVERTIME);
+                    wait.late = Some(Box::pin(sleep(left)));
                 }
                 Event::TimedOut => {
                     call.expire();
                     wait.late = Some(Box::pin(sleep(OVERTIME)));
                 }
                 Event::Resume => {}
-                Event::Stalled => call.stall(),
+                Event::Stalled => {
+                    call.stall();
+                    wait.doublings = 0;
+                }
                 Event::Joined((partition, replies)) => {
                     let Err(error) = call.on_join_replies(partition, &replies) else { continue };
                     if !call.has_waited() {
@@ -200,24 +214,18 @@ impl Session {
             self.leave_queues(call);
             return Ok(None);
         }
-        let destination = call.destination();
-        if destination.is_some_and(|id| self.local.has_move_failed(id))
-            && !call.awaits_destination()
-            && !call.is_expired()
-        {
-            // If each client found this out during its turn, a long queue would stand still.
-            call.await_destination();
-            wait.pause = Some(Box::pin(sleep(Duration::ZERO)));
-            return Ok(None);
-        }
+        // A probe holds no turn, so its wait delays no other client.
+        let wait_ms = match call.awaits_destination() && !call.skips_queues() {
+            true => ATTEMPT_MS_MAX,
+            false => FAIL_FAST_MS << wait.doublings,
+        };
         let begun = Instant::now();
-        let (reply, left) = self.run_once(call).await?;
+        let (reply, left) = self.run_once(call, wait_ms).await?;
         self.note_last(begun);
-        let is_over = call.on_attempt_reply(&reply, left);
-        if let Some(partition) = destination {
-            self.local.record_move(partition, !is_over && call.awaits_destination());
+        if reply.starts_with(b"-TRYAGAIN ") && wait.joins.is_empty() && wait_ms < ATTEMPT_MS_MAX {
+            wait.doublings += 1;
         }
-        if is_over {
+        if call.on_attempt_reply(&reply, left) {
             return Ok(Some(if is_nil(&reply) { self.timeout_reply() } else { reply }));
         }
         if is_failure(&reply) {
@@ -236,6 +244,7 @@ impl Session {
     async fn run_once(
         &mut self,
         call: &mut BlockedCall,
+        wait_ms: u64,
     ) -> io::Result<(Vec<u8>, Option<PartitionId>)> {
         // The client's user may have been deleted while this node was stalled.
         if !self.local.are_users_confirmed() {
@@ -257,7 +266,7 @@ impl Session {
             }
             Pop::Transaction(work, layout) => {
                 // The socket is not read meanwhile. A long wait could pop for a client that has left.
-                let ended = self.coordinate_as(work, !call.is_expired()).await?;
+                let ended = self.coordinate_as(work, Some(wait_ms)).await?;
                 let resp3 = self.state.client.resp3;
                 write_result(ended, &mut Reply::new(&mut reply, resp3), |replies, reply| {
                     layout.merge(&replies, reply);

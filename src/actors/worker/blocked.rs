@@ -4,7 +4,7 @@ use super::WorkerState;
 use quorate_base::ids::{NodeId, PartitionId, Term};
 use quorate_store::waiters::Waiter;
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::task::{Context, Poll, Waker};
 
 /// Wakes the Session of a blocked client.
@@ -50,8 +50,6 @@ pub(super) struct BlockedClients {
     links: RefCell<BTreeMap<NodeId, u64>>,
     /// The topology epoch at the last check.
     epoch: Cell<u64>,
-    /// The partitions for which the last blocking move, or the last probe, has to be retried.
-    failed_destinations: RefCell<BTreeSet<PartitionId>>,
 }
 
 impl BlockedClients {
@@ -118,21 +116,6 @@ impl WorkerState {
         let (leader, term) = (self.router.leader(partition), self.router.topology.term(partition));
         let link = self.blocked.links.borrow().get(&leader).copied().unwrap_or(0);
         LeaderTenure { leader, term, link }
-    }
-
-    /// Records whether a blocking move to a partition, or a probe of that partition, has to be retried.
-    pub fn record_move(&self, destination: PartitionId, has_failed: bool) {
-        let mut failed = self.blocked.failed_destinations.borrow_mut();
-        if has_failed {
-            failed.insert(destination);
-        } else {
-            failed.remove(&destination);
-        }
-    }
-
-    /// Returns the last result that [`WorkerState::record_move`] recorded for a partition.
-    pub fn has_move_failed(&self, destination: PartitionId) -> bool {
-        self.blocked.failed_destinations.borrow().contains(&destination)
     }
 
     /// Delivers a leader's wake-up to a blocked client.

@@ -258,3 +258,25 @@ fn waiter_change_checks_only_its_own_queue() {
     }
     assert!(waiters.is_empty() && waiters.bytes() == 0);
 }
+
+#[test]
+fn yielding_clients_are_skipped_in_doubling_rounds() {
+    let mut queue = Queue::default();
+    let places: Vec<u64> = (0..1000).map(|client| queue.wait(client, 0)).collect();
+    let (mut round, mut sizes) = (queue.push(1), Vec::new());
+    while !round.contains(&200) {
+        sizes.push(round.len());
+        queue.now += 250;
+        for client in round {
+            let target = stand(LIST, places[client as usize]);
+            queue.waiters.yield_turn(waiter(1, client), target, Millis(queue.now));
+        }
+        round = queue.notified();
+    }
+    assert_eq!(sizes, [1, 1, 1, 2, 4, 8, 16, 32, 64]);
+
+    // A second without yields restores the order.
+    queue.now += NOTIFY_TIMEOUT_MS;
+    queue.waiters.tick(Millis(queue.now));
+    assert_eq!(queue.notified().len(), 1);
+}

@@ -84,11 +84,10 @@ fn is_whole(part: &TxnPart) -> bool {
 impl<M: StateMachine> Transactions<M> {
     /// Performs the client's next step. A step for an attempt that is no longer current is ignored.
     pub fn step(&mut self, id: TxnId, step: NextStep, now: Now, effects: &mut Vec<TxnEffect>) {
-        let (waited, commit_wait_ms) = (self.timeout_clock.advance(now.mono), self.wait_ms);
+        let waited = self.timeout_clock.advance(now.mono);
         let Some(txn) = self.current(id).filter(|txn| txn.is_waiting_for_client()) else { return };
-        // Each step starts a new wait. A commit never fails fast, because it waits for disks.
-        let wait_ms = if let NextStep::Commit(_) = step { commit_wait_ms } else { txn.wait_ms };
-        (txn.deadline, txn.leaderless_since) = (waited.saturating_add(wait_ms), None);
+        // Each step starts a new wait.
+        (txn.deadline, txn.leaderless_since) = (waited.saturating_add(txn.wait_ms), None);
         match step {
             NextStep::Extend(more) => self.extend(id, more, now, effects),
             NextStep::Refresh => {

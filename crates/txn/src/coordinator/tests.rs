@@ -415,7 +415,7 @@ fn fail_fast_transaction_waits_only_briefly_for_locks_and_leaders() {
     let (now, mut effects) = (Now::default(), Vec::new());
     for id in 0..2 {
         let work = work(Mode::Interactive { allows_follower_reads: true }, &[PartitionId(id)]);
-        transactions.begin_fail_fast(ClientId(id.into()), work.clone(), now, &mut effects);
+        transactions.begin_fail_fast(ClientId(id.into()), work.clone(), 250, now, &mut effects);
         transactions.begin(ClientId(9), work, now, &mut effects);
     }
     let mut replies_at = |ms| {
