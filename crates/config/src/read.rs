@@ -413,10 +413,11 @@ fn limits(field: Field<'_>) -> Result<Limits, YamlError> {
         "login",
     ])?;
     let mut limits = Limits::default();
-    // These bounds come from the protocol, in which a length has at most 32 bits.
     if let Some(field) = section.get("key") {
-        limits.key = field.bytes(1..=512 << 20)?;
+        // The store keeps a key's length in 24 bits.
+        limits.key = field.bytes(1..=15 << 20)?;
     }
+    // These bounds come from the protocol, in which a length has at most 32 bits.
     if let Some(field) = section.get("value") {
         limits.value = field.bytes(1..=512 << 20)?;
     }

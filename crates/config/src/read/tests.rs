@@ -192,7 +192,7 @@ fn errors_give_location_and_remedy() {
             with("partitions: 16384"),
             "c.yaml:5:13: partitions: 16384 is out of range; expected 1 to 4096",
         ),
-        (with("threads: 0"), "c.yaml:5:11: threads: 0 is out of range; expected 1 to 256"),
+        (with("threads: 0"), "c.yaml:5:10: threads: 0 is out of range; expected 1 to 256"),
         (
             with("limits: { key: 1GiB }"),
             "c.yaml:5:16: limits.key: 1073741824 bytes is out of range; expected 1 to 536870912 bytes",
@@ -502,4 +502,9 @@ limits:
     assert_eq!(config.data_dir(NodeId(3)).to_str(), Some("/var/lib/quorate/node-3"));
     let classes: Vec<_> = config.classes().iter().map(Class::to_string).collect();
     assert_eq!(classes, ["strong,1,sync", "strong,1,none"]);
+}
+
+#[test]
+fn key_limit_cannot_exceed_the_longest_storable_key() {
+    assert!(problem(&three("limits: { key: 16MiB }")).contains("out of range"));
 }
