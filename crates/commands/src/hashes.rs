@@ -554,6 +554,7 @@ fn read_and<'a>(
     mut then: impl FnMut(&mut HashMut<'_>, &[u8]),
 ) -> CommandResult {
     let key = call.key();
+    call.reply.limit_repetition();
     call.reply.array(fields.clone().count());
     let reply = &mut call.reply;
     call.tables.edit_hash(key, |hash| {

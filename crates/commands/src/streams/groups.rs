@@ -284,6 +284,7 @@ pub(super) fn xclaim(call: &mut Call<'_>) -> CommandResult {
         };
     }
     let reply = &mut call.reply;
+    reply.limit_repetition();
     call.tables.edit_stream(key, |stream| {
         stream.get_mut()?.edit_group(name, |group| {
             let info = *group.as_ref().state();
