@@ -88,14 +88,14 @@ pub(super) fn run(
         let after = read_back(&mut copy.scratch_tables, key);
         copy.scratch_tables.remove(key.table, key.hash, key.name);
         if writes && (value != after || intent.writes || !intent.names.is_empty()) {
-            let held = record.siblings().len();
+            let held = record.counted_pieces();
             let grows = after.as_ref().is_some_and(|(after, _)| after.len() > PIECES_MAX.max(held));
             if !grows {
                 record.apply_change(value, after, &intent, (copy.replica, now));
             }
             // Merging after a network partition can push a value over the limit. Such a value may
             // shrink but not grow.
-            if grows || record.siblings().len() > PIECES_MAX.max(held) {
+            if grows || record.counted_pieces() > PIECES_MAX.max(held) {
                 return Err(format!(
                     "ERR a mergeable value can have at most {PIECES_MAX} members, fields and counters"
                 )

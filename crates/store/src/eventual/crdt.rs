@@ -144,6 +144,19 @@ impl Record {
         self.siblings().iter().filter_map(|one| Some((ValuePiece::read(&one.value)?, one)))
     }
 
+    /// Returns the number to compare with [`PIECES_MAX`].
+    ///
+    /// A node gets a new writer id after each crash, and so adds another piece to each counter. Near
+    /// the limit, the pieces that one node has for one name count once, so that the value stays writable.
+    pub fn counted_pieces(&self) -> usize {
+        if self.siblings().len() <= PIECES_MAX {
+            return self.siblings().len();
+        }
+        let pieces =
+            self.pieces().map(|(piece, of)| (piece.kind, piece.name, of.dot.replica.node()));
+        pieces.collect::<BTreeSet<_>>().len()
+    }
+
     /// Assembles the value and its expiry from the pieces. Returns `None` if the key is absent or
     /// has expired at `now`.
     pub fn merged(&self, now: Millis) -> Option<ExpiringValue> {
@@ -548,5 +561,18 @@ mod tests {
         two.merge(&one);
         assert_eq!(one, two);
         assert_eq!(one.merged(Millis(1)), Some((MergedValue::Text(b"101".into()), None)));
+    }
+
+    #[test]
+    fn new_writer_ids_of_one_node_do_not_use_up_the_limit() {
+        let mut record = Record::default();
+        let intent = MergeIntent { counts: true, ..MergeIntent::default() };
+        for generation in 1..=4 {
+            let fields = (0..600).map(|n| (format!("{n}").into(), format!("{generation}").into()));
+            let after = Some((MergedValue::Hash(fields.collect()), None));
+            let writer = ReplicaId::new(quorate_base::ids::NodeId(1), generation);
+            record.apply_change(record.merged(Millis(1)), after, &intent, (writer, Millis(1)));
+        }
+        assert_eq!((record.siblings().len(), record.counted_pieces()), (2_400, 600));
     }
 }

@@ -12,7 +12,7 @@
 //! 2. **Address.** A replica applies only messages that carry its current address. The address
 //!    changes when the replica is flushed or may have lost data.
 //!
-//! `docs/eventual.md` describes the whole protocol.
+//! `docs/internals/eventual.md` describes the whole protocol.
 
 use super::context::{Context, Dot};
 use crate::pages::{self, BlockKind};
