@@ -98,6 +98,8 @@ fn wait_counts_the_replicas_of_the_connections_writes() {
         ("SELECT 3; SET a 1", "1", "[0 0]"),
         ("EVAL redis.call('select',1)redis.call('set','z',1) 0", "0", "[0 0]"),
         ("EVAL redis.call('select',3)redis.call('set',KEYS[1],1) 1 z", "1", "[0 0]"),
+        ("EVAL redis.call('select',1)redis.call('set',KEYS[1],1) 1 a", "0", "[0 0]"),
+        ("EVAL redis.call('select',1)redis.call('set',KEYS[1],1) 1 b", "0", "[0 0]"),
         ("MULTI; EVAL redis.call('copy','a','d','DB',1) 0; EXEC", "0", "[0 0]"),
         ("COPY a c DB 1", "0", "[0 0]"),
         ("MULTI; SELECT 1; SET a 1; SELECT 0; EXEC", "0", "[0 0]"),

@@ -26,7 +26,17 @@ impl Evaluator {
         let mut site = bucket.in_place(batch.head(0).partition, now);
         for (index, op) in batch.iter().enumerate() {
             match self.run(&op, ScriptCall::text(&op), &mut site, context, &mut replies.bytes) {
-                Ok(()) => {}
+                Ok(())
+                    if self.workspace.effects().heads().all(|one| one.table == op.head.table) => {}
+                // Only a transaction reports writes to other tables, which `WAIT` has to count.
+                Ok(()) => {
+                    replies.discard_partial();
+                    self.workspace.clear();
+                    if index == 0 {
+                        replies.push(&[NEEDS_LOCKS]);
+                    }
+                    break;
+                }
                 Err(unfinished) => {
                     // Only the first call reports why it failed. A later call may have failed
                     // merely because earlier calls used up the time or other resources.

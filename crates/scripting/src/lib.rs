@@ -52,7 +52,7 @@
 //! | `host` | The implementation of `redis.call`. |
 //! | [`cache`], [`libraries`] | Cached scripts and function libraries. |
 //!
-//! `docs/scripts.md` follows a call step by step.
+//! `docs/internals/scripts.md` follows a call step by step.
 
 #![forbid(unsafe_code)]
 
