@@ -19,7 +19,7 @@ nodes:
 # The listen address, if it differs from the node's host. 0.0.0.0 listens on all interfaces.
 # bind: 0.0.0.0
 
-# Authentication (docs/security.md). Without these settings there is no authentication, and a node
+# Authentication (docs/operating/security.md). Without these settings there is no login, and a node
 # listens on loopback only. A secret is { file: PATH }, { env: NAME }, or plain text, which logs a
 # warning. A password may also be { sha256: "HASH" }, or a list. Rules use the syntax of Redis's
 # ACL SETUSER. The `default` user is disabled unless it is listed.
@@ -94,7 +94,7 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 # Resource limits. Sizes are in bytes (65536, 64KiB), and times in milliseconds (5000, 5s).
 # limits:
 #   key: 64KiB            # size of a key
-#   value: 64MiB          # size of a value or any argument; up to 512MiB, but see the README
+#   value: 64MiB          # size of a value or any argument; up to 512MiB (docs/reference/limits.md)
 #   arguments: 1048576    # arguments per command
 #   inline: 64KiB         # size of an inline (plain text) command
 #   query_buffer: 1GiB    # unprocessed input per client; must fit at least one command

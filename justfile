@@ -1,4 +1,4 @@
-# Shortcuts for the commands in the README.
+# Shortcuts for common development commands.
 
 # Runs three nodes in one process on loopback
 run *args:

@@ -2,10 +2,11 @@
 # Runs the tests. CONTRIBUTING.md describes each suite.
 #
 #   ./test.sh              unit, simulation and process tests; needs only Rust and a C compiler
-#   ./test.sh all          also the four suites below
+#   ./test.sh all          also the five suites below
 #   ./test.sh redis        compares replies with redis-server 7.0
 #   ./test.sh clients      redis-py and two browsers; needs Python 3.11 with venv, and Chromium
 #   ./test.sh frameworks   Celery, BullMQ and others; needs Python 3.11 with venv, and Node.js
+#   ./test.sh examples     the examples in the README and the tutorial; needs Python 3.11, redis-cli and curl
 #   ./test.sh memory       the store and the Lua binding under AddressSanitizer
 #
 # Packages for Python and Node.js are installed under target/.
@@ -49,6 +50,14 @@ frameworks() {
     python_tests frameworks
 }
 
+examples() {
+    step "examples in the README and the tutorial"
+    require python3 redis-cli curl
+    [[ -n ${QUORATE_BINARY:-} ]] || binary_test --no-run --test cluster
+    QUORATE_BINARY=${QUORATE_BINARY:-${CARGO_TARGET_DIR:-target}/debug/quorate} \
+        python3 -B -m unittest discover --start-directory tests/examples
+}
+
 # Stable Rust ships the sanitizer's runtime, but accepts the flag only with RUSTC_BOOTSTRAP. An explicit
 # target keeps the sanitizer out of build scripts. CFLAGS instruments the Lua interpreter.
 #
@@ -83,16 +92,17 @@ python_tests() {
 }
 
 case ${1:-rust} in
-    rust | redis | clients | frameworks | memory) "${1:-rust}" ;;
+    rust | redis | clients | frameworks | examples | memory) "${1:-rust}" ;;
     all)
         rust
         redis
         clients
         frameworks
+        examples
         memory
         ;;
     *)
-        echo "usage: ./test.sh [all|redis|clients|frameworks|memory]" >&2
+        echo "usage: ./test.sh [all|redis|clients|frameworks|examples|memory]" >&2
         exit 2
         ;;
 esac

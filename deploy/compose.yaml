@@ -1,4 +1,4 @@
-# Three nodes on one machine; README.md has the steps before `docker compose up`.
+# Three nodes on one machine; docs/operating/deployment.md has the preparatory steps.
 # Each node mounts only its own private key. certs/ca.key stays on the host.
 x-node: &node
   build: { context: .., dockerfile: deploy/Containerfile }

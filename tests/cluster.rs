@@ -72,6 +72,8 @@ mod pipelines;
 mod pubsub;
 #[path = "cluster/reboots.rs"]
 mod reboots;
+#[path = "cluster/reference.rs"]
+mod reference;
 #[path = "cluster/replies.rs"]
 mod replies;
 #[path = "cluster/resources.rs"]

@@ -43,10 +43,10 @@ jobs:
         env:
           VERSION: ${{ steps.version.outputs.version }}
         run: |
-          awk -v version="$VERSION" '/^## / { found = ($2 == version); next } found' \
+          awk -v version="$VERSION" '/^## / { found = ($2 == "[" version "]"); next } found' \
             CHANGELOG.md >notes.md
           if ! grep -q . notes.md; then
-            echo "::error::CHANGELOG.md has no entries under '## $VERSION'"
+            echo "::error::CHANGELOG.md has no entries under '## [$VERSION]'"
             exit 1
           fi
       - uses: actions/upload-artifact@v7

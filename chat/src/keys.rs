@@ -1,4 +1,4 @@
-//! The names and contents of the service's keys. `docs/chat.md` explains the design.
+//! The names and contents of the service's keys. `docs/using/chat.md` explains the design.
 //!
 //! All keys of a room have its shard's hash tag, such as `{7}`. The cluster therefore keeps them
 //! together, and storing a message involves only one node and its replicas. The tag improves

@@ -23,8 +23,8 @@
 //!    That server finds the recorded ID and does not store a duplicate.
 //!
 //! A notification carries no message, so losing or duplicating one is harmless. Servers also poll
-//! quiet rooms periodically. `docs/chat.md` describes the keys and commands, and explains why they
-//! are correct.
+//! quiet rooms periodically. `docs/using/chat.md` describes the keys and commands, and explains
+//! why they are correct.
 //!
 //! | Modules | Purpose |
 //! | --- | --- |

@@ -1,8 +1,8 @@
 //! Builds Lua 5.1.5 from the sources in the `lua-src` crate, with the edits in [`PATCHES`].
 //!
 //! The sources are copied to `OUT_DIR` and edited there. The build fails unless each edit matches
-//! exactly once, so an update of `lua-src` cannot silently drop a fix. `docs/scripts.md` explains
-//! how to track the fixes of Redis.
+//! exactly once, so an update of `lua-src` cannot silently drop a fix. `docs/internals/scripts.md`
+//! explains how to track the fixes of Redis.
 
 #![allow(clippy::disallowed_macros, reason = "a build script prints its instructions to Cargo")]
 

@@ -18,7 +18,7 @@ pub(super) const CATEGORIES: [&str; 21] = [
 const REDIS_COMMANDS: &str = include_str!("redis-7.0-commands.txt");
 
 /// The size of the command number space. A data command's number is its code, and other commands
-/// are numbered after those.
+/// are numbered after all codes.
 const NUMBERS: usize = CODES + 256;
 
 /// A bitset of command numbers.

@@ -43,7 +43,7 @@
 //! | [`denials`], [`replies`] | Error messages, `ACL LOG` and the read-only subcommands. |
 //! | [`throttle`] | Rate limiting of failed logins. |
 //!
-//! `docs/security.md` follows a change step by step.
+//! `docs/operating/security.md` states the guarantees.
 
 #![forbid(unsafe_code)]
 

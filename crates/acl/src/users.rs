@@ -182,7 +182,7 @@ impl Users {
         self.authenticate(DEFAULT, None).is_some_and(|user| user.rights().allow_everything())
     }
 
-    /// Applies a node's declarations, skipping those that have already been applied.
+    /// Applies a node's declarations, unless they have already been applied.
     pub fn declare(&mut self, node: NodeId, declared: &UserMap) {
         let before = self.declared.get(&node).cloned().unwrap_or_default();
         let now = fingerprints(declared);

@@ -17,7 +17,7 @@ const ERROR_TEXT_BYTES_MAX: usize = 256;
 pub(crate) struct Scanned {
     /// The number of replies that ended in this chunk.
     pub replies: u32,
-    /// The number of errors in this chunk, including those nested in arrays.
+    /// The number of errors in this chunk, including errors nested in arrays.
     pub errors: u32,
 }
 

@@ -12,7 +12,7 @@ const LATENCY_MICROS_MAX: u64 = 60_000_000;
 /// The statistics for one time interval.
 #[derive(Clone, Debug)]
 pub struct LoadStats {
-    /// The number of completed requests of each kind, including those that failed.
+    /// The number of completed requests of each kind, including failed requests.
     pub kinds: ByKind<u64>,
     /// The number of error replies.
     pub errors: u64,

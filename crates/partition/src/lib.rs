@@ -51,7 +51,7 @@
 //! | `proposals`, [`record`] | The proposal pipeline and the log entry format |
 //! | `commit`, `status_query` | Two-phase commit and recovery of in-doubt transactions |
 //! | [`snapshot`], [`snapshots`] | The snapshot format; creating and installing snapshots |
-//! | `hybrid_clock` | The hybrid clock that drives expiry |
+//! | `clock` | The hybrid clock that drives expiry |
 //! | `estimates`, `pending` | Cost estimates; values of proposed but unapplied writes |
 //! | `replace`, `backups` | Replica replacement; backup timeouts |
 
