@@ -2,8 +2,8 @@
 //!
 //! A core makes decisions but has no clock, socket, file or thread. An actor supplies these. It
 //! takes a message from its mailbox, passes it to its core with the current time, and sends the
-//! resulting effects to their recipients, which it finds in the [`router::Router`]. Each actor owns its
-//! state and handles one message at a time, so the data needs no mutexes.
+//! resulting effects to their recipients, which it finds in the [`router::Router`]. Each actor owns
+//! its state and handles one message at a time, so the data needs no mutexes.
 //!
 //! # Threads
 //!

@@ -5,7 +5,8 @@
 use quorate_sys::memory;
 use std::process::ExitCode;
 
-// Cargo merges the features of all packages in one build, so a test could enable this one by accident.
+// Cargo merges the features of all packages in one build, so a test could enable this one by
+// accident.
 const _: () = assert!(
     !quorate_base::TESTING,
     "the `testing` feature can break protocol rules: use it only with `cargo test --lib`"

@@ -100,8 +100,8 @@ pub struct LogCounts {
     pub bytes: AtomicU64,
     /// The bytes of live records copied forward out of old segments.
     pub copied: AtomicU64,
-    /// Bytes of the largest write that has begun since the watchdog last reset this field, or 0 if no
-    /// write was large.
+    /// Bytes of the largest write that has begun since the watchdog last reset this field, or 0 if
+    /// no write was large.
     pub large_write: AtomicU64,
 }
 

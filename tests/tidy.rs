@@ -1,7 +1,8 @@
 //! Checks the sources against the project rules that neither the compiler nor Clippy can check.
 //!
-//! The manifests define which crate may use which. The tables below cover the rest: the layers inside
-//! the top-level crate, the standard library's I/O, and the crates that may contain `unsafe`.
+//! The manifests define which crate may use which. The tables below cover the rest: the layers
+//! inside the top-level crate, the standard library's I/O, and the crates that may contain
+//! `unsafe`.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -202,7 +203,8 @@ fn is_test(source: &Source) -> bool {
         || TEST_SOURCES.iter().any(|place| is_under(&source.path, place))
 }
 
-/// Returns `txn` for `crates/txn/src/prepared_part.rs`, and the whole path for a file outside `crates/`.
+/// Returns `txn` for `crates/txn/src/prepared_part.rs`, and the whole path for a file outside
+/// `crates/`.
 fn crate_of(path: &str) -> &str {
     path.strip_prefix("crates/").and_then(|rest| rest.split('/').next()).unwrap_or(path)
 }
@@ -266,7 +268,8 @@ fn check_terms(source: &Source) -> Violations {
     broken
 }
 
-/// Splits text into lowercase words. `max_size`, `MaxSize` and `MAXSize` all yield `max` and `size`.
+/// Splits text into lowercase words. `max_size`, `MaxSize` and `MAXSize` all yield `max` and
+/// `size`.
 fn split_words(text: &str) -> Vec<String> {
     let mut words = Vec::new();
     for run in text.split(|c: char| !c.is_ascii_alphabetic()).filter(|run| !run.is_empty()) {

@@ -23,9 +23,9 @@ const ATTEMPTS_MAX: u64 = 20;
 /// The maximum number of sessions per user. A further login ends the oldest session.
 const SESSIONS_MAX: usize = 50;
 
-/// The number of concurrent password verifications; `NEW` is the number of concurrent hashes of new
-/// passwords. Each takes 19 MiB and about 20 ms of CPU time. The limits are separate so that a
-/// flood of registrations cannot block logins.
+/// The number of concurrent password verifications; `CONCURRENT_HASHES` is the number of concurrent
+/// hashes of new passwords. Each takes 19 MiB and about 20 ms of CPU time. The limits are separate
+/// so that a flood of registrations cannot block logins.
 const CONCURRENT_VERIFICATIONS: usize = 2;
 const CONCURRENT_HASHES: usize = 1;
 

@@ -171,8 +171,8 @@ impl ChatServer {
         self.hub.disconnect(socket);
     }
 
-    /// Handles a request that starts or resumes a session ([`Call::is_login`]). If `is_websocket` is set,
-    /// the connection is a WebSocket, and the user's connection limit is checked first.
+    /// Handles a request that starts or resumes a session ([`Call::is_login`]). If `is_websocket`
+    /// is set, the connection is a WebSocket, and the user's connection limit is checked first.
     pub(crate) async fn authenticate(
         &self,
         call: Call,

@@ -38,7 +38,8 @@ const PATCHES: &[(&str, &str, &str)] = &[
         "static TString *newlstr",
         "static unsigned int sampledhash (const char *str, size_t l);\n@",
     ),
-    // These two edits split `luaS_newlstr` after its hash loop, which then runs only for new strings.
+    // These two edits split `luaS_newlstr` after its hash loop, which then runs only for new
+    // strings.
     (
         "lstring.c",
         "TString *luaS_newlstr (lua_State *L, const char *str, size_t l) {\n  GCObject *o;",

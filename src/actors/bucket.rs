@@ -370,8 +370,8 @@ impl Handler<Execute> for Bucket {
 
 /// Handles a request whose lease has expired. A short request is rejected, and its sender retries.
 ///
-/// A long request waits until the lease is renewed or revoked. Copying the request can itself outlast
-/// the lease, so every retry might be rejected too.
+/// A long request waits until the lease is renewed or revoked. Copying the request can itself
+/// outlast the lease, so every retry might be rejected too.
 async fn defer_or_reject(execute: Execute, clock: fn() -> Now, bucket: Addr<Bucket>) {
     let lease = execute.answer.lease().filter(|_| execute.batch.bytes() > PIECE_BYTES).cloned();
     if let Some(mut lease) = lease

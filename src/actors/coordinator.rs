@@ -123,7 +123,7 @@ pub struct NodeBusy;
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodeSuspected {
-    /// The node.
+    /// The node that stopped or resumed responding.
     pub node: NodeId,
     /// Whether the node is now suspected to have failed.
     pub suspected: bool,

@@ -30,7 +30,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// The sampling interval.
+/// The interval between samples of the node's metrics.
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// The election timeouts for which a node without any leader stays ready. Otherwise one election

@@ -139,7 +139,7 @@ pub struct HelloReceived {
     pub hello: Hello,
     /// The remote address.
     pub from: String,
-    /// The connection.
+    /// The connection on which the `Hello` arrived.
     pub stream: quorate_transport::stream::Stream,
     /// The bytes that were read beyond the `Hello`.
     pub rest: Vec<u8>,

@@ -40,7 +40,7 @@ pub struct RecoveredState {
     pub placement: Arc<Placement>,
     /// The log, ready for appends.
     pub log: SegmentLog,
-    /// The snapshots.
+    /// The snapshot files in the data directory.
     pub snapshots: Snapshots,
     /// The node's new incarnation.
     pub incarnation: Incarnation,
@@ -140,7 +140,7 @@ fn try_open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<
 
 /// A replica that unsafe recovery will run without a majority of its group.
 pub struct ForcedReplica {
-    /// The partition.
+    /// The partition to which the replica belongs.
     pub id: PartitionId,
     /// The state and entries that the replica must log to do so.
     pub recovery: UnsafeRecovery,

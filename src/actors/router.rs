@@ -236,8 +236,8 @@ impl Router {
     }
 
     /// Delivers pub/sub messages to the worker threads in the bit mask `workers`
-    /// ([`quorate_pubsub::PublishedMessage::workers`]), except the sender `from`. The future completes when
-    /// all of these threads have the messages.
+    /// ([`quorate_pubsub::PublishedMessage::workers`]), except the sender `from`. The future
+    /// completes when all of these threads have the messages.
     pub fn deliver_messages(
         &self,
         from: Option<u16>,

@@ -49,7 +49,7 @@ struct Runner {
     running: watch::Sender<Option<Arc<Running>>>,
 }
 
-/// A node's Runners.
+/// Handles to a node's Runners, the actors that execute long-running scripts.
 #[derive(Clone, Debug)]
 pub struct RunnerPool(Arc<[RunnerLink]>);
 
@@ -91,7 +91,7 @@ pub struct Running {
 
 /// A request to run the next call of a job.
 pub struct RunLong {
-    /// The job.
+    /// The script job whose next call is to run.
     pub job: Box<Job>,
     /// The call's remaining time limit.
     pub left: Duration,
@@ -124,8 +124,8 @@ impl RunnerPool {
         RunnerPool(links.collect())
     }
 
-    /// Waits for a Runner that accepts a call that has already run for `spent`. Prefers the first free one,
-    /// whose cache of compiled scripts is the warmest.
+    /// Waits for a Runner that accepts a call that has already run for `spent`. Prefers the first
+    /// free one, whose cache of compiled scripts is the warmest.
     pub async fn reserve(&self, spent: Duration) -> Option<Reservation> {
         let waits = self.0.iter().filter(|link| link.time_max > spent).map(|link| {
             Box::pin(async move {
@@ -143,7 +143,8 @@ impl RunnerPool {
         running.filter(move |running| running.function.is_some() == function)
     }
 
-    /// Stops the scripts, or the functions, that have run for at least `age`. Returns whether there were any.
+    /// Stops the scripts, or the functions, that have run for at least `age`. Returns whether there
+    /// were any.
     pub fn kill(&self, function: bool, age: Duration) -> bool {
         let victims = self.running(function).filter(|running| running.since.elapsed() >= age);
         victims.map(|running| running.is_killed.store(true, Ordering::Relaxed)).count() > 0

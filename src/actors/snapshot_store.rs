@@ -5,8 +5,8 @@
 //! written and keeps serving in between.
 //!
 //! Snapshots still compete for the CPU and delay the log's syncs on the same disk. The store
-//! therefore pauses after each piece, for longer than the piece took ([`SnapshotThrottle`]), and so slows down
-//! on a busy disk or machine. It does not pause while the log is too long.
+//! therefore pauses after each piece, for longer than the piece took ([`SnapshotThrottle`]), and so
+//! slows down on a busy disk or machine. It does not pause while the log is too long.
 
 mod transfer;
 

@@ -162,7 +162,7 @@ struct Read {
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Fetched {
-    /// The partition.
+    /// The partition whose log entries were read.
     pub partition: PartitionId,
     /// The original request.
     pub fetch: Fetch,
@@ -707,7 +707,7 @@ impl WalHandle {
         }
     }
 
-    /// Stops the node.
+    /// Stops the whole node, with `why` as the reason.
     pub fn stop(&self, why: &str) {
         (self.stop)(why);
     }

@@ -2,8 +2,8 @@
 //! and needs no locks.
 //!
 //! The state includes the registry of the thread's clients. A command about all clients of a node
-//! queries every Bucket, and each answers from its own registry ([`WorkerState::query`]). This file holds
-//! the thread's settings and its view of the node. The submodules hold the per-client state.
+//! queries every Bucket, and each answers from its own registry ([`WorkerState::query`]). This file
+//! holds the thread's settings and its view of the node. The submodules hold the per-client state.
 
 mod blocked;
 mod clients;

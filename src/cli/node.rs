@@ -27,7 +27,8 @@ struct NodeOptions {
     /// Store data in DIR/node-ID; overrides the configuration file
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Validate the file and exit; with --id, also that node's certificates, ports and data directory
+    /// Validate the file and exit; with --id, also that node's certificates, ports and data
+    /// directory
     #[arg(long)]
     check: bool,
     /// Number of worker threads; overrides the configuration file

@@ -1,8 +1,8 @@
 //! The HTTP API: node status for operators, load balancers and Prometheus, and key access without a
 //! Redis client ([`keys`]).
 //!
-//! Handlers do not depend on any actor. They send an [`NodeRequest`] on a channel and await the reply.
-//! Every path is listed in [`routes`] and in `openapi.json`, which is also served.
+//! Handlers do not depend on any actor. They send an [`NodeRequest`] on a channel and await the
+//! reply. Every path is listed in [`routes`] and in `openapi.json`, which is also served.
 //!
 //! Clients are untrusted. The number of connections is limited, and an idle connection is closed
 //! after a timeout, or earlier if a new connection needs its slot. `axum::serve` has no such

@@ -246,8 +246,8 @@ fn leader_shutdown_interrupts_writes_only_briefly() {
 }
 
 /// Measures how long writes through a healthy node fail after `inject` injects a fault at their
-/// leader. `repair` removes the fault after each round. The results are printed, because they depend
-/// on the machine.
+/// leader. `repair` removes the fault after each round. The results are printed, because they
+/// depend on the machine.
 fn gaps_at_healthy_nodes(
     label: &str,
     start: impl Fn() -> Cluster,

@@ -35,7 +35,7 @@ impl Progress {
     }
 }
 
-/// Descriptions of failed checks and of errors that are not in [`EXCUSES`].
+/// Descriptions of failed checks and of errors that are not in [`TOLERATED_ERRORS`].
 pub type Violations = Vec<String>;
 
 /// A workload on one set of keys.

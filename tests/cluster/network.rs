@@ -1,8 +1,8 @@
 //! A TCP proxy between the nodes of a test cluster that injects network faults.
 //!
-//! Each node binds its own address ([`bind_address`]). The test process listens on the address listed in
-//! `cluster.yaml` and forwards the bytes. The proxy identifies the node that dials a peer port from
-//! its `Hello` packet, so it can cut any pair of nodes in either direction.
+//! Each node binds its own address ([`bind_address`]). The test process listens on the address
+//! listed in `cluster.yaml` and forwards the bytes. The proxy identifies the node that dials a peer
+//! port from its `Hello` packet, so it can cut any pair of nodes in either direction.
 //!
 //! A cut holds bytes back, as TCP does when packets are lost. They arrive late when the cut is
 //! healed, unless the connection is reset. A single connection can be stalled in the same way,

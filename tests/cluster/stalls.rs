@@ -1,4 +1,5 @@
-//! One connection between two nodes stalls, and requests arrive after their sender has abandoned them.
+//! One connection between two nodes stalls, and requests arrive after their sender has abandoned
+//! them.
 
 use crate::harness::network::Connection;
 use crate::harness::{Cluster, TIMEOUT, eventually, partition_of};

@@ -81,7 +81,8 @@ fn only_administrators_restore_native_payloads() {
     assert_eq!(cluster.connect(1).call("XLEN app:s"), "1");
 }
 
-/// Rewrites a snapshot so that the string under `key` claims to be a set. All checksums stay correct.
+/// Rewrites a snapshot so that the string under `key` claims to be a set. All checksums stay
+/// correct.
 fn make_unreadable(snapshots: &Snapshots, snapshot: &Snapshot, key: &str) {
     let (mut reader, mut bytes) = (snapshots.read(snapshot).unwrap(), Vec::new());
     while let Some(chunk) = reader.next_chunk().unwrap() {

@@ -1,8 +1,8 @@
 //! Linearizability of the blocking commands, with several keys and short timeouts.
 //!
-//! In the model a blocking command never waits: it takes effect at one moment between its call and its
-//! reply. A nil reply therefore needs a moment at which all keys were empty, and a pop from a later key
-//! needs one at which the earlier keys were empty.
+//! In the model a blocking command never waits: it takes effect at one moment between its call and
+//! its reply. A nil reply therefore needs a moment at which all keys were empty, and a pop from a
+//! later key needs one at which the earlier keys were empty.
 
 use crate::checker::assert_linearizable;
 use crate::collections::texts;

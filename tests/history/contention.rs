@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 const CLIENTS: usize = 64;
 
-/// The maximum latency, as a multiple of the median. Latencies up to `LATENCY_ALLOWANCE` always pass,
-/// because the nodes and clients share a few CPU cores with other processes.
+/// The maximum latency, as a multiple of the median. Latencies up to `LATENCY_ALLOWANCE` always
+/// pass, because the nodes and clients share a few CPU cores with other processes.
 const MEDIANS_MAX: u32 = 50;
 const LATENCY_ALLOWANCE: Duration = Duration::from_secs(2);
 

@@ -168,8 +168,8 @@ impl UsersLease {
         self.recovering.is_none()
     }
 
-    /// Handles the catalog's response to a request sent at `requested_at`. An unreplicated catalog may
-    /// have lost changes, so its response does not renew the lease.
+    /// Handles the catalog's response to a request sent at `requested_at`. An unreplicated catalog
+    /// may have lost changes, so its response does not renew the lease.
     pub fn on_catalog_response(&mut self, requested_at: Now, is_replicated: bool) {
         self.has_read_catalog = true;
         if is_replicated {

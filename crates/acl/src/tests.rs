@@ -157,8 +157,8 @@ fn wiped_node_and_stale_node_do_not_form_a_quorum() {
 }
 
 /// Simulates five nodes with delayed and lost gossip. Returns whether any node held a valid lease
-/// while missing an acknowledged change. `speedup` is the factor by which a node overstates how long
-/// a change has waited.
+/// while missing an acknowledged change. `speedup` is the factor by which a node overstates how
+/// long a change has waited.
 fn serves_stale_users(seed: u64, speedup: u64) -> bool {
     let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(seed);
     let mut below = |bound: u64| rng.next_u64() % bound;

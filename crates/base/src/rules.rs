@@ -3,7 +3,8 @@
 //! Each rule prevents a failure that a simpler protocol would have. The simulator breaks every rule
 //! in turn and must find a violation, which shows that the tests cover the rule.
 //!
-//! The switch exists only with the `testing` feature. Without it, [`enabled`] is the constant `true`.
+//! The switch exists only with the `testing` feature. Without it, [`enabled`] is the constant
+//! `true`.
 
 /// A rule that can be broken on purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +111,8 @@ pub enum Rule {
     PipelinesKeepOrder,
     /// A replica of an eventual table that has lost its data writes under a new writer id.
     LostCopiesAreRenamed,
-    /// A copy of an eventual table removes a tombstone only when its watermark covers the tombstone.
+    /// A copy of an eventual table removes a tombstone only when its watermark covers the
+    /// tombstone.
     TombstonesWaitForTheWatermark,
     /// A copy of an eventual table drops a write below its watermark unless it holds that write.
     MergesRespectTheWatermark,
@@ -202,7 +204,8 @@ pub const fn enabled<R: Copy>(_rule: R) -> bool {
 
 /// Runs `test` with the rule intact, because no rule can be broken in this build.
 ///
-/// Tests that call this function are ignored without the `testing` feature, and fail if forced to run.
+/// Tests that call this function are ignored without the `testing` feature, and fail if forced to
+/// run.
 #[cfg(not(feature = "testing"))]
 pub fn broken<R, T>(_rule: R, test: impl FnOnce() -> T) -> T {
     test()

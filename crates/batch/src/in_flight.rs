@@ -52,7 +52,7 @@ pub fn op_keys<M: StateMachine>(op: &Op<'_>, hasher: KeyHasher, keys: &mut Vec<u
 /// buffers.
 #[derive(Debug, Default)]
 pub struct InFlight {
-    /// The source of each command's reply: a lane index, [`SPREAD`] or [`OWN`].
+    /// The source of each command's reply: a lane index, [`TRANSACTION`] or [`IMMEDIATE`].
     order: Vec<u16>,
     lanes: Vec<FlightLane>,
     immediate: Replies,
@@ -88,7 +88,8 @@ struct DependencyOrder {
 #[derive(Debug, Default)]
 struct FlightLane {
     batch: Batch,
-    /// The position of each operation in the command order. Filled only if there is a [`DependencyOrder`].
+    /// The position of each operation in the command order. Filled only if there is a
+    /// [`DependencyOrder`].
     places: Vec<u32>,
     /// The operations that are ready to send. If `is_fresh` is set, the whole batch is sent
     /// instead.
@@ -168,7 +169,8 @@ impl InFlight {
         &mut self.immediate.bytes
     }
 
-    /// Appends a command whose reply has been written to [`InFlight::immediate`], and returns that reply.
+    /// Appends a command whose reply has been written to [`InFlight::immediate`], and returns that
+    /// reply.
     #[inline]
     pub fn end_immediate(&mut self) -> &[u8] {
         self.immediate.end();

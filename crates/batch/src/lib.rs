@@ -373,8 +373,8 @@ pub struct Layout {
 
 impl Layout {
     /// Decodes the `ends` and `heads` that [`put_end`] and [`put_head`] wrote for the argument
-    /// bytes `data`. Returns a short error description for any input that [`BatchRef::op`] could not
-    /// index safely.
+    /// bytes `data`. Returns a short error description for any input that [`BatchRef::op`] could
+    /// not index safely.
     pub fn read<'a>(
         &'a mut self,
         data: &'a [u8],
@@ -484,9 +484,9 @@ impl<'de> Deserialize<'de> for Batch {
 
 /// The replies to a batch, in operation order and encoded for the client.
 ///
-/// Each operation was answered, needs another leader, or was deferred (see [`OpResult`]). Operations
-/// after the last reply count as deferred. An operation is never executed after an earlier deferred
-/// operation that has the same partition and shares a key with it.
+/// Each operation was answered, needs another leader, or was deferred (see [`OpResult`]).
+/// Operations after the last reply count as deferred. An operation is never executed after an
+/// earlier deferred operation that has the same partition and shares a key with it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replies {
     /// The encoded replies, concatenated.

@@ -207,7 +207,8 @@ impl Barrier {
         self.sent_ready
     }
 
-    /// Records that the link to a node is up, and that [`Hello::check_compatible`] accepted its handshake.
+    /// Records that the link to a node is up, and that [`Hello::check_compatible`] accepted its
+    /// handshake.
     pub fn met(&mut self, hello: &Hello, effects: &mut Vec<BarrierEffect>) {
         self.met.insert(hello.node, hello.incarnation);
         // Discard a `Ready` from an earlier incarnation. A `Ready` from this incarnation may arrive

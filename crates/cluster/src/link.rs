@@ -28,14 +28,14 @@
 //! jitter, because a node has only one dialler per peer and attempts are cheap. An inbound
 //! connection triggers an immediate dial, regardless of the remaining backoff.
 //!
-//! **Two connections.** The stream that the node with the smaller id dialled is the *data connection*.
-//! The other stream is the *control connection*, which carries pings, pongs and snapshots. Either
-//! connection can stall alone, in either direction, so each ping is accompanied by a keepalive on the
-//! data connection.
+//! **Two connections.** The stream that the node with the smaller id dialled is the *data
+//! connection*. The other stream is the *control connection*, which carries pings, pongs and
+//! snapshots. Either connection can stall alone, in either direction, so each ping is accompanied
+//! by a keepalive on the data connection.
 //!
-//! **Suspected and lost.** Pings go out regularly, and a pong shows that both directions work. A node
-//! without a pong for an election timeout is *suspected*: requests are rerouted and its locks are
-//! released, but the streams stay open. If either connection closes or delivers no packet for
+//! **Suspected and lost.** Pings go out regularly, and a pong shows that both directions work. A
+//! node without a pong for an election timeout is *suspected*: requests are rerouted and its locks
+//! are released, but the streams stay open. If either connection closes or delivers no packet for
 //! [`SILENCE_MS`], the node is *lost* and both streams are closed. Neither state proves that its
 //! process has exited; only a refused connection or a newer incarnation does.
 //!
@@ -78,8 +78,8 @@ pub const TICK_MS: u64 = 25;
 /// The gap between two ticks from which this process is assumed to have been paused, in ms.
 pub(crate) const STOPPED_MS: u64 = 8 * TICK_MS;
 
-/// A link is closed if one of its connections delivers no packet for this long, in ms. The node is then
-/// redialled within 3 s of the stall.
+/// A link is closed if one of its connections delivers no packet for this long, in ms. The node is
+/// then redialled within 3 s of the stall.
 pub(crate) const SILENCE_MS: u64 = 2_800;
 
 /// The upper limit on the time without a pong before a node is suspected, in ms. It applies
@@ -131,8 +131,8 @@ pub struct BusyStamp {
 }
 
 impl BusyStamp {
-    /// Returns the stamp's age in ms by the clock that has advanced more, so that a suspension counts.
-    /// Returns `None` for a stamp from the future, which this process cannot have sent.
+    /// Returns the stamp's age in ms by the clock that has advanced more, so that a suspension
+    /// counts. Returns `None` for a stamp from the future, which this process cannot have sent.
     pub fn age_ms(self, now: Now) -> Option<u64> {
         Some(now.mono.checked_sub(self.mono)?.max(now.wall.0.saturating_sub(self.wall)))
     }
@@ -144,7 +144,8 @@ pub enum LinkMessage {
     /// Echoes the nonce of an incoming dial. If the nonce is the receiver's own, that verifies the
     /// sender.
     Claim(u64),
-    /// The response to [`LinkMessage::Claim`]: the nonce, and whether it belongs to the responding node.
+    /// The response to [`LinkMessage::Claim`]: the nonce, and whether it belongs to the responding
+    /// node.
     Yours(u64, bool),
     /// A liveness probe.
     Ping {
@@ -466,7 +467,8 @@ impl Link {
         self.accepted.as_ref().map(|one| one.stream)
     }
 
-    /// Returns whether this node dials the data connection. If not, it dials the control connection.
+    /// Returns whether this node dials the data connection. If not, it dials the control
+    /// connection.
     #[inline]
     pub fn dials_data(&self) -> bool {
         self.own.node < self.other
@@ -904,8 +906,8 @@ impl Link {
         effects.extend(self.accepted.take().map(|one| LinkEffect::Close(one.stream)));
     }
 
-    /// Closes a stream that has not become part of a link within [`PENDING_TIMEOUT_MS`]. The peer may have
-    /// forgotten it.
+    /// Closes a stream that has not become part of a link within [`PENDING_TIMEOUT_MS`]. The peer
+    /// may have forgotten it.
     fn drop_unpaired(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
         let ran_ms = self.ran_ms;
         let is_old = |since_ms: u64| since_ms + PENDING_TIMEOUT_MS <= ran_ms;
@@ -935,15 +937,16 @@ impl Link {
         {
             (true, true) => "",
             (true, false) => "the control connection was ",
-            // A busy node sends neither pings nor keepalives. Pings prove that keepalives were sent.
+            // A busy node sends neither pings nor keepalives. Pings prove that keepalives were
+            // sent.
             (false, true) if self.pings_without_data >= PINGS => "the data connection was ",
             (false, _) => return None,
         };
         Some(format!("{subject}silent for {SILENCE_MS} ms"))
     }
 
-    /// Returns how long this process has run, in ms. A gap between two ticks counts for one ping interval
-    /// at most, so a node is suspected only after it has missed several pings.
+    /// Returns how long this process has run, in ms. A gap between two ticks counts for one ping
+    /// interval at most, so a node is suspected only after it has missed several pings.
     fn run_time_ms(&self, now_ms: u64) -> u64 {
         let since_tick = self.ticked_ms.map_or(0, |ticked_ms| now_ms.saturating_sub(ticked_ms));
         self.ran_ms + self.counted_ms(since_tick)
@@ -958,7 +961,8 @@ impl Link {
         self.suspect_ms / PINGS
     }
 
-    /// Returns the extension to grant after a gap between two ticks, in ms. A single pause needs none.
+    /// Returns the extension to grant after a gap between two ticks, in ms. A single pause needs
+    /// none.
     fn extension_after(&mut self, gap_ms: u64) -> u64 {
         if gap_ms <= self.counted_ms(gap_ms) {
             return 0;
@@ -1027,8 +1031,8 @@ impl Link {
 
     /// Advances time: dials, sends pings, and enforces the timeouts.
     ///
-    /// `now_ms` may overestimate elapsed time, which only shortens leases. `mono_ms` must not, because
-    /// it decides when requests are abandoned.
+    /// `now_ms` may overestimate elapsed time, which only shortens leases. `mono_ms` must not,
+    /// because it decides when requests are abandoned.
     pub fn tick(&mut self, now_ms: u64, mono_ms: u64, effects: &mut Vec<LinkEffect>) {
         let gap_ms =
             mono_ms.saturating_sub(self.ticked_mono_ms.replace(mono_ms).unwrap_or(mono_ms));
@@ -1037,8 +1041,8 @@ impl Link {
         let ticked_ms = self.ticked_ms.replace(now_ms).unwrap_or(now_ms);
         let was_stopped = now_ms.saturating_sub(ticked_ms) >= STOPPED_MS;
         if was_stopped && !std::mem::replace(&mut self.timeouts_restarted, true) {
-            // The data connection gets no fresh interval: every pong clears `timeouts_restarted`, so repeated
-            // pauses would hide its stall.
+            // The data connection gets no fresh interval: every pong clears `timeouts_restarted`,
+            // so repeated pauses would hide its stall.
             (self.control_received_ms, self.ponged_ms) = (self.ran_ms, self.ran_ms);
         }
         self.tick_dialling(now_ms, effects);

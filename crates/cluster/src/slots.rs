@@ -5,10 +5,10 @@
 //! CRC16/XMODEM of the key, modulo 16384. If the key has a *hash tag*, only the tag is hashed.
 //! `{user7}.name` and `{user7}.mail` therefore share a slot, as clients expect.
 //!
-//! A partition is a contiguous range of slots. [`SlotRanges`] divides the slots into ranges whose lengths
-//! differ by at most one. Tables of the same storage class share their partitions. Each class has
-//! its own full set of partitions, numbered after the previous class, and [`SlotMap`] maps each table
-//! to its set.
+//! A partition is a contiguous range of slots. [`SlotRanges`] divides the slots into ranges whose
+//! lengths differ by at most one. Tables of the same storage class share their partitions. Each
+//! class has its own full set of partitions, numbered after the previous class, and [`SlotMap`]
+//! maps each table to its set.
 //!
 //! This hash is never used to place a key *inside* its partition (see
 //! `quorate_store::tables::KeyHasher`). The keys of one partition have similar slots, so such a
@@ -328,9 +328,10 @@ mod tests {
     /// Runs golden tests with these commands:
     ///
     /// - `slot KEY..` prints each key's slot and its hashed part.
-    /// - `slot_ranges N [KEY..]` prints the slot ranges of N partitions, or the partitions of the keys.
-    /// - `slot_map N KEY CLASS..` prints the key's partition in the first tables, which have the given
-    ///   classes.
+    /// - `slot_ranges N [KEY..]` prints the slot ranges of N partitions, or the partitions of the
+    ///   keys.
+    /// - `slot_map N KEY CLASS..` prints the key's partition in the first tables, which have the
+    ///   given classes.
     struct Runner;
 
     impl goldenscript::Runner for Runner {

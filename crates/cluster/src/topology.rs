@@ -92,8 +92,8 @@ impl Placement {
         self.replicas.iter().map(&mut next).collect()
     }
 
-    /// Checks that this placement has the same partition count and replica counts as `expected`, and
-    /// names only existing nodes.
+    /// Checks that this placement has the same partition count and replica counts as `expected`,
+    /// and names only existing nodes.
     ///
     /// # Errors
     /// Returns a short description of the first mismatch.
@@ -206,7 +206,7 @@ impl Topology {
         }
     }
 
-    /// Returns the placement.
+    /// Returns the assignment of replicas to nodes.
     #[inline]
     pub fn placement(&self) -> &Arc<Placement> {
         &self.placement

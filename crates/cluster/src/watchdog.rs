@@ -1,9 +1,10 @@
 //! Decides whether a node that does not respond is busy or hung.
 //!
-//! One command can occupy a worker thread, or the thread of the write-ahead log, for seconds. The node
-//! then sends no heartbeats. A failover would not help: the other replicas must apply the same write,
-//! and a read would be retried on the next leader. So a separate thread samples these threads and
-//! reports the node as *busy*, which makes the other nodes wait. Commands need not cooperate.
+//! One command can occupy a worker thread, or the thread of the write-ahead log, for seconds. The
+//! node then sends no heartbeats. A failover would not help: the other replicas must apply the same
+//! write, and a read would be retried on the next leader. So a separate thread samples these
+//! threads and reports the node as *busy*, which makes the other nodes wait. Commands need not
+//! cooperate.
 //!
 //! A thread is *stalled* if it has not answered a probe within one sampling period.
 //!
@@ -12,12 +13,13 @@
 //! | Worker | while it uses CPU time | after an election timeout without CPU time |
 //! | Log | for 1 s of waiting per 8 MiB of a large write | otherwise |
 //!
-//! A node with a hung worker is not reported as busy, so the usual timeouts cause a failover. Its other
-//! workers may still answer pings, and peers would then wait for their requests forever. The node
-//! therefore exits if the worker stays blocked.
+//! A node with a hung worker is not reported as busy, so the usual timeouts cause a failover. Its
+//! other workers may still answer pings, and peers would then wait for their requests forever. The
+//! node therefore exits if the worker stays blocked.
 //!
-//! It also exits if the log stays blocked, as CockroachDB does after a disk stall. A leader that has no
-//! possible successor can neither commit nor reject its pending writes, so they would get no reply.
+//! It also exits if the log stays blocked, as CockroachDB does after a disk stall. A leader that
+//! has no possible successor can neither commit nor reject its pending writes, so they would get no
+//! reply.
 
 /// Samples per election timeout. A stall is reported within two periods.
 const SAMPLES: u64 = 8;
@@ -29,7 +31,8 @@ const PERIOD_MS_MAX: u64 = 100;
 /// The node exits when a worker has been hung for this long, in ms.
 const HUNG_MS_MAX: u64 = 10_000;
 
-/// The node exits when the log has been blocked for this long, in ms, beyond the time for large writes.
+/// The node exits when the log has been blocked for this long, in ms, beyond the time for large
+/// writes.
 const DISK_HUNG_MS_MAX: u64 = 20_000;
 
 /// The throughput that a working disk is assumed to have: 8 MiB/s.
@@ -87,7 +90,8 @@ impl Watchdog {
         self.disk_allowance_ms = self.disk_allowance_ms.max(bytes / DISK_BYTES_PER_MS);
     }
 
-    /// Returns whether the log has been blocked for an election timeout. Such a disk deposes leaders.
+    /// Returns whether the log has been blocked for an election timeout. Such a disk deposes
+    /// leaders.
     pub fn is_disk_slow(&self) -> bool {
         self.disk_blocked_ms >= self.election_ms
     }

@@ -1,11 +1,12 @@
 //! The Session's state machine for blocking commands such as `BLPOP`.
 //!
-//! Inside `MULTI`, a blocking command is an ordinary command that returns nil if its keys are empty.
-//! Outside, the Session joins the queue of each key at the key's leader ([`waits`](super::waits)) and
-//! runs the command when it has the turn. `docs/blocking.md` lists the guarantees.
+//! Inside `MULTI`, a blocking command is an ordinary command that returns nil if its keys are
+//! empty. Outside, the Session joins the queue of each key at the key's leader
+//! ([`waits`](super::waits)) and runs the command when it has the turn. `docs/blocking.md` lists
+//! the guarantees.
 //!
-//! Queues only decide who goes next. Every reply comes from one atomic [`Attempt`], so a stale or lost
-//! notification can cost fairness but never linearizability. For `BLPOP a b c 1`:
+//! Queues only decide who goes next. Every reply comes from one atomic [`Attempt`], so a stale or
+//! lost notification can cost fairness but never linearizability. For `BLPOP a b c 1`:
 //!
 //! | [`QueueState`] on a, b, c | Action |
 //! | --- | --- |
@@ -16,9 +17,9 @@
 //!
 //! After a failed attempt the client rejoins the queues at its old places.
 //!
-//! A client can hold the turn on `b` while it is behind on `a`. That cannot deadlock, because a client
-//! joins its queues in the order of its keys: the client ahead on `a` joined `a` earlier, so each link
-//! in a chain of waiting clients leads back in time.
+//! A client can hold the turn on `b` while it is behind on `a`. That cannot deadlock, because a
+//! client joins its queues in the order of its keys: the client ahead on `a` joined `a` earlier, so
+//! each link in a chain of waiting clients leads back in time.
 //!
 //! A client must not keep a turn that it cannot use. If one of its keys is unavailable, it leaves
 //! other queues, and rejoins them when the key is available again:
@@ -115,7 +116,8 @@ enum Attempt {
     AllKeys,
     /// Return nil if all keys are empty.
     ConfirmEmpty,
-    /// Lock the destination of a move, to find out whether it is available. Only an error is a reply.
+    /// Lock the destination of a move, to find out whether it is available. Only an error is a
+    /// reply.
     Probe,
 }
 
@@ -254,8 +256,9 @@ impl BlockedCall {
         push(batch, *head, self.argv.argv().get(*arg_index), step, &waiter, (*place, want));
     }
 
-    /// Returns the requests to join or rejoin queues that are due now, one batch per partition. Pass
-    /// each batch's replies to [`BlockedCall::on_join_replies`]. A partition has one request in flight at a time.
+    /// Returns the requests to join or rejoin queues that are due now, one batch per partition.
+    /// Pass each batch's replies to [`BlockedCall::on_join_replies`]. A partition has one request
+    /// in flight at a time.
     pub fn join_requests(&mut self) -> Vec<(PartitionId, Batch)> {
         let mut batches: BTreeMap<PartitionId, Batch> = BTreeMap::new();
         let joins = self.next_to_join();
@@ -491,8 +494,8 @@ impl BlockedCall {
         }
     }
 
-    /// Returns the attempt that skips the queues. If the first non-empty key is known, the attempt does
-    /// not depend on later keys, which may be unavailable.
+    /// Returns the attempt that skips the queues. If the first non-empty key is known, the attempt
+    /// does not depend on later keys, which may be unavailable.
     fn overdue_attempt(&self) -> Attempt {
         let first = self.keys.iter().position(|key| key.state != QueueState::Empty);
         let first = first.filter(|index| !self.keys[*index].is_unknown());
@@ -610,7 +613,7 @@ impl BlockedCall {
     }
 
     /// Handles the reply to an attempt. Returns `true` if the reply is final, and `false` if the
-    /// client keeps waiting. `deferred` is the partition whose queues the client left during the
+    /// client keeps waiting. `left` is the partition whose queues the client left during the
     /// attempt, if any.
     pub fn on_attempt_reply(&mut self, reply: &[u8], left: Option<PartitionId>) -> bool {
         for key in self.keys.iter_mut().filter(|key| !key.is_joining()) {

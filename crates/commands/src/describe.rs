@@ -47,8 +47,8 @@ enum KeywordKeys {
     HalfOfAll,
 }
 
-// Key specification flags, from an existence check (`METADATA_READ`) to access that depends on the arguments
-// (`VARIES`).
+// Key specification flags, from an existence check (`METADATA_READ`) to access that depends on the
+// arguments (`VARIES`).
 const METADATA_READ: &[&str] = &["RO"];
 const READ: &[&str] = &["RO", "access"];
 const ALTER: &[&str] = &["RW", "update"];

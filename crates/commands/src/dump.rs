@@ -135,8 +135,8 @@ enum Formats {
     RedisAndNative,
 }
 
-/// Joins the argument at `first` with the `MORE bytes` pairs that follow it. Also returns the index of
-/// the next argument. This lets a backup restore a value that is longer than `limits.value`.
+/// Joins the argument at `first` with the `MORE bytes` pairs that follow it. Also returns the index
+/// of the next argument. This lets a backup restore a value that is longer than `limits.value`.
 pub(super) fn joined(args: Args<'_>, first: usize) -> (Cow<'_, [u8]>, usize) {
     let (mut bytes, mut at) = (Cow::Borrowed(args.get(first)), first + 1);
     while at + 1 < args.len() && args.get(at).eq_ignore_ascii_case(b"more") {

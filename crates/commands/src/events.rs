@@ -1,9 +1,9 @@
 //! Maps commands to Redis's keyspace events (`notify-keyspace-events`).
 //!
 //! Most commands emit one event for each key that they modify. The event has the command's name
-//! unless [`USUAL`] lists another. A `new` event precedes it if the key was created, and a `del`
-//! event follows it if the key became empty. [`special_events`] handles the commands whose events depend
-//! on their arguments or differ between keys.
+//! unless [`EVENT_NAMES`] lists another. A `new` event precedes it if the key was created, and a
+//! `del` event follows it if the key became empty. [`special_events`] handles the commands whose
+//! events depend on their arguments or differ between keys.
 
 use super::Call;
 use super::spec::{self, CODES, Data, READONLY, Spec};
@@ -78,8 +78,8 @@ static OF_CODE: [EventCode; CODES] = {
     events
 };
 
-/// Returns the event that [`USUAL`] lists for `command`, or else the event with the same name.
-/// Falls back to the unnamed event `CHANGED`.
+/// Returns the event that [`EVENT_NAMES`] lists for `command`, or else the event with the same
+/// name. Falls back to the unnamed event `CHANGED`.
 const fn default_event(command: &str) -> EventCode {
     let mut at = 0;
     while at < EVENT_NAMES.len() {

@@ -506,8 +506,8 @@ fn replace(call: &mut Call<'_>, value: Option<Vec<u8>>) -> CommandResult {
     })
 }
 
-/// Checks the envelope of a replication message, and returns it if the message may be applied. For a
-/// message with a wrong address, replies with the current address.
+/// Checks the envelope of a replication message, and returns it if the message may be applied. For
+/// a message with a wrong address, replies with the current address.
 fn admit(
     reply: &mut Reply<'_>,
     copy: &mut EventualReplica,

@@ -128,8 +128,8 @@ impl SlowArgs {
     }
 }
 
-/// The letter case of a command name. An operation keeps only the command's code, so the slow log needs
-/// this to show the name as the client sent it.
+/// The letter case of a command name. An operation keeps only the command's code, so the slow log
+/// needs this to show the name as the client sent it.
 #[derive(Debug, Default)]
 pub struct Spelling(Vec<u8>);
 
@@ -143,8 +143,8 @@ impl Spelling {
         }
     }
 
-    /// Returns a lower-case name in the remembered spelling. Another command's name is returned in upper
-    /// case if the remembered one was.
+    /// Returns a lower-case name in the remembered spelling. Another command's name is returned in
+    /// upper case if the remembered one was.
     pub fn of(&self, name: &str) -> Vec<u8> {
         if self.0.eq_ignore_ascii_case(name.as_bytes()) {
             self.0.clone()

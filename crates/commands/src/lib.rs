@@ -163,8 +163,8 @@ impl From<WrongType> for CommandError {
     }
 }
 
-/// Wraps a handler that returns [`CommandResult`] as a plain data handler. An error replaces any partial
-/// reply.
+/// Wraps a handler that returns [`CommandResult`] as a plain data handler. An error replaces any
+/// partial reply.
 macro_rules! fallible {
     ($run:path) => {{
         fn run(call: &mut $crate::Call<'_>) {
@@ -500,10 +500,11 @@ impl<'a> Call<'a> {
         KeyRef { table: self.table, hash: self.hash_of(index), name: self.args.get(index) }
     }
 
-    /// Returns the distinct keys among the arguments at `indices`, in order. Each is given as the index of
-    /// its first occurrence and the number of its occurrences.
+    /// Returns the distinct keys among the arguments at `indices`, in order. Each is given as the
+    /// index of its first occurrence and the number of its occurrences.
     ///
-    /// A command can name one large value a million times, so it must not read a value once per argument.
+    /// A command can name one large value a million times, so it must not read a value once per
+    /// argument.
     fn distinct_keys(&self, indices: impl Iterator<Item = usize>) -> Vec<(usize, usize)> {
         let mut keys = std::collections::BTreeMap::new();
         indices.for_each(|index| keys.entry(self.args.get(index)).or_insert((index, 0)).1 += 1);
@@ -512,8 +513,8 @@ impl<'a> Call<'a> {
         keys
     }
 
-    /// Fails if a key occurs more than [`KEY_REPEATS_MAX`] times among the arguments at `indices`. This is
-    /// for commands that have to read a value again for each occurrence.
+    /// Fails if a key occurs more than [`KEY_REPEATS_MAX`] times among the arguments at `indices`.
+    /// This is for commands that have to read a value again for each occurrence.
     fn limit_repeats(&self, indices: std::ops::Range<usize>) -> CommandResult {
         if indices.len() > KEY_REPEATS_MAX
             && !self.tables.replays_legacy_entry()

@@ -2,8 +2,8 @@
 //!
 //! Each worker thread knows only its own clients. A node-wide command such as `CLIENT LIST`,
 //! `SLOWLOG GET` or `CONFIG SET` therefore returns a [`NodeQuery`]. The session sends the
-//! [`WorkerRequest`] to every worker, and [`NodeReplyFormat`] merges the responses into one reply. Workers share no
-//! state and never wait for each other.
+//! [`WorkerRequest`] to every worker, and [`NodeReplyFormat`] merges the responses into one reply.
+//! Workers share no state and never wait for each other.
 
 use super::argv::{Argv, ArgvBuf};
 use super::client::ClientInfo;

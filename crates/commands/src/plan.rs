@@ -369,8 +369,8 @@ fn streams(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>)
     Plan::MultiPartition { work, layout }
 }
 
-/// Returns a transaction that applies all of these operations, or none if one fails. Its reply is the
-/// first error, or else the reply of the last operation.
+/// Returns a transaction that applies all of these operations, or none if one fails. Its reply is
+/// the first error, or else the reply of the last operation.
 pub(super) fn all_or_nothing(ops: &Batch, mode: Mode) -> (TxnRequest, ReplyLayout) {
     let mut builder = PartsBuilder::with_capacity(ops.len());
     for op in ops.iter() {
@@ -401,7 +401,8 @@ impl PartsBuilder {
         PartsBuilder { parts: Vec::with_capacity(ops.min(4)), pieces: Vec::with_capacity(ops) }
     }
 
-    /// Returns the batch to which the caller must append the next operation, of about `bytes` bytes.
+    /// Returns the batch to which the caller must append the next operation, of about `bytes`
+    /// bytes.
     #[inline]
     fn batch_for(&mut self, partition: PartitionId, bytes: usize) -> &mut Batch {
         let at = self.parts.partition_point(|(id, _)| *id < partition);
@@ -499,9 +500,9 @@ impl ReplyPiece {
 pub(super) const MALFORMED_REPLY: &str = "ERR a partition's reply is missing or malformed";
 
 impl ReplyLayout {
-    /// Merges the partitions' replies into one. `replies` must be in the order of [`TxnRequest::parts`],
-    /// or of the batches in [`Plan::FanOut`]. If any piece is an error, the first error becomes the
-    /// whole reply.
+    /// Merges the partitions' replies into one. `replies` must be in the order of
+    /// [`TxnRequest::parts`], or of the batches in [`Plan::FanOut`]. If any piece is an error, the
+    /// first error becomes the whole reply.
     pub fn merge(&self, replies: &[Replies], reply: &mut Reply<'_>) {
         let Some(pieces) = self.collect(replies) else {
             return reply.error(MALFORMED_REPLY);

@@ -1,8 +1,8 @@
 //! Commands that iterate over the keys of a table: `SCAN`, `KEYS` and `RANDOMKEY`.
 //!
-//! These commands take no locks. The session drives a [`ClusterScan`] through the partitions in slot
-//! order, and each step visits at most [`CELLS_MAX`] cells of one partition. `SCAN` stops when it
-//! has visited `COUNT` keys, `KEYS` at the end of the table, and `RANDOMKEY` at the first key.
+//! These commands take no locks. The session drives a [`ClusterScan`] through the partitions in
+//! slot order, and each step visits at most [`CELLS_MAX`] cells of one partition. `SCAN` stops when
+//! it has visited `COUNT` keys, `KEYS` at the end of the table, and `RANDOMKEY` at the first key.
 //!
 //! A `SCAN` cursor has 53 bits, so clients that store it in a double keep it exact:
 //!

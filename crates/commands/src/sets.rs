@@ -299,8 +299,8 @@ enum Combination {
 
 /// The members that a difference removes at its end.
 ///
-/// Looking up every member of the first set in each of a million small sets would take quadratic time.
-/// The members of such sets are collected here instead.
+/// Looking up every member of the first set in each of a million small sets would take quadratic
+/// time. The members of such sets are collected here instead.
 pub(super) struct Subtraction {
     /// The cost of looking up all members of the first set, in lookups of short members.
     lookup_cost: usize,
@@ -313,8 +313,8 @@ impl Subtraction {
         Subtraction { lookup_cost, collected: BTreeSet::new() }
     }
 
-    /// Returns whether collecting a set of `len` members is cheaper than the lookups. Collecting a member
-    /// costs about 8 lookups.
+    /// Returns whether collecting a set of `len` members is cheaper than the lookups. Collecting a
+    /// member costs about 8 lookups.
     pub(super) fn should_collect(&self, len: usize) -> bool {
         len <= self.lookup_cost / 8
     }

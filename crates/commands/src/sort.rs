@@ -231,8 +231,8 @@ fn sorted(
     if by.is_some_and(|by| !by.contains(&b'*')) {
         if !is_set || options.destination.is_none() {
             if is_set {
-                // `LIMIT` must select the same members in every encoding. Redis keeps a small set of
-                // integers in this order.
+                // `LIMIT` must select the same members in every encoding. Redis keeps a small set
+                // of integers in this order.
                 elements
                     .sort_by(|one, other| (parse_int(one), one).cmp(&(parse_int(other), other)));
             } else if options.descending {

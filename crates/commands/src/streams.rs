@@ -300,11 +300,12 @@ const TRIMMED_BLOCKS_MAX: u64 = 100;
 /// The option of `XADD` and `XTRIM` that carries the block size: `NODESIZE entries bytes`.
 const NODE_SIZE: &[u8] = b"nodesize";
 
-/// Returns an `XADD` or `XTRIM` with the option `NODESIZE` added, or `None` if `size` is the default.
+/// Returns an `XADD` or `XTRIM` with the option `NODESIZE` added, or `None` if `size` is the
+/// default.
 ///
 /// Approximate trimming removes whole blocks, so all replicas need the same block boundaries. Their
-/// `stream-node-max-*` settings may differ. The node that receives the command therefore puts its own
-/// settings into the arguments, and replicas use only the arguments.
+/// `stream-node-max-*` settings may differ. The node that receives the command therefore puts its
+/// own settings into the arguments, and replicas use only the arguments.
 pub fn with_block_size(argv: Argv<'_>, size: BlockSize) -> Option<ArgvBuf> {
     if size == BlockSize::MAX {
         return None;
@@ -316,11 +317,12 @@ pub fn with_block_size(argv: Argv<'_>, size: BlockSize) -> Option<ArgvBuf> {
     Some(sized)
 }
 
-/// The longest name of a group or consumer. The encoding of a stream repeats a group's name for each
-/// consumer, so without a limit a small stream could exceed the size of a snapshot block.
+/// The longest name of a group or consumer. The encoding of a stream repeats a group's name for
+/// each consumer, so without a limit a small stream could exceed the size of a snapshot block.
 pub(super) const NAME_BYTES_MAX: usize = 1024;
 
-/// Returns the name of a group or consumer that may be created, or an error if the name is too long.
+/// Returns the name of a group or consumer that may be created, or an error if the name is too
+/// long.
 fn checked_name<'a>(call: &Call<'_>, name: &'a [u8]) -> Result<&'a [u8], &'static str> {
     if name.len() > NAME_BYTES_MAX && !call.tables.replays_legacy_entry() {
         return Err("ERR the name of a consumer group or consumer is limited to 1024 bytes");

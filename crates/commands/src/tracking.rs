@@ -14,7 +14,8 @@ use quorate_batch::{OpCode, OpHead};
 use quorate_pubsub::TrackingMode;
 use quorate_store::number::parse_int;
 
-/// Bounds on the prefixes of one client. Each prefix is compared with all others, and with every changed key.
+/// Bounds on the prefixes of one client. Each prefix is compared with all others, and with every
+/// changed key.
 const PREFIXES_MAX: usize = 1024;
 const PREFIX_BYTES_MAX: usize = 128 << 10;
 

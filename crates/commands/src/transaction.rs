@@ -385,7 +385,8 @@ struct KeyCountTracker {
 /// The location of an `EXISTS` check for one key.
 #[derive(Clone, Copy)]
 struct ExistsCheck {
-    /// Whether the check is in [`KeyCountTracker::before`] rather than in the partition's main batch.
+    /// Whether the check is in [`KeyCountTracker::before`] rather than in the partition's main
+    /// batch.
     before: bool,
     partition: PartitionId,
     place: u32,
@@ -690,7 +691,8 @@ impl KeyCountTracker {
         self.since.remove(&table).unwrap_or_default()
     }
 
-    /// Records that a command flushes the table.
+    /// Records that a queued command flushes the table, only so that a later `DBSIZE` in the
+    /// transaction counts from zero. This method deletes no data.
     fn empty(&mut self, table: TableIndex) {
         *self.emptied.entry(table).or_default() += 1;
         self.counted.remove(&table);

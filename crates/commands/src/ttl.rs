@@ -90,8 +90,8 @@ impl ScriptTtls {
         self.shortest_ms.is_some_and(|shortest| ms >= IGNORED_MS.min(shortest / 10).max(1))
     }
 
-    /// Appends an effect that postpones a key's recorded expiries by `ms`, if it has any. `held` is the
-    /// key's final state, and `old_expiry` its expiry before the transaction.
+    /// Appends an effect that postpones a key's recorded expiries by `ms`, if it has any. `held` is
+    /// the key's final state, and `old_expiry` its expiry before the transaction.
     pub fn postpone(
         &self,
         (partition, key, stamp): (PartitionId, KeyRef<'_>, Millis),

@@ -1,7 +1,7 @@
 //! The internal operations that sessions send to partition leaders for blocked clients.
 //!
-//! A blocked client waits on a key for a condition ([`WaitCondition`]), such as a list element or a stream
-//! entry after a given ID. The wait operation adds the client to the key's queue
+//! A blocked client waits on a key for a condition ([`WaitCondition`]), such as a list element or a
+//! stream entry after a given ID. The wait operation adds the client to the key's queue
 //! ([`quorate_store::waiters`]), claims its turn, or removes it. The operation counts as a read, so
 //! it is logged only if the leader has no lease, and followers never run it.
 //!
@@ -127,8 +127,8 @@ pub(crate) enum KeyStatus {
     Woken = 1,
     /// The key is not empty, but other clients may be served first.
     Behind = 2,
-    /// The key looks empty, possibly through an expiry that is not logged yet. The next leader could
-    /// still see the value, so this status does not justify a nil reply.
+    /// The key looks empty, possibly through an expiry that is not logged yet. The next leader
+    /// could still see the value, so this status does not justify a nil reply.
     Expired = 3,
 }
 

@@ -345,7 +345,8 @@ impl Workspace {
         }
     }
 
-    /// Drops the copies. Effects that are applied after this need not copy the blocks that they touch.
+    /// Drops the copies. Effects that are applied after this need not copy the blocks that they
+    /// touch.
     pub fn drop_copies(&mut self) {
         self.scratch.drop_copies(self.copies.iter().map(|copy| copy.key(&self.names)));
         self.copies.clear();

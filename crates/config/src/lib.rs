@@ -100,8 +100,8 @@ pub struct Config {
     classes: Classes,
     /// The table used by the HTTP endpoints `/get` and `/put`.
     pub http_table: TableIndex,
-    /// The parent of the nodes' data directories ([`Config::data_dir`]). A relative path is resolved
-    /// against the process's working directory.
+    /// The parent of the nodes' data directories ([`Config::data_dir`]). A relative path is
+    /// resolved against the process's working directory.
     pub data: PathBuf,
     /// The election timing and log retention settings.
     pub replication: Replication,
@@ -115,8 +115,8 @@ pub struct Config {
     pub security: Security,
     /// The most verbose level that is logged.
     pub log_level: LevelFilter,
-    /// Whether a starting node drops keys that it cannot decode from its snapshots, instead of exiting.
-    /// Only the command line sets this.
+    /// Whether a starting node drops keys that it cannot decode from its snapshots, instead of
+    /// exiting. Only the command line sets this.
     pub skip_unreadable_keys: bool,
     /// The absolute path of the configuration file, if the settings came from one.
     pub file: Option<PathBuf>,

@@ -24,7 +24,7 @@ pub enum ReportedTime {
     Waiting,
 }
 
-/// The tag of a request. A reply starts with `ANSWER`, followed by the time if it is known.
+/// The tag of a request. A reply starts with `REPLY`, followed by the time if it is known.
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
 
@@ -46,7 +46,7 @@ pub(crate) struct ClockReports {
 }
 
 impl ClockReports {
-    /// Sets the local reading.
+    /// Sets this replica's own clock reading, which it reports to a new leader.
     pub(crate) fn set_local(&mut self, own: Option<(Millis, u64)>) {
         self.own = own;
     }

@@ -7,11 +7,17 @@ use quorate_base::ids::NodeId;
 use raft::StateRole;
 
 impl Group {
-    /// Starts an election immediately. Used for the designated first leader of a new group, and for
-    /// a group's only voter.
+    /// Starts an election without waiting for the election timeout. Used for the designated first
+    /// leader of a new group, for a group's only voter, and after the leader's death (see
+    /// [`Group::leader_is_dead`]).
     ///
-    /// Does nothing while the follower lease is active, or while this replica is already a
-    /// candidate waiting for votes.
+    /// Does nothing in any of these cases:
+    ///
+    /// - This replica is already the leader, or a candidate waiting for votes.
+    /// - This replica is not a voter.
+    /// - Its follower lease is active.
+    /// - It is installing a snapshot, or it is the only voter and its log is not fully persisted.
+    /// - Its disk is stalled.
     pub fn campaign(&mut self) {
         if matches!(self.raw.raft.state, StateRole::Leader | StateRole::Candidate)
             || !self.raw.raft.promotable()
@@ -78,8 +84,8 @@ impl Group {
         }
     }
 
-    /// Restarts the timeout after which the disk counts as hung, because the disk is busy with a large
-    /// write.
+    /// Restarts the timeout after which the disk counts as hung, because the disk is busy with a
+    /// large write.
     pub fn disk_is_busy(&mut self) {
         let now = self.ticks.count();
         self.held.iter_mut().for_each(|held| held.since = now);

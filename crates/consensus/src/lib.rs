@@ -182,7 +182,7 @@ pub struct LeadershipState {
 /// A replica's replication progress, as tracked by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// The replica.
+    /// The replica whose progress this is.
     pub id: ReplicaId,
     /// The index of the last entry that the replica is known to have.
     pub matched: u64,
@@ -211,8 +211,8 @@ pub struct Group {
     unsynced_bytes: u64,
     /// The index of the last entry emitted for the caller to apply.
     emitted_index: u64,
-    /// The index of the last committed entry emitted by the raft crate. It can trail `emitted_index`,
-    /// because the crate waits for the local sync.
+    /// The index of the last committed entry emitted by the raft crate. It can trail
+    /// `emitted_index`, because the crate waits for the local sync.
     raft_emitted_index: u64,
     /// The index of the last applied entry. The raft crate is notified only up to
     /// `raft_emitted_index`.
@@ -431,7 +431,7 @@ impl Group {
         self.raw.mut_store().offer(meta, token);
     }
 
-    /// Withdraws the offered snapshot.
+    /// Withdraws the snapshot from [`Group::offer_snapshot`], so that no new transfer uses it.
     pub fn withdraw_snapshot(&mut self) {
         self.raw.mut_store().withdraw();
     }

@@ -22,7 +22,8 @@ use std::collections::{BTreeSet, VecDeque};
 /// The memory overhead per entry in bytes, counted towards the size limits.
 const ENTRY_OVERHEAD: u64 = 48;
 
-/// The size of a [`EntryHeader`]: the kind (1 byte), the term (8) and the previous entry's term (8).
+/// The size of a [`EntryHeader`]: the kind (1 byte), the term (8) and the previous entry's term
+/// (8).
 pub(crate) const HEADER_BYTES: usize = 17;
 
 /// An entry's on-disk header.

@@ -79,7 +79,7 @@ pub struct LoggedEntry {
 /// [`Group::fetched`](super::Group::fetched) exactly once per request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Fetch {
-    /// The follower.
+    /// The lagging follower that needs the entries.
     pub to: ReplicaId,
     /// The term of the requesting leader.
     pub term: u64,
@@ -103,7 +103,7 @@ pub struct IncomingSnapshot {
 /// A snapshot to stream to a follower.
 #[derive(Clone, Debug)]
 pub struct OutgoingSnapshot {
-    /// The follower.
+    /// The follower that receives the snapshot.
     pub to: ReplicaId,
     /// The index of the offered snapshot.
     pub index: u64,

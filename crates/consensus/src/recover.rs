@@ -22,8 +22,8 @@ impl Group {
         Group::recover(setup, recovered, mono, false)
     }
 
-    /// Creates a replica from its recovered state. If `all_committed` is set, every entry in the log
-    /// is treated as committed.
+    /// Creates a replica from its recovered state. If `all_committed` is set, every entry in the
+    /// log is treated as committed.
     pub(super) fn recover(
         setup: &GroupConfig,
         recovered: Recovered,

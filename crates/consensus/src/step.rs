@@ -38,7 +38,8 @@ impl Group {
             && message.term > receiver.term
         {
             // The leader has stepped down. If this replica kept following it, a busy node would
-            // postpone the election indefinitely (`node_is_busy`). The follower lease remains in force.
+            // postpone the election indefinitely (`node_is_busy`). The follower lease remains in
+            // force.
             self.raw.raft.leader_id = 0;
         }
         match message.msg_type {

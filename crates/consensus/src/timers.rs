@@ -8,7 +8,7 @@
 
 use raft::StateRole;
 
-/// The tick schedule.
+/// The schedule of raft ticks, which drive elections and heartbeats.
 pub(crate) struct Ticks {
     every: u64,
     last: u64,

@@ -6,8 +6,8 @@
 //! before they reach the crate.
 //!
 //! Idle groups exchange thousands of heartbeats and responses per second. Plain ones use a fixed
-//! format, [`CompactHeartbeat`], which is much cheaper than protobuf. Its first byte cannot start a protobuf
-//! message.
+//! format, [`CompactHeartbeat`], which is much cheaper than protobuf. Its first byte cannot start a
+//! protobuf message.
 
 use super::{Members, ReplicaId};
 use bytes::Bytes;

@@ -69,8 +69,8 @@ impl LoadStats {
         self.kinds[kind as usize]
     }
 
-    /// Returns the batch latency, in microseconds, at the quantile `quantile` (0 to 1). Returns 0 if
-    /// there are no samples.
+    /// Returns the batch latency, in microseconds, at the quantile `quantile` (0 to 1). Returns 0
+    /// if there are no samples.
     pub fn latency_micros(&self, quantile: f64) -> u64 {
         if self.latency.is_empty() {
             return 0;

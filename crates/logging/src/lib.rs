@@ -35,7 +35,8 @@ const LINES_MAX: usize = 4096;
 /// The maximum length of a line, in bytes. Longer lines are truncated.
 const LINE_BYTES_MAX: usize = 8 << 10;
 
-/// How long an exiting process waits for its last lines to be written. It polls every `FLUSH_POLL_INTERVAL`.
+/// How long an exiting process waits for its last lines to be written. It polls every
+/// `FLUSH_POLL_INTERVAL`.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 

@@ -663,8 +663,8 @@ fn thread_stack_position() -> usize {
 /// # Safety
 /// Lua must be calling with `state`, and the calling frame must own nothing that needs dropping.
 unsafe fn run_native(state: *mut lua_State, native: Native) -> c_int {
-    // SAFETY: the allocator's user data is the state's `SharedLuaState`. `native` returns before the
-    // `longjmp`, and `Stack` has no destructor.
+    // SAFETY: the allocator's user data is the state's `SharedLuaState`. `native` returns before
+    // the `longjmp`, and `Stack` has no destructor.
     unsafe {
         let mut shared = ptr::null_mut();
         ffi::lua_getallocf(state, &mut shared);

@@ -106,7 +106,8 @@ pub struct Outbox {
     pub completed: Vec<(Parked, Batch, Replies)>,
     /// The new leader and term of each partition whose leader has changed.
     pub leaders: Vec<(PartitionId, NodeId, Term)>,
-    /// Requests for the node's snapshot store. Deliver its replies with [`Bucket::on_snapshot_event`].
+    /// Requests for the node's snapshot store. Deliver its replies with
+    /// [`Bucket::on_snapshot_event`].
     pub snapshot_requests: Vec<(PartitionId, ToSnapshotStore)>,
     /// The index up to which a durable snapshot covers each partition's log. The WAL may discard
     /// those entries.
@@ -149,8 +150,8 @@ pub struct Bucket<M> {
     partitions: Vec<Option<Partition<M>>>,
     liveness: Liveness,
     parking: Parking,
-    /// Operations that wait for a lock, each with its partition and its deadline on the `timeout_clock`
-    /// clock.
+    /// Operations that wait for a lock, each with its partition and its deadline on the
+    /// `timeout_clock` clock.
     tickets: BTreeMap<Ticket, (OpWaiter, PartitionId, u64)>,
     next: u64,
     lock_wait_ms: u64,

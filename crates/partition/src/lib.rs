@@ -360,7 +360,8 @@ impl<M: StateMachine> Partition<M> {
         }
     }
 
-    /// Creates an empty, unreplicated in-memory partition, served by incarnation `incarnation` of `node`.
+    /// Creates an empty, unreplicated in-memory partition, served by incarnation `incarnation` of
+    /// `node`.
     pub fn new(
         id: PartitionId,
         node: NodeId,
@@ -485,8 +486,8 @@ impl<M: StateMachine> Partition<M> {
             && self.pipeline.as_ref().is_none_or(|pipeline| pipeline.is_idle())
     }
 
-    /// Runs a single operation, or proposes it on behalf of `waiter`. Returns [`ExecuteStatus::Blocked`] if
-    /// one of its keys has a conflicting lock holder or waiter.
+    /// Runs a single operation, or proposes it on behalf of `waiter`. Returns
+    /// [`ExecuteStatus::Blocked`] if one of its keys has a conflicting lock holder or waiter.
     #[inline]
     pub fn execute(
         &mut self,
@@ -751,8 +752,8 @@ impl<M: StateMachine> Partition<M> {
             return false;
         }
         match M::scope(op.head.code) {
-            // An acknowledged write may still be an intent here, so even a `PartitionRead` operation must
-            // wait for intents.
+            // An acknowledged write may still be an intent here, so even a `PartitionRead`
+            // operation must wait for intents.
             Scope::PartitionRead | Scope::Partition => {
                 self.locks.conflicts(None, &LockRequest { key: LockKey::Whole, access })
             }

@@ -47,7 +47,7 @@ const MARKER_TICKS_MAX: u8 = 2;
 /// A reference to one operation of a parked batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpWaiter {
-    /// The parked batch.
+    /// The parked batch that contains the operation.
     pub parked: Parked,
     /// The operation's index in the batch.
     pub index: u32,
@@ -65,18 +65,18 @@ pub(crate) enum Completion {
     /// Marks a mutation that a deferred lock grant waits for. The grant is re-evaluated once the
     /// mutation is applied.
     Grant(TxnId),
-    /// Replies to a decision.
+    /// Responds to this [`Decide`] message with the final outcome or an acknowledgement.
     Decide(Decide),
     /// Sends the final decision to a participant that requested it.
     SendDecision {
-        /// The transaction.
+        /// The transaction whose decision was requested.
         txn: TxnId,
         /// The participant that requested the decision.
         requester: PartitionId,
     },
     /// Answers a poll with the final decision or the logged vote.
     Poll {
-        /// The transaction.
+        /// The transaction that the poll was about.
         txn: TxnId,
         /// The polling primary, or `None` if the Coordinator is polling.
         requester: Option<PartitionId>,
@@ -84,7 +84,7 @@ pub(crate) enum Completion {
     /// Sends the final decision to a participant that queries its peers because the primary is
     /// lost.
     SendStatus {
-        /// The transaction.
+        /// The transaction that the query was about.
         txn: TxnId,
         /// The participant that sent the query.
         requester: PartitionId,

@@ -51,7 +51,7 @@ const MARKER_BYTES: usize = TXN_BYTES + 1;
 /// A transaction outcome that the leader has already acted on, to be logged for the other replicas.
 #[derive(Debug)]
 pub struct OutcomeMarker {
-    /// The transaction.
+    /// The transaction whose outcome the marker records.
     pub txn: TxnId,
     /// Whether the transaction committed or aborted.
     pub decision: Decision,

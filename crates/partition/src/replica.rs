@@ -233,8 +233,8 @@ impl<M: StateMachine> Replica<M> {
         self.tables.forget_expired();
     }
 
-    /// Takes the expired items that reads have found since [`Replica::clear_expired`]. The caller must log
-    /// their expiry.
+    /// Takes the expired items that reads have found since [`Replica::clear_expired`]. The caller
+    /// must log their expiry.
     #[inline]
     pub fn expired(&mut self) -> Option<Vec<(TableIndex, Vec<u8>)>> {
         self.tables.has_expired().then(|| self.tables.take_expired())
@@ -388,8 +388,8 @@ impl<M: StateMachine> Replica<M> {
     /// Records that a Coordinator has finished all transactions below a sequence number.
     ///
     /// This record is leader-only and is lost on restart; applying a [`Mutation::Prepare`] records
-    /// the same watermark from the log. It makes [`Replica::is_finished`] return true earlier, and does
-    /// not discard any outcome from [`Replica::outcome_of`].
+    /// the same watermark from the log. It makes [`Replica::is_finished`] return true earlier, and
+    /// does not discard any outcome from [`Replica::outcome_of`].
     pub fn done_below(&mut self, node: NodeId, incarnation: Incarnation, below: u64) {
         self.reported_finished.done_below(node, incarnation, below);
     }

@@ -122,7 +122,8 @@ impl<M: StateMachine> Restorer<M> {
         taken
     }
 
-    /// Returns the keys whose values could not be decoded. [`Restorer::finish`] then succeeds without them.
+    /// Returns the keys whose values could not be decoded. [`Restorer::finish`] then succeeds
+    /// without them.
     pub fn take_unreadable(&mut self) -> Vec<UnreadableKey> {
         std::mem::take(&mut self.unreadable)
     }

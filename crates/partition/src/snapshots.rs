@@ -44,8 +44,8 @@ const RETRY_AFTER_MS: u64 = 10_000;
 /// A request from a partition to its node's snapshot store.
 #[derive(Debug)]
 pub enum ToSnapshotStore {
-    /// A snapshot is due. The store replies with [`FromSnapshotStore::Begin`] when the partition may
-    /// start.
+    /// A snapshot is due. The store replies with [`FromSnapshotStore::Begin`] when the partition
+    /// may start.
     Due,
     /// The start of a snapshot.
     Begin {
@@ -60,7 +60,8 @@ pub enum ToSnapshotStore {
     End,
     /// The snapshot is abandoned, or there is no state to snapshot.
     Abandon,
-    /// A request to stream a snapshot to a follower. The store replies with [`FromSnapshotStore::Sent`].
+    /// A request to stream a snapshot to a follower. The store replies with
+    /// [`FromSnapshotStore::Sent`].
     Send(OutgoingSnapshot),
 }
 
@@ -80,7 +81,7 @@ pub enum FromSnapshotStore<M> {
     Failed,
     /// A transfer to a follower has succeeded or failed.
     Sent {
-        /// The follower.
+        /// The follower to which the snapshot was sent.
         to: ReplicaId,
         /// Whether the follower received the snapshot.
         arrived: bool,
@@ -113,7 +114,7 @@ pub struct ReceivedSnapshot<M> {
     pub bytes: u64,
 }
 
-/// A snapshot in progress.
+/// A snapshot of this partition that is being written to disk.
 #[derive(Debug)]
 struct SnapshotInProgress {
     meta: SnapshotMeta,

@@ -59,8 +59,8 @@ impl PublishBatch {
 }
 
 impl<'a> PublishedMessage<'a> {
-    /// Decodes and consumes the first message in the bytes of a [`PublishBatch`]. Returns `None` if they
-    /// are empty or malformed.
+    /// Decodes and consumes the first message in the bytes of a [`PublishBatch`]. Returns `None` if
+    /// they are empty or malformed.
     pub fn take(bytes: &mut &'a [u8]) -> Option<PublishedMessage<'a>> {
         let (&kind, rest) = bytes.split_first()?;
         let (arbiters, mut rest) = rest.split_first_chunk()?;

@@ -67,8 +67,8 @@ pub struct TrackedKeys {
 }
 
 impl TrackedKeys {
-    /// Creates an empty table. `seed` must be unknown to clients, as for an
-    /// [`Exchange`](super::Exchange).
+    /// Creates an empty table. `seed` must be unknown to clients, as for a
+    /// [`SubscriptionTable`](super::SubscriptionTable).
     pub fn new(seed: u64) -> TrackedKeys {
         let hasher = NameHasher::with_seed(seed, SharedSeed::global_fixed());
         TrackedKeys { keys: HashMap::with_hasher(hasher) }

@@ -75,7 +75,7 @@ impl SendWindow {
 
     /// Returns whether a gap must be reported now, and clears it if so. A gap is reported once the
     /// window has space, or at once if the node has requested all pending invalidations
-    /// (`is_joining`).
+    /// (`is_requested`).
     pub fn take_gap(&mut self, is_requested: bool) -> bool {
         let is_due = self.has_gap && (is_requested || self.bytes <= IN_FLIGHT_BYTES_MAX);
         self.has_gap &= !is_due;

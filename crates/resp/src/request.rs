@@ -363,7 +363,7 @@ pub fn split_line(line: &[u8], argv: &mut ArgvBuf) -> Option<()> {
     }
 }
 
-/// Unescapes a double-quoted string into `arg_len`. Returns the input after the closing quote.
+/// Unescapes a double-quoted string into `word`. Returns the input after the closing quote.
 fn double_quoted<'a>(mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     let hex = |digit: u8| (digit as char).to_digit(16).map(|digit| digit as u8);
     loop {
@@ -395,7 +395,7 @@ fn double_quoted<'a>(mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]>
     }
 }
 
-/// Unescapes a single-quoted string into `arg_len`. Returns the input after the closing quote.
+/// Unescapes a single-quoted string into `word`. Returns the input after the closing quote.
 fn single_quoted<'a>(mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
         rest = match *rest {

@@ -215,8 +215,8 @@ impl<T> TxnBatcher<T> {
 pub struct CallGroup<T> {
     /// The clients, in the order of their calls.
     pub clients: Vec<QueuedCall<T>>,
-    /// Whether the calls would wait for the same locks or leader if they ran separately. Only then does a
-    /// transaction of several calls wait for the full timeout.
+    /// Whether the calls would wait for the same locks or leader if they ran separately. Only then
+    /// does a transaction of several calls wait for the full timeout.
     pub waits_together: bool,
 }
 
@@ -284,7 +284,8 @@ pub fn declares_key_in(call: &Op<'_>, partition: PartitionId, slot_map: &SlotMap
 
 /// Groups clients that share a key, directly or through other clients.
 ///
-/// A call keeps its locks while it waits for another one, so these clients would wait for each other anyway.
+/// A call keeps its locks while it waits for another one, so these clients would wait for each
+/// other anyway.
 fn connected_by_keys<T>(clients: Vec<QueuedCall<T>>) -> impl Iterator<Item = Vec<QueuedCall<T>>> {
     // Each client carries the label of its group. A batch is small enough to relabel a whole group
     // on each merge.
@@ -316,8 +317,8 @@ mod tests {
     use quorate_lua::ScriptFlags;
     use quorate_store::tables::KeyHasher;
 
-    /// Splits a group and describes the result. In `clients`, spaces separate clients, commas separate
-    /// calls, and each letter is a declared key. `!` marks a group that waits together.
+    /// Splits a group and describes the result. In `clients`, spaces separate clients, commas
+    /// separate calls, and each letter is a declared key. `!` marks a group that waits together.
     fn split_of(clients: &str, waits_together: bool, refusal: &Refusal) -> String {
         let (slot_map, hasher) = (SlotMap::new(SlotRanges::new(1024), |_| 0), KeyHasher::new(1));
         let table = TableIndex::default();

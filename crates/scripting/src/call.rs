@@ -134,7 +134,8 @@ impl CallList {
         self.restrictions = restrictions;
     }
 
-    /// Sets whether calls that are appended from now on report their changes as [`Notice::Changed`].
+    /// Sets whether calls that are appended from now on report their changes as
+    /// [`Notice::Changed`].
     #[inline]
     pub fn report_changes(&mut self, reports: bool) {
         self.flags = if reports { REPORTS_CHANGES } else { ScriptFlags::default() };

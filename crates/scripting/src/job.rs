@@ -319,6 +319,7 @@ impl Job {
 pub struct CallResults {
     /// One answer for each call.
     pub answers: Replies,
-    /// The tables that the transaction wrote to after a `SELECT`, `MOVE` or `COPY`. `WAIT` counts them.
+    /// The tables that the transaction wrote to after a `SELECT`, `MOVE` or `COPY`. `WAIT` counts
+    /// them.
     pub other_tables: TableSet,
 }

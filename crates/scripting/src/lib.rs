@@ -98,7 +98,7 @@ const WRITES_TOO_SLOW: &[u8] =
 
 /// The services that a run needs from the thread that executes it.
 pub trait RunContext {
-    /// Returns whether the run has used up its time. `is_speculative` means that the run is
+    /// Returns whether the run has used up its time. `is_guessing` means that the run is
     /// speculative, and continues only to discover which keys it needs.
     fn is_late(&mut self, is_guessing: bool) -> bool;
 

@@ -168,8 +168,8 @@ impl World {
         for list in (0..KEYS).filter(|key| self.must_survive(*key)).map(|key| &lists[key]) {
             list.windows(2).for_each(|pair| edge(pair[0], pair[1]));
         }
-        // Leave lost transactions out of the order. `check_atomicity` has verified that their loss was
-        // allowed.
+        // Leave lost transactions out of the order. `check_atomicity` has verified that their loss
+        // was allowed.
         let is_lost = |request: &Request| {
             self.decision_may_be_lost(request)
                 && request.seen.iter().any(|(key, seen)| {

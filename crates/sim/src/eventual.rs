@@ -623,8 +623,9 @@ pub(super) fn value_is_relayed_by_replica_that_expired_it() -> Result<(), String
     }
 }
 
-/// The only message with a write arrives after its writer was lost and retired. If the receiver accepted
-/// it, the write would replace the old value and then be deleted by the writer's final watermark.
+/// The only message with a write arrives after its writer was lost and retired. If the receiver
+/// accepted it, the write would replace the old value and then be deleted by the writer's final
+/// watermark.
 pub(super) fn late_write_arrives_from_lost_replica() -> Result<(), String> {
     let mut world = EventualWorld::scripted(SiblingRule::All);
     world.command(0, PLAIN_SET, &[&name(0), "1"]);

@@ -57,7 +57,8 @@ pub(super) const QUIESCE_MS: u64 = 30_000;
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     /// The node crashes and restarts. With `detected`, its messages in flight still arrive. With
-    /// `keeps_disk`, its unsynced writes survive. With `away`, it stays unreachable for [`AWAY_MS`].
+    /// `keeps_disk`, its unsynced writes survive. With `away`, it stays unreachable for
+    /// [`AWAY_MS`].
     Killed { detected: bool, keeps_disk: bool, away: bool },
     /// The node is partitioned from all others for [`AWAY_MS`].
     CutOff,

@@ -138,7 +138,8 @@ pub(super) struct World {
 }
 
 impl World {
-    /// Creates a world with the first `placed` partitions and `buckets_per_node` Buckets per data node.
+    /// Creates a world with the first `placed` partitions and `buckets_per_node` Buckets per data
+    /// node.
     pub(super) fn placed(
         seed: u64,
         kind: WorldKind,

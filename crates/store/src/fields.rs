@@ -286,8 +286,8 @@ impl MemberSet {
         scan(&self.tree, cursor, budget, &mut |element| visit(element.name.bytes))
     }
 
-    /// Returns a member chosen by the random value `random`. The choice is uniform if `random` is, and
-    /// is the same on every replica.
+    /// Returns a member chosen by the random value `random`. The choice is uniform if `random` is,
+    /// and is the same on every replica.
     ///
     /// The value `random` is mapped to a rank among the members, ordered by hash and then by bytes.
     /// The result therefore depends only on `random`, the members and the cluster-wide hasher.

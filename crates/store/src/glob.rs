@@ -8,14 +8,15 @@
 
 use memchr::memmem;
 
-/// The longest pattern that a command accepts. Matching then takes at most 16 steps per byte of text.
+/// The longest pattern that a command accepts. Matching then takes at most 16 steps per byte of
+/// text.
 pub const PATTERN_BYTES_MAX: usize = 1 << 10;
 
 /// The error reply for a longer pattern.
 pub const LONG_PATTERN: &str = "ERR the pattern is longer than 1024 bytes";
 
-/// Returns an upper bound on the steps that matching takes per byte of text. With fewer than two stars,
-/// only the ends of the text are read.
+/// Returns an upper bound on the steps that matching takes per byte of text. With fewer than two
+/// stars, only the ends of the text are read.
 pub fn steps_per_byte(pattern: &[u8]) -> usize {
     match memchr::memchr_iter(b'*', pattern).nth(1) {
         Some(_) => pattern.len().div_ceil(64),
@@ -75,14 +76,16 @@ pub fn matches_counted(pattern: &[u8], text: &[u8], ignore_case: bool, work: &mu
     shift_and(middle, middle_width, text)
 }
 
-/// Returns whether `text` matches a pattern that begins and ends with a star and has `width` other tokens.
+/// Returns whether `text` matches a pattern that begins and ends with a star and has `width` other
+/// tokens.
 ///
 /// Bit `i` of the state is set if the text so far can end with token `i`, or with a star after it.
 fn shift_and(pattern: GlobTokens<'_>, width: usize, text: &[u8]) -> bool {
     let words = width.div_ceil(64);
     let mut memory = vec![0_u64; (2 + 256) * words];
     let (state, memory) = memory.split_at_mut(words);
-    // `starred` has the tokens that a star follows. Row `b` of `accepting` has those that accept byte `b`.
+    // `starred` has the tokens that a star follows. Row `b` of `accepting` has those that accept
+    // byte `b`.
     let (starred, accepting) = memory.split_at_mut(words);
     let mut count = 0_usize;
     for token in pattern {
@@ -92,7 +95,8 @@ fn shift_and(pattern: GlobTokens<'_>, width: usize, text: &[u8]) -> bool {
             }
             continue;
         }
-        // Only the ends of each range are marked here, so that a wide range costs no more than one byte.
+        // Only the ends of each range are marked here, so that a wide range costs no more than one
+        // byte.
         token
             .bytes()
             .for_each_edge(|byte| accepting[byte * words + count / 64] ^= 1 << (count % 64));
@@ -142,7 +146,8 @@ impl GlobTokens<'_> {
         if self.ignore_case { byte.to_ascii_lowercase() } else { byte }
     }
 
-    /// Matches the tokens before the next star with the start of `text`, and returns the remaining text.
+    /// Matches the tokens before the next star with the start of `text`, and returns the remaining
+    /// text.
     fn strip_prefix<'t>(&mut self, mut text: &'t [u8]) -> Option<&'t [u8]> {
         while self.rest.first() != Some(&b'*')
             && let Some(token) = self.next()
@@ -346,7 +351,8 @@ mod tests {
         }
     }
 
-    /// The state of Shift-And spans several words here. Each pattern is derived from a text that it matches.
+    /// The state of Shift-And spans several words here. Each pattern is derived from a text that it
+    /// matches.
     #[test]
     fn long_patterns_follow_the_definition() {
         for width in [63, 64, 65, 128, 129, 200] {

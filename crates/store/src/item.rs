@@ -197,8 +197,8 @@ impl<'a> ItemRef<'a> {
     }
 
     /// Prefetches a collection value. For a packed collection, this covers the item from its third
-    /// cache line up to [`AHEAD`] bytes. For a large collection, it covers the first two cache
-    /// lines.
+    /// cache line up to [`PREFETCH_BYTES_MAX`] bytes. For a large collection, it covers the first
+    /// two cache lines.
     #[inline]
     pub(super) fn prefetch_value(&self) {
         let shape = self.shape();

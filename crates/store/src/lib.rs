@@ -74,5 +74,6 @@ pub mod varint;
 pub mod waiters;
 pub mod watches;
 
-/// Whether large collections use tiny blocks and nodes, so that tests reach splits and merges early.
+/// Whether large collections use tiny blocks and nodes, so that tests reach splits and merges
+/// early.
 const SMALL_BLOCKS: bool = cfg!(test) || quorate_base::TESTING;

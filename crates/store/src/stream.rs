@@ -42,7 +42,8 @@ use std::fmt;
 /// The number of blocks that one [`Stream::shrink`] call frees.
 const SHRINK_BLOCKS: usize = 64;
 
-/// The largest value of a stream's counters. Replies and Redis payloads hold them as signed integers.
+/// The largest value of a stream's counters. Replies and Redis payloads hold them as signed
+/// integers.
 pub const COUNTER_MAX: u64 = i64::MAX as u64;
 
 /// Returns `counter + 1`, saturating at [`COUNTER_MAX`].

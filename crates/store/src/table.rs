@@ -235,8 +235,8 @@ impl Table {
         result
     }
 
-    /// Calls [`Item::overwrite`] on the item at `place`. That leaves the table's totals unchanged, so
-    /// it takes about half the instructions of [`Table::edit`].
+    /// Calls [`Item::overwrite`] on the item at `place`. That leaves the table's totals unchanged,
+    /// so it takes about half the instructions of [`Table::edit`].
     #[inline]
     pub(crate) fn overwrite(
         &mut self,

@@ -216,7 +216,8 @@ impl Tables {
 
     /// Returns whether the running command comes from a log entry of the previous version.
     ///
-    /// Such a command may have been acknowledged, so a limit that was added later must not reject it.
+    /// Such a command may have been acknowledged, so a limit that was added later must not reject
+    /// it.
     pub fn replays_legacy_entry(&self) -> bool {
         self.replays_legacy_entry
     }

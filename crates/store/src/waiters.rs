@@ -27,8 +27,8 @@
 //! clients ahead of it empty the key.
 //!
 //! A notified client may be unable to use its turn, because another of its keys is unavailable. It
-//! needs 250 ms to find that out, and then yields ([`Waiters::yield_turn`]). After several yields in
-//! a row, the queue notifies more clients at once, doubling their number in each round. A usable
+//! needs 250 ms to find that out, and then yields ([`Waiters::yield_turn`]). After several yields
+//! in a row, the queue notifies more clients at once, doubling their number in each round. A usable
 //! client behind N such clients thus waits for about log2(N) rounds, but may overtake another one.
 //!
 //! This state exists only in the leader's memory. Neither the log nor snapshots depend on it.
@@ -241,9 +241,9 @@ impl WaitTarget<'_> {
 }
 
 impl Waiters {
-    /// Creates the state for a new leader. It sends no notifications for [`GRACE_PERIOD_MS`], because
-    /// otherwise the first client to re-register would be served before clients that have waited
-    /// longer.
+    /// Creates the state for a new leader. It sends no notifications for [`GRACE_PERIOD_MS`],
+    /// because otherwise the first client to re-register would be served before clients that have
+    /// waited longer.
     pub fn of_new_leader(now: Millis) -> Waiters {
         let until = Millis(now.0.saturating_add(GRACE_PERIOD_MS));
         Waiters { grace_until: Some(until), ..Waiters::default() }
@@ -441,8 +441,8 @@ impl Waiters {
                     return;
                 }
                 let mut turns = queue.recent_yields(now).saturating_sub(ORDERED_YIELDS_MAX) + 1;
-                // A client never waits for a client with a later place, even if that one already has
-                // the turn. Otherwise two clients with several keys could wait for each other.
+                // A client never waits for a client with a later place, even if that one already
+                // has the turn. Otherwise two clients with several keys could wait for each other.
                 for (&one, state) in &mut queue.order {
                     if *state == WaiterState::Waiting && !self.suspected_nodes.contains(&one.1.node)
                     {

@@ -73,10 +73,11 @@ unsafe impl GlobalAlloc for Allocator {
 /// Makes the allocator keep freed memory for 30 seconds, and disables transparent huge pages.
 ///
 /// The buffers of a replicated write are large and live for milliseconds. With the default delay of
-/// one second, a busy node spent up to half of its CPU time returning pages and faulting them in again.
+/// one second, a busy node spent up to half of its CPU time returning pages and faulting them in
+/// again.
 ///
-/// With huge pages, Linux maps returned memory again when it merges neighbouring pages. An idle node
-/// then regained half of the memory of its last burst.
+/// With huge pages, Linux maps returned memory again when it merges neighbouring pages. An idle
+/// node then regained half of the memory of its last burst.
 pub fn keep_freed_memory() {
     /// `mi_option_purge_delay` of mimalloc's `mi_option_t`, versions 2 and 3.
     const PURGE_DELAY: std::ffi::c_int = 15;
@@ -95,8 +96,8 @@ pub fn keep_freed_memory() {
     };
 }
 
-/// The interval between idle checks in milliseconds. `CHECK_INTERVAL_SCARCE_MS` applies instead under
-/// memory pressure.
+/// The interval between idle checks in milliseconds. `CHECK_INTERVAL_SCARCE_MS` applies instead
+/// under memory pressure.
 const CHECK_INTERVAL_MS: u64 = 5_000;
 const CHECK_INTERVAL_SCARCE_MS: u64 = 1_000;
 

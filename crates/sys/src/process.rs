@@ -25,7 +25,8 @@ pub fn raise_open_files_limit() -> Option<usize> {
 /// Disables core dumps, which would contain the private key and recently received passwords.
 pub fn forbid_core_dumps() {
     let none = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the kernel reads the structure, which outlives the call. Lowering a limit cannot fail.
+    // SAFETY: the kernel reads the structure, which outlives the call. Lowering a limit cannot
+    // fail.
     unsafe { libc::setrlimit(libc::RLIMIT_CORE, &raw const none) };
     // The limit does not apply if dumps are piped to a program (core(5)).
     // SAFETY: sets an attribute of this process, and touches no memory.

@@ -40,8 +40,8 @@ const HTTP_TIMEOUT: Duration = Duration::from_secs(3);
 /// parse.
 const STATUS_BYTES_MAX: u64 = 64 << 20;
 
-/// The number of status polls before a leader transfer is reported as failed. `TRANSFER_POLL_INTERVAL` is
-/// the interval between them.
+/// The number of status polls before a leader transfer is reported as failed.
+/// `TRANSFER_POLL_INTERVAL` is the interval between them.
 const TRANSFER_POLLS_MAX: u32 = 100;
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 

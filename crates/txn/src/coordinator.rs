@@ -143,7 +143,8 @@ pub struct Transactions<M> {
     group_commit: GroupCommit,
     wait_ms: u64,
     timeout_clock: TimeoutClock,
-    /// The clock of waits for a leader. Unlike `timeout_clock`, it keeps running while a node is busy.
+    /// The clock of waits for a leader. Unlike `timeout_clock`, it keeps running while a node is
+    /// busy.
     failover_clock: TimeoutClock,
     counts: TxnCounts,
     machine: PhantomData<M>,
@@ -240,8 +241,8 @@ enum Phase {
     },
     /// The voters are preparing.
     Voting(VoteState),
-    /// Waiting for the primary's decision. `since` is the time of the first request, and `sent_ms` of
-    /// the latest.
+    /// Waiting for the primary's decision. `since` is the time of the first request, and `sent_ms`
+    /// of the latest.
     Deciding {
         replies: Vec<Replies>,
         since: u64,
@@ -370,8 +371,9 @@ impl<M: StateMachine> Transactions<M> {
 
     /// Starts a transaction in which each wait for locks or a leader lasts at most `wait_ms`.
     ///
-    /// This is for a batch of independent script calls. Its client splits the batch after a refusal, so
-    /// that the other calls do not wait for the keys of one. Blocking commands also use it, and retry.
+    /// This is for a batch of independent script calls. Its client splits the batch after a
+    /// refusal, so that the other calls do not wait for the keys of one. Blocking commands also use
+    /// it, and retry.
     pub fn begin_fail_fast(
         &mut self,
         client: ClientId,
@@ -641,7 +643,7 @@ impl<M: StateMachine> Transactions<M> {
         txn.phase = Phase::Locking { waiting, grants: BTreeMap::new() };
     }
 
-    /// Prepares the writes that an attempt computed under its locks. `request` has one element per
+    /// Prepares the writes that an attempt computed under its locks. `work` has one element per
     /// part, with its grant. The client receives `replies` after the commit.
     fn prepare_granted(
         &mut self,

@@ -43,8 +43,8 @@
 //! | `MULTI` that writes on one partition | `MULTI` with `INCR` | One prepare, which commits when applied. |
 //! | Lua script on one partition's unlocked keys | `EVAL`, `FCALL` | No Coordinator: its writes are one log entry. |
 //! | Any other Lua script | `EVAL`, `FCALL` | `Interactive`: lock and read on demand, then prepare. |
-//! | Depends on a small part of another value | `LMOVE`, `SMOVE` | `Ask`: lock, query, prepare the derived writes. |
-//! | Depends on other whole values | `RENAME`, `MSETNX`, `SUNION`; `MULTI` with these or `LMOVE` | `Gather`: lock, fetch, evaluate, prepare any changed keys. |
+//! | Depends on a small part of another value | `LMOVE`, `SMOVE` | `Conditional`: lock, query, prepare the derived writes. |
+//! | Depends on other whole values | `RENAME`, `MSETNX`, `SUNION`; `MULTI` with these or `LMOVE` | `ReadModifyWrite`: lock, fetch, evaluate, prepare any changed keys. |
 //! | Independent reads | `MGET`, `EXISTS` | `Read`: lock and read, then confirm the locks. Nothing is logged. |
 //! | Write whose replies can prevent the commit | `XREADGROUP` | `Write` without voters: prepare, then the primary logs a decision. |
 //! | Write that involves a TTL | `MULTI` with `EXPIRE` | `Write`, after a lock round that fixes one timestamp. |
@@ -59,8 +59,8 @@
 //!
 //! - [`protocol`] defines the messages, and [`prepared_part`] the log format of a prepare.
 //! - [`coordinator`] is the Coordinator, and [`timeout_clock`] its timeout clock.
-//! - [`lock_requests`] computes the locks of a part, [`lock_table`] stores locks, and [`lock_queue`]
-//!   orders the waiters.
+//! - [`lock_requests`] computes the locks of a part, [`lock_table`] stores locks, and
+//!   [`lock_queue`] orders the waiters.
 //! - [`maps`] has containers for per-transaction state.
 //!
 //! The participant's side is in `quorate_partition`. The safety rules are in

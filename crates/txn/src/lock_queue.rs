@@ -46,9 +46,9 @@ const INBOX_CAPACITY_MIN: usize = 64;
 pub enum LockEffect {
     /// The request is granted: its Bucket must lock the keys and run it.
     Grant {
-        /// The partition.
+        /// The partition that holds the keys.
         partition: PartitionId,
-        /// The request.
+        /// The id of the granted request.
         ticket: Ticket,
     },
     /// An older request is waiting for this transaction: notify its Coordinator.
@@ -514,7 +514,7 @@ impl Queues {
         taken.then_some(want.number)
     }
 
-    /// Makes the request wait for a change to the key in slot `slot_for`.
+    /// Makes the request wait for a change to the key in slot `number`.
     fn watch(&mut self, place: QueuePlace, at: usize, number: KeySlot) {
         let Some(waiter) = self.waiting.get_mut(&place.ticket) else { return };
         waiter.watched = at;

@@ -25,7 +25,7 @@ pub(crate) struct KeyLock {
 pub enum Released {
     /// No report: the lock manager does not track the key.
     Untracked,
-    /// Report the release.
+    /// Report the release, because the lock manager tracks the key.
     Contended,
     /// Report the release, and that the key has no holders or waiters left and can be forgotten.
     LastOfContended,

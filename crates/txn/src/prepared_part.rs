@@ -41,9 +41,9 @@ const GROUP_COMMIT: u8 = 16;
 /// The fixed-size header of a prepare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrepareHead {
-    /// The transaction.
+    /// The attempt to which the part belongs.
     pub txn: TxnId,
-    /// The transaction's age.
+    /// The transaction's age, which is its priority in wound-wait.
     pub age: Age,
     /// The participant that determines the outcome if the Coordinator fails.
     pub primary: PartitionId,
@@ -89,12 +89,12 @@ impl From<&Prepare> for PrepareHead {
 /// A prepared part, borrowed from its log entry.
 #[derive(Clone, Copy, Debug)]
 pub struct PreparedPart<'a> {
-    /// The header.
+    /// The fixed-size header, which identifies the attempt and its primary.
     pub head: PrepareHead,
     participants: &'a [u8],
     /// The locks that the intent holds.
     pub locks: LockRequests<'a>,
-    /// The operations.
+    /// The operations to apply if the attempt commits.
     pub ops: EncodedOps<'a>,
     /// The operations in encoded form.
     pub ops_bytes: &'a [u8],

@@ -43,12 +43,12 @@ pub enum LockKey {
 /// The part of a transaction that runs on one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnPart {
-    /// Operations whose keys are all in this partition. In [`Mode::ReadModifyWrite`], only operations on the
-    /// whole partition are listed. The Coordinator also evaluates these, to see their effect on the
-    /// named keys.
+    /// Operations whose keys are all in this partition. In [`Mode::ReadModifyWrite`], only
+    /// operations on the whole partition are listed. The Coordinator also evaluates these, to see
+    /// their effect on the named keys.
     pub batch: Batch,
-    /// Locks to take in addition to the keys of the operations. In [`Mode::ReadModifyWrite`], all keys are
-    /// listed here.
+    /// Locks to take in addition to the keys of the operations. In [`Mode::ReadModifyWrite`], all
+    /// keys are listed here.
     pub locks: Vec<LockRequest>,
     /// Keys under `WATCH`. The transaction runs only if they still have these versions.
     pub watched: Vec<Watched>,
@@ -57,12 +57,12 @@ pub struct TxnPart {
 /// A watched key and its version at the time of `WATCH`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watched {
-    /// The table.
+    /// The table that contains the watched key.
     pub table: TableIndex,
-    /// The key.
+    /// The name of the watched key.
     #[serde(with = "serde_bytes")]
     pub key: Vec<u8>,
-    /// The version ([`quorate_store::watches`]).
+    /// The key's version at the time of `WATCH`. See [`quorate_store::watches`].
     pub version: u64,
 }
 
@@ -96,8 +96,8 @@ pub struct TxnRequest {
     pub mode: Mode,
     /// The part of each participant, sorted by partition, without duplicates.
     pub parts: Vec<(PartitionId, TxnPart)>,
-    /// The operations that the Coordinator itself evaluates in [`Mode::ReadModifyWrite`] and [`Mode::Conditional`].
-    /// Empty in other modes.
+    /// The operations that the Coordinator itself evaluates in [`Mode::ReadModifyWrite`] and
+    /// [`Mode::Conditional`]. Empty in other modes.
     pub coordinator_ops: Batch,
     /// In [`Mode::Write`], whether the operations are pieces of one command: if any of them fails,
     /// none takes effect.
@@ -108,8 +108,8 @@ pub struct TxnRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnResult {
     /// The transaction committed, or its reads completed. Holds the replies of each part, in the
-    /// order of [`TxnRequest::parts`]. If the Coordinator evaluated the operations, there is a single
-    /// entry.
+    /// order of [`TxnRequest::parts`]. If the Coordinator evaluated the operations, there is a
+    /// single entry.
     Done(Vec<Replies>),
     /// The transaction was not executed because a watched key changed.
     Changed,
@@ -155,7 +155,7 @@ pub enum ToPartition {
     },
     /// Requests a missing vote. A voter that has not logged the prepare by now never will.
     Poll {
-        /// The transaction.
+        /// The transaction whose vote is missing.
         txn: TxnId,
         /// The primary, which receives [`ToPartition::Polled`] in response. `None` means the
         /// Coordinator, which receives a vote or [`ToCoordinator::Decided`].
@@ -163,9 +163,9 @@ pub enum ToPartition {
     },
     /// A voter's response to the primary's [`ToPartition::Poll`].
     Polled {
-        /// The transaction.
+        /// The transaction that the poll was about.
         txn: TxnId,
-        /// The voter.
+        /// The voter that responds.
         from: PartitionId,
         /// The transaction's status in the voter's log.
         status: TxnStatus,
@@ -175,9 +175,9 @@ pub enum ToPartition {
     /// A primary that has voted polls the other voters. Any other primary logs an abort, unless it
     /// knows the outcome. The response is [`ToPartition::Decide`] or [`ToPartition::Lost`].
     Resolve {
-        /// The transaction.
+        /// The transaction whose outcome is requested.
         txn: TxnId,
-        /// The requesting participant.
+        /// The participant that holds the intent and receives the response.
         requester: PartitionId,
         /// The incarnation of the primary's node when the transaction prepared.
         primary_incarnation: Incarnation,
@@ -185,19 +185,19 @@ pub enum ToPartition {
     /// From the primary: it has lost its in-memory state since the prepare, so it cannot know the
     /// outcome.
     Lost {
-        /// The transaction.
+        /// The transaction whose outcome the primary cannot know.
         txn: TxnId,
     },
     /// A status query to the other participants, from a participant whose primary is lost.
     QueryStatus {
-        /// The transaction.
+        /// The transaction whose outcome is in doubt.
         txn: TxnId,
         /// The requesting participant.
         requester: PartitionId,
     },
     /// A participant's response to [`ToPartition::QueryStatus`].
     Status {
-        /// The transaction.
+        /// The transaction that the query was about.
         txn: TxnId,
         /// The responding partition.
         from: PartitionId,
@@ -206,7 +206,7 @@ pub enum ToPartition {
     },
     /// The Coordinator's response to [`ToCoordinator::QueryStatus`].
     CoordinatorStatus {
-        /// The transaction.
+        /// The transaction that the query was about.
         txn: TxnId,
         /// The transaction's status at the Coordinator.
         status: TxnStatus,
@@ -225,9 +225,9 @@ pub enum ToPartition {
     /// Direct votes, exchanged between leaders: the prepares of these attempts are in the sender's
     /// log.
     Votes {
-        /// The attempts.
+        /// The attempts that the sender votes to commit.
         txns: Vec<TxnId>,
-        /// The voter.
+        /// The voter that has logged the prepares.
         from: PartitionId,
     },
 }
@@ -331,7 +331,7 @@ impl From<Decision> for TxnStatus {
 /// A request to lock the keys of a part without logging anything.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
-    /// The transaction.
+    /// The transaction that requests the locks.
     pub txn: TxnId,
     /// The transaction's age, which is its priority in wound-wait.
     pub age: Age,
@@ -368,11 +368,13 @@ pub struct FollowerRead {
 /// A request to log one part of a transaction as an intent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepare {
-    /// The transaction.
+    /// The attempt to which the part belongs.
     pub txn: TxnId,
     /// The transaction's age, which is its priority in wound-wait.
     pub age: Age,
-    /// The participant that determines the outcome if the Coordinator fails.
+    /// The participant that resolves the outcome if the Coordinator fails. It commits if every
+    /// voter has logged its prepare, and aborts otherwise. If there are no voters, it makes and
+    /// logs the decision itself.
     pub primary: PartitionId,
     /// The incarnation of the primary's node, as known to the Coordinator. A primary without a log
     /// cannot report the outcomes of an earlier incarnation.
@@ -454,9 +456,9 @@ pub enum Decision {
 /// An announcement of an outcome, or the Coordinator's request that the primary decide one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decide {
-    /// The transaction.
+    /// The transaction to commit or abort.
     pub txn: TxnId,
-    /// The outcome.
+    /// The announced outcome, or the requested one if `deciding` is set.
     pub decision: Decision,
     /// The partition to which the receiver acknowledges a commit: the primary, or a voter that is
     /// resending the commit to the primary.
@@ -471,7 +473,7 @@ pub struct Decide {
 pub enum ToCoordinator {
     /// The requested locks are held.
     Granted {
-        /// The transaction.
+        /// The transaction that now holds the locks.
         txn: TxnId,
         /// The partition that granted the locks.
         partition: PartitionId,
@@ -490,7 +492,7 @@ pub enum ToCoordinator {
     },
     /// A participant's vote on a [`Prepare`].
     Voted {
-        /// The transaction.
+        /// The transaction that the vote is on.
         txn: TxnId,
         /// The voting participant.
         partition: PartitionId,
@@ -501,55 +503,55 @@ pub enum ToCoordinator {
     },
     /// A watched key has changed. The transaction must not be executed.
     Changed {
-        /// The transaction.
+        /// The transaction that watched the key.
         txn: TxnId,
     },
     /// A long-running script holds one of the keys. The transaction must not be executed.
     Busy {
-        /// The transaction.
+        /// The rejected transaction.
         txn: TxnId,
     },
     /// The partition has no memory for the writes. The transaction must not be executed.
     OutOfMemory {
-        /// The transaction.
+        /// The rejected transaction.
         txn: TxnId,
     },
     /// The transaction exceeds the limit on its cost or its reply size, and must not be executed.
     CostLimit {
-        /// The transaction.
+        /// The rejected transaction.
         txn: TxnId,
     },
     /// The part's replies might exceed the size limit, and a voter cannot retract its vote. Nothing
     /// was logged, and the next attempt must commit by a decision.
     LargeReplies {
-        /// The transaction.
+        /// The attempt that must be retried.
         txn: TxnId,
     },
     /// A key of the part expires soon, so all parts must run at one timestamp. Nothing was logged,
     /// and the next attempt takes its locks before it prepares.
     Expiring {
-        /// The transaction.
+        /// The attempt that must be retried.
         txn: TxnId,
     },
     /// The voter received a [`ToPartition::Poll`] but cannot respond yet. This proves that the
     /// prepare is no longer in flight to that node.
     Pending {
-        /// The transaction.
+        /// The transaction that the poll was about.
         txn: TxnId,
-        /// The voter.
+        /// The voter that cannot respond yet.
         partition: PartitionId,
     },
     /// The final outcome, which may differ from the requested one. Sent by the primary, or by a
     /// polled voter.
     Decided {
-        /// The transaction.
+        /// The transaction whose outcome is final.
         txn: TxnId,
-        /// The outcome.
+        /// Whether the transaction committed or aborted.
         decision: Decision,
     },
     /// The receiving node does not lead the partition, and did not accept the request.
     NotLeader {
-        /// The transaction.
+        /// The transaction that the request was for.
         txn: TxnId,
         /// The partition that the request was for.
         partition: PartitionId,
@@ -572,7 +574,7 @@ pub enum ToCoordinator {
     /// A status query from a participant whose primary is lost. The response is
     /// [`ToPartition::CoordinatorStatus`].
     QueryStatus {
-        /// The transaction.
+        /// The transaction whose outcome is in doubt.
         txn: TxnId,
         /// The requesting participant.
         requester: PartitionId,
@@ -580,7 +582,7 @@ pub enum ToCoordinator {
     /// The transaction needs a whole partition in which an intent has been in doubt for a long
     /// time. It is rejected instead of queued.
     Stuck {
-        /// The transaction.
+        /// The rejected transaction.
         txn: TxnId,
     },
 }
@@ -610,9 +612,9 @@ pub struct Acquire {
 /// A transaction that holds a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Holder {
-    /// The transaction.
+    /// The transaction that holds the lock.
     pub txn: TxnId,
-    /// The transaction's age.
+    /// The holder's age, which is its priority in wound-wait.
     pub age: Age,
     /// Whether the lock is held for reading or for writing.
     pub access: Access,
@@ -621,18 +623,18 @@ pub struct Holder {
 /// A message from a Bucket to its node's lock manager. Messages from one Bucket arrive in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ToLocks {
-    /// Queues a request.
+    /// Queues a request until its locks can be granted.
     Acquire(Acquire),
     /// Withdraws a request. If it has just been granted, its locks are released.
     Cancel {
-        /// The request.
+        /// The request to withdraw.
         ticket: Ticket,
-        /// Its partition.
+        /// The partition in whose queues the request waits.
         partition: PartitionId,
     },
     /// A transaction has released contended locks.
     Released {
-        /// The partition.
+        /// The partition that holds the keys.
         partition: PartitionId,
         /// The released keys, without duplicates.
         lock_keys: Vec<LockKey>,
@@ -641,7 +643,7 @@ pub enum ToLocks {
     },
     /// No request waits for these keys any more, so the lock manager can forget them.
     Uncontended {
-        /// The partition.
+        /// The partition that holds the keys.
         partition: PartitionId,
         /// The keys, without duplicates.
         lock_keys: Vec<LockKey>,

@@ -1,8 +1,8 @@
 //! The clock that measures timeouts.
 //!
 //! Waits for locks, votes and leaders time out, because the other node may have failed. A node that
-//! is running one long command has not failed, so [`TimeoutClock`] pauses while a node reports that it
-//! is busy.
+//! is running one long command has not failed, so [`TimeoutClock`] pauses while a node reports that
+//! it is busy.
 
 /// The maximum advance of the clock per reading, in ms. Callers read the clock several times in
 /// this period, so a larger gap means that the caller itself was busy or its process was paused.

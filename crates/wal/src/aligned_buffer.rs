@@ -20,8 +20,9 @@ pub(super) struct AlignedBuffer {
 }
 
 impl AlignedBuffer {
-    /// Starts a write of up to `additional` bytes at the file offset `offset`, and returns the buffer to
-    /// append to. Unless `offset` is block-aligned, the previous write must have ended there.
+    /// Starts a write of up to `additional` bytes at the file offset `offset`, and returns the
+    /// buffer to append to. Unless `offset` is block-aligned, the previous write must have ended
+    /// there.
     pub(super) fn begin(&mut self, offset: u64, additional: usize) -> &mut Vec<u8> {
         let tail = offset as usize % BLOCK;
         assert!(tail <= self.end - self.start, "writes must be contiguous");

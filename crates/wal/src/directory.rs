@@ -54,8 +54,8 @@ pub struct Directory<D: Disk = RealDisk> {
     path: PathBuf,
     #[cfg(test)]
     is_new: bool,
-    /// Whether the cluster was already formed when the directory was opened. `last_incarnation` is the
-    /// incarnation stored at that time.
+    /// Whether the cluster was already formed when the directory was opened. `last_incarnation` is
+    /// the incarnation stored at that time.
     was_formed: bool,
     last_incarnation: Incarnation,
     /// The current contents of the identity file.
@@ -329,10 +329,11 @@ impl<D: Disk> Directory<D> {
         })
     }
 
-    /// Returns the incarnations of recent runs, oldest first. A peer that has seen a later, unlisted
-    /// incarnation proves that this directory is a stale copy.
+    /// Returns the incarnations of recent runs, oldest first. A peer that has seen a later,
+    /// unlisted incarnation proves that this directory is a stale copy.
     ///
-    /// The list is empty if the cluster had not formed, since the directory may then replace a lost one.
+    /// The list is empty if the cluster had not formed, since the directory may then replace a lost
+    /// one.
     pub fn past_incarnations(&self) -> &[Incarnation] {
         &self.record.past
     }

@@ -1,8 +1,8 @@
 //! The in-memory index of the log's records.
 //!
-//! The index stores a 12-byte [`RecordLocation`] per entry. It identifies the records to copy before a
-//! segment is dropped, and locates entries for lagging followers. Writing and recovery update it
-//! through the same code, so a record has the same effect in both.
+//! The index stores a 12-byte [`RecordLocation`] per entry. It identifies the records to copy
+//! before a segment is dropped, and locates entries for lagging followers. Writing and recovery
+//! update it through the same code, so a record has the same effect in both.
 
 use super::record::{Kind, RECORD_HEADER, Record};
 use quorate_base::ids::PartitionId;
@@ -154,8 +154,8 @@ impl Group {
         }
     }
 
-    /// Merges `detached` into `entries` at the end of recovery. Entries that are not contiguous with
-    /// the last one are covered, and are discarded.
+    /// Merges `detached` into `entries` at the end of recovery. Entries that are not contiguous
+    /// with the last one are covered, and are discarded.
     fn join(&mut self) {
         if self.detached.is_empty() {
             return;

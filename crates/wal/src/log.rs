@@ -8,8 +8,8 @@
 //! - **Direct I/O.** If every batch is synced, it is written in whole blocks with `O_DIRECT` (see
 //!   `frame`), so a sync only flushes the disk's cache. The page cache would help little, because
 //!   the log is read only on restart or for a lagging follower.
-//! - **Space first.** Space is allocated before a batch is written, so [`Error::DiskFull`] never leaves
-//!   a partial batch.
+//! - **Space first.** Space is allocated before a batch is written, so [`Error::DiskFull`] never
+//!   leaves a partial batch.
 //!
 //! # Garbage collection
 //!
@@ -126,8 +126,8 @@ pub struct Collected {
 
 /// A node's write-ahead log.
 ///
-/// **Write and sync errors are fatal**, except for [`Error::DiskFull`]. The data is then in an unknown
-/// state, so every later write or sync fails too, and the node stops.
+/// **Write and sync errors are fatal**, except for [`Error::DiskFull`]. The data is then in an
+/// unknown state, so every later write or sync fails too, and the node stops.
 pub struct SegmentLog<D: Disk = RealDisk> {
     disk: D,
     dir: PathBuf,
@@ -240,8 +240,8 @@ impl<D: Disk> SegmentLog<D> {
     /// [`SegmentLog::sync`].
     ///
     /// # Errors
-    /// [`Error::DiskFull`] if only a prefix of the records was written. It is safe to retry all of them
-    /// once there is space.
+    /// [`Error::DiskFull`] if only a prefix of the records was written. It is safe to retry all of
+    /// them once there is space.
     pub fn write(&mut self, records: &Records) -> Result<()> {
         self.usable()?;
         records.chunks(BATCH_BYTES_TARGET).try_for_each(|(body, count)| self.append(body, count))

@@ -37,7 +37,8 @@ pub fn write_checksummed(file: &Path, bytes: &[u8]) -> Result<()> {
     replace(file, &[bytes, checksum_line(bytes).as_bytes()].concat())
 }
 
-/// Reads and parses a file that [`write_checksummed`] wrote. Returns `None` if the file does not exist.
+/// Reads and parses a file that [`write_checksummed`] wrote. Returns `None` if the file does not
+/// exist.
 ///
 /// # Errors
 /// [`Error::Corrupt`] if the checksum does not match or `parse` rejects the contents.

@@ -258,7 +258,8 @@ fn classify_tail(bytes: &[u8], number: u32, at: u64, path: &Path) -> Result<Opti
     Ok((torn.bytes > 0).then_some(torn))
 }
 
-/// Rewrites and syncs the bytes from `proven_synced` onwards, which no later batch proves to be durable.
+/// Rewrites and syncs the bytes from `proven_synced` onwards, which no later batch proves to be
+/// durable.
 fn rewrite_unproven<F: File>(file: &F, bytes: &[u8], proven_synced: u64) -> std::io::Result<()> {
     file.write_at(&bytes[proven_synced as usize..], proven_synced)?;
     file.sync_data()

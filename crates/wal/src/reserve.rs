@@ -15,8 +15,8 @@ const NAME: &str = "reserve";
 /// Creates the ballast file, unless it already exists at its full size.
 ///
 /// # Errors
-/// [`Error::DiskFull`](quorate_base::error::Error::DiskFull) if there is not enough space. No partial file
-/// remains.
+/// [`Error::DiskFull`](quorate_base::error::Error::DiskFull) if there is not enough space. No
+/// partial file remains.
 pub fn ensure<D: Disk>(disk: &D, dir: &Path) -> Result<()> {
     let path = dir.join(NAME);
     let there = disk.open(&path).and_then(|file| file.length()).unwrap_or(0);

@@ -107,7 +107,7 @@ pub enum Packet {
         number: u64,
         /// A bitmask of the destination worker threads of all messages.
         workers: u64,
-        /// The messages, in the format of [`quorate_pubsub::Post`].
+        /// The messages, in the format of [`quorate_pubsub::PublishBatch`].
         bytes: serde_bytes::ByteBuf,
     },
     /// Acknowledges a `Published` batch.

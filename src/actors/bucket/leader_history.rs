@@ -15,7 +15,7 @@ const CHANGES_MAX: usize = 32;
 pub struct LeaderChange {
     /// The time at which this node learned of the change, in ms since the Unix epoch.
     pub at_ms: u64,
-    /// The partition.
+    /// The partition whose leader changed.
     pub partition: u16,
     /// The new leader's node.
     pub leader: u16,

@@ -64,7 +64,7 @@ pub enum ReplyTo {
     Session(oneshot::Sender<Outcome>),
     /// Another node, reached through its Peer.
     Peer {
-        /// The Peer.
+        /// The Peer actor that sends the reply to that node.
         peer: Addr<Peer>,
         /// The stream on which the request arrived.
         stream: u64,
@@ -124,7 +124,7 @@ pub struct ReplicationResult {
     pub between: (PartitionId, PartitionId),
     /// The number of the message.
     pub number: u64,
-    /// The outcome.
+    /// The outcome of sending that message to the remote replica.
     pub reply: ReplicationReply,
 }
 
@@ -159,7 +159,7 @@ pub struct Raft {
 pub struct Granted {
     /// The partition that made the request.
     pub partition: PartitionId,
-    /// The request's ticket.
+    /// The id of the granted lock request.
     pub ticket: Ticket,
 }
 
@@ -213,7 +213,7 @@ pub struct NodeUp(pub Hello);
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodeDown {
-    /// The node.
+    /// The unreachable node.
     pub node: NodeId,
     /// The node's incarnation, if its port has refused a connection so that it appears to have
     /// exited.
@@ -238,7 +238,7 @@ pub struct DiskBusy;
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodeSuspected {
-    /// The node.
+    /// The node that stopped or resumed responding.
     pub node: NodeId,
     /// Whether the node is now suspected to have failed.
     pub suspected: bool,
@@ -312,8 +312,8 @@ pub struct DeliverMessages {
     pub delivered: oneshot::Sender<()>,
 }
 
-/// A subscription update from another worker thread. Like [`DeliverMessages`], it bypasses the mailbox's
-/// capacity.
+/// A subscription update from another worker thread. Like [`DeliverMessages`], it bypasses the
+/// mailbox's capacity.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct ApplySubscriptions {

@@ -136,7 +136,7 @@ impl Bucket {
         None
     }
 
-    /// Executes a batch.
+    /// Executes a batch. The reply to `requester` waits for any quorum that the batch needs.
     pub(super) fn execute(&mut self, batch: Batch, replies: Replies, requester: Requester) {
         let now = self.refresh_budget();
         match self.run(batch, replies, now) {

@@ -62,8 +62,8 @@ pub struct SuspectDecisions {
 }
 
 impl Replicas {
-    /// Creates the set from the recovered replicas. The replicas in `unverified` are unverified: they
-    /// may lack acknowledged writes.
+    /// Creates the set from the recovered replicas. The replicas in `unverified` are unverified:
+    /// they may lack acknowledged writes.
     pub fn new(
         logged: Vec<LoggedReplica>,
         unverified: BTreeSet<PartitionId>,

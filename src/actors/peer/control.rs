@@ -1,8 +1,8 @@
 //! Serves the sockets of control connections on the node's control thread, which runs no commands.
 //!
-//! The Peer still produces and handles the packets, on a worker thread. The task here only moves them,
-//! and adds [`Packet::Busy`] when the watchdog reports long work. So the other node keeps receiving
-//! packets while the Peer's thread is stalled.
+//! The Peer still produces and handles the packets, on a worker thread. The task here only moves
+//! them, and adds [`Packet::Busy`] when the watchdog reports long work. So the other node keeps
+//! receiving packets while the Peer's thread is stalled.
 
 use super::stream::{StreamSink, read};
 use super::{Closed, Peer};
@@ -21,15 +21,15 @@ const QUEUED_WRITES_MAX: usize = 16;
 /// A handle of the node's control thread.
 #[derive(Clone, Debug)]
 pub struct ControlThread {
-    /// The thread.
+    /// The handle that starts actors and tasks on the control thread.
     pub arbiter: ArbiterHandle,
     /// Signalled by the watchdog while the node is busy.
     pub busy: watch::Receiver<BusyStamp>,
 }
 
 impl ControlThread {
-    /// Moves a connection to this thread, and returns the line for writing to it. `rest` has the bytes
-    /// that were already read, and `opened` is signalled when the link is up.
+    /// Moves a connection to this thread, and returns the line for writing to it. `rest` has the
+    /// bytes that were already read, and `opened` is signalled when the link is up.
     pub(super) fn serve(
         &self,
         stream: Stream,

@@ -1,8 +1,8 @@
 //! Both sides of the peer handshake: dialling a node, and accepting its connection.
 //!
 //! An incoming connection is unauthenticated until it has presented credentials and sent a `Hello`
-//! within the timeout. At most [`UNAUTHENTICATED_MAX`] such connections are allowed, plus one per peer.
-//! The link decides whether to accept a `Hello`.
+//! within the timeout. At most [`UNAUTHENTICATED_MAX`] such connections are allowed, plus one per
+//! peer. The link decides whether to accept a `Hello`.
 
 use super::{Address, HelloReceived, Peer};
 use crate::actors::metrics::RejectedConnections;

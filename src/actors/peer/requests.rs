@@ -98,8 +98,8 @@ impl Peer {
         (leader == self.other).then(|| FreshnessProof { id: self.link.next_request(), term })
     }
 
-    /// Returns whether the serving lease covers a prepare. A coordinator stops waiting for a vote if it
-    /// suspects this node, or if the partition has had another leader in the meantime.
+    /// Returns whether the serving lease covers a prepare. A coordinator stops waiting for a vote
+    /// if it suspects this node, or if the partition has had another leader in the meantime.
     pub(super) fn is_fresh(&self, to: PartitionId, proof: FreshnessProof, router: &Router) -> bool {
         let is_past = |(_, term)| term > proof.term && router.is_replicated(to);
         !self.link.is_revoked(proof.id) && !router.topology.leader_and_term(to).is_some_and(is_past)

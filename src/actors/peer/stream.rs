@@ -53,7 +53,8 @@ pub(super) struct Stream {
 pub(super) enum StreamSink {
     /// The socket of a data connection, and the task that reads it.
     Data { writer: Writer, reader: JoinHandle<()> },
-    /// The queue of the task that serves a control connection. The task exits when `_guard` is dropped.
+    /// The queue of the task that serves a control connection. The task exits when `_guard` is
+    /// dropped.
     Control { frames: mpsc::Sender<Vec<u8>>, _guard: oneshot::Sender<()> },
 }
 
@@ -71,8 +72,8 @@ impl StreamSink {
         }
     }
 
-    /// Writes a prefix of `bytes` and returns its length. A control connection takes all or nothing, so
-    /// its task receives whole frames.
+    /// Writes a prefix of `bytes` and returns its length. A control connection takes all or
+    /// nothing, so its task receives whole frames.
     fn write(&self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             StreamSink::Data { writer, .. } => writer.try_write(bytes),

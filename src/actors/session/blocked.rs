@@ -34,8 +34,8 @@ const PROBE_PAUSE: Duration = Duration::from_millis(250);
 /// taking the data first.
 const MISSES_MAX: u32 = 8;
 
-/// How long after its timeout a client still waits for its turn on a non-empty key. This is longer than
-/// the second for which a leader waits for an unresponsive client.
+/// How long after its timeout a client still waits for its turn on a non-empty key. This is longer
+/// than the second for which a leader waits for an unresponsive client.
 const OVERTIME: Duration = Duration::from_secs(2);
 
 const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";
@@ -43,8 +43,9 @@ const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";
 /// A leader that has not answered for this long counts as unavailable: see [`BlockedCall::stall`].
 const STALL: Duration = Duration::from_millis(250);
 
-/// The longest wait of a transactional attempt, in ms. The first attempt waits for [`FAIL_FAST_MS`].
-/// The wait doubles if attempts time out although no key is locked, as with slow disks.
+/// The longest wait of a transactional attempt, in ms. The first attempt waits for
+/// [`FAIL_FAST_MS`]. The wait doubles if attempts time out although no key is locked, as with slow
+/// disks.
 const ATTEMPT_MS_MAX: u64 = 2_000;
 
 /// A leader's answer to a request to join its queues.
@@ -265,7 +266,8 @@ impl Session {
                 left = has_left.then_some(partition);
             }
             Pop::Transaction(work, layout) => {
-                // The socket is not read meanwhile. A long wait could pop for a client that has left.
+                // The socket is not read meanwhile. A long wait could pop for a client that has
+                // left.
                 let ended = self.coordinate_as(work, Some(wait_ms)).await?;
                 let resp3 = self.state.client.resp3;
                 write_result(ended, &mut Reply::new(&mut reply, resp3), |replies, reply| {

@@ -277,8 +277,8 @@ async fn swap(
 
 /// Stops the scripts that run for long on any node, or the functions. False if there are none.
 ///
-/// If some have exceeded `lua-time-limit`, only those are stopped: killing a runaway script must not fail
-/// the long scripts of other clients.
+/// If some have exceeded `lua-time-limit`, only those are stopped: killing a runaway script must
+/// not fail the long scripts of other clients.
 async fn kill(local: &WorkerState, function: bool) -> bool {
     kill_everywhere(local, function, true).await || kill_everywhere(local, function, false).await
 }

@@ -255,8 +255,8 @@ impl Session {
         }
     }
 
-    /// Returns whether the held request counts as a write only because it calls scripts, and all of them
-    /// have the flag `no-writes`.
+    /// Returns whether the held request counts as a write only because it calls scripts, and all of
+    /// them have the flag `no-writes`.
     async fn holds_read_only_scripts(&self) -> bool {
         let held = self.held.argv();
         let Some(spec) = spec::find(held) else { return false };
@@ -327,8 +327,8 @@ impl Session {
         self.drain_to(0, false).await
     }
 
-    /// Waits until at most `left` bytes are unsent or, if `or_has_input` is set, until the client has
-    /// sent more input.
+    /// Waits until at most `left` bytes are unsent or, if `or_has_input` is set, until the client
+    /// has sent more input.
     async fn drain_to(&mut self, left: usize, or_has_input: bool) -> io::Result<()> {
         poll_fn(|context| {
             if self.entry.signal.poll_kill(context) {

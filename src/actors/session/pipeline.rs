@@ -1,9 +1,9 @@
 //! The execution loop: sends the gathered requests, waits for their replies, and writes them.
 //!
-//! A [`InFlight`](quorate_batch::in_flight::InFlight) decides which requests may be sent and which reply
-//! comes next. This module does the I/O: each destination has at most one batch in flight, and
-//! transactions that start together share one message. Replies are written in order, in a single
-//! write unless that would delay the client.
+//! A [`InFlight`](quorate_batch::in_flight::InFlight) decides which requests may be sent and which
+//! reply comes next. This module does the I/O: each destination has at most one batch in flight,
+//! and transactions that start together share one message. Replies are written in order, in a
+//! single write unless that would delay the client.
 
 use super::outcome::{into_replies, stopping};
 use super::transaction::{write_exec_result, write_result};

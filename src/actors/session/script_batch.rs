@@ -72,7 +72,8 @@ async fn run_batch(
     }
 }
 
-/// Runs a group of calls as one transaction and answers its clients. A refused group is retried in parts.
+/// Runs a group of calls as one transaction and answers its clients. A refused group is retried in
+/// parts.
 async fn serve(local: &WorkerState, group: CallGroup<oneshot::Sender<ScriptTxnResult>>) {
     let mut calls = CallList::default();
     group.clients.iter().for_each(|one| calls.extend(&one.calls, 0..one.calls.ops().len()));

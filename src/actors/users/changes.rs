@@ -70,7 +70,7 @@ struct PendingRollout {
     client: oneshot::Sender<Outcome>,
 }
 
-/// A failed catalog request.
+/// A catalog request that failed, and whose write may still have taken effect.
 pub(super) struct Unanswered {
     may_have_written: bool,
 }

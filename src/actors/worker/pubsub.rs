@@ -1,9 +1,10 @@
-//! Pub/sub on a worker thread: its subscription table ([`SubscriptionTable`]), and the sending and delivery
-//! of messages.
+//! Pub/sub on a worker thread: its subscription table ([`SubscriptionTable`]), and the sending and
+//! delivery of messages.
 //!
-//! A published message is appended at once to the [`OutputBuffer`] of each subscriber on this thread, and
-//! to a [`PublishBatch`] for each node with other subscribers. The first message queues a [`FlushPubSub`] for
-//! the Bucket. The Bucket runs after all Sessions that had input, and flushes both kinds of buffer.
+//! A published message is appended at once to the [`OutputBuffer`] of each subscriber on this
+//! thread, and to a [`PublishBatch`] for each node with other subscribers. The first message queues
+//! a [`FlushPubSub`] for the Bucket. The Bucket runs after all Sessions that had input, and flushes
+//! both kinds of buffer.
 //!
 //! Nodes acknowledge each batch. The unacknowledged bytes per node are bounded: above the limit,
 //! this thread's clients wait. Batches in flight when a link breaks are counted as lost.

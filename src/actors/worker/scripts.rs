@@ -23,8 +23,8 @@ use tokio::time::Instant;
 /// How long scripts may occupy a worker thread at a time.
 const SLICE: Duration = Duration::from_millis(5);
 
-/// A run with fewer clock checks than this may continue until [`SLICE_MAX`], because it was probably
-/// descheduled. Each check stands for a few tens of microseconds of work.
+/// A run with fewer clock checks than this may continue until [`SLICE_MAX`], because it was
+/// probably descheduled. Each check stands for a few tens of microseconds of work.
 const CLOCK_CHECKS_MIN: u32 = 16;
 const SLICE_MAX: Duration = Duration::from_millis(50);
 

@@ -236,8 +236,8 @@ fn seen(
     }
 }
 
-/// Returns the error for using `parameter`, an option that requires siblings, on a table with one value
-/// per key.
+/// Returns the error for using `parameter`, an option that requires siblings, on a table with one
+/// value per key.
 fn siblings_unsupported(table: TableIndex, parameter: &str) -> HttpError {
     HttpError::bad_request(format!("table {table} stores one value per key: omit {parameter}"))
 }

@@ -226,8 +226,8 @@ impl goldenscript::Runner for LinkRunner {
         let mut args = Args::new(command);
         let (mut output, mut effects) = (String::new(), Vec::new());
         match command.name.as_str() {
-            // `link [own=ID] [incarnation=LIFE] [last=LIFE] [other=ID] [suspect=MS]` creates a link that
-            // is down.
+            // `link [own=ID] [incarnation=LIFE] [last=LIFE] [other=ID] [suspect=MS]` creates a link
+            // that is down.
             "link" => {
                 let own = hello(args.key("own", 1)?, args.key("incarnation", 1)?);
                 let other = NodeId(args.key("other", 2)?);
@@ -329,8 +329,8 @@ impl goldenscript::Runner for LinkRunner {
             "bump_incarnation" => {
                 self.link.bump_incarnation(Incarnation(args.next()?), self.now, &mut effects);
             }
-            // foreign_nodes COUNT [first=N]: COUNT nodes of another cluster dial, each from a different
-            // host.
+            // foreign_nodes COUNT [first=N]: COUNT nodes of another cluster dial, each from a
+            // different host.
             "foreign_nodes" => {
                 let (count, first): (u64, u64) = (args.next()?, args.key("first", 1)?);
                 for n in first..first + count {

@@ -513,8 +513,8 @@ fn node_with_repeated_pauses_keeps_a_lease_for_its_batches() {
     assert!(wire.links[0].is_suspected() && wire.links[0].may_abandon_writes());
 }
 
-/// Injects delays, cuts, pauses and resets. [`LinkPair::apply_effects`] checks that the peer never executes a
-/// request after its sender has abandoned it.
+/// Injects delays, cuts, pauses and resets. [`LinkPair::apply_effects`] checks that the peer never
+/// executes a request after its sender has abandoned it.
 #[test]
 fn abandoned_request_is_never_executed_under_network_faults() {
     let mut served = 0;

@@ -189,7 +189,8 @@ impl World {
         }
     }
 
-    /// Runs a transaction in one step: the guards, and then the other operations unless a guard failed.
+    /// Runs a transaction in one step: the guards, and then the other operations unless a guard
+    /// failed.
     fn transact(&mut self, work: &TxnRequest, layout: &ReplyLayout) -> Vec<u8> {
         let parts = || work.parts.iter().map(|(_, part)| &part.batch);
         for guard in parts().flat_map(Batch::iter).filter(|op| op.head.code == GUARD) {
@@ -420,8 +421,8 @@ const POPS: [(&str, &str); 5] = [
     ("BZMPOP 0 2 a b MIN", "BZMPOP 0 1 a MAX"),
 ];
 
-/// Runs a scenario for each of [`POPS`], with `b` in another partition than `a` and in the same one. The
-/// scenario gets both commands and a function that adds an element to `a` or `b`.
+/// Runs a scenario for each of [`POPS`], with `b` in another partition than `a` and in the same
+/// one. The scenario gets both commands and a function that adds an element to `a` or `b`.
 fn for_each_pop(scenario: impl Fn(&mut World, &str, &str, &dyn Fn(&mut World, &str, &str))) {
     for (both, first) in POPS {
         for b in ["b", "{a}b"] {

@@ -8,8 +8,8 @@
 //! | Large collection | `RESTORE-NATIVE` for each piece |
 //! | Record of an eventual table | `V.MERGE` |
 //!
-//! Every command is idempotent, also when it arrives after later commands for the same key. The caller
-//! may therefore retry any command whose outcome is unknown.
+//! Every command is idempotent, also when it arrives after later commands for the same key. The
+//! caller may therefore retry any command whose outcome is unknown.
 
 use super::{payload, piece_payload, pieces};
 use crate::VALUE_BYTES_MAX;
@@ -43,7 +43,8 @@ pub fn commands<'a>(item: PagedItem<'a>, argument_bytes: usize, is_eventual: boo
         let parts = [head, split(&payload, argument_bytes), command(&[b"ABSTTL", b"REPLACE"])];
         parts.into_iter().flatten().collect::<Command>()
     };
-    // The expiry is set last. If the key expired earlier, the next piece would create a partial value.
+    // The expiry is set last. If the key expired earlier, the next piece would create a partial
+    // value.
     let expire = expires.map(|at| command(&[b"PEXPIREAT", key, at.to_string().as_bytes()]));
     match item.value {
         Value::Encoded(encoding, content)
@@ -90,7 +91,8 @@ fn command(words: &[&[u8]]) -> Command {
     words.iter().map(|word| word.to_vec()).collect()
 }
 
-/// Splits `bytes` into the arguments `first MORE second MORE third`, which [`super::joined`] reassembles.
+/// Splits `bytes` into the arguments `first MORE second MORE third`, which [`super::joined`]
+/// reassembles.
 fn split(bytes: &[u8], argument_bytes: usize) -> Vec<Vec<u8>> {
     let parts = bytes.chunks(argument_bytes).flat_map(|part| [b"MORE".to_vec(), part.to_vec()]);
     parts.skip(1).collect()

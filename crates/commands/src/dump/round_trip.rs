@@ -1,8 +1,8 @@
 //! Tests of one invariant: any state that commands can create survives a snapshot, a backup, and
 //! `DUMP` followed by `RESTORE`.
 //!
-//! The property tests run random commands with extreme arguments, and restore mutated payloads between
-//! them. Set `PROPTEST_CASES` for a longer run.
+//! The property tests run random commands with extreme arguments, and restore mutated payloads
+//! between them. Set `PROPTEST_CASES` for a longer run.
 
 use super::backup::{Command, Commands, commands};
 use super::{BAD_DATA, ENCODED, payload, pieces, sealed};
@@ -102,7 +102,8 @@ impl TestPartition {
         contents
     }
 
-    /// Returns the sorted lines of the replies to all reads of an eventual key, without its context.
+    /// Returns the sorted lines of the replies to all reads of an eventual key, without its
+    /// context.
     fn replies(&mut self, key: &[u8]) -> Vec<String> {
         let mut lines = Vec::new();
         for name in ["get", "smembers", "hgetall", "pexpiretime", "v.get"] {

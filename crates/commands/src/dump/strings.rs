@@ -39,7 +39,8 @@ impl Strings {
         (0..self.ends.len() / 2).map(move |pair| (at(2 * pair), at(2 * pair + 1)))
     }
 
-    /// Appends a string. Returns `None` if the size limit is exceeded.
+    /// Copies the raw bytes of `string`, without any encoding, into a new last element of the list.
+    /// Returns `None` if the list then exceeds [`RESTORED_BYTES_MAX`].
     pub(super) fn push(&mut self, string: &[u8]) -> Option<()> {
         self.append(|bytes| {
             bytes.extend_from_slice(string);

@@ -29,7 +29,8 @@ pub fn push_merge(
     batch.push(head(MERGE, to, Some(key)), [key.name, record, envelope]);
 }
 
-/// Appends the operations of one replication message: records to merge, keys to collect, and a summary.
+/// Appends the operations of one replication message: records to merge, keys to collect, and a
+/// summary.
 pub fn push_all(
     batch: &mut Batch,
     (to, envelope): (PartitionId, ReplicationEnvelope),

@@ -33,7 +33,7 @@ const NODE_KEYS: u64 = 512;
 /// The number of differing leaves below a node at which the whole node is requested.
 const LEAVES_TOGETHER: usize = 4;
 
-/// A round in progress.
+/// An anti-entropy round in progress, which finds and repairs differences between two replicas.
 #[derive(Debug)]
 pub(super) struct RepairRound {
     number: u64,
@@ -94,8 +94,8 @@ impl<M: StateMachine> Bucket<M> {
             let Some(copy) = tables.eventual().filter(|_| partition.is_led_here()) else {
                 continue;
             };
-            // The other copies keep the tombstones of this copy's writes until its next round, and they
-            // may be short of memory when this node is not.
+            // The other copies keep the tombstones of this copy's writes until its next round, and
+            // they may be short of memory when this node is not.
             let collected_at = self.copies.collectors.get(from).and_then(|one| one.collected_at);
             let deletes = collected_at.is_some_and(|at| now.mono < at + BUSY_ROUND_MS);
             let is_urgent = is_short || deletes && self.memory_budget < usize::MAX;
@@ -120,7 +120,8 @@ impl<M: StateMachine> Bucket<M> {
                 if queue.changes != copy.changes {
                     (queue.changes, queue.changed_at) = (copy.changes, now.mono);
                 }
-                // Recent differences are most likely in flight, so a round would only find them again.
+                // Recent differences are most likely in flight, so a round would only find them
+                // again.
                 let is_quiet = now.mono >= queue.changed_at + ROUND_MS && queue.is_empty();
                 let is_overdue = queue.compared.is_none_or(|at| now.mono >= at + longest);
                 let is_due = now.mono >= queue.compare_at && (is_quiet || is_overdue);
@@ -190,7 +191,8 @@ impl<M: StateMachine> Bucket<M> {
         queue.round = Some(round);
     }
 
-    /// Removes the round if it `expects` a reply. The caller abandons the round by not putting it back.
+    /// Removes the round if it `expects` a reply. The caller abandons the round by not putting it
+    /// back.
     fn take_round(
         &mut self,
         id: RepairId,
@@ -220,8 +222,8 @@ impl<M: StateMachine> Bucket<M> {
             nodes.dedup();
             nodes
         };
-        // A request scans a whole segment, which has many leaves. If few of them differ, requesting only
-        // their keys is cheaper.
+        // A request scans a whole segment, which has many leaves. If few of them differ, requesting
+        // only their keys is cheaper.
         let nodes = above((keys / NODE_KEYS).max(1).ilog2().clamp(1, LEAF_BITS));
         Some(if leaves.len() < LEAVES_TOGETHER * nodes.len() { above(LEAF_BITS) } else { nodes })
     }

@@ -1,7 +1,8 @@
 //! Hysteresis for returning a partition to its preferred leader.
 //!
 //! A node with a slow disk answers heartbeats, and in an idle partition its log is complete. It
-//! looks healthy, yet it loses leadership at the first write. Two rules keep leadership away from it:
+//! looks healthy, yet it loses leadership at the first write. Two rules keep leadership away from
+//! it:
 //!
 //! 1. **Probes.** The acting leader appends an empty entry every second. The preferred node passes
 //!    if it acknowledges the entry within a third of an election timeout after the entry commits.

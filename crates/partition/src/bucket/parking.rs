@@ -101,7 +101,8 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     /// Records that the sender of a batch may report an unknown outcome at `deadline`, in ms of the
-    /// monotonic clock. Later reads wait for the batch's proposed writes, so that they are conclusive.
+    /// monotonic clock. Later reads wait for the batch's proposed writes, so that they are
+    /// conclusive.
     pub fn note_deadline(&mut self, parked: Parked, deadline: u64) {
         let Some(waiting) = self.parking.get_mut(parked) else { return };
         for head in waiting.batch.heads() {
@@ -114,7 +115,8 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Removes an operation from its lock queue and returns it unexecuted, so that it may be retried.
+    /// Removes an operation from its lock queue and returns it unexecuted, so that it may be
+    /// retried.
     pub fn withdraw(&mut self, ticket: Ticket, out: &mut Outbox) {
         let Some((waiter, id, _)) = self.tickets.remove(&ticket) else { return };
         if let Some(partition) = self.partition_mut(id) {

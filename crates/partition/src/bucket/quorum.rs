@@ -15,7 +15,7 @@ use quorate_store::eventual::progress::{ReplicaAddress, ReplicationEnvelope};
 pub struct QuorumRequest {
     /// The operation's index in its batch.
     pub index: usize,
-    /// The local replica.
+    /// The partition of this node's replica of the key.
     pub own: PartitionId,
     /// The address of the local replica.
     pub address: ReplicaAddress,

@@ -117,7 +117,8 @@ impl HandoffQueue {
         self.number
     }
 
-    /// Takes the records for the next message. Repairs go first, so that rounds complete under load.
+    /// Takes the records for the next message. Repairs go first, so that rounds complete under
+    /// load.
     fn take_records(&mut self, tables: &Tables) -> Vec<Arc<ReplicationDelta>> {
         let mut records = std::mem::take(&mut self.deltas);
         let mut more = ReplicationDelta::default();

@@ -46,8 +46,8 @@ pub(super) struct TombstoneCollector {
     advance_at: u64,
     /// Writers that are known to have a successor, and may not be retired in the log yet.
     retiring: BTreeSet<ReplicaId>,
-    /// Earlier writers that tombstones name and the watermark lacks. A client's context can name a writer
-    /// that was lost before it sent any message.
+    /// Earlier writers that tombstones name and the watermark lacks. A client's context can name a
+    /// writer that was lost before it sent any message.
     unknown: BTreeSet<ReplicaId>,
     /// The latest expiry time of a CRDT value whose removal waits for anti-entropy rounds from the
     /// other replicas.
@@ -62,7 +62,8 @@ impl TombstoneCollector {
         self.retiring.extend(writers);
     }
 
-    /// Notes the unknown writers in `seen` that precede one of the `current` writers on the same node.
+    /// Notes the unknown writers in `seen` that precede one of the `current` writers on the same
+    /// node.
     fn adopt_writers(&mut self, seen: &Context, watermark: &Context, current: &[ReplicaId]) {
         for writer in seen.writers().filter(|writer| watermark.last(*writer) == 0) {
             let is_earlier = current.iter().any(|one| one.node() == writer.node() && writer < *one);

@@ -302,7 +302,8 @@ impl<M: StateMachine> Partition<M> {
             }
             _ => false,
         };
-        // An operation with a constant reply, such as MSET, overwrites its keys without reading them.
+        // An operation with a constant reply, such as MSET, overwrites its keys without reading
+        // them.
         held.claims.iter().any(expires_soon)
             && (!part.watched.is_empty() || constant_replies::<M>(part.batch.iter()).is_none())
     }

@@ -327,7 +327,7 @@ impl Script {
                     None => ToPartition::Lock(lock),
                 }
             }
-            // `decide` requests a decision from the primary; `output` announces the outcome to a
+            // `decide` requests a decision from the primary; `outcome` announces the outcome to a
             // participant.
             "decide" | "outcome" => {
                 let deciding = command == "decide";
@@ -341,7 +341,7 @@ impl Script {
                 let primary_incarnation = Incarnation(args.key("incarnation", 0)?);
                 ToPartition::Resolve { txn, requester, primary_incarnation }
             }
-            // `urge` is a poll from the Coordinator; `poll` is one from the primary.
+            // `request_vote` is a poll from the Coordinator; `poll` is one from the primary.
             "request_vote" => ToPartition::Poll { txn, requester: None },
             "poll" => ToPartition::Poll { txn, requester: Some(requester) },
             "polled" => {
@@ -436,7 +436,7 @@ impl goldenscript::Runner for Script {
         match command.name.as_str() {
             // - `memory [partitions=N]`: one node with unreplicated in-memory partitions.
             // - `log`: one node with single-replica logs.
-            // - `copies`: three nodes, each with a replica of every partition.
+            // - `replicated`: three nodes, each with a replica of every partition.
             "memory" => self.start(1, args.key("partitions", 1)?, false)?,
             "log" => self.start(1, args.key("partitions", 1)?, true)?,
             "replicated" => self.start(3, args.key("partitions", 1)?, true)?,

@@ -146,8 +146,9 @@ impl Record {
 
     /// Returns the number to compare with [`PIECES_MAX`].
     ///
-    /// A node gets a new writer id after each crash, and so adds another piece to each counter. Near
-    /// the limit, the pieces that one node has for one name count once, so that the value stays writable.
+    /// A node gets a new writer id after each crash, and so adds another piece to each counter.
+    /// Near the limit, the pieces that one node has for one name count once, so that the value
+    /// stays writable.
     pub fn counted_pieces(&self) -> usize {
         if self.siblings().len() <= PIECES_MAX {
             return self.siblings().len();

@@ -118,8 +118,8 @@ impl RoundSummary {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct CompletedRound {
     stamp: Millis,
-    /// The size of the sender's set of retired writers. That set is a subset of the receiver's, so equal
-    /// sizes mean equal sets.
+    /// The size of the sender's set of retired writers. That set is a subset of the receiver's, so
+    /// equal sizes mean equal sets.
     retired: usize,
 }
 
@@ -155,7 +155,8 @@ impl ReplicationProgress {
         self.retired.contains(&writer)
     }
 
-    /// Gives `writer` an entry in the watermark, so that it can be retired later. No write has number 1.
+    /// Gives `writer` an entry in the watermark, so that it can be retired later. No write has
+    /// number 1.
     pub fn add_writer(&mut self, writer: ReplicaId) {
         self.watermark.add(Dot { replica: writer, number: 1 });
     }

@@ -199,8 +199,8 @@ impl Record {
         self.siblings.binary_search_by_key(&dot, |sibling| sibling.dot).is_ok()
     }
 
-    /// Adds the live values of a record from a backup as new writes of `replica`, except the values that
-    /// are already here. Returns whether it added any.
+    /// Adds the live values of a record from a backup as new writes of `replica`, except the values
+    /// that are already here. Returns whether it added any.
     ///
     /// The values keep their times, which order them for `conflict: last-write`.
     pub fn import(&mut self, other: &Record, replica: ReplicaId, stamp: Millis) -> bool {
@@ -248,9 +248,9 @@ impl Record {
         changed
     }
 
-    /// Returns the sibling that `rule` selects among those for which `is_live` is true, or `None` if
-    /// there is none. Returns [`MultipleSiblings`] if there are several and the rule leaves merging to the
-    /// client.
+    /// Returns the sibling that `rule` selects among those for which `is_live` is true, or `None`
+    /// if there is none. Returns [`MultipleSiblings`] if there are several and the rule leaves
+    /// merging to the client.
     pub fn winner(
         &self,
         rule: SiblingRule,
@@ -317,9 +317,9 @@ impl Record {
     /// Checks whether the encoded record `incoming` supersedes `held`, so that merging them yields
     /// `incoming`.
     ///
-    /// This holds if `incoming` has seen every write that `held` has seen, and all of its values are
-    /// new. A value covered by `watermark` is not new. Returns the expiry of `incoming`, as defined by
-    /// [`Record::expires`], or `None` if a full merge is needed.
+    /// This holds if `incoming` has seen every write that `held` has seen, and all of its values
+    /// are new. A value covered by `watermark` is not new. Returns the expiry of `incoming`, as
+    /// defined by [`Record::expires`], or `None` if a full merge is needed.
     pub fn supersedes(incoming: &[u8], held: &[u8], watermark: &Context) -> Option<Option<Millis>> {
         let mut siblings = SiblingRefs::of(incoming)?;
         let mut rest = held;
@@ -351,7 +351,8 @@ impl Record {
         Some(last)
     }
 
-    /// Returns whether all version numbers and times of an encoded record are in the decodable range.
+    /// Returns whether all version numbers and times of an encoded record are in the decodable
+    /// range.
     pub fn is_in_range(bytes: &[u8]) -> bool {
         SiblingRefs::of(bytes).is_some_and(|all| {
             let expected = all.left;

@@ -168,7 +168,8 @@ impl EventualReplica {
         self.progress.flush();
     }
 
-    /// Whether `record` can be removed: the watermark covers it, and its values have expired by `horizon`.
+    /// Whether `record` can be removed: the watermark covers it, and its values have expired by
+    /// `horizon`.
     pub fn is_garbage(&self, table: TableIndex, record: &Record, horizon: Millis) -> bool {
         let has_expired = |expires: Option<Millis>| expires.is_some_and(|at| at <= horizon);
         let is_dead = match self.rules[table.index()] {
@@ -181,8 +182,8 @@ impl EventualReplica {
 
     /// Returns the tombstone to send for a key without a record, which may have been collected.
     ///
-    /// It deletes the writes below the watermark. Writers with a final watermark are left to anti-entropy,
-    /// so that the tombstone does not grow with every past loss of data.
+    /// It deletes the writes below the watermark. Writers with a final watermark are left to
+    /// anti-entropy, so that the tombstone does not grow with every past loss of data.
     fn implied_tombstone(&self) -> Vec<u8> {
         let mut seen = Context::default();
         let dots = self.progress.watermark().dots();

@@ -320,13 +320,13 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
         marks
     }
 
-    /// Returns the element at `position`.
+    /// Returns the element at `spot`.
     #[inline]
     pub(super) fn element(&self, spot: BlockPosition) -> StoredField<'_> {
         self.next(&mut { spot })
     }
 
-    /// Returns the element at `position` and advances `position` to the next element.
+    /// Returns the element at `spot` and advances `spot` to the next element.
     #[inline(always)]
     fn next(&self, spot: &mut BlockPosition) -> StoredField<'_> {
         let marks = self.length_bytes(spot.index);
@@ -404,7 +404,7 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
         self.body += body as u32;
     }
 
-    /// Replaces the element at `position` with one of the same name.
+    /// Replaces the element at `spot` with one of the same name.
     pub(super) fn replace(&mut self, spot: BlockPosition, hash: u64, element: StoredField<'_>) {
         let old = self.element(spot);
         if old.length_bytes() != element.length_bytes()
@@ -419,7 +419,7 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
         write_body(&mut Arc::make_mut(&mut self.bytes)[end - body..end], element);
     }
 
-    /// Removes the element at `position`.
+    /// Removes the element at `spot`.
     pub(super) fn remove(&mut self, spot: BlockPosition) {
         let element = self.element(spot);
         let (body, expires) = (element.body(), element.expires);

@@ -133,8 +133,8 @@ impl Index {
         self.segments[self.route(hash)].cells.prefetch_owners();
     }
 
-    /// Calls `search_leaf` on each leaf that may contain a member with this hash, and returns the first
-    /// `Some` result.
+    /// Calls `search_leaf` on each leaf that may contain a member with this hash, and returns the
+    /// first `Some` result.
     #[inline]
     pub(super) fn find<T>(
         &self,

@@ -306,7 +306,7 @@ impl Leaf {
         }
     }
 
-    /// Returns the number of entries before the boundary `count_before`.
+    /// Returns the number of entries before the boundary `cut`.
     pub(super) fn count_before(&self, cut: &OrderBoundary<'_>) -> usize {
         let scores = self.scores();
         // Prefetch all scores, so that the binary search does not incur its cache misses one by
@@ -450,10 +450,10 @@ impl Leaf {
         self.columns.len() - self.used()
     }
 
-    /// Chooses entries from the start or end of the leaf to move to a neighbour with `free_bytes` free
+    /// Chooses entries from the start or end of the leaf to move to a neighbour with `room` free
     /// bytes. Returns their count and size in bytes.
     ///
-    /// The entries fill about half of `free_bytes` and never exceed it. At least one entry stays in this
+    /// The entries fill about half of `room` and never exceed it. At least one entry stays in this
     /// leaf.
     pub(super) fn entries_to_move(&self, from_end: bool, room: usize) -> (usize, usize) {
         let (mut count, mut bytes) = (0, 0);

@@ -35,12 +35,13 @@ pub(super) struct LeafPosition {
     pub(super) at: usize,
 }
 
-/// The divisor for the minimum redistribution size. A leaf moves at least `leaf_bytes / REDISTRIBUTE_DIVISOR`
-/// bytes to a sibling, which keeps redistribution infrequent.
+/// The divisor for the minimum redistribution size. A leaf moves at least
+/// `leaf_bytes / REDISTRIBUTE_DIVISOR` bytes to a sibling, which keeps redistribution infrequent.
 const REDISTRIBUTE_DIVISOR: usize = 64;
 
-/// The number of leaves per slab chunk; `INNERS` is the equivalent for inner nodes. The first write
-/// after a clone copies one chunk of leaf headers and one chunk of inner nodes per level.
+/// The number of leaves per slab chunk; `INNERS_PER_CHUNK` is the equivalent for inner nodes. The
+/// first write after a clone copies one chunk of leaf headers and one chunk of inner nodes per
+/// level.
 const LEAVES_PER_CHUNK: usize = 256;
 const INNERS_PER_CHUNK: usize = 4;
 
@@ -77,7 +78,7 @@ impl Tree {
         self.leaves.bytes() + self.inners.bytes() + self.heap
     }
 
-    /// Returns the leaf that covers the boundary `count_before`, and the number of entries before that leaf.
+    /// Returns the leaf that covers the boundary `cut`, and the number of entries before that leaf.
     ///
     /// For an existing entry's boundary, this leaf contains the entry. For a new entry, it is the
     /// leaf to insert into.
@@ -92,7 +93,7 @@ impl Tree {
         (node, before)
     }
 
-    /// Returns the number of entries before the boundary `count_before`.
+    /// Returns the number of entries before the boundary `cut`.
     pub(super) fn rank(&self, cut: &OrderBoundary<'_>) -> usize {
         let (leaf, before) = self.leaf_of(cut);
         before + self.leaves[leaf].count_before(cut)
@@ -105,7 +106,7 @@ impl Tree {
         before + spot.at
     }
 
-    /// Returns the path to the leaf that covers the boundary `count_before`, and that leaf's id.
+    /// Returns the path to the leaf that covers the boundary `cut`, and that leaf's id.
     fn path_to(&self, cut: &OrderBoundary<'_>) -> (Path, u32) {
         let (mut path, mut node) = (Path::new(), self.root);
         for _ in 0..self.height {
@@ -635,7 +636,7 @@ impl Separator {
         Separator { score: above.score, member: member.into() }
     }
 
-    /// Returns whether the boundary `count_before` is to the right of the separator, so that all entries
+    /// Returns whether the boundary `cut` is to the right of the separator, so that all entries
     /// left of the separator precede it.
     #[inline]
     fn is_before(&self, cut: &OrderBoundary<'_>) -> bool {
@@ -683,7 +684,7 @@ impl Clone for Inner {
 }
 
 impl Inner {
-    /// Returns the index of the child that covers the boundary `count_before`.
+    /// Returns the index of the child that covers the boundary `cut`.
     #[inline]
     fn child(&self, cut: &OrderBoundary<'_>) -> usize {
         match self.separators.get(1..) {

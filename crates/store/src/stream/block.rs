@@ -47,7 +47,8 @@ impl BlockSize {
     /// The default size, which is also the largest.
     pub const MAX: BlockSize = BlockSize { entries: ENTRIES_MAX as usize, bytes: BYTES_MAX };
 
-    /// Returns the size for these limits, capped at [`BlockSize::MAX`]. A limit of 0 means the maximum.
+    /// Returns the size for these limits, capped at [`BlockSize::MAX`]. A limit of 0 means the
+    /// maximum.
     pub fn new(entries: usize, bytes: usize) -> BlockSize {
         let cap = |limit: usize, max: usize| if limit == 0 { max } else { limit.min(max) };
         BlockSize { entries: cap(entries, Self::MAX.entries), bytes: cap(bytes, Self::MAX.bytes) }

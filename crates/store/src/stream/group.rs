@@ -360,7 +360,8 @@ impl GroupMut<'_> {
         if id <= self.group.last {
             return;
         }
-        // The counter stays valid unless entries after the last delivered one were trimmed or deleted.
+        // The counter stays valid unless entries after the last delivered one were trimmed or
+        // deleted.
         let last = self.group.last;
         let is_contiguous =
             !self.log.has_gap_from(last) && self.log.first().is_some_and(|first| first.id <= last);

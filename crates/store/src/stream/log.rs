@@ -112,7 +112,8 @@ impl EntryLog {
         self.append_in_blocks_of(BlockSize::MAX, id, fields)
     }
 
-    /// Adds an entry like [`EntryLog::append`], starting a new block if the last one has reached `size`.
+    /// Adds an entry like [`EntryLog::append`], starting a new block if the last one has reached
+    /// `size`.
     pub fn append_in_blocks_of<'a>(
         &mut self,
         size: BlockSize,

@@ -9,7 +9,8 @@
 //!   begins, and a segment's bit flips when it is copied. Segments created during the copy,
 //!   including the halves of a split, start in the new epoch.
 //!
-//! - Each [`CopyPurpose`] has its own epoch bit, so a backup and a snapshot never wait for each other.
+//! - Each [`CopyPurpose`] has its own epoch bit, so a backup and a snapshot never wait for each
+//!   other.
 //!
 //! - **Large items** are not copied with their segment, so a write waits for at most a few hundred
 //!   kilobytes besides its own item. Their keys are recorded, and each is copied in a later step or

@@ -53,8 +53,8 @@ impl Tables {
         })
     }
 
-    /// Rebuilds a packed collection of more than [`SET_ENTRIES`] entries element by element, so that
-    /// the encoding thresholds apply. Lookups in a packed collection take linear time.
+    /// Rebuilds a packed collection of more than [`SET_ENTRIES`] entries element by element, so
+    /// that the encoding thresholds apply. Lookups in a packed collection take linear time.
     pub fn apply_thresholds(&self, value: ValueBuf) -> ValueBuf {
         let ValueBuf::Encoded(encoding, content) = &value else { return value };
         let (packed, integers) = (Packed::new(content), IntSet::new(content));

@@ -38,8 +38,8 @@ impl Tables {
         self.random_counter = seed >> 1;
     }
 
-    /// Stops recording events. Returns the keys that changed since [`Tables::record_events`] enabled
-    /// recording, each with its event codes.
+    /// Stops recording events. Returns the keys that changed since [`Tables::record_events`]
+    /// enabled recording, each with its event codes.
     pub fn take_changed_keys(&mut self) -> BTreeMap<(TableIndex, Vec<u8>), Vec<u8>> {
         let mut changed: BTreeMap<_, Vec<u8>> = BTreeMap::new();
         let events = self.events.take().map(|mut recorder| recorder.take()).unwrap_or_default();

@@ -26,8 +26,8 @@ pub(super) fn unavailable(nodes: &[Node]) -> Vec<Unavailable> {
     common.unwrap_or_default()
 }
 
-/// Describes the partitions, grouped by tables and reason. For example: `partitions 20-23 of tables 1
-/// are unavailable (its leader, node 3, cannot be reached)`.
+/// Describes the partitions, grouped by tables and reason. For example: `partitions 20-23 of tables
+/// 1 are unavailable (its leader, node 3, cannot be reached)`.
 pub(super) fn describe(partitions: &[Unavailable]) -> String {
     let mut groups: BTreeMap<(&[u8], &str), Vec<u16>> = BTreeMap::new();
     for Unavailable { partition, tables, reason } in partitions {

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 /// One partition's response to the latest lock request of an interactive transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockedRead {
-    /// The partition.
+    /// The partition that granted the locks.
     pub partition: PartitionId,
     /// Whether the whole partition is locked.
     pub is_whole: bool,

@@ -1,7 +1,8 @@
 //! Chooses the timestamp at which all participants of a transaction evaluate expiry.
 //!
 //! Each partition has its own clock, and grants its locks at its own time. Every grant reports that
-//! time and the next expiry among its keys. The transaction's timestamp is the latest of the grants.
+//! time and the next expiry among its keys. The transaction's timestamp is the latest of the
+//! grants.
 //!
 //! | After a round of grants | Next step |
 //! | --- | --- |
@@ -38,7 +39,8 @@ const REPEATS_MAX: u8 = 3;
 pub(super) struct Round {
     /// When the requests were sent.
     pub(super) sent: u64,
-    /// Whether the round adds keys to an interactive transaction and does not read the others again.
+    /// Whether the round adds keys to an interactive transaction and does not read the others
+    /// again.
     pub(super) is_extension: bool,
     is_pinned: bool,
     repeats: u8,
