@@ -23,15 +23,21 @@ APPS = pathlib.Path(__file__).parent / "apps"
 # The order in which nodes are killed. All are included, so every partition loses its leader.
 NODES = (2, 3, 1)
 TIMEOUT = 60.0
+# The programs that an app needs, by file extension. The first is the interpreter.
+RUNTIMES = {".py": [sys.executable], ".js": ["node", "npm"], ".rb": ["ruby", "sidekiq"]}
+
+
+def runtime(app):
+    return RUNTIMES[pathlib.Path(app).suffix]
 
 
 def can_run(app):
-    return app.endswith(".py") or bool(shutil.which("node") and shutil.which("npm"))
+    return all(map(shutil.which, runtime(app)))
 
 
 def need(app):
     if not can_run(app):
-        pytest.skip("SKIPPED: no node and npm")
+        pytest.skip(f"SKIPPED: no {' and '.join(runtime(app))}")
 
 
 class Journal:
@@ -62,7 +68,7 @@ class Program:
         self.role = role
         self.node = node
         self.log = trial.directory / f"{self.name}.log"
-        self.command = [sys.executable if app.endswith(".py") else "node", APPS / app, role]
+        self.command = [runtime(app)[0], APPS / app, role]
         self.environment = os.environ | {
             "APP_PORTS": json.dumps(trial.cluster.client_ports),
             "APP_NODE": str(node),
