@@ -329,6 +329,8 @@ pub struct Link {
     busy_since_ms: Option<u64>,
     /// The value of `ponged_ms` for the last lost link, until the requests on lost links are final.
     lost_link_pong_ms: Option<u64>,
+    /// The value of `promised_until_ms` when that link was lost. Later promises do not cover it.
+    lost_link_promise_ms: u64,
     /// Whether the peer's timeouts have been restarted since the last pong because this process was
     /// paused.
     timeouts_restarted: bool,
@@ -383,6 +385,7 @@ impl Link {
             busy_seen: None,
             busy_since_ms: None,
             lost_link_pong_ms: None,
+            lost_link_promise_ms: 0,
             timeouts_restarted: false,
             pings: 0,
             pinged_ms: 0,
@@ -1017,6 +1020,7 @@ impl Link {
         if std::mem::take(&mut self.up) {
             self.suspected = false;
             self.lost_link_pong_ms = Some(self.ponged_ms);
+            self.lost_link_promise_ms = self.promised_until_ms;
             effects.push(LinkEffect::Down(why.to_owned()));
         }
         self.retry(now_ms, effects);
@@ -1059,7 +1063,7 @@ impl Link {
             self.warn(complaint, now_ms, effects);
         }
         let is_final = |since_ms: u64| self.ran_ms.saturating_sub(since_ms) >= self.suspect_ms;
-        if self.lost_link_pong_ms.is_some_and(is_final) && self.may_abandon_writes() {
+        if self.lost_link_pong_ms.is_some_and(is_final) && mono_ms >= self.lost_link_promise_ms {
             self.finalise_lost_requests(effects);
         }
         if !self.up {

@@ -513,6 +513,24 @@ fn node_with_repeated_pauses_keeps_a_lease_for_its_batches() {
     assert!(wire.links[0].is_suspected() && wire.links[0].may_abandon_writes());
 }
 
+#[test]
+fn promises_on_a_new_link_do_not_delay_the_requests_of_a_lost_one() {
+    let mut wire = LinkPair::linked();
+    for round in 0..30 {
+        if round == 5 {
+            let (stream, mut effects) = (wire.links[0].data_stream().unwrap(), Vec::new());
+            wire.links[0].closed(stream, "reset", false, wire.now, &mut effects);
+            wire.apply_effects(0, effects);
+        }
+        wire.stopped[0] = true;
+        wire.run(200);
+        wire.stopped[0] = false;
+        wire.run(TICK_MS);
+    }
+    assert!(wire.links[0].is_up() && !wire.links[0].may_abandon_writes());
+    assert!(wire.effects[0].contains(&LinkEffect::Final));
+}
+
 /// Injects delays, cuts, pauses and resets. [`LinkPair::apply_effects`] checks that the peer never
 /// executes a request after its sender has abandoned it.
 #[test]
