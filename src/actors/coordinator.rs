@@ -93,13 +93,21 @@ pub struct ForCoordinator(pub Vec<ToCoordinator>);
 #[rtype(result = "()")]
 pub struct Begin(pub Vec<Start>);
 
+/// A request to start or cancel the transaction of a blocking command.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct BlockingAttempt {
+    /// The id of the client's connection.
+    pub connection: u64,
+    /// The transaction to start, or `None` to cancel the connection's current one.
+    pub start: Option<Start>,
+}
+
 /// A transaction to start.
 #[derive(Debug)]
 pub struct Start {
     /// The transaction's operations and locks.
     pub work: TxnRequest,
-    /// A shorter limit than usual for each wait for a lock or a leader, in ms.
-    pub wait_ms: Option<u64>,
     /// The channel that receives the result.
     pub ended: oneshot::Sender<TxnResult>,
 }
@@ -513,17 +521,26 @@ impl Handler<Begin> for Coordinator {
     type Result = ();
 
     fn handle(&mut self, Begin(starts): Begin, _: &mut Context<Self>) {
-        for Start { work, wait_ms, ended } in starts {
+        for Start { work, ended } in starts {
             self.next_client += 1;
             let client = ClientId(self.next_client);
             self.clients.insert(client, ended);
-            if let Some(wait_ms) = wait_ms {
-                let now = (self.clock)();
-                self.transactions.begin_fail_fast(client, work, wait_ms, now, &mut self.effects);
-            } else {
-                self.arrivals.push((client, work));
-            }
+            self.arrivals.push((client, work));
         }
+    }
+}
+
+impl Handler<BlockingAttempt> for Coordinator {
+    type Result = ();
+
+    fn handle(&mut self, attempt: BlockingAttempt, _: &mut Context<Self>) {
+        // A connection has one attempt at a time. The top bit separates these ids from the counter's.
+        let client = ClientId(attempt.connection | 1 << 63);
+        let Some(Start { work, ended }) = attempt.start else {
+            return self.transactions.cancel(client, &mut self.effects);
+        };
+        self.clients.insert(client, ended);
+        self.transactions.begin_blocking(client, work, (self.clock)(), &mut self.effects);
     }
 }
 

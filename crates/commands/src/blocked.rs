@@ -519,8 +519,8 @@ impl BlockedCall {
                 if let Some(head) = self.destination {
                     read.push(head, [key, &WaitCondition::List.bytes()]);
                 }
-                let (mut work, layout) = all_or_nothing(&read, Mode::Write);
-                // The move needs a write lock, which a long read also blocks.
+                let (mut work, layout) = all_or_nothing(&read, Mode::Read);
+                // The move needs a write lock, which a long read also blocks. Nothing is logged.
                 let key = LockKey::Key(place.table, key.to_vec());
                 for (_, part) in &mut work.parts {
                     part.locks.push(LockRequest { key: key.clone(), access: Access::Write });

@@ -27,7 +27,7 @@
 //! clients ahead of it empty the key.
 //!
 //! A notified client may be unable to use its turn, because another of its keys is unavailable. It
-//! needs 250 ms to find that out, and then yields ([`Waiters::yield_turn`]). After several yields
+//! needs about 250 ms to find that out, and then yields ([`Waiters::yield_turn`]). After several yields
 //! in a row, the queue notifies more clients at once, doubling their number in each round. A usable
 //! client behind N such clients thus waits for about log2(N) rounds, but may overtake another one.
 //!
@@ -332,6 +332,9 @@ impl Waiters {
     /// Removes a client from its queue. If the client has not received its place yet, the queue is
     /// searched for it.
     pub fn leave(&mut self, waiter: Waiter, target: WaitTarget<'_>) {
+        if let Some(queue) = self.queue_of_notified(waiter, target) {
+            queue.yields.0 = 0;
+        }
         let at = (target.table, target.hash);
         let Some(awaited) = self.keys.get(&at) else { return };
         let Some(name) = awaited.name(&target) else { return };
@@ -346,14 +349,25 @@ impl Waiters {
 
     /// Removes a client that cannot use a turn, because another of its keys is unavailable.
     pub fn yield_turn(&mut self, waiter: Waiter, target: WaitTarget<'_>, now: Millis) {
-        let awaited = self.keys.get_mut(&(target.table, target.hash));
-        if let Some(queue) = awaited.and_then(|awaited| awaited.queues.get_mut(&target.queue()[..]))
-            && let Some(WaiterState::Notified(_)) = queue.order.get(&(target.place, waiter))
-        {
-            let until = Millis(now.0.saturating_add(NOTIFY_TIMEOUT_MS));
-            queue.yields = (queue.recent_yields(now) + 1, until);
-        }
+        let Some(queue) = self.queue_of_notified(waiter, target) else {
+            return self.leave(waiter, target);
+        };
+        let until = Millis(now.0.saturating_add(NOTIFY_TIMEOUT_MS));
+        queue.yields = (queue.recent_yields(now) + 1, until);
+        // A waiting client does not end the series of yields when it leaves.
+        queue.set((target.place, waiter), WaiterState::Waiting);
         self.leave(waiter, target);
+    }
+
+    /// Returns the queue in which a client has been notified or has claimed its turn.
+    fn queue_of_notified(
+        &mut self,
+        waiter: Waiter,
+        target: WaitTarget<'_>,
+    ) -> Option<&mut WaitQueue> {
+        let awaited = self.keys.get_mut(&(target.table, target.hash))?;
+        let queue = awaited.queues.get_mut(&target.queue()[..])?;
+        (*queue.order.get(&(target.place, waiter))? != WaiterState::Waiting).then_some(queue)
     }
 
     /// Removes a waiter, and removes its queue if that becomes empty.

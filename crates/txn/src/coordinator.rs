@@ -61,8 +61,8 @@ const FAILURES_MAX: u32 = 16;
 /// The delay before retrying an attempt that found a partition without a leader, in ms.
 const PAUSE_MS: u64 = 20;
 
-/// The usual wait for [`Transactions::begin_fail_fast`], in ms.
-pub const FAIL_FAST_MS: u64 = 250;
+/// The shortened wait of [`Transactions::begin_fail_fast`] and [`Transactions::begin_blocking`], in ms.
+const FAIL_FAST_MS: u64 = 250;
 
 /// The interval at which a decision request is resent, in case the primary's leader changed, in ms.
 const REDECIDE_AFTER_MS: u64 = 300;
@@ -203,6 +203,8 @@ struct Txn {
     round: Round,
     /// The limit of each wait for locks or a leader, in ms.
     wait_ms: u64,
+    /// The limit of each wait for a leader, in ms. It is at most `wait_ms`.
+    leader_wait_ms: u64,
     /// The time on the failover clock at which the current wait first lacked a leader.
     leaderless_since: Option<u64>,
     failures: u32,
@@ -369,25 +371,49 @@ impl<M: StateMachine> Transactions<M> {
         self.attempt(sequence, now, effects);
     }
 
-    /// Starts a transaction in which each wait for locks or a leader lasts at most `wait_ms`.
+    /// Starts a transaction in which each wait for locks or a leader lasts at most [`FAIL_FAST_MS`].
     ///
     /// This is for a batch of independent script calls. Its client splits the batch after a
-    /// refusal, so that the other calls do not wait for the keys of one. Blocking commands also use
-    /// it, and retry.
+    /// refusal, so that the other calls do not wait for the keys of one.
     pub fn begin_fail_fast(
         &mut self,
         client: ClientId,
         work: TxnRequest,
-        wait_ms: u64,
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
         let waited = self.timeout_clock.advance(now.mono);
         let Some(txn) = self.admit(client, work, now, effects) else { return };
-        txn.wait_ms = txn.wait_ms.min(wait_ms);
-        txn.deadline = waited + txn.wait_ms;
+        txn.wait_ms = txn.wait_ms.min(FAIL_FAST_MS);
+        (txn.deadline, txn.leader_wait_ms) = (waited + txn.wait_ms, txn.wait_ms);
         let sequence = txn.id.sequence;
         self.attempt(sequence, now, effects);
+    }
+
+    /// Starts an attempt of a blocking command. It waits at most [`FAIL_FAST_MS`] for a missing
+    /// leader, because its client holds a turn meanwhile and can retry.
+    ///
+    /// Waits for locks are not shortened. Slow disks and contention also cause them, and attempts
+    /// that time out for those reasons would only add to the load.
+    pub fn begin_blocking(
+        &mut self,
+        client: ClientId,
+        work: TxnRequest,
+        now: Now,
+        effects: &mut Vec<TxnEffect>,
+    ) {
+        let Some(txn) = self.admit(client, work, now, effects) else { return };
+        txn.leader_wait_ms = txn.wait_ms.min(FAIL_FAST_MS);
+        let sequence = txn.id.sequence;
+        self.attempt(sequence, now, effects);
+    }
+
+    /// Aborts a client's transaction, unless its commit has begun. The client gets a reply either way.
+    pub fn cancel(&mut self, client: ClientId, effects: &mut Vec<TxnEffect>) {
+        let Some(txn) = self.active.values().find(|txn| txn.client == client) else { return };
+        if !matches!(txn.phase, Phase::Voting(_) | Phase::Deciding { .. }) {
+            self.refuse(txn.id.sequence, Refusal::Locked, effects);
+        }
     }
 
     /// Registers a new transaction. If the request is empty or cannot succeed, replies at once and
@@ -428,6 +454,7 @@ impl<M: StateMachine> Transactions<M> {
             members: Vec::new(),
             primary,
             wait_ms: self.wait_ms,
+            leader_wait_ms: self.wait_ms,
             leaderless_since: None,
             failures: 0,
             answers,
@@ -524,7 +551,7 @@ impl<M: StateMachine> Transactions<M> {
             }
             let (id, primary, is_group) = (txn.id, txn.primary, txn.is_group_commit());
             let is_failover_late =
-                txn.leaderless_since.is_some_and(|since| failover_ms - since >= txn.wait_ms);
+                txn.leaderless_since.is_some_and(|since| failover_ms - since >= txn.leader_wait_ms);
             match &mut txn.phase {
                 Phase::Pausing { .. } if is_group => self.split_group(sequence, now, effects),
                 Phase::Deciding { since, .. } if *since + DECIDE_MAX_MS <= waited => {

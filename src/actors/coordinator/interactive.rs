@@ -4,7 +4,7 @@ use super::Coordinator;
 use actix::{Context, Handler, Message};
 use quorate_base::ids::{PartitionId, TxnId};
 use quorate_batch::Batch;
-use quorate_txn::coordinator::{ClientId, FAIL_FAST_MS, LockedRead, NextStep};
+use quorate_txn::coordinator::{ClientId, LockedRead, NextStep};
 use quorate_txn::protocol::{Mode, TxnPart, TxnRequest, TxnResult};
 use tokio::sync::mpsc;
 
@@ -51,7 +51,7 @@ impl Handler<BeginInteractive> for Coordinator {
             TxnRequest { mode, parts, coordinator_ops: Batch::new(), is_all_or_nothing: false };
         let now = (self.clock)();
         if fails_fast {
-            self.transactions.begin_fail_fast(client, work, FAIL_FAST_MS, now, &mut self.effects);
+            self.transactions.begin_fail_fast(client, work, now, &mut self.effects);
         } else {
             self.transactions.begin(client, work, now, &mut self.effects);
         }

@@ -6,21 +6,24 @@
 //! disconnect.
 
 use super::fan_out::{await_replies, send};
+use super::outcome::stopping;
 use super::transaction::write_result;
 use super::{READ_BYTES, Session, node_query, place};
+use crate::actors::coordinator::{BlockingAttempt, Start};
 use crate::actors::worker::{LeaderTenure, WakeReason, WorkerState};
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_base::ids::PartitionId;
 use quorate_batch::Replies;
 use quorate_commands::blocked::{BlockedCall, Pop, is_failure, is_nil};
 use quorate_commands::reply::Reply;
-use quorate_txn::coordinator::FAIL_FAST_MS;
+use quorate_txn::protocol::{TxnRequest, TxnResult};
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tokio_util::io::poll_read_buf;
 
@@ -42,11 +45,6 @@ const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";
 
 /// A leader that has not answered for this long counts as unavailable: see [`BlockedCall::stall`].
 const STALL: Duration = Duration::from_millis(250);
-
-/// The longest wait of a transactional attempt, in ms. The first attempt waits for
-/// [`FAIL_FAST_MS`]. The wait doubles if attempts time out although no key is locked, as with slow
-/// disks.
-const ATTEMPT_MS_MAX: u64 = 2_000;
 
 /// A leader's answer to a request to join its queues.
 type PendingJoin = Pin<Box<dyn Future<Output = io::Result<(PartitionId, Replies)>>>>;
@@ -80,8 +78,6 @@ struct Wait {
     leaders_changed: bool,
     /// The number of attempts that found no data.
     misses: u32,
-    /// How often the wait of a transactional attempt has been doubled.
-    doublings: u32,
     /// The leader of each partition at the time when the client joined its queues.
     leaders: Vec<(PartitionId, LeaderTenure)>,
 }
@@ -167,10 +163,7 @@ impl Session {
                     wait.late = Some(Box::pin(sleep(OVERTIME)));
                 }
                 Event::Resume => {}
-                Event::Stalled => {
-                    call.stall();
-                    wait.doublings = 0;
-                }
+                Event::Stalled => call.stall(),
                 Event::Joined((partition, replies)) => {
                     let Err(error) = call.on_join_replies(partition, &replies) else { continue };
                     if !call.has_waited() {
@@ -215,17 +208,9 @@ impl Session {
             self.leave_queues(call);
             return Ok(None);
         }
-        // A probe holds no turn, so its wait delays no other client.
-        let wait_ms = match call.awaits_destination() && !call.skips_queues() {
-            true => ATTEMPT_MS_MAX,
-            false => FAIL_FAST_MS << wait.doublings,
-        };
         let begun = Instant::now();
-        let (reply, left) = self.run_once(call, wait_ms).await?;
+        let (reply, left) = self.run_once(call).await?;
         self.note_last(begun);
-        if reply.starts_with(b"-TRYAGAIN ") && wait.joins.is_empty() && wait_ms < ATTEMPT_MS_MAX {
-            wait.doublings += 1;
-        }
         if call.on_attempt_reply(&reply, left) {
             return Ok(Some(if is_nil(&reply) { self.timeout_reply() } else { reply }));
         }
@@ -245,7 +230,6 @@ impl Session {
     async fn run_once(
         &mut self,
         call: &mut BlockedCall,
-        wait_ms: u64,
     ) -> io::Result<(Vec<u8>, Option<PartitionId>)> {
         // The client's user may have been deleted while this node was stalled.
         if !self.local.are_users_confirmed() {
@@ -266,9 +250,7 @@ impl Session {
                 left = has_left.then_some(partition);
             }
             Pop::Transaction(work, layout) => {
-                // The socket is not read meanwhile. A long wait could pop for a client that has
-                // left.
-                let ended = self.coordinate_as(work, Some(wait_ms)).await?;
+                let ended = self.run_transaction(work).await?;
                 let resp3 = self.state.client.resp3;
                 write_result(ended, &mut Reply::new(&mut reply, resp3), |replies, reply| {
                     layout.merge(&replies, reply);
@@ -277,6 +259,26 @@ impl Session {
             Pop::Rejected(error) => Reply::new(&mut reply, false).error(&error),
         }
         Ok((reply, left))
+    }
+
+    /// Runs an attempt that spans partitions. If the client disconnects meanwhile, the attempt is
+    /// cancelled, because the element that it pops would be lost.
+    async fn run_transaction(&mut self, work: TxnRequest) -> io::Result<TxnResult> {
+        self.local.counters.borrow_mut().transactions += 1;
+        let (connection, (ended, mut result)) = (self.state.client.id, oneshot::channel());
+        let start = Some(Start { work, ended });
+        self.local.router.coordinator.do_send(BlockingAttempt { connection, start });
+        let is_gone = poll_fn(|context| match self.poll_input(context) {
+            Ok(false) => Poll::Pending,
+            Ok(true) | Err(_) => Poll::Ready(()),
+        });
+        tokio::select! {
+            biased;
+            ended = &mut result => return ended.map_err(|_| stopping()),
+            () = is_gone => {}
+        }
+        self.local.router.coordinator.do_send(BlockingAttempt { connection, start: None });
+        result.await.map_err(|_| stopping())
     }
 
     fn poll_event(

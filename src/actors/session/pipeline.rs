@@ -238,7 +238,7 @@ impl Session {
             let PendingTxn { work, finish, spec, slowlog_args, resp3 } = txn;
             let txn = TxnReplyInfo { finish, spec, slowlog_args, resp3 };
             let (sender, ended) = oneshot::channel();
-            starts.push(Start { work, wait_ms: None, ended: sender });
+            starts.push(Start { work, ended: sender });
             self.transactions.push(RunningTxn { number, txn, at, ended });
         }
         self.local.counters.borrow_mut().transactions += starts.len() as u64;

@@ -24,22 +24,9 @@ use tokio::time::Instant;
 impl Session {
     /// Runs a transaction on the Coordinator.
     pub(super) async fn coordinate(&mut self, work: TxnRequest) -> io::Result<TxnResult> {
-        self.coordinate_as(work, None).await
-    }
-
-    /// Runs a transaction. `wait_ms` shortens its waits for a lock or a leader.
-    pub(super) async fn coordinate_as(
-        &self,
-        work: TxnRequest,
-        wait_ms: Option<u64>,
-    ) -> io::Result<TxnResult> {
         self.local.counters.borrow_mut().transactions += 1;
         let (response, ended) = oneshot::channel();
-        self.local.router.coordinator.do_send(Begin(vec![Start {
-            work,
-            wait_ms,
-            ended: response,
-        }]));
+        self.local.router.coordinator.do_send(Begin(vec![Start { work, ended: response }]));
         ended.await.map_err(|_| stopping())
     }
 

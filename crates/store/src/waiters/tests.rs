@@ -280,3 +280,15 @@ fn yielding_clients_are_skipped_in_doubling_rounds() {
     queue.waiters.tick(Millis(queue.now));
     assert_eq!(queue.notified().len(), 1);
 }
+
+#[test]
+fn a_pop_ends_the_series_of_yields() {
+    let mut queue = Queue::default();
+    let places: Vec<u64> = (0..20).map(|client| queue.wait(client, 0)).collect();
+    for stuck in (0..16).step_by(2) {
+        assert_eq!(queue.push(1), [stuck]);
+        queue.waiters.yield_turn(waiter(1, stuck), stand(LIST, places[stuck as usize]), Millis(0));
+        assert_eq!(queue.notified(), [stuck + 1]);
+        queue.pop(stuck + 1, places[stuck as usize + 1]);
+    }
+}

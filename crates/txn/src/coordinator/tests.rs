@@ -415,7 +415,7 @@ fn fail_fast_transaction_waits_only_briefly_for_locks_and_leaders() {
     let (now, mut effects) = (Now::default(), Vec::new());
     for id in 0..2 {
         let work = work(Mode::Interactive { allows_follower_reads: true }, &[PartitionId(id)]);
-        transactions.begin_fail_fast(ClientId(id.into()), work.clone(), 250, now, &mut effects);
+        transactions.begin_fail_fast(ClientId(id.into()), work.clone(), now, &mut effects);
         transactions.begin(ClientId(9), work, now, &mut effects);
     }
     let mut replies_at = |ms| {
@@ -450,4 +450,30 @@ fn a_busy_node_does_not_prolong_the_wait_for_a_missing_leader() {
             .any(|line| line == "client 1 Refused(NoLeader(PartitionId(1)))")
     });
     assert_eq!(refused_at, Some(5000));
+}
+
+#[test]
+fn blocking_attempt_waits_for_locks_until_it_is_cancelled() {
+    let homes = Topology::of_leaders([NodeId(1), NodeId(2)]).view();
+    let mut transactions: Transactions<Lists> =
+        Transactions::new(NodeId(1), Incarnation(1), homes, KeyHasher::new(0), 5000);
+    // Partition 0 never grants its lock. Partition 1 is replicated, and its leader is unreachable.
+    transactions.set_durability_level(
+        PartitionId(1),
+        DurabilityLevel { replicas: 3, survives: Persistence::Power },
+    );
+    let mut effects = Vec::new();
+    for id in 0..2 {
+        let work = work(Mode::Read, &[PartitionId(id)]);
+        transactions.begin_blocking(ClientId(id.into()), work, Now::default(), &mut effects);
+    }
+    for ms in (0..1_000).step_by(100) {
+        transactions.tick(Now { wall: Millis(ms), mono: ms }, &mut effects);
+    }
+    let replies = |effects: &[TxnEffect]| {
+        effects.iter().map(describe).filter(|line| line.starts_with("client")).collect::<Vec<_>>()
+    };
+    assert_eq!(replies(&effects), ["client 1 Refused(NoLeader(PartitionId(1)))"]);
+    transactions.cancel(ClientId(0), &mut effects);
+    assert_eq!(replies(&effects)[1..], ["client 0 Refused(Locked)"]);
 }
