@@ -479,7 +479,7 @@ fn load<D: Disk>(
     let shown = path.display();
     let names = disk.list(path).map_err(failed("list", path))?;
     let is_new = !names.iter().any(|name| name == IDENTITY);
-    if !is_new && names.iter().any(|name| name == STALE) {
+    if names.iter().any(|name| name == STALE) {
         return Err(Error::Directory(format!(
             "data directory {shown} is a stale copy (see its file `{STALE}`); move it away and \
              restart the node to rejoin with new replicas"
