@@ -392,7 +392,7 @@ fn oversized_or_binary_configuration_is_rejected() {
     let (long, binary) = (path("long.yaml"), path("binary.yaml"));
     fs::write(&long, "# a comment\n".repeat(100_000)).unwrap();
     fs::write(&binary, [0xff, 0xfe, 0]).unwrap();
-    for (file, word) in [("/dev/zero", "more than"), (&long, "more than"), (&binary, "UTF-8")] {
+    for (file, word) in [("/dev/zero", "larger than"), (&long, "larger than"), (&binary, "UTF-8")] {
         for args in [
             &["--role", "node", "--id", "1", "--config", file, "--check"][..],
             &["--role", "admin", "--config", file, "status"],

@@ -51,8 +51,9 @@ fn info_reports_node_identity_and_uptime() {
     assert_eq!(led.iter().map(|led| led.parse::<u32>().unwrap()).sum::<u32>(), 12, "{led:?}");
 
     let begun = number(&mut clients[0], "server_time_usec");
+    let uptime = number(&mut clients[0], "uptime_in_seconds");
     eventually("the uptime increases", TIMEOUT, || {
-        (number(&mut clients[0], "uptime_in_seconds") >= 2.0).then_some(())
+        (number(&mut clients[0], "uptime_in_seconds") >= uptime + 2.0).then_some(())
     });
     let later = number(&mut clients[0], "server_time_usec");
     assert!((1e5..6e7).contains(&(later - begun)), "from {begun} to {later}");

@@ -421,7 +421,7 @@ fn slowlog_covers_all_worker_threads() {
     all[2].pipeline(&["SET slow 1".into(), "GET slow".into(), "GET slow".into()]);
     let entries = all[0].call("SLOWLOG GET");
     assert!(
-        entries.contains(r#"["SET" "slow" "1" "... (and 2 more commands with it)"]"#),
+        entries.contains(r#"["SET" "slow" "1" "... (and 2 more commands in the batch)"]"#),
         "{entries}"
     );
     let lines =

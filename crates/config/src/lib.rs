@@ -408,7 +408,7 @@ fn read_bounded(path: &Path, kind: &str) -> Result<Vec<u8>> {
         .map_err(|cause| unreadable(path, cause))?;
     if read as u64 > FILE_BYTES_MAX {
         let kilobytes = FILE_BYTES_MAX >> 10;
-        return Err(unreadable(path, format!("the {kind} is larger than {kilobytes} KiB")));
+        return Err(unreadable(path, format!("a {kind} cannot be larger than {kilobytes} KiB")));
     }
     Ok(bytes)
 }

@@ -195,7 +195,7 @@ fn errors_give_location_and_remedy() {
         (with("threads: 0"), "c.yaml:5:10: threads: 0 is out of range; expected 1 to 256"),
         (
             with("limits: { key: 1GiB }"),
-            "c.yaml:5:16: limits.key: 1073741824 bytes is out of range; expected 1 to 536870912 bytes",
+            "c.yaml:5:16: limits.key: 1073741824 bytes is out of range; expected 1 to 15728640 bytes",
         ),
         (
             with("limits: { connections: -5 }"),
