@@ -1,6 +1,6 @@
 //! Sets `QUORATE_COMMIT` to the git commit being built, or to `unknown` outside a checkout.
 
-#![allow(clippy::disallowed_macros, reason = "this is how cargo is told")]
+#![allow(clippy::disallowed_macros, reason = "cargo reads its instructions from stdout")]
 
 use std::path::Path;
 use std::process::Command;

@@ -12,13 +12,13 @@ pub(crate) const SERIES_SECONDS: usize = 3_600;
 /// The totals for the client sessions of one worker thread since the node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Counters {
-    /// Single-key read commands.
+    /// Read commands that run as one operation in one partition.
     pub reads: u64,
-    /// Single-key commands that may write.
+    /// Commands that may write and run as one operation in one partition.
     pub writes: u64,
-    /// Multi-partition commands.
+    /// Transactions started on the Coordinator, for example for commands that span partitions.
     pub transactions: u64,
-    /// Commands that access no data.
+    /// Session, node, pub/sub, ACL and scripting commands, including script calls.
     pub others: u64,
     /// Requests that returned an error.
     pub errors: u64,
@@ -90,7 +90,8 @@ pub struct LogCounts {
     pub segments: AtomicU64,
     /// The total size of the segment files, in bytes.
     pub length: AtomicU64,
-    /// The number of bytes in the segment files that have been written at least once.
+    /// The bytes of the current segments that have been filled, whether their records are live or
+    /// not.
     pub written: AtomicU64,
     /// The number of syncs.
     pub syncs: AtomicU64,
@@ -100,8 +101,9 @@ pub struct LogCounts {
     pub bytes: AtomicU64,
     /// The bytes of live records copied forward out of old segments.
     pub copied: AtomicU64,
-    /// Bytes of the largest write that has begun since the watchdog last reset this field, or 0 if
-    /// no write was large.
+    /// The size in bytes of the largest write that has begun since the watchdog last reset this
+    /// field, or 0 if no write was large. The watchdog reads it to tell a large write from a
+    /// stalled disk.
     pub large_write: AtomicU64,
 }
 
@@ -112,7 +114,8 @@ pub struct LogUsage {
     pub segments: usize,
     /// The total size of the segment files, in bytes.
     pub bytes: u64,
-    /// The number of bytes in the segment files that have been written at least once.
+    /// The bytes of the current segments that have been filled, whether their records are live or
+    /// not.
     pub written: u64,
     /// The number of syncs.
     pub syncs: u64,
@@ -181,7 +184,8 @@ pub struct Snapshot {
     pub active: u64,
     /// Transactions committed.
     pub commits: u64,
-    /// Attempts aborted.
+    /// Transaction attempts aborted, including those counted in `wounds`. A retried transaction may
+    /// abort several times.
     pub aborts: u64,
     /// Transaction attempts aborted by a wound from an older transaction.
     pub wounds: u64,
@@ -208,11 +212,11 @@ pub struct Snapshot {
 pub struct Sample {
     /// The end of the interval, in seconds since the Unix epoch.
     pub time: u64,
-    /// Single-key read commands.
+    /// Read commands in this second that ran as one operation in one partition.
     pub reads: u64,
-    /// Single-key commands that may write.
+    /// Commands in this second that may write and ran as one operation in one partition.
     pub writes: u64,
-    /// Multi-partition commands.
+    /// Transactions started on the Coordinator in this second.
     pub transactions: u64,
     /// Operations executed by the node's Buckets.
     pub operations: u64,
@@ -221,7 +225,8 @@ pub struct Sample {
 }
 
 impl Sample {
-    /// Returns the difference between two snapshots.
+    /// Returns the sample for the interval that ends at `time`: the increase of each counter
+    /// between two snapshots.
     pub fn between(time: u64, before: &Snapshot, after: &Snapshot) -> Sample {
         let (old, new) = (&before.counters, &after.counters);
         Sample {

@@ -65,7 +65,8 @@ pub(crate) struct Passwords {
     dummy_hash: String,
 }
 
-/// A concurrency limit with a bounded wait queue.
+/// A concurrency limit for password hashing or verification. Jobs wait for a turn, and are rejected
+/// as busy if `QUEUED_JOBS_MAX` jobs are already waiting or running.
 #[derive(Debug)]
 struct JobLimiter {
     turns: Semaphore,
@@ -204,7 +205,8 @@ impl Links {
         .await
     }
 
-    /// Verifies an account's password. Each call counts towards the limit on login attempts.
+    /// Verifies an account's password. Each call counts towards the limit on login attempts for
+    /// this account and address. An unknown account gets the same error as a wrong password.
     async fn check_password(
         &self,
         passwords: &Passwords,
@@ -229,8 +231,8 @@ impl Links {
         }
     }
 
-    /// Verifies the password and starts a session that lasts `seconds`. Returns the user name and
-    /// the token.
+    /// Verifies the password and starts a session that lasts `seconds`, ending the oldest session
+    /// if the user has `SESSIONS_MAX`. Returns the user name and the token.
     pub(crate) async fn log_in(
         &self,
         passwords: &Passwords,
@@ -256,7 +258,8 @@ impl Links {
         .await
     }
 
-    /// Looks up the session for `token`.
+    /// Looks up the session for `token`. Fails as unauthorised if the session is unknown or has
+    /// ended.
     pub(crate) async fn session(&self, token: &str) -> Result<Session, ChatError> {
         let key = keys::session(&digest(token));
         let mut reads = pipe();
@@ -276,7 +279,7 @@ impl Links {
         self.query(ChatTable::Durable, &reads).await
     }
 
-    /// Ends a session.
+    /// Ends a session, and notifies the chat servers so that they disconnect its clients.
     pub(crate) async fn log_out(&self, session: &Session) -> Result<ChatResponse, ChatError> {
         let mut commands = pipe();
         end_session(&mut commands, &session.user, &session.digest);
@@ -285,8 +288,8 @@ impl Links {
         Ok(ChatResponse::Done {})
     }
 
-    /// Atomically deletes an account with all its sessions and room memberships. The user's
-    /// messages remain.
+    /// Verifies the password, then atomically deletes the account with all its sessions and room
+    /// memberships. The user's messages remain, and the name stays reserved.
     pub(crate) async fn close_account(
         &self,
         passwords: &Passwords,

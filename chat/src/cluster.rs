@@ -81,7 +81,8 @@ impl Access {
     }
 }
 
-/// A shared multiplexed connection, established on first use.
+/// A multiplexed connection to one table, established on first use. All calls of `Links::query` for
+/// that table share it; transactions use separate connections.
 type SharedLink = Rc<OnceCell<MultiplexedConnection>>;
 
 /// A chat server's connections to the cluster, except for the pub/sub connection.
@@ -120,7 +121,8 @@ impl From<RedisError> for Fault {
 pub(crate) enum Step<T> {
     /// Return this result without writing.
     Answer(T),
-    /// Execute these commands atomically, then return this result.
+    /// Execute these commands atomically, then return this result. If a watched key has changed,
+    /// nothing is executed and the transaction is retried.
     Commit(Pipeline, T),
 }
 

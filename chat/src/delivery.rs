@@ -26,7 +26,7 @@ const BUFFERED_MAX: usize = 400;
 pub(crate) struct RoomPosition {
     /// The number of the last message.
     pub log: u64,
-    /// The number of the last change.
+    /// The number of the last change. A change is a join, departure, edit or deletion.
     pub changes: u64,
 }
 
@@ -56,14 +56,15 @@ pub(crate) struct RoomRead<F> {
     /// truncated, because `left` may then be incomplete.
     pub members: Option<BTreeSet<String>>,
     /// The numbers of the messages deleted in this range. Such a message may have been read earlier
-    /// and still be buffered for a client.
+    /// and still be buffered for a client, so catch-up drops it from the buffer.
     pub deleted: BTreeSet<u64>,
     /// Whether the read hit its limit, so that more entries may follow.
     pub more: bool,
 }
 
 impl<F> RoomRead<F> {
-    /// Returns whether `user` may not have been a member when one of these messages was stored.
+    /// Returns whether `user` may not have been a member when one of these messages was stored. If
+    /// so, the user's membership is rechecked before delivery.
     fn may_have_left(&self, user: &str) -> bool {
         let is_member = |members: &BTreeSet<String>| members.contains(user);
         self.left.contains(user) || !self.members.as_ref().is_none_or(is_member)
@@ -79,10 +80,11 @@ pub(crate) enum Effect<F> {
     Begin(Rc<str>, Ticket),
     /// Unsubscribe from the room's notifications.
     End(Rc<str>),
-    /// Read the room's entries after a position.
+    /// Read the room's entries after this server's position, for all subscribers, and call
+    /// `Deliveries::read`.
     Read(Rc<str>, Ticket, RoomPosition),
-    /// Read the entries after a client's position, and check its membership in the same
-    /// transaction.
+    /// Read the entries after a client's position, check its membership in the same transaction,
+    /// and call `Deliveries::catch_up`.
     CatchUp(Rc<str>, SocketId, Ticket, RoomPosition),
     /// Send a frame to a client.
     Deliver(SocketId, F),
@@ -108,7 +110,8 @@ struct CatchUpState<F> {
     /// Whether the read in progress is outdated and must be repeated when it completes. This keeps
     /// a client to one read at a time, however often it resubscribes.
     is_stale: bool,
-    /// The live events buffered during the catch-up. `None` if the buffer overflowed.
+    /// The live events buffered during the catch-up. `None` if the buffer overflowed, in which case
+    /// another catch-up read follows.
     held: Option<Vec<Item<F>>>,
 }
 
@@ -125,7 +128,8 @@ struct Room<F> {
     /// The read or initial subscription in progress, if any.
     reading: Option<Ticket>,
     is_notified: bool,
-    /// Whether the room has been read since the last sweep.
+    /// Whether the room has been read since the last sweep. If so, the next sweep does not poll it
+    /// for lost notifications.
     is_fresh: bool,
     subscribers: BTreeMap<SocketId, RoomSubscriber<F>>,
 }
@@ -230,7 +234,8 @@ impl<F: Clone> Deliveries<F> {
         self.rooms.get(name).is_some_and(|room| room.subscribers.contains_key(&socket))
     }
 
-    /// Returns the room's caught-up subscribers, excluding the connections of `user`.
+    /// Returns the room's caught-up subscribers, excluding the connections of `user`. They receive
+    /// that user's typing indicator.
     pub(crate) fn others(&self, name: &str, user: &str) -> Vec<SocketId> {
         let subscribers = self.rooms.get(name).map(|room| &room.subscribers);
         let others = subscribers.into_iter().flatten().filter(|(_, subscriber)| {
@@ -312,7 +317,9 @@ impl<F: Clone> Deliveries<F> {
         }
     }
 
-    /// Completes `Effect::CatchUp`. `reading` is `None` if the client is not a member of the room.
+    /// Completes `Effect::CatchUp`: delivers the entries and then the buffered live events, or
+    /// starts another catch-up read if entries may be missing. `reading` is `None` if the client is
+    /// not a member of the room, which ends its subscription.
     pub(crate) fn catch_up(
         &mut self,
         name: &Rc<str>,

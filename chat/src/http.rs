@@ -85,7 +85,8 @@ async fn timeout_and_map_errors(request: Request, next: Next) -> Response {
 pub(crate) struct ChatHttpState {
     /// The queue to the dispatch task.
     pub arrivals: mpsc::Sender<ClientInput>,
-    /// The origins of this service's pages.
+    /// The origins of all past and present chat servers. Pages from these origins may open a
+    /// WebSocket to this server.
     pub origins: watch::Receiver<Arc<Vec<String>>>,
 }
 

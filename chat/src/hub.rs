@@ -34,8 +34,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a user counts as online after a presence refresh, in seconds.
 const PRESENCE_SECONDS: u64 = 20;
 
-/// The interval between pings on the pub/sub connection. That connection's timeouts are multiples
-/// of it.
+/// The interval between pings on the pub/sub connection, which detect a failed node. That
+/// connection's timeouts are multiples of it.
 const PING: Duration = Duration::from_secs(1);
 
 /// The delay before reconnecting pub/sub to another node. It also paces other loops in this module.
@@ -51,7 +51,8 @@ const CHANNELS_MAX: usize = 256;
 #[derive(Debug)]
 enum SubscriberCommand {
     Subscribe(String),
-    /// Subscribes to a room's channel, then initialises the room with this ticket.
+    /// Subscribes to a room's channel, then fetches the room's position and passes it to
+    /// `Deliveries::begin` with this ticket.
     Begin(Rc<str>, u64),
     Unsubscribe(String),
 }
@@ -99,7 +100,8 @@ impl Hub {
         }
     }
 
-    /// Registers an authenticated client.
+    /// Registers an authenticated client. A user's first connection also subscribes to the user's
+    /// channel and marks the user online. Fails if the user has reached the connection limit.
     pub(crate) fn connect(
         self: &Rc<Hub>,
         socket: SocketId,
@@ -207,8 +209,9 @@ impl Hub {
         }
     }
 
-    /// Performs a catch-up read, waiting until the client's queue has space for the result. Returns
-    /// `None` if the client has disconnected.
+    /// Performs a catch-up read, retrying on failure and waiting until the client's queue has space
+    /// for the result. Returns `None` if the client has disconnected, and `Some(None)` if its user
+    /// is not a member of the room.
     async fn read_for(
         &self,
         room: &str,
@@ -267,7 +270,8 @@ impl Hub {
     }
 
     /// Handles a pub/sub notification. On a room's channel, an empty payload signals new entries,
-    /// and any other payload names a user that is typing.
+    /// and any other payload names a user that is typing. On a user's channel, `rooms` signals a
+    /// changed room list, and any other payload triggers a check of the user's sessions.
     fn on_notification(self: &Rc<Hub>, channel: &str, word: &str) {
         let mut effects = Vec::new();
         if let Some(room) = channel.strip_prefix(&keys::room_channel("")) {
@@ -291,7 +295,8 @@ impl Hub {
         self.perform(effects);
     }
 
-    /// Rechecks all rooms, sessions and room lists, because notifications may have been missed.
+    /// Rechecks all rooms, sessions and room lists after the pub/sub connection is established,
+    /// because notifications may have been missed without it.
     fn resync(self: &Rc<Hub>) {
         self.poll_rooms(true);
         self.check_sessions(self.clients.borrow().keys().copied().collect());

@@ -43,18 +43,21 @@ pub(crate) fn edits(room: &str) -> String {
     of_room("edits", room)
 }
 
-/// Sorted set: the number of the room's messages that each member has read or written.
+/// Sorted set: the number of the room's messages that each member has read or written. The unread
+/// count is the last message number minus this score.
 pub(crate) fn read(room: &str) -> String {
     of_room("read", room)
 }
 
-/// List: the client-chosen IDs of the user's recent messages in the room. Leaving the room also
-/// writes this key, so a transaction that watches it detects the departure.
+/// List: the client-chosen IDs of the user's recent messages in the room, used to detect resent
+/// messages. Leaving the room also writes this key, so a transaction that watches it detects the
+/// departure.
 pub(crate) fn sent(room: &str, user: &str) -> String {
     of_room("sent", &format!("{room}\u{1f}{user}"))
 }
 
-/// Sorted set: the rooms of a shard, scored by the time of their last message.
+/// Sorted set: the public rooms of a shard, scored by the time of their last message or, without
+/// one, their creation. The public room list is read from these sets.
 pub(crate) fn active(shard: u32) -> String {
     format!("chat:{{{shard}}}:active")
 }
@@ -62,7 +65,8 @@ pub(crate) fn active(shard: u32) -> String {
 /// Sorted set: all users, by name.
 pub(crate) const USERS: &str = "chat:users";
 
-/// Hash: the user's password hash and the account's creation time.
+/// Hash: the user's password hash, the account's creation time, and the number of rooms that the
+/// user has created.
 pub(crate) fn user(user: &str) -> String {
     format!("chat:user:{user}")
 }
@@ -94,7 +98,8 @@ pub(crate) fn attempts(user: &str, from: IpAddr) -> String {
     format!("chat:attempts:{from}:{user}")
 }
 
-/// Expiring string: the address of a running chat server.
+/// Expiring string: the address of the running chat server that holds registration slot `number`.
+/// Clients get these addresses for failover.
 pub(crate) fn server(number: u32) -> String {
     format!("chat:server:{number}")
 }

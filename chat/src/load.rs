@@ -31,13 +31,14 @@ pub struct Load {
     /// The `host:port` addresses of the chat servers.
     pub servers: Vec<String>,
     /// The settings for writing the messages directly to a cluster. If set, the chat servers are
-    /// not used.
+    /// not used, and only storage is measured, not delivery.
     pub direct: Option<Settings>,
     /// The number of simulated users, each with its own connection.
     pub clients: usize,
     /// The number of users per room.
     pub members: usize,
-    /// The number of rooms without traffic to create before the run.
+    /// The number of rooms without traffic to create before the run, to check that they do not
+    /// increase the cost of a message.
     pub idle_rooms: usize,
     /// The total number of messages per second.
     pub rate: f64,
@@ -178,7 +179,9 @@ impl Load {
         (begun + each.mul_f64(number as f64 / self.clients as f64), each)
     }
 
-    /// Returns the text of a message, which starts with its scheduled time `due`.
+    /// Returns the text of a message, padded to about the configured size. It starts with `due`,
+    /// its scheduled time in microseconds since the run began, from which recipients compute the
+    /// latency.
     fn text(&self, due: u64) -> String {
         format!("{due} {}", "x".repeat(self.size.saturating_sub(9)))
     }

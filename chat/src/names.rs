@@ -103,7 +103,8 @@ pub(crate) fn direct(one: &str, other: &str) -> String {
     format!("@{first}{SEPARATOR}{second}")
 }
 
-/// Returns the other participant if `room` is a direct conversation of `user`.
+/// Returns the other participant if `room` is a direct conversation, or `None` for a public room.
+/// Assumes that `user` is a participant.
 pub(crate) fn partner<'a>(room: &'a str, user: &str) -> Option<&'a str> {
     let (one, other) = room.strip_prefix('@')?.split_once(SEPARATOR)?;
     Some(if one == user { other } else { one })

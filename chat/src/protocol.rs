@@ -11,7 +11,8 @@ pub(crate) enum Call {
     Register { name: String, password: String },
     /// Starts a session.
     LogIn { name: String, password: String },
-    /// Resumes an existing session on this connection.
+    /// Authenticates this connection with the token of an existing session, for example after a
+    /// reconnect.
     Resume { token: String },
     /// Ends the session.
     LogOut,
@@ -24,12 +25,12 @@ pub(crate) enum Call {
         #[serde(default)]
         cursor: u64,
     },
-    /// Lists the rooms whose names match a pattern, most recently active first.
+    /// Lists up to 100 public rooms whose names match a glob pattern, most recently active first.
     Rooms {
         #[serde(default)]
         pattern: String,
     },
-    /// Lists the user's rooms.
+    /// Lists the user's rooms and direct conversations, with their unread counts.
     Mine,
     /// Creates a room and joins it.
     Create { room: String },
@@ -61,13 +62,14 @@ pub(crate) enum Call {
     Read { room: String, number: u64 },
     /// Signals that the user is typing.
     Typing { room: String },
-    /// Subscribes to the events of these rooms, starting after the given positions.
+    /// Subscribes to the events of these rooms, starting after the given positions. Requires a
+    /// WebSocket.
     Watch { rooms: Vec<ClientPosition> },
-    /// Lists the running chat servers.
+    /// Lists the running chat servers, so that the client can fail over to another.
     Servers,
 }
 
-/// A client's position in a room.
+/// A client's position in a room. A subscription delivers the events after it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClientPosition {
     /// The room's name.
@@ -81,7 +83,8 @@ pub(crate) struct ClientPosition {
 }
 
 impl Call {
-    /// Returns whether this request authenticates the client.
+    /// Returns whether this request starts or resumes a session. Only such requests are allowed
+    /// before authentication.
     pub(crate) fn is_login(&self) -> bool {
         matches!(self, Call::Register { .. } | Call::LogIn { .. } | Call::Resume { .. })
     }
@@ -119,7 +122,8 @@ pub(crate) enum ChatResponse {
     Members { members: Vec<Member> },
     /// A page of messages, oldest first.
     Messages { messages: Vec<Message>, more: bool },
-    /// The number and timestamp of a stored message.
+    /// The number and timestamp of a stored message. A resent message gets those of the original,
+    /// or zeros if the original is no longer found.
     Stored { number: u64, at: u64 },
     /// The addresses of the running chat servers.
     Servers { servers: Vec<String> },
@@ -130,7 +134,8 @@ pub(crate) enum ChatResponse {
 pub(crate) struct RoomSummary {
     /// The room's name.
     pub room: String,
-    /// The time of the last message, in milliseconds since the Unix epoch.
+    /// The time of the last message or, without one, of the room's creation, in milliseconds since
+    /// the Unix epoch.
     pub active: u64,
 }
 
@@ -214,11 +219,12 @@ pub(crate) enum ChatEvent {
     },
     /// A user is typing.
     Typing { room: String, by: String },
-    /// The user's list of rooms may have changed.
+    /// The user's list of rooms may have changed, so the client should reload it with `Call::Mine`.
     Mine,
     /// The user is not a member of this room, so the subscription has ended.
     Left { room: String },
-    /// The session has ended.
+    /// The session has ended through logout, expiry or account deletion. The server then closes the
+    /// connection.
     Ended,
 }
 
@@ -274,7 +280,7 @@ impl ChatError {
         ChatError::new(429, "limited", text)
     }
 
-    /// Returns the error for a request that was not executed and may be retried.
+    /// Returns the error for temporary overload or an unavailable cluster. The client may retry.
     pub(crate) fn busy(text: &str) -> ChatError {
         ChatError::new(503, "busy", text.into())
     }

@@ -25,7 +25,8 @@ const CONVERSATIONS_MAX: u64 = 1_000;
 /// The maximum number of members per room.
 pub(crate) const MEMBERS_MAX: u64 = 5_000;
 
-/// The number of members, in name order, for which the member list includes presence.
+/// The number of members, in name order, for which the member list includes presence. The remaining
+/// members are shown as offline.
 const PRESENCE_SHOWN_MAX: usize = 200;
 
 /// The maximum number of messages in a history page. `READING_MAX` limits the entries per stream in
@@ -36,7 +37,8 @@ const READING_MAX: usize = 100;
 /// The approximate number of changes that a room retains for reconnecting clients.
 const CHANGES_MAX: usize = 10_000;
 
-/// The maximum number of edited texts per room, equal to the number of messages retained.
+/// The number of edited texts in a room at which an edit of another message first prunes the edits
+/// of trimmed messages. It equals the number of messages retained.
 const EDITS_MAX: usize = LOG_MAX;
 
 /// The maximum length of the public room list.
@@ -109,7 +111,9 @@ fn list_of(user: &str, room: &str) -> String {
     if room.starts_with('@') { keys::conversations_of(user) } else { keys::rooms_of(user) }
 }
 
-/// Appends the commands that create a room's empty message stream if it does not exist.
+/// Appends the commands that create a room's empty message stream if it does not exist, so that
+/// `XINFO` works before the first message. The temporary consumer group is needed only for
+/// `MKSTREAM`.
 fn create_log(commands: &mut Pipeline, room: &str) {
     let log = keys::log(room);
     commands.cmd("XGROUP").arg("CREATE").arg(&log).arg("none").arg("$").arg("MKSTREAM").ignore();
@@ -323,8 +327,8 @@ impl Links {
         self.query::<(bool,)>(ChatTable::Durable, &reads).await.map(|(is_in,)| is_in)
     }
 
-    /// Returns the public rooms that match `pattern`, most recently active first. An empty pattern
-    /// matches all rooms.
+    /// Returns at most `LIST_MAX` public rooms that match `pattern`, most recently active first. An
+    /// empty pattern matches all rooms.
     pub(crate) async fn rooms(&self, pattern: &str) -> Result<ChatResponse, ChatError> {
         let mut found: Vec<Vec<(String, f64)>> = Vec::new();
         if pattern.is_empty() || pattern == "*" {
@@ -555,7 +559,8 @@ impl Links {
         Ok(ChatResponse::Done {})
     }
 
-    /// Returns the current end position of a room's streams.
+    /// Returns the numbers of the last remaining entries in a room's two streams. The server starts
+    /// its live reads of the room from there.
     pub(crate) async fn position(&self, room: &str) -> Result<RoomPosition, ChatError> {
         let mut reads = pipe();
         for stream in [keys::log(room), keys::changes(room)] {
@@ -670,7 +675,8 @@ impl Links {
     }
 }
 
-/// Encodes the messages, followed by the changes, as frames for clients.
+/// Encodes the messages, followed by the changes, as frames for clients. `texts` holds the current
+/// text of edited messages; an edit without a text there is sent as a deletion.
 fn items(
     room: &str,
     messages: Vec<Message>,

@@ -182,7 +182,8 @@ async fn handle_connection(
     }
 }
 
-/// A stream that holds a connection permit until it is dropped.
+/// A client's TCP stream, with a permit that counts it towards the connection limit until it is
+/// dropped, even after a WebSocket upgrade.
 struct CountedStream {
     stream: Pin<Box<TimeoutStream<TcpStream>>>,
     _permit: OwnedSemaphorePermit,

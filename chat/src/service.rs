@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep};
 pub(crate) const TEXT_MAX: usize = 16 << 10;
 const ID_MAX: usize = 64;
 
-/// The number of password attempts allowed per second from one address. The burst limit is the
-/// square of this.
+/// The number of password logins and registrations allowed per second from one address, except
+/// loopback. The burst limit is the square of this.
 const LOGINS_PER_SECOND: NonZeroU32 = NonZeroU32::MIN.saturating_add(4);
 
 /// The maximum number of chat servers registered at once.
@@ -64,7 +64,8 @@ pub(crate) struct ChatServer {
     rates: DefaultKeyedRateLimiter<Rc<str>>,
     logins: DefaultKeyedRateLimiter<IpAddr>,
     session_seconds: u64,
-    /// The addresses of the running chat servers.
+    /// The addresses of the running chat servers, including this one. Clients request them for
+    /// failover.
     servers: RefCell<Vec<String>>,
 }
 

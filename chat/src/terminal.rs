@@ -22,7 +22,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// The maximum number of rooms per `Watch` request.
 const ROOMS_MAX: usize = 100;
 
-/// The maximum number of retries after transient errors.
+/// The maximum number of retries of one input line after transient errors. Reconnections do not
+/// count.
 const ATTEMPTS_MAX: usize = 100;
 
 const HELP: &str = "\
@@ -107,12 +108,15 @@ struct Terminal {
     token: Option<String>,
     /// The current room, to which typed messages are sent.
     room: Option<String>,
-    /// The numbers of the last message and the last change received, by room.
+    /// The numbers of the last message and the last change received, by room. Subscriptions resume
+    /// from here after a reconnect.
     positions: BTreeMap<String, (u64, u64)>,
-    /// The number of the oldest message shown in the current room.
+    /// The number of the oldest message shown in the current room. `/more` shows the messages
+    /// before it.
     earliest: u64,
     printer: Printer,
-    /// Whether the user's room list may have changed.
+    /// Whether the user's room list may have changed. If so, the main loop reloads it and
+    /// resubscribes.
     rooms_changed: bool,
     /// The newest message shown in the current room, if it is not yet marked as read.
     unmarked: Option<u64>,

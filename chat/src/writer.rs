@@ -54,7 +54,8 @@ struct PendingMessage {
     id: String,
     text: String,
     stored: oneshot::Sender<Result<ChatResponse, ChatError>>,
-    /// The number of `WATCH` conflicts that this message has had.
+    /// The number of `WATCH` conflicts that this message has had. After one, its author's messages
+    /// in the room get a separate batch. After more than `CONFLICTS_MAX`, the message is rejected.
     conflicts: u8,
 }
 
@@ -183,7 +184,7 @@ fn fail_all(pending: &mut Vec<PendingMessage>, problem: &ChatError) {
 }
 
 /// Appends the commands that record a message ID for deduplication. Leaving a room records an empty
-/// ID.
+/// ID, so that a concurrent send, which watches the key `sent`, aborts.
 pub(crate) fn record_id(commands: &mut Pipeline, sent: &str, id: &str) {
     commands.cmd("LPUSH").arg(sent).arg(id).ignore();
     commands.cmd("LTRIM").arg(sent).arg(0).arg(IDS_MAX - 1).ignore();
@@ -264,7 +265,8 @@ async fn store(
     Ok(())
 }
 
-/// Replies to a duplicate message with the number and timestamp of the original.
+/// Replies to a duplicate message with the number and timestamp of the original. Both are 0 if the
+/// original was deleted or is too far back.
 async fn reply_to_duplicate(links: Rc<Links>, queued: PendingMessage) {
     let mut end = "+".to_owned();
     let mut stored = ChatResponse::Stored { number: 0, at: 0 };

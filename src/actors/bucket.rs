@@ -82,7 +82,8 @@ pub struct Bucket {
     /// The table bytes that this Bucket last added to the node's total.
     counted: usize,
     local: Option<Rc<WorkerState>>,
-    /// This Bucket's address, if it holds replicas of eventual tables.
+    /// This Bucket's address, for tasks that report the replies of other replicas. Set only if the
+    /// Bucket holds replicas of eventual tables; `None` skips replication and quorum checks.
     own: Option<Addr<Bucket>>,
     quorum_reads: QuorumReads,
     leader_history: LeaderHistory,
@@ -103,7 +104,8 @@ enum Requester {
 }
 
 impl Requester {
-    /// Returns the end of the serving lease, if the batch came from another node.
+    /// Returns the time from which the sending node may have abandoned the batch (the end of its
+    /// serving lease), or `None` for a batch from this node.
     fn deadline(&self) -> Option<Now> {
         match self {
             Requester::SameThread(..) => None,
@@ -165,12 +167,15 @@ impl Bucket {
         Now { wall, mono: mono.saturating_sub(self.epoch) }
     }
 
-    /// Returns whether a request with this deadline may have been abandoned.
+    /// Returns whether another node's request may be past its deadline, so that its sender may have
+    /// abandoned it and it must not be executed. Returns false if there is no deadline.
     fn is_past(&self, deadline: Option<Now>) -> bool {
         deadline.is_some_and(|deadline| (self.clock)().may_be_past(deadline))
     }
 
-    /// Passes the deadline of another node's batch to the core, on the core's clock.
+    /// Passes the deadline of another node's parked batch to the core, on the core's clock. The
+    /// sender may report an unknown outcome from then on, so later reads wait for the batch's
+    /// proposed writes.
     fn note_deadline(&mut self, parked: Parked, deadline: Now) {
         self.core.note_deadline(parked, deadline.mono.saturating_sub(self.epoch));
     }
@@ -190,7 +195,8 @@ impl Bucket {
         self.core.set_events_enabled(needs_events);
     }
 
-    /// Returns memory left over from a burst to the OS when the Bucket is idle.
+    /// Returns memory left over from a burst to the OS when the Bucket is idle. At the memory
+    /// limit, does so periodically even while the Bucket is busy.
     fn release_memory(&mut self, mono: u64) {
         let scarce = self.core.is_full();
         if self.idle.is_due(mono, scarce) {
@@ -368,10 +374,11 @@ impl Handler<Execute> for Bucket {
     }
 }
 
-/// Handles a request whose lease has expired. A short request is rejected, and its sender retries.
+/// Handles another node's request whose serving lease has expired. A request of at most
+/// `PIECE_BYTES` is answered as not executed, and its sender retries.
 ///
-/// A long request waits until the lease is renewed or revoked. Copying the request can itself
-/// outlast the lease, so every retry might be rejected too.
+/// A larger request waits: it is resubmitted if the lease is renewed, and rejected if the lease is
+/// revoked. Copying the request can itself outlast the lease, so every retry might be rejected too.
 async fn defer_or_reject(execute: Execute, clock: fn() -> Now, bucket: Addr<Bucket>) {
     let lease = execute.answer.lease().filter(|_| execute.batch.bytes() > PIECE_BYTES).cloned();
     if let Some(mut lease) = lease
@@ -789,7 +796,7 @@ impl Handler<ApplySubscriptions> for Bucket {
     type Result = ();
 
     fn handle(&mut self, learn: ApplySubscriptions, _: &mut Context<Self>) {
-        if learn.update.asks {
+        if learn.update.flushes_invalidations {
             // Writes that were already acknowledged to clients may not have produced their events
             // yet.
             self.core.notify_prepared_writes();

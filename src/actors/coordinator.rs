@@ -35,8 +35,8 @@ use tokio::time::Instant;
 /// How often waiting transactions are checked for retries and timeouts.
 const TICK: Duration = Duration::from_millis(20);
 
-/// The drift between the wall clock and the monotonic clock within one tick, in ms, that causes a
-/// warning.
+/// The drift between the wall clock and the monotonic clock within one tick, in ms, at which the
+/// node logs a warning that the wall clock has jumped.
 const DRIFT_WARNING_MS: u64 = 1_000;
 
 /// How long a node that has lost its disk waits for peers before it chooses a new generation. The
@@ -59,18 +59,20 @@ pub struct Coordinator {
     effects: Vec<coordinator::TxnEffect>,
     dispatch: Dispatch,
     clock: fn() -> Now,
-    /// The clock readings at the last tick.
+    /// The clock readings at the last tick, for detecting jumps of the wall clock.
     last_tick: Now,
     router: Option<Arc<Router>>,
     log: Option<Addr<WalWriter>>,
     reminded: Instant,
     formed: Option<oneshot::Sender<()>>,
     replicas: Replicas,
-    /// Whether the barrier's decision is still being made durable.
+    /// Whether the decision to form or rejoin the cluster is still being made durable. Until it is,
+    /// the Buckets receive no readiness updates, so they do not start serving.
     joining: bool,
     /// Whether the node is waiting for peers before it chooses a new generation.
     awaits_generations: bool,
-    /// The latest generation of this node's replicas that other nodes have seen.
+    /// The latest generation of this node's replicas that other nodes have seen. A new generation
+    /// must exceed it.
     seen: u32,
     /// The data directory, which stores the incarnation. Set only on a node without a log.
     record: Option<Directory>,
@@ -93,7 +95,8 @@ pub struct ForCoordinator(pub Vec<ToCoordinator>);
 #[rtype(result = "()")]
 pub struct Begin(pub Vec<Start>);
 
-/// A request to start or cancel the transaction of a blocking command.
+/// A request to start or cancel one attempt of a blocking command that spans partitions. The
+/// Session cancels the attempt if its client disconnects, because a popped element would be lost.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct BlockingAttempt {
@@ -137,7 +140,8 @@ pub struct NodeSuspected {
     pub suspected: bool,
 }
 
-/// A notification that a node has connected to all other nodes.
+/// A notification that another node, in this incarnation, has connected to all nodes and is ready
+/// to form the cluster.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodeReady(pub NodeId, pub Incarnation);
@@ -147,12 +151,15 @@ pub struct NodeReady(pub NodeId, pub Incarnation);
 #[rtype(result = "()")]
 pub struct LeaderElected(pub PartitionId, pub NodeId, pub Term);
 
-/// A notification that another node's replicas of these partitions have become verified.
+/// A notification that another node's replicas of these partitions are now verified: they no longer
+/// may lack acknowledged writes. This can settle the decision on this node's own unverified
+/// replicas.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Verified(pub NodeId, pub Vec<PartitionId>);
 
-/// A notification that this node's replicas of these partitions have become verified.
+/// A notification that this node's replicas of these partitions have become voters and are
+/// therefore verified. The Coordinator announces that to the peers.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct LocalVerified(pub Vec<PartitionId>);
@@ -264,7 +271,7 @@ impl Coordinator {
         let Some(router) = self.router.clone() else { return };
         for effect in effects {
             match effect {
-                barrier::BarrierEffect::SayReady => self.announce_ready(&router, ctx),
+                barrier::BarrierEffect::AnnounceReady => self.announce_ready(&router, ctx),
                 barrier::BarrierEffect::Form => self.form(ctx),
                 barrier::BarrierEffect::Join => self.rejoin_empty(ctx),
             }
@@ -278,7 +285,8 @@ impl Coordinator {
         }
     }
 
-    /// Records durably that this node has connected to all peers, then notifies them.
+    /// Records durably that this node has connected to all peers, then sends them `Ready` for the
+    /// startup barrier. A node without a log sends it at once.
     fn announce_ready(&mut self, router: &Arc<Router>, ctx: &mut Context<Self>) {
         let announce = |router: &Router| {
             router.peers.values().for_each(|peer| peer.do_send(SendPacket(Packet::Ready)));
@@ -295,7 +303,8 @@ impl Coordinator {
         }));
     }
 
-    /// Forms the cluster, after all nodes including this one have become ready.
+    /// Forms the cluster after all nodes, including this one, have become ready: records that
+    /// durably if the node has a log, then starts serving.
     fn form(&mut self, ctx: &mut Context<Self>) {
         let Some(log) = self.log.clone() else {
             log::info!(target: "barrier", "all nodes are ready, serving");
@@ -329,7 +338,8 @@ impl Coordinator {
         }
     }
 
-    /// Chooses and persists the new generation of a node that has lost its disk.
+    /// Chooses and persists the new generation of a node that has lost its disk, then replaces its
+    /// replicas with empty ones and starts serving. Only the first call has an effect.
     fn choose_generation(&mut self, ctx: &mut Context<Self>) {
         let Some(log) = self.log.clone().filter(|_| std::mem::take(&mut self.awaits_generations))
         else {
@@ -352,7 +362,8 @@ impl Coordinator {
         }));
     }
 
-    /// Handles a peer's report of a newer incarnation or generation of this node.
+    /// Handles a peer's report of a newer incarnation or generation of this node. Persists a higher
+    /// incarnation and switches to it, or stops the node if it cannot continue.
     fn on_stale_incarnation(&mut self, by: NodeId, seen: LastSeen, ctx: &mut Context<Self>) {
         if let Some(log) = &self.log {
             let raised = log.send(disk::RaiseIncarnation(by, seen)).into_actor(self);
@@ -411,7 +422,9 @@ impl Coordinator {
         }
     }
 
-    /// Resolves the unverified replicas that can be decided now.
+    /// Decides the local replicas that may have lost acknowledged writes, as far as the peers'
+    /// reports allow: each rejoins under a new generation or is trusted. The decisions are
+    /// persisted before they are applied.
     fn resolve_unverified(&mut self, ctx: &mut Context<Self>) {
         let Some(SuspectDecisions { replaced, trusted }) = self.replicas.decide() else { return };
         let Some(log) = &self.log else { return };
@@ -534,7 +547,8 @@ impl Handler<BlockingAttempt> for Coordinator {
     type Result = ();
 
     fn handle(&mut self, attempt: BlockingAttempt, _: &mut Context<Self>) {
-        // A connection has one attempt at a time. The top bit separates these ids from the counter's.
+        // A connection has one attempt at a time. The top bit separates these ids from the
+        // counter's.
         let client = ClientId(attempt.connection | 1 << 63);
         let Some(Start { work, ended }) = attempt.start else {
             return self.transactions.cancel(client, &mut self.effects);

@@ -51,8 +51,8 @@ impl Dispatch {
         }
     }
 
-    /// Queues a message for the local replica of a partition. The message is never forwarded to
-    /// another node.
+    /// Queues a message for the local replica of a partition. If this node has no replica, the
+    /// message is dropped, not forwarded.
     pub fn to_partition_here(&mut self, router: &Router, to: PartitionId, message: ToPartition) {
         if let Some(bucket) = router.placed.get(to.index()).copied().flatten() {
             self.buckets.entry(bucket).or_default().push((to, message));

@@ -194,8 +194,8 @@ impl Point {
         }
     }
 
-    /// Returns the point at which the Coordinator has sent the client replies among `effects`, and
-    /// nothing else.
+    /// Returns `CommitAnswered` if `effects` announce a commit to a participant. The crash is
+    /// deferred, so that the client replies among `effects` are sent and nothing else is.
     pub fn answered(effects: &[coordinator::TxnEffect]) -> Option<Point> {
         let commits = |effect| Point::begun_by_coordinator(effect) == Some(Point::CommitKnown);
         effects.iter().any(commits).then_some(Point::CommitAnswered)

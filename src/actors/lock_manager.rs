@@ -12,7 +12,8 @@ use quorate_txn::protocol::{ToCoordinator, ToLocks};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often unanswered wounds are resent.
+/// How often unanswered wounds are resent. A wound asks a coordinator to abort a younger
+/// transaction that blocks an older one.
 const TICK: Duration = Duration::from_millis(100);
 
 /// The lock requests examined before yielding to the thread's other actors: about 1 ms of work.
@@ -28,7 +29,7 @@ pub struct LockManager {
     router: Option<Arc<Router>>,
 }
 
-/// A message from a Bucket.
+/// A message from a local partition for the lock wait queues, such as a lock request or a release.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct ForLocks(pub ToLocks);

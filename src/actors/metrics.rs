@@ -33,8 +33,8 @@ use tokio::sync::mpsc;
 /// The interval between samples of the node's metrics.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The election timeouts for which a node without any leader stays ready. Otherwise one election
-/// could remove all nodes from a load balancer.
+/// The number of election timeouts for which the health check still reports ready after the node
+/// has lost its quorum. Otherwise one election could remove all nodes from a load balancer.
 const GRACE_ELECTIONS: u32 = 3;
 
 /// The actor that collects a node's statistics.
@@ -58,7 +58,8 @@ pub struct Metrics {
     /// The rates over the last second.
     rates: Rates,
     series: Series,
-    /// When the node last had a quorum, in ms of the monotonic clock.
+    /// When the node last had a quorum, in ms of the monotonic clock. The health check reports a
+    /// lost quorum only after a grace period from then.
     quorum_seen_at: Option<u64>,
     is_stopping: bool,
 }
@@ -100,7 +101,8 @@ struct Rates {
     bytes_out: u64,
 }
 
-/// The part of a sample that is not in its numeric snapshot.
+/// The part of a metrics sample that is not in the numeric `Snapshot`: per-command statistics, the
+/// state of the peers, and the reports of the local replicas.
 #[derive(Clone, Debug, Default)]
 struct NodeDetails {
     /// The counters since the last `CONFIG RESETSTAT`.
@@ -324,7 +326,8 @@ impl Metrics {
         (0..self.config.partitions()).map(PartitionId).map(stats).collect()
     }
 
-    /// Returns the storage classes. The replicas of an eventual table count as one class.
+    /// Returns the storage classes: the groups of tables with the same mode, replica count and
+    /// durability. An eventual class, which the configuration lists once per replica, appears once.
     fn classes(&self) -> Vec<StorageClassInfo> {
         let stats = |class: &Class| StorageClassInfo {
             tables: self.tables_of(*class),
@@ -336,7 +339,8 @@ impl Metrics {
         self.config.classes().iter().filter(is_first).map(stats).collect()
     }
 
-    /// Returns the tables of a class, or of the eventual class that it is a replica of.
+    /// Returns the indexes of the tables with the same mode, replica count and durability as
+    /// `class`. All replicas of an eventual class give the same tables.
     fn tables_of(&self, class: Class) -> Vec<u8> {
         let key = |class: Class| (class.is_eventual(), class.replicas, class.durability);
         let tables = self.config.tables().iter().filter(|table| key(table.class) == key(class));
@@ -349,8 +353,9 @@ impl Metrics {
         table.is_some_and(|table| table.conflict == Conflict::Merge)
     }
 
-    /// Returns the partitions that this node cannot reach, including single replicas of eventual
-    /// tables.
+    /// Returns the partitions that this node cannot currently serve, each with the reason. Each
+    /// replica of an eventual table is listed separately, even if another replica can serve its
+    /// keys.
     fn unavailable(&self, details: &NodeDetails) -> Vec<Unserved> {
         let describe = |id: PartitionId| {
             let reason = unserved_reason(id, &self.router, details)?;
@@ -369,7 +374,8 @@ impl Metrics {
         replicas.any(|id| unserved_reason(id, &self.router, details).is_none())
     }
 
-    /// Records the time if the node serves any partition of the most replicated strong tables.
+    /// Records the current time as the last time with a quorum, for the health check, if this node
+    /// can serve any partition of the most replicated strong tables.
     ///
     /// Tables with fewer replicas do not count: their loss affects all nodes alike, and an isolated
     /// node still serves its share of them.
@@ -514,8 +520,8 @@ fn unserved_reason(id: PartitionId, router: &Router, details: &NodeDetails) -> O
     }
 }
 
-/// Dispatches HTTP requests: commands go to the Buckets round-robin, and statistics requests to the
-/// Metrics actor.
+/// Dispatches HTTP requests: commands go to the Buckets round-robin, authentication to the first
+/// Bucket, and all other requests to the Metrics actor.
 pub async fn answer(
     mut requests: mpsc::Receiver<NodeRequest>,
     metrics: Addr<Metrics>,

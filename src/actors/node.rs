@@ -62,7 +62,8 @@ pub struct NodeEnv {
     pub usage: fn() -> Option<Usage>,
     /// The wall-clock time at which the node started.
     pub started: Millis,
-    /// Returns the machine's boot id, which changes with each reboot.
+    /// Returns the machine's boot id, which changes with each reboot. Recovery uses it to
+    /// distinguish a process crash from a machine crash, which may lose unsynced writes.
     pub boot: fn() -> String,
     /// Terminates the process after a fatal error, with the given reason.
     pub stop: Stop,
@@ -80,7 +81,8 @@ pub struct NodeSecurity {
 }
 
 impl ThreadLayout {
-    /// Returns the thread for I/O on small files.
+    /// Returns the thread on which the user store does its file I/O: the snapshot store's thread,
+    /// if there is one.
     fn for_files(&self) -> ArbiterHandle {
         match self {
             ThreadLayout::Single => actix_rt::Arbiter::current(),
@@ -88,7 +90,8 @@ impl ThreadLayout {
         }
     }
 
-    /// Returns the control thread.
+    /// Returns the thread that runs the watchdog and serves the control connections, or the current
+    /// thread if the node has only one.
     fn control(&self) -> ArbiterHandle {
         match self {
             ThreadLayout::Single => actix_rt::Arbiter::current(),

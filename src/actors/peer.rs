@@ -85,13 +85,16 @@ pub struct Peer {
     /// The link's connections, and candidates that are still in the handshake.
     streams: SmallVec<[Stream; 2]>,
     next_stream: StreamId,
-    /// The end of the serving lease, for the other node's requests that wait on this node.
+    /// The time until which this node may execute the other node's requests. Each request that
+    /// waits on this node watches it.
     lease: watch::Sender<Now>,
-    /// The requests in flight on the current link.
+    /// The requests that this node has sent on the current link and that are unanswered, by request
+    /// id.
     pending: BTreeMap<u64, (Batch, ReplyTo)>,
     /// Requests sent on links that have since broken. The other node may still execute them.
     orphaned: Vec<(Batch, ReplyTo)>,
-    /// Commit protocol messages that were received but not yet delivered.
+    /// Commit protocol messages received from the other node, batched for delivery to this node's
+    /// Buckets and Coordinator.
     dispatch: Dispatch,
     flushing: bool,
     /// The dial in progress.
@@ -104,7 +107,9 @@ pub struct Peer {
 #[rtype(result = "()")]
 pub struct Wire(pub Arc<Router>, pub Option<Addr<WalWriter>>);
 
-/// Records that a raft group contains a replica of the other node with this generation.
+/// Reports that a raft group contains a replica of the other node with this generation. The latest
+/// generation is persisted and sent in handshakes, so that the other node does not reuse it after
+/// losing its disk.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Seen(pub u32);
@@ -226,7 +231,8 @@ impl Peer {
         })));
     }
 
-    /// Registers a connection, starts its reader, and returns its id.
+    /// Registers a connection, starts its reader, and returns its id. A data connection is read on
+    /// this thread; a control connection moves to the control thread.
     fn open(
         &mut self,
         stream: quorate_transport::stream::Stream,
@@ -366,7 +372,8 @@ impl Peer {
         }
     }
 
-    /// Records a generation of the other node's replicas.
+    /// Records a generation of the other node's replicas. The latest one is persisted and sent in
+    /// handshakes, so that the other node does not reuse it after losing its disk.
     fn record_generation(&mut self, generation: u32, ctx: &mut Context<Self>) {
         self.link.record_seen(LastSeen { generation, ..LastSeen::default() }, &mut self.effects);
         self.apply_effects(ctx);
@@ -437,8 +444,9 @@ impl Peer {
         true
     }
 
-    /// Sends a relayable packet through all other nodes. This node does not know which of them can
-    /// reach the target, and duplicates are harmless.
+    /// Sends a packet for the unreachable or suspected node through all other nodes, if it is of a
+    /// kind that may be relayed. This node does not know which of them can reach the target, and
+    /// duplicates are harmless.
     fn relay(&self, packet: &Packet) {
         let Some(router) = &self.router else { return };
         let Some(relayed) = Relayed::of(packet, |id| router.is_replicated(id)) else { return };

@@ -42,7 +42,8 @@ pub struct RecoveredState {
     pub log: SegmentLog,
     /// The snapshot files in the data directory.
     pub snapshots: Snapshots,
-    /// The node's new incarnation.
+    /// The node's new incarnation: the number that distinguishes this run of the process from
+    /// earlier ones.
     pub incarnation: Incarnation,
     groups: BTreeMap<PartitionId, GroupLog>,
     latest: BTreeMap<PartitionId, Snapshot>,
@@ -312,11 +313,13 @@ fn choose_snapshots(
     Ok(latest)
 }
 
-/// Checks that the log and the snapshots are consistent.
+/// Checks that the log and the snapshots are consistent, and adds missing snapshot records to the
+/// log.
 ///
-/// A log that was truncated at a snapshot needs that snapshot or a later one. Conversely, the node
-/// may have crashed after writing a snapshot but before recording it in the log. The missing record
-/// is written now, so that the next entry does not follow a gap.
+/// A log that was truncated at a snapshot needs that snapshot or a later one; otherwise this
+/// returns `Error::Corrupt`. Conversely, the node may have crashed after writing a snapshot but
+/// before recording it in the log. The missing record is written now, so that the next entry does
+/// not follow a gap.
 fn reconcile_snapshots(
     latest: &BTreeMap<PartitionId, Snapshot>,
     groups: &BTreeMap<PartitionId, GroupLog>,
@@ -481,7 +484,8 @@ fn relaxed<'a>(
 }
 
 /// Returns the replicated partitions in which the node acknowledges writes before syncing them.
-/// Other nodes rely on these acknowledgements.
+/// Other nodes rely on these acknowledgements, so the replicas become unverified after a machine
+/// crash.
 fn unsynced<'a>(
     config: &'a Config,
     placement: &'a Placement,

@@ -51,7 +51,7 @@ pub struct Router {
     pub users: Addr<UserStore>,
     /// This node's snapshot store, if the node has a log.
     pub snapshot_store: Option<Addr<SnapshotStore>>,
-    /// The index into `destinations` of each other node, by node id.
+    /// The index into `destinations` of each other node's Peer, by node id.
     of_node: Vec<usize>,
     destinations: Vec<Recipient<Execute>>,
 }
@@ -136,8 +136,8 @@ impl Router {
         })
     }
 
-    /// Returns the last known leader of a partition, or the selected replica's node for an eventual
-    /// table.
+    /// Returns the node to which a partition's requests go: its last known leader or, for a logical
+    /// partition of eventual tables, the node of the selected replica.
     #[inline]
     pub fn leader(&self, partition: PartitionId) -> NodeId {
         match self.topology.leader(partition) {
@@ -163,8 +163,8 @@ impl Router {
             || self.shared(partition).is_some_and(|shared| shared.nodes.len() > 1)
     }
 
-    /// Routes a logical partition to its next replica if its current one is on the unreachable
-    /// `node`.
+    /// Switches a logical partition of eventual tables to its next replica if the selected one is
+    /// on the unreachable `node`. Does nothing for other partitions.
     pub fn avoid(&self, node: NodeId, partition: PartitionId) {
         let Some(shared) = self.shared(partition) else { return };
         let selected = shared.selected.load(Ordering::Relaxed);
@@ -192,7 +192,8 @@ impl Router {
         (0..all as u16).map(|id| self.route(PartitionId(id)) as u16)
     }
 
-    /// Returns the index of the destination for a partition's operations.
+    /// Returns the index of the destination for a partition's operations: the local Bucket if this
+    /// node leads the partition, and otherwise the leader's Peer.
     #[inline]
     pub fn route(&self, partition: PartitionId) -> usize {
         let leader = self.leader(partition);
@@ -216,7 +217,8 @@ impl Router {
         }
     }
 
-    /// Notifies the Buckets and the Coordinator that a node is busy with long-running work.
+    /// Notifies the Buckets and the Coordinator that a node is busy with long-running work, so that
+    /// they extend their timeouts. An actor with a full mailbox is skipped.
     pub fn notify_busy(&self, node: NodeId) {
         // A stalled actor's mailbox must not grow, and its timers are not running.
         self.buckets.iter().for_each(|bucket| drop(bucket.try_send(NodeBusy(node))));

@@ -30,9 +30,9 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
-/// How long a speculative run continues to discover keys, or the time that it has already run if
-/// that is longer. The runs of a script that needs many keys therefore double in length, which
-/// keeps their number small.
+/// How much longer a script may run once it is speculative, and continues only to discover which
+/// keys it must lock. If it has already run for longer, it gets that time instead. The runs of a
+/// script that needs many keys therefore double in length, which keeps their number small.
 const SPECULATION_TIME: Duration = Duration::from_millis(50);
 
 /// The number of Runners that accept a script of any length. Each script may use
@@ -103,7 +103,8 @@ pub struct RunLong {
 
 /// An event that a Runner sends during a call.
 pub enum RunnerEvent {
-    /// The script waits for the reply to a command about the node. The flag selects RESP3.
+    /// The script waits for the reply to a command about the node, such as `INFO`, which the worker
+    /// thread must answer. The flag selects RESP3.
     NodeCommand(&'static Spec, ArgvBuf, bool, SyncSender<Vec<u8>>),
     /// The script waits for these keys to be locked and read.
     NeedsKeys(BTreeMap<PartitionId, TxnPart>, SyncSender<Vec<LockedRead>>),
@@ -112,7 +113,7 @@ pub enum RunnerEvent {
 }
 
 impl RunnerPool {
-    /// Starts the threads. Each calls `evaluator` once.
+    /// Starts the Runner threads. Each calls `evaluator` once, to create its own Lua evaluator.
     pub fn start(evaluator: impl Fn() -> Evaluator + Clone + Send + Sync + 'static) -> RunnerPool {
         let limits = [Duration::MAX; GENERAL_RUNNERS].into_iter().chain([RESERVED_TIME_MAX]);
         let links = limits.map(|time_max| {
@@ -210,7 +211,7 @@ impl Handler<ReservedRun> for Runner {
 /// The context of a script that runs on a Runner.
 struct RunnerContext<'a> {
     running: &'a Running,
-    /// The time spent waiting for keys.
+    /// The time spent waiting for keys to be locked and read, which `elapsed` excludes.
     waited: &'a Cell<Duration>,
     until: Instant,
     events: &'a mpsc::UnboundedSender<RunnerEvent>,

@@ -70,7 +70,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::io::poll_read_buf;
 
-/// The bytes of requests at which gathering stops and they are executed.
+/// The total size of pipelined requests, in bytes, at which a Session stops gathering and executes
+/// them.
 const GATHER_BYTES_MAX: usize = 4 << 20;
 
 /// The initial size of the read buffer, in bytes.
@@ -83,10 +84,12 @@ const SUBSCRIBER_READ_BYTES: usize = 256;
 /// keeps sending requests without reading, which would otherwise deadlock.
 const UNSENT_BYTES: usize = 8 << 20;
 
-/// A client that has read nothing for this long counts as not reading.
+/// A client that has read none of its pending replies for this long counts as not reading. Its
+/// further requests are then executed despite the backlog, to avoid a deadlock.
 const STALL: Duration = Duration::from_millis(50);
 
-/// How long a client may take to make space after its replies have reached `limits.output_buffer`.
+/// How long a client has to read enough replies after its output has reached
+/// `limits.output_buffer`. It is disconnected otherwise.
 const OUTPUT_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a client until it disconnects.
@@ -117,6 +120,8 @@ struct Session {
     stream: Reader,
     output: Rc<OutputBuffer>,
     /// The output buffer's count of written bytes when the client was last found not to be reading.
+    /// While the count is unchanged, the Session accepts further requests without waiting for
+    /// `STALL` again.
     stalled: Option<u64>,
     state: State,
     local: Rc<WorkerState>,
@@ -126,7 +131,8 @@ struct Session {
     feed: Option<mpsc::Receiver<Arc<[u8]>>>,
     /// A parsed command that was deferred, for example by a pause.
     held: ArgvBuf,
-    /// The arguments of the current barrier command, for the slow log.
+    /// The arguments, for the slow log, of the current command that runs alone after all earlier
+    /// replies (a barrier).
     slowlog_args: SlowArgs,
     /// The name of the first gathered command as the client spelled it, for the slow log.
     spelling: Spelling,
@@ -163,13 +169,16 @@ struct State {
     /// The keys that the gathered requests access, if tracking is enabled.
     reads: Reads,
     output: Rc<OutputBuffer>,
-    /// Whether the stall check has passed for the requests being gathered.
+    /// Whether this thread was found not to have stalled during the current round of requests, so
+    /// that `PUBLISH` can trust the subscription table without another clock read.
     is_awake: bool,
-    /// The held request calls only `no-writes` scripts, so a pause of writes does not apply to it.
+    /// Whether the held request calls only `no-writes` scripts, so that `CLIENT PAUSE WRITE` does
+    /// not apply to it.
     passes_pause: bool,
 }
 
-/// The keys that a tracking client is about to access.
+/// The keys that a client with `CLIENT TRACKING` is about to read or write in the gathered
+/// requests. They are registered before the requests run, so that no invalidation is missed.
 #[derive(Default)]
 struct Reads {
     /// Whether the client accesses any key.
@@ -212,7 +221,8 @@ enum Next {
     Catalog(ScriptCommand, ArgvBuf),
     /// An `AUTH`, `HELLO` or `ACL` command.
     Acl(AclCommand, ArgvBuf),
-    /// A command that is deferred until the users are confirmed.
+    /// A command that is deferred until this node has confirmed that its copy of the ACL users is
+    /// current.
     Unconfirmed,
     /// A command that visits partitions one after another, such as `KEYS`.
     Scan(ClusterScan),
@@ -556,8 +566,9 @@ impl Session {
     }
 }
 
-/// Processes one request: adds it to its destination's batch, or replies directly. Returns an
-/// action if the request must wait for all earlier replies.
+/// Processes one request: adds it to its destination's batch, gathers it as a transaction or script
+/// call, or replies directly. Returns an action if the request must wait for all earlier replies,
+/// is deferred, or closes the connection.
 #[inline]
 fn request(
     argv: Argv<'_>,
@@ -829,8 +840,8 @@ fn note_reads(spec: &Spec, argv: Argv<'_>, state: &mut State) {
     }
 }
 
-/// Returns whether this thread's subscription table is current. Reads the clock only once per round
-/// of gathered requests.
+/// Returns whether this thread has not stalled, so that its subscription table is current and
+/// `PUBLISH` can run at once. Reads the clock only once per round of gathered requests.
 fn is_awake(state: &mut State, local: &WorkerState) -> bool {
     state.is_awake = state.is_awake || !local.has_stalled();
     state.is_awake
@@ -854,7 +865,8 @@ impl Gathered {
         self.calls.as_ref().map_or(0, |calls| calls.len())
     }
 
-    /// Adds a multi-partition transaction.
+    /// Adds a multi-partition transaction to the gathered requests. One whose keys are not all
+    /// known in advance runs exclusively.
     fn add_transaction(&mut self, txn: PendingTxn) {
         let TxnRequest { parts, coordinator_ops, .. } = &txn.work;
         let has_dynamic_keys = |batch: &Batch| batch.iter().any(|op| Redis::has_dynamic_keys(&op));

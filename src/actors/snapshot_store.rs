@@ -53,7 +53,8 @@ pub struct SnapshotStore {
 struct SnapshotThrottle {
     /// The end of the current pause.
     paused_until: Instant,
-    /// Whether throttling is off because the log is too long.
+    /// Whether throttling is off because the WAL exceeds its target size, and only snapshots allow
+    /// it to shrink.
     is_urgent: bool,
 }
 
@@ -93,7 +94,8 @@ pub struct SegmentsCollected {
     pub is_long: bool,
 }
 
-/// A request from a local partition.
+/// A local partition's request to the snapshot store: to schedule a snapshot, write its pieces, or
+/// send it to a follower.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct SnapshotRequest(pub PartitionId, pub ToSnapshotStore);
@@ -101,7 +103,8 @@ pub struct SnapshotRequest(pub PartitionId, pub ToSnapshotStore);
 /// How often stalled transfers are checked.
 const TICK: Duration = Duration::from_secs(1);
 
-/// The length of a pause, as a multiple of the time spent working.
+/// The length of the throttle's pause, as a multiple of the time spent working. Snapshots thus take
+/// about a quarter of the thread's time.
 const PAUSE_FACTOR: u32 = 3;
 
 /// The longest pause after a single piece of work.

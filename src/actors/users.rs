@@ -28,7 +28,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// The file in the node's data directory.
+/// The name of the file in the data directory that stores the node's latest known revision of the
+/// users.
 const FILE: &str = "users";
 
 /// The actor that keeps a node's users up to date.
@@ -37,11 +38,12 @@ pub struct UserStore {
     config: Arc<Config>,
     clock: fn() -> Now,
     router: Option<Arc<Router>>,
-    /// The thread for file I/O, which may hang.
+    /// The thread on which file I/O runs, so that a hung disk does not block this actor.
     disk: ArbiterHandle,
     /// The latest revision known to this node.
     known: Arc<Users>,
-    /// The users declared in this node's configuration, until a revision includes them.
+    /// The users declared in this node's configuration. `None` once a revision in the catalog
+    /// includes them.
     declared: Option<Arc<UserMap>>,
     /// The users in force: `known` with `declared` applied.
     effective: Arc<Users>,
@@ -220,8 +222,8 @@ impl UserStore {
         }
     }
 
-    fn broadcast(&self, asks: Option<Now>) {
-        let gossip = self.lease.gossip(self.known.revision(), asks);
+    fn broadcast(&self, request: Option<Now>) {
+        let gossip = self.lease.gossip(self.known.revision(), request);
         self.config.nodes().iter().for_each(|node| self.send_to(node.id, gossip.clone()));
     }
 
@@ -246,8 +248,9 @@ impl Handler<Wire> for UserStore {
 }
 
 impl UserStore {
-    /// Runs a round and schedules the next. An interval timer would replay missed rounds after a
-    /// pause, too quickly for any of them to be answered.
+    /// Runs a round of gossip that renews the lease on the users, and schedules the next. An
+    /// interval timer would replay missed rounds after a pause, too quickly for any of them to be
+    /// answered.
     fn run_rounds(&mut self, ctx: &mut Context<Self>) {
         self.round(ctx);
         ctx.run_later(Duration::from_millis(ROUND_MS), UserStore::run_rounds);
@@ -286,20 +289,20 @@ impl Handler<UsersMessage> for UserStore {
         }
         // A node that sends a request may have just become able to answer. Query it now instead of
         // waiting for the next round.
-        let should_request = gossip.asks.is_some()
-            && gossip.answers.is_none()
+        let should_request = gossip.request.is_some()
+            && gossip.response.is_none()
             && self.lease.counts_for_quorum()
             && !self.is_confirmed();
         if self.lease.deadlines() != term {
             self.update_workers();
         }
-        if gossip.asks.is_some() || gossip.known < known {
+        if gossip.request.is_some() || gossip.known < known {
             let text = (gossip.known < known).then(|| self.known.text());
-            let (answers, asks) = (
-                gossip.asks.filter(|_| self.lease.counts_for_quorum()),
+            let (response, request) = (
+                gossip.request.filter(|_| self.lease.counts_for_quorum()),
                 should_request.then(self.clock),
             );
-            self.send_to(node, UsersGossip { answers, text, ..self.lease.gossip(known, asks) });
+            self.send_to(node, UsersGossip { response, text, ..self.lease.gossip(known, request) });
         }
         self.acknowledge();
     }

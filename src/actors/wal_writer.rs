@@ -48,8 +48,8 @@ const COLLECT_EVERY: Duration = Duration::from_secs(2);
 /// writes for one or two syncs.
 const DROP_EVERY: Duration = Duration::from_millis(50);
 
-/// The minimum time for reads between two writes. If the preceding write took longer, reads get as
-/// much time as it took.
+/// The minimum time budget for serving followers' fetches between two writes. If the preceding
+/// write took longer, fetches get as much time as it took.
 const READ_FOR: Duration = Duration::from_millis(1);
 
 /// How long one fetch may delay writes. The next constant is the number of entries read between
@@ -80,15 +80,16 @@ pub struct WalWriter {
     records: Records,
     /// The pending acknowledgements of each Bucket.
     waiting: Vec<PendingAcks>,
-    /// Whether a Bucket is waiting for the next sync.
+    /// Whether a pending record requires a sync, so that the next flush must sync after writing.
     urgent: bool,
     /// The queued reads. A leader has at most one fetch per follower outstanding.
     reads: VecDeque<Read>,
     /// Whether the data directory records a clean shutdown. Nothing may be written after that.
     finished: bool,
-    /// The time of the last append.
+    /// The time of the last append. Garbage collection may be deferred while appends are recent.
     appended: Instant,
-    /// The active segment at the last garbage collection.
+    /// The active segment at the last garbage collection. Collection runs again as soon as the log
+    /// moves to another segment.
     collected_in: u32,
     counts: Arc<LogCounts>,
     idle: IdleDetector,
@@ -170,7 +171,8 @@ pub struct Fetched {
     pub entries: Vec<(u64, Bytes)>,
 }
 
-/// A notification of a partition's new snapshot and its size in bytes.
+/// A notification of the size in bytes of a partition's new snapshot. The log uses it to estimate
+/// the cost of the partition's next snapshot.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct SnapshotMade(PartitionId, u64);
@@ -209,8 +211,8 @@ pub struct ResetReplicas {
     pub seen: u32,
 }
 
-/// Records another node's incarnation and generation. Log records that depend on them arrive in
-/// later messages.
+/// Persists the latest incarnation and generation seen of another node. Log records that depend on
+/// them arrive in later messages, so they are never durable first.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Seen(pub NodeId, pub LastSeen);
@@ -357,8 +359,8 @@ impl WalWriter {
         }
     }
 
-    /// Records the active segment in the data directory. Must precede the acknowledgement of any
-    /// record in that segment.
+    /// Records the active segment's number in the data directory, so that recovery can detect a
+    /// missing segment. Must precede the acknowledgement of any record in that segment.
     fn note_segment(&mut self) -> Result<()> {
         let newest = self.log.newest();
         match newest == self.directory.segment() {
@@ -683,8 +685,8 @@ impl WalHandle {
         self.log.do_send(Append { bucket: self.bucket, records, numbers, sync });
     }
 
-    /// Logs that durable snapshots cover the partitions up to these indexes. The records are not
-    /// acknowledged.
+    /// Logs that durable snapshots cover the partitions up to these indexes, so that their earlier
+    /// entries can be garbage collected. The records are not acknowledged.
     pub fn cover(&self, covered: &mut Vec<(PartitionId, u64)>) {
         if covered.is_empty() {
             return;
@@ -695,7 +697,8 @@ impl WalHandle {
         self.log.do_send(append);
     }
 
-    /// Reports the size of a partition's new snapshot.
+    /// Reports the size of a partition's new snapshot to the WAL writer, as an estimate of the cost
+    /// of its next one.
     pub fn note_snapshot(&self, partition: PartitionId, bytes: u64) {
         self.log.do_send(SnapshotMade(partition, bytes));
     }

@@ -27,10 +27,12 @@ const SLOW_DISK_LOGGED: Duration = Duration::from_secs(60);
 /// A thread that is sampled.
 struct Monitored {
     arbiter: ArbiterHandle,
-    /// The pending probe, which returns the thread's CPU clock.
+    /// The pending probe: a task on the sampled thread that returns its CPU clock. The thread
+    /// counts as stalled while the probe is unanswered.
     probe: Option<oneshot::Receiver<ThreadClock>>,
     clock: Option<ThreadClock>,
-    /// The thread's CPU time at the last sample.
+    /// The thread's CPU time at the last sample, in ms. Its growth distinguishes a stalled thread
+    /// that is running from one that is blocked.
     cpu_ms: Option<u64>,
     stalled_ms: u64,
 }

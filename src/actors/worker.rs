@@ -91,7 +91,7 @@ pub struct WorkerSetup {
     pub table_bytes: Arc<AtomicUsize>,
     /// Whether each partition has a log.
     pub logged: Arc<[bool]>,
-    /// The partition that stores scripts and functions.
+    /// The partition that stores scripts, functions and ACL users.
     pub catalog: PartitionId,
     /// The resource limits of scripts.
     pub scripts: ScriptLimits,
@@ -103,7 +103,8 @@ pub struct WorkerSetup {
     pub users: Arc<Users>,
     /// The node's certificates and secrets.
     pub credentials: LatestCredentials,
-    /// Whether the configuration enables any security setting.
+    /// Whether the configuration enables any security setting. If so, HTTP requests need
+    /// credentials even if the default user has no password.
     pub is_protected: bool,
 }
 
@@ -149,7 +150,8 @@ pub struct WorkerState {
     logins: Logins,
     blocked: BlockedClients,
     command_stats: RequestStats,
-    /// An instant and the corresponding microseconds since the Unix epoch.
+    /// An instant and the corresponding microseconds since the Unix epoch, from which `micros`
+    /// extrapolates the wall-clock time.
     anchor: Cell<(Instant, u64)>,
     pauses: Pauses,
     /// The time of the last warning about an HTTP request on the Redis port.
@@ -159,7 +161,8 @@ pub struct WorkerState {
     trackers: Trackers,
     slow: SlowCommands,
     thresholds: Cell<Thresholds>,
-    /// The number of changes to the settings.
+    /// The number of changes to the settings. Sessions use it as a version, to detect that they
+    /// must reload their limits.
     changes: Cell<u64>,
     routes: RefCell<Routes>,
 }
@@ -378,7 +381,8 @@ impl WorkerState {
         self.changes.set(self.changes.get() + 1);
     }
 
-    /// Returns the number of changes to the settings.
+    /// Returns the number of changes to the settings. Sessions use it as a version, to detect that
+    /// they must reload their limits.
     #[inline]
     pub fn changes(&self) -> u64 {
         self.changes.get()
@@ -389,7 +393,8 @@ impl WorkerState {
         self.thresholds.get().memory
     }
 
-    /// Returns the command with this node's block size for streams added, if the command needs it.
+    /// Returns a copy of a stream command's arguments with this node's stream block size added, so
+    /// that the size travels with the operation. Returns `None` if the command does not need it.
     pub fn with_block_size(&self, spec: &Spec, argv: Argv<'_>) -> Option<ArgvBuf> {
         let size = self.thresholds.get().stream_block;
         (spec.flags & STREAM_BLOCKS != 0).then(|| quorate_commands::with_block_size(argv, size))?
@@ -425,8 +430,9 @@ impl WorkerState {
         }
     }
 
-    /// Runs periodic maintenance: ends expired pauses, and closes clients that are idle or do not
-    /// read.
+    /// Runs periodic maintenance: refreshes the cached time, ends expired pauses, wakes blocked
+    /// clients after a leader change, and closes clients that are idle, do not read or have not
+    /// logged in in time.
     pub fn tick(&self, wall: Millis) {
         self.sync_anchor(wall);
         let now = self.setup.steady();

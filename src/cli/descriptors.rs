@@ -36,7 +36,8 @@ const HTTP_PART: usize = 8;
 const HTTP_MIN: usize = 4;
 const HTTP_MAX: usize = crate::net::http::CONNECTIONS_MAX;
 
-/// The smallest client limit with which a node starts.
+/// The minimum number of client connections per node. Startup fails if the open file limit leaves
+/// room for fewer.
 const CLIENTS_MIN: usize = 8;
 
 /// Raises the soft limit on open files, then lowers the connection limits in `config` so that
@@ -72,7 +73,7 @@ pub(crate) fn fit_limits(config: &mut Config, nodes: usize) -> Result<()> {
     Ok(())
 }
 
-/// The descriptors available to one node for incoming connections.
+/// The descriptors available to one node for client and HTTP connections, after all reservations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct DescriptorBudget {
     clients: usize,

@@ -147,7 +147,8 @@ fn serve(options: &LocalOptions) -> Result<()> {
     })
 }
 
-/// Starts a chat server on its own thread and returns its address.
+/// Starts a chat server on its own thread and returns its URL for the banner. If the server fails
+/// to start, returns a text that refers to the log.
 #[expect(clippy::disallowed_methods, reason = "the chat server is not part of a node")]
 fn start_chat_server(config: &Config, listener: TcpListener) -> String {
     let settings = chat::settings(config);
@@ -204,7 +205,8 @@ fn banner(config: &Config, took: u64, is_persistent: bool) -> String {
     text
 }
 
-/// Describes the durability of acknowledged writes and the location of the data.
+/// Returns the banner text that describes the durability of acknowledged writes and the location of
+/// the data.
 fn describe_durability(config: &Config, is_persistent: bool) -> String {
     let class = config.classes()[0];
     let done = match (class.durability, class.replicas) {

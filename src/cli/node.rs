@@ -96,7 +96,8 @@ fn serve(options: &NodeOptions) -> Result<()> {
     })
 }
 
-/// Implements `--check`. With `--id`, it runs the checks of that node's startup.
+/// Implements `--check`: validates the configuration without starting a node. With `--id`, also
+/// checks that node's credentials, open file limit, ports and data directory.
 fn check(options: &NodeOptions, mut config: Config) -> Result<()> {
     let result = match options.id.and_then(|id| config.node(NodeId(id))).cloned() {
         Some(own) => {

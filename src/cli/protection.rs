@@ -16,7 +16,7 @@ use tokio::sync::watch;
 /// The node logs a warning when its certificate expires in fewer than this many days.
 const WARNING_DAYS: i64 = 30;
 
-/// A handle for replacing the credentials of a running node.
+/// A handle for reloading the certificates and secrets of a running node on SIGHUP.
 pub(super) struct Reloader {
     node: Node,
     credentials: watch::Sender<Arc<Credentials>>,

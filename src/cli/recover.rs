@@ -21,6 +21,7 @@ highest last term, using the highest last entry to break a tie.
 
 /// Prints the partitions of a stopped node that have no quorum without the `lost` nodes. If
 /// `accepted` is set, also makes this node's replica the only voter of each of these partitions.
+/// Otherwise nothing is changed, and the call fails if there are any such partitions.
 pub(crate) fn force_recovery(
     file: &Path,
     id: u16,

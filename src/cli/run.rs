@@ -135,7 +135,8 @@ fn log_startup(config: &Config, node: &quorate_config::Node) {
 struct Running {
     id: NodeId,
     formed: Option<oneshot::Receiver<()>>,
-    /// Stops the node. The value is whether other nodes of the cluster keep running.
+    /// Stops the node. The value is whether other nodes of the cluster keep running; if so, the
+    /// node first transfers its leaderships to them.
     stop: oneshot::Sender<bool>,
     stopped: oneshot::Receiver<()>,
 }
@@ -212,7 +213,8 @@ pub(crate) const LOST_DATA_ADVICE: &str = "; restore the file, or move the node'
  away and restart: the node then rejoins with new \
  replicas";
 
-/// Exits the process. A node that cannot write its WAL cannot guarantee durability.
+/// Logs `why` and exits the process with status 1. Used when a node cannot continue safely, for
+/// example after a failed WAL write, and when the shutdown times out.
 fn exit_fatally(why: &str) {
     log::error!(target: "node", "{why}; stopping");
     quorate_logging::log_final_line(&format!("quorate: {why}; stopping"));

@@ -4,7 +4,8 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Sends state lines such as `READY=1` to systemd.
+/// Sends state lines such as `READY=1` to systemd. Does nothing if `NOTIFY_SOCKET` is unset, and
+/// only logs a failure.
 pub(super) fn notify(state: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let sent = UnixDatagram::unbound().and_then(|own| {

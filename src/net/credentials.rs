@@ -22,11 +22,13 @@ pub struct Credentials {
     pub http: Option<TlsServer>,
     /// The mutual TLS configuration for accepting and dialling peer connections.
     pub peers: Option<(TlsServer, TlsClient)>,
-    /// The secret shared by all nodes of the cluster.
+    /// The secret shared by all nodes of the cluster. Peers prove that they know it in a
+    /// challenge-response handshake.
     pub secret: Option<ClusterSecret>,
     /// The hash of the HTTP bearer token.
     pub token: Option<PasswordHash>,
-    /// The expiry time of the node's certificate, in seconds since the Unix epoch.
+    /// The expiry time of the node's certificate, in seconds since the Unix epoch. It is used to
+    /// warn before the certificate expires.
     pub expires: Option<i64>,
 }
 

@@ -31,7 +31,8 @@ pub const PIECES_BYTES_MAX: usize = 3 << 30;
 pub struct Outgoing {
     packets: VecDeque<ChunkedPacket>,
     ordered: VecDeque<ChunkedPacket>,
-    /// Whether the last chunk came from the ordered queue.
+    /// Whether the last chunk came from the ordered queue. `pop` uses it to alternate between the
+    /// two queues.
     ordered_had_turn: bool,
     next: u64,
     queued_bytes: usize,
@@ -67,7 +68,8 @@ impl Outgoing {
         Ok(())
     }
 
-    /// Moves the last frame of `out`, which starts at offset `start`, to the ordered queue.
+    /// Moves the last frame of `out`, which starts at offset `start`, to the ordered queue, so that
+    /// it is sent in chunks. Used when an encoded packet turns out to be larger than one chunk.
     pub fn move_in_order(&mut self, out: &mut Vec<u8>, start: usize) {
         let bytes = out.split_off(start + LENGTH_BYTES);
         out.truncate(start);
@@ -75,7 +77,8 @@ impl Outgoing {
         self.ordered.push_back(chunked);
     }
 
-    /// Returns whether any ordered packets are pending.
+    /// Returns whether any ordered packets are still queued. If so, a packet that must follow them
+    /// has to use `push_in_order`, or it would overtake them.
     pub fn has_ordered(&self) -> bool {
         !self.ordered.is_empty()
     }
@@ -120,7 +123,8 @@ impl Outgoing {
         Ok(true)
     }
 
-    /// Returns the number of queued bytes.
+    /// Returns the number of bytes in both queues that `pop` has not yet emitted. They count
+    /// towards the connection's send backlog.
     pub fn queued_bytes(&self) -> usize {
         self.queued_bytes
     }
@@ -181,9 +185,11 @@ fn may_be_chunked(packet: &Packet) -> bool {
 /// An error in encoding or decoding frames. A connection cannot be read past an invalid frame.
 #[derive(Debug, PartialEq, Eq)]
 pub enum FrameError {
-    /// A frame is longer than [`FRAME_BYTES_MAX`].
+    /// A frame, a chunked packet, or the total of the partially received packets exceeds its size
+    /// limit. The value is the size in bytes.
     TooLong(usize),
-    /// A frame does not contain a valid packet.
+    /// A packet cannot be encoded or decoded, or arrived in chunks although its type does not allow
+    /// that.
     Malformed(String),
 }
 
@@ -266,7 +272,7 @@ pub fn peek(buffer: &[u8]) -> Result<Option<(Packet, usize)>, FrameError> {
 }
 
 /// Returns the number of bytes missing from the first frame in `buffer`, or from its length prefix
-/// if that is incomplete.
+/// if that is incomplete. Readers use it to size their buffer and to reject an oversized handshake.
 pub fn missing(buffer: &[u8]) -> usize {
     match buffer.split_first_chunk::<LENGTH_BYTES>() {
         Some((length, rest)) => {

@@ -269,13 +269,15 @@ async fn tls_handshake(socket: TcpStream, tls: Option<TlsServer>) -> io::Result<
     tls.accept(socket).await
 }
 
-/// An open connection. Connections are kept in order of arrival, so that the oldest idle one is
-/// evicted first.
+/// An open connection, counted towards the connection limit. Slots are kept in order of arrival, so
+/// that at the limit the oldest idle connection is evicted for a new one.
 struct ConnectionSlot {
     task: AbortHandle,
-    /// Whether a request is in progress.
+    /// Whether an admitted request or a health check is in progress. A busy connection is never
+    /// evicted.
     is_busy: Arc<AtomicBool>,
-    /// Whether a write is blocked because the client has not read earlier responses.
+    /// Whether a write is blocked because the client has not read earlier responses. Such a
+    /// connection is evicted only if no connection is fully idle.
     is_write_blocked: Arc<AtomicBool>,
 }
 

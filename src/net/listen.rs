@@ -38,7 +38,8 @@ pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
 #[derive(Debug)]
 pub struct Acceptor {
     listener: TcpListener,
-    /// An unused socket that reserves one descriptor.
+    /// An unused socket that reserves one descriptor. It is closed when descriptors run out, so
+    /// that a connection can still be accepted and rejected.
     spare: Option<TcpSocket>,
     /// The message sent to rejected connections.
     full: &'static [u8],

@@ -47,9 +47,11 @@ pub(super) struct CommandIndex {
     others: BTreeMap<usize, usize>,
     /// The command set for each name, such as `get`, `config`, `config|get` or `@read`.
     sets: BTreeMap<Vec<u8>, CommandSet>,
-    /// The access that each command needs to its first key, and to its other keys.
+    /// The access that each command needs to its first key and to its other keys, indexed by
+    /// command number.
     pub(super) uses: [(KeyUse, KeyUse); NUMBERS],
-    /// The access needed by each command whose only key is its first argument.
+    /// The access needed by each command whose only key is its first argument, indexed by code, for
+    /// `Rights::fast_path_allows`. `None` for all other commands.
     pub(super) single: [Option<KeyUse>; CODES],
 }
 

@@ -28,7 +28,7 @@ pub enum DenialReason {
 }
 
 impl DenialReason {
-    /// All reasons, in discriminant order.
+    /// All reasons, in discriminant order, so that a reason can be decoded from its number.
     pub const ALL: [DenialReason; 5] =
         [Self::Command, Self::Key, Self::Channel, Self::UnnamedKeys, Self::Auth];
 
@@ -153,7 +153,8 @@ impl DenialLog {
         self.0.truncate(max);
     }
 
-    /// Merges the logs of several worker threads.
+    /// Merges the logs of several worker threads in time order, combining repeated denials and
+    /// keeping the newest `max` entries.
     pub fn merge(logs: Vec<DenialLog>, max: usize) -> DenialLog {
         let mut entries: Vec<_> =
             logs.into_iter().flat_map(|log| log.0.into_iter().rev()).collect();

@@ -28,9 +28,9 @@ impl UsersEdit {
         UsersEdit::Set([DEFAULT, b"resetpass", &rule].into_iter().collect())
     }
 
-    /// Applies the edit for `node`, after first applying `declared`, the node's pending
-    /// declarations. Returns the new users and the number deleted. The revision advances only if
-    /// something changed.
+    /// Applies the edit for `node`, after first applying `declared`, the users from the node's
+    /// configuration that are still pending. Returns the new users and the number that
+    /// `ACL DELUSER` deleted. The revision advances only if something changed.
     ///
     /// # Errors
     /// Returns the error reply for the client.

@@ -22,7 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// gets no responses.
 pub const ROUND_MS: u64 = 500;
 
-/// The time for which a response confirms a node's copy.
+/// The time for which a response confirms that a node's copy of the users is current, counted from
+/// when the request was sent.
 pub const LEASE_MS: u64 = 2_000;
 
 /// The time after which every lease has expired, allowing for clock rates that differ by 10%.
@@ -35,10 +36,11 @@ pub struct UsersGossip {
     pub known: Revision,
     /// The latest revision that the sender has persisted and that all its worker threads enforce.
     pub settled: Revision,
-    /// The sender's wall and monotonic clock readings, if it requests a response.
-    pub asks: Option<(u64, u64)>,
+    /// The sender's wall and monotonic clock readings, if it requests a response. The response
+    /// echoes them, so that the lease counts from the time of the request.
+    pub request: Option<(u64, u64)>,
     /// The clock readings of the request to which this message responds.
-    pub answers: Option<(u64, u64)>,
+    pub response: Option<(u64, u64)>,
     /// The serialised users, included if the recipient reported an older revision.
     pub text: Option<UsersText>,
 }
@@ -88,18 +90,21 @@ pub struct UsersLease {
     /// The send time of the last catalog request that renewed the lease.
     catalog: Option<Now>,
     /// The nodes that this node has caught up with. `Some` only while this node may have lost a
-    /// change.
+    /// change, because it started with no stored users. Meanwhile it does not count towards a
+    /// majority.
     recovering: Option<BTreeSet<NodeId>>,
     has_read_catalog: bool,
     /// The start times of the previous round and the current round.
     rounds: [Option<Now>; 2],
 }
 
-/// The progress of a change that is propagating to all nodes.
+/// The progress of a change to the users that is propagating to all nodes.
+/// `UsersLease::is_complete` uses it to decide when to acknowledge the change.
 #[derive(Clone, Copy, Debug)]
 pub struct Rollout {
     revision: Revision,
-    /// The monotonic time at which a majority was first known to have the change.
+    /// The monotonic time at which a majority was first known to have the change. The wait for
+    /// older leases to expire counts from here.
     majority_since: Option<u64>,
 }
 
@@ -125,7 +130,9 @@ impl UsersLease {
         }
     }
 
-    /// Starts a round, and returns whether the catalog must be queried too.
+    /// Starts a round of revision exchanges, and returns whether the catalog must be queried too:
+    /// if this node has not read it since starting, or if a node did not respond in the previous
+    /// round.
     ///
     /// An unresponsive node may have crashed between committing a change and propagating it. So may
     /// this node, before its restart.
@@ -139,21 +146,22 @@ impl UsersLease {
                 .any(|(_, requested_at)| mono(*requested_at) < mono(self.rounds[0]))
     }
 
-    /// Builds this node's gossip message, given its latest revision `known`. If `asks` is set, the
-    /// message requests a response.
-    pub fn gossip(&self, known: Revision, asks: Option<Now>) -> UsersGossip {
-        let asks = asks.map(|now| (now.wall.0, now.mono));
-        UsersGossip { known, settled: self.durable_revision, asks, answers: None, text: None }
+    /// Builds this node's gossip message, given its latest revision `known`. If `request` is set,
+    /// the message requests a response.
+    pub fn gossip(&self, known: Revision, request: Option<Now>) -> UsersGossip {
+        let request = request.map(|now| (now.wall.0, now.mono));
+        UsersGossip { known, settled: self.durable_revision, request, response: None, text: None }
     }
 
-    /// Handles a gossip message. `known` is this node's revision after it has applied any users in
-    /// the message.
+    /// Records the sender's durable revision and, if the message is a response, counts it towards
+    /// this node's lease. `known` is this node's revision after it has applied any users in the
+    /// message.
     pub fn on_gossip(&mut self, from: NodeId, gossip: &UsersGossip, known: Revision, now: Now) {
         let Some((settled, requested_at)) = self.others.get_mut(&from) else { return };
         *settled = gossip.settled;
         // Ignore a request time in the future: the request was sent before the machine rebooted.
         if let Some((wall, mono)) =
-            gossip.answers.filter(|(_, mono)| *mono <= now.mono && gossip.known <= known)
+            gossip.response.filter(|(_, mono)| *mono <= now.mono && gossip.known <= known)
         {
             *requested_at = Some(Now { wall: Millis(wall), mono });
         }
@@ -168,8 +176,9 @@ impl UsersLease {
         self.recovering.is_none()
     }
 
-    /// Handles the catalog's response to a request sent at `requested_at`. An unreplicated catalog
-    /// may have lost changes, so its response does not renew the lease.
+    /// Handles the catalog's response to a request sent at `requested_at`. A replicated catalog's
+    /// response renews the lease and ends recovery. An unreplicated catalog may have lost changes,
+    /// so its response does neither.
     pub fn on_catalog_response(&mut self, requested_at: Now, is_replicated: bool) {
         self.has_read_catalog = true;
         if is_replicated {
@@ -192,17 +201,18 @@ impl UsersLease {
         let until = |requested_at: Option<Now>| {
             requested_at.map_or(Now::default(), |requested_at| requested_at.plus(LEASE_MS))
         };
-        let mut answers: Vec<Now> =
+        let mut response: Vec<Now> =
             self.others.values().map(|(_, requested_at)| until(*requested_at)).collect();
-        answers.push(Now::default().plus(if self.counts_for_quorum() { u64::MAX } else { 0 }));
-        answers.sort_unstable_by_key(|until| until.mono);
-        let by_majority = answers[answers.len() - self.majority()];
+        response.push(Now::default().plus(if self.counts_for_quorum() { u64::MAX } else { 0 }));
+        response.sort_unstable_by_key(|until| until.mono);
+        let by_majority = response[response.len() - self.majority()];
         let confirmed_until =
             std::cmp::max_by_key(by_majority, until(self.catalog), |until| until.mono);
         LeaseDeadlines { confirmed_until, tried_until: until(self.rounds[0]) }
     }
 
-    /// Returns whether a change may be acknowledged.
+    /// Returns whether a change may be acknowledged: all nodes enforce it and have persisted it, or
+    /// a majority has done so for long enough that every older lease has expired.
     pub fn is_complete(&self, rollout: &mut Rollout, now: Now) -> bool {
         let settled =
             self.others.values().map(|(settled, _)| *settled).chain([self.durable_revision]);

@@ -5,11 +5,13 @@
 
 use quorate_store::glob;
 
-/// The maximum name length for general glob matching, which would block the worker thread on longer
-/// names. A longer name matches only patterns of the form `prefix*`.
+/// The maximum length of a name, after the pattern's literal prefix, for general glob matching,
+/// which would block the worker thread on longer names. A longer name matches only patterns of the
+/// form `prefix*`.
 const SEARCHED_BYTES_MAX: usize = 64 << 10;
 
-/// A name to match, with its first eight bytes packed into an integer.
+/// A key or channel name to match, with its first eight bytes packed into an integer so that one
+/// comparison rejects most patterns.
 #[derive(Clone, Copy)]
 pub(super) struct Candidate<'a> {
     name: &'a [u8],
@@ -30,7 +32,8 @@ impl Candidate<'_> {
 /// A glob pattern with the syntax of `KEYS`. It contains no NUL byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct AclPattern {
-    /// Up to eight bytes of the literal prefix, followed by the bitmask that covers them.
+    /// Up to eight bytes of the literal prefix, packed into an integer. The next field is the
+    /// bitmask that covers them.
     head: u64,
     mask: u64,
     /// Whether `head` is followed only by `*`, so that comparing it decides the match.

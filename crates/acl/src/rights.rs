@@ -64,7 +64,8 @@ impl Rights {
         Err(nearest.map_or_else(of_command, |(_, denial)| denial))
     }
 
-    /// Returns whether a client may stay subscribed to a topic.
+    /// Returns whether an existing subscription to a channel or pattern is still allowed after the
+    /// user's permissions have changed.
     pub fn allow_topic(&self, kind: TopicKind, name: &[u8]) -> bool {
         self.selectors().any(|selector| allows_topic(selector, kind, name))
     }

@@ -19,8 +19,8 @@ const AFTER_ALL_CHANNELS: RuleError = "Adding a pattern after the * pattern (or 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Selector {
     commands: CommandSet,
-    /// The commands that are allowed only with a specific first argument, which is stored in lower
-    /// case.
+    /// The commands that are allowed only with a specific first argument, as in `+select|0`. Each
+    /// entry is a command number and the argument in lower case.
     first_arguments: Vec<(usize, Vec<u8>)>,
     /// Whether the command rules start with `+@all`. The next field holds the remaining rules, only
     /// the latest for each name.

@@ -145,7 +145,7 @@ fn file_already_loaded_elsewhere_is_not_reapplied() {
 fn wiped_node_and_stale_node_do_not_form_a_quorum() {
     let (now, stale) = (Now::default().plus(1), Revision { number: 1, fingerprint: 0 });
     let mut wiped = UsersLease::new([1, 3].map(NodeId).into_iter(), Revision::default());
-    let answer = UsersGossip { answers: Some((1, 1)), ..wiped.gossip(stale, None) };
+    let answer = UsersGossip { response: Some((1, 1)), ..wiped.gossip(stale, None) };
     wiped.on_gossip(NodeId(3), &answer, stale, now);
     wiped.on_catalog_response(now, false);
     assert_eq!((wiped.counts_for_quorum(), wiped.deadlines().at(now)), (false, Freshness::Unknown));
@@ -188,8 +188,8 @@ fn serves_stale_users(seed: u64, speedup: u64) -> bool {
             nodes[to].mark_durable(gossip.known);
             let known = nodes[to].durable_revision();
             nodes[to].on_gossip(id(from), &gossip, known, now(to));
-            let answer = UsersGossip { answers: gossip.asks, ..nodes[to].gossip(known, None) };
-            in_flight.extend(gossip.asks.map(|_| (ms + below(1_500), to, from, answer)));
+            let answer = UsersGossip { response: gossip.request, ..nodes[to].gossip(known, None) };
+            in_flight.extend(gossip.request.map(|_| (ms + below(1_500), to, from, answer)));
         }
         let next = Revision { number: acknowledged.number + 1, fingerprint: 0 };
         let (node, rollout) = change.get_or_insert_with(|| (below(5) as usize, Rollout::new(next)));

@@ -20,7 +20,8 @@ const NAME_CLASSES: u64 = 64;
 /// The maximum number of sources tracked separately. All further sources share one entry.
 const SOURCES_MAX: usize = 1 << 14;
 
-/// The origin of login attempts: a network and a user name class.
+/// The origin of login attempts, by which failures are rate limited: a network and a hash class of
+/// the user name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LoginSource(u128, u64);
 
@@ -45,7 +46,7 @@ impl LoginThrottle {
         expires_at.saturating_sub(now_ms + (BURST - 1) * INTERVAL_MS)
     }
 
-    /// Records a failed attempt.
+    /// Records a failed login, which extends the source's penalty by `INTERVAL_MS`.
     pub fn fail(&mut self, source: LoginSource, now_ms: u64) {
         let expires_at = self.0.entry(self.counted_as(source)).or_default();
         *expires_at = now_ms.max(*expires_at) + INTERVAL_MS;

@@ -174,8 +174,8 @@ impl User {
         &self.rights
     }
 
-    /// Returns the user's permissions as rules, to be sent with script calls. Empty if the user is
-    /// unrestricted.
+    /// Returns the user's permissions as rules. They are sent with script calls, so that the node
+    /// that runs a script can check its commands. Empty if the user is unrestricted.
     pub fn restrictions(&self) -> &Arc<[u8]> {
         &self.restrictions
     }
@@ -190,7 +190,7 @@ impl User {
         self.is_on
     }
 
-    /// Returns whether a client may log in with `password`, where `None` means no password.
+    /// Returns whether the user is enabled and accepts `password`, where `None` means no password.
     /// Compares all passwords, so that timing does not reveal which one matched.
     pub fn accepts(&self, password: Option<PasswordHash>) -> bool {
         let is_known =
@@ -237,7 +237,8 @@ fn check_size(rules: &[&[u8]]) -> Result<(), UserError> {
     if fits { Ok(()) } else { Err(UserError::TooLarge) }
 }
 
-/// Joins the tokens from `(` to `)` into a single rule.
+/// Returns the rules, with the tokens of each selector, from `(` to `)`, joined into a single rule.
+/// Fails if a selector is not closed.
 fn join_selectors(mut rest: &[&[u8]]) -> Result<Vec<Vec<u8>>, UserError> {
     let mut rules = Vec::new();
     while let Some(first) = rest.first() {

@@ -28,11 +28,12 @@ use std::sync::Arc;
 /// thread.
 pub const USERS_BYTES_MAX: usize = 1 << 20;
 
-/// The pseudo node ID under which the most recently applied declarations are stored.
+/// The pseudo node ID under which the fingerprints of the most recently applied declarations, from
+/// any node, are stored.
 const LATEST: NodeId = NodeId(0);
 
-/// The maximum number of already applied declaration versions remembered for a node that has not
-/// loaded them yet.
+/// The maximum length of each node's list in `already_applied`, which holds configuration versions
+/// that other nodes have applied and that node has not loaded yet. The oldest are dropped.
 const ALREADY_APPLIED_MAX: usize = 32;
 
 /// Users by name.
@@ -161,7 +162,8 @@ impl Users {
         self.by_name.get(name)
     }
 
-    /// Returns whether the named user was deleted and recreated since `earlier`.
+    /// Returns whether the named user was deleted and recreated since `earlier`. Connections that
+    /// logged in as the old user must not inherit the new one.
     pub fn has_replaced(&self, name: &[u8], earlier: &Users) -> bool {
         self.created.get(name).zip(earlier.created.get(name)).is_some_and(|(now, then)| now != then)
     }
@@ -182,7 +184,9 @@ impl Users {
         self.authenticate(DEFAULT, None).is_some_and(|user| user.rights().allow_everything())
     }
 
-    /// Applies a node's declarations, unless they have already been applied.
+    /// Applies the users that a node's configuration declares. Only users whose declaration was
+    /// added, edited or removed since that node's last declarations change, and only if another
+    /// node has not already applied the same change.
     pub fn declare(&mut self, node: NodeId, declared: &UserMap) {
         let before = self.declared.get(&node).cloned().unwrap_or_default();
         let now = fingerprints(declared);
@@ -252,7 +256,8 @@ impl Users {
         self.by_name.remove(name).is_some()
     }
 
-    /// Advances to the next revision.
+    /// Advances to the next revision after a change, and records it as the creation revision of
+    /// each new user.
     pub(super) fn advance(&mut self) {
         let number = self.revision.number.saturating_add(1);
         let since = |name| self.created.get(name).copied().unwrap_or(number);

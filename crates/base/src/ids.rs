@@ -39,7 +39,8 @@ impl TableIndex {
         (0..STORED_TABLES as u8).map(TableIndex)
     }
 
-    /// Returns the table with this index, or `None` if the index is out of range.
+    /// Returns the client table with this index, or `None` if the index is not in `0..TABLES`. It
+    /// never returns the catalog.
     pub fn new(index: u8) -> Option<TableIndex> {
         (usize::from(index) < TABLES).then_some(TableIndex(index))
     }
@@ -77,7 +78,7 @@ impl TableSet {
         self.0 == 0
     }
 
-    /// Returns the tables in ascending order.
+    /// Returns the client tables in the set, in ascending order. The catalog is omitted.
     pub fn iter(self) -> impl Iterator<Item = TableIndex> {
         TableIndex::all().filter(move |table| self.contains(*table))
     }
@@ -198,7 +199,8 @@ impl Now {
         self.mono >= deadline.mono || self.wall >= deadline.wall
     }
 
-    /// Returns the drift between the two clocks since `earlier`, in milliseconds.
+    /// Returns how far the wall clock has moved relative to the monotonic clock since `earlier`, in
+    /// milliseconds and in either direction.
     ///
     /// The clocks drift when the wall clock is adjusted. They also drift when a virtual machine is
     /// paused: the monotonic clock misses the pause, while the wall clock is corrected afterwards.
@@ -242,7 +244,8 @@ pub struct LastSeen {
     pub generation: u32,
 }
 
-/// The writer id that a replica of an eventual table uses in the log terms after `after`.
+/// The writer id that a replica of an eventual table uses in the log terms after `after`. A replica
+/// that may have lost writes changes its id, so that it never reuses one of their versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriterName {
     /// The partition id of the replica.

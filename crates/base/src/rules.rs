@@ -6,7 +6,8 @@
 //! The switch exists only with the `testing` feature. Without it, [`enabled`] is the constant
 //! `true`.
 
-/// A rule that can be broken on purpose.
+/// A protocol rule that a test can disable, to show that the simulator detects the resulting
+/// failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
     /// A request for a locked key waits. No request bypasses a lock.
@@ -84,7 +85,7 @@ pub enum Rule {
     /// A new leader serves requests only after applying an entry from its own term.
     LeadersApplyFirst,
     /// Timestamps advance with real time, however far they are ahead of the leader's wall clock.
-    StampsKeepPace,
+    ClockRateIsBounded,
     /// When the wall clock is ahead, timestamps catch up by at most a fraction of the elapsed real
     /// time.
     StampJumpsAreBounded,
@@ -172,7 +173,7 @@ impl Rule {
         Rule::GrantsWaitForProposed,
         Rule::ReadsNeedLease,
         Rule::LeadersApplyFirst,
-        Rule::StampsKeepPace,
+        Rule::ClockRateIsBounded,
         Rule::StampJumpsAreBounded,
         Rule::IntentsAgeHere,
         Rule::LeadersDecideExpiry,

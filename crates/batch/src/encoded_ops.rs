@@ -19,7 +19,7 @@ pub struct EncodedOps<'a> {
     ends: &'a [u8],
     heads: &'a [u8],
     data: &'a [u8],
-    /// The offset of the section in its entry.
+    /// The offset of the section in its log entry, used to locate corruption in error reports.
     at: usize,
 }
 

@@ -48,8 +48,8 @@ pub fn op_keys<M: StateMachine>(op: &Op<'_>, hasher: KeyHasher, keys: &mut Vec<u
     M::keys(op, &mut |table, key| keys.push(pipeline_key(hasher, table, key)));
 }
 
-/// A group of commands that a client sent together. It is reused for the next group and retains its
-/// buffers.
+/// A group of commands that a client sent together. It decides when each command is dispatched, and
+/// returns the replies in command order. It is reused for the next group and retains its buffers.
 #[derive(Debug, Default)]
 pub struct InFlight {
     /// The source of each command's reply: a lane index, [`TRANSACTION`] or [`IMMEDIATE`].
@@ -63,8 +63,8 @@ pub struct InFlight {
     /// The dependencies between commands. `None` if there are no transactions, so that all commands
     /// may start.
     dependencies: Option<Box<DependencyOrder>>,
-    /// The position of the next command whose reply is due. The two fields below index the next
-    /// immediate reply and the next transaction.
+    /// The position of the next command whose reply is due. `next_immediate` and `next_transaction`
+    /// index the next immediate reply and the next transaction.
     next_reply: usize,
     next_immediate: usize,
     next_transaction: u32,
@@ -130,7 +130,8 @@ impl InFlight {
         self.order.is_empty()
     }
 
-    /// Returns whether every command was answered immediately.
+    /// Returns whether every command was answered immediately, so that the group needs no Bucket or
+    /// Coordinator.
     #[inline]
     pub fn is_answered(&self) -> bool {
         self.immediate.len() == self.order.len()
@@ -183,7 +184,8 @@ impl InFlight {
         self.immediate.discard_partial();
     }
 
-    /// Appends a transaction. Transactions are numbered from 0.
+    /// Reserves the next position in the reply order for a transaction. Transactions are numbered
+    /// from 0, and `start` reports when the caller must begin each one.
     pub fn push_transaction(&mut self) {
         self.transactions.push(self.order.len() as u32);
         self.order.push(TRANSACTION);
@@ -258,8 +260,9 @@ impl InFlight {
         self.dependencies = Some(order);
     }
 
-    /// Starts every command that may start. Returns the numbers of the transactions that the caller
-    /// must begin.
+    /// Starts every command whose dependencies allow it: operations are queued in their lanes, and
+    /// the numbers of the transactions that the caller must begin are returned. Does nothing in a
+    /// group without transactions.
     pub fn start(&mut self) -> Vec<u32> {
         let mut begun = Vec::new();
         let is_full = self.is_full();
@@ -283,7 +286,8 @@ impl InFlight {
         begun
     }
 
-    /// Returns whether the buffered replies exceed the limit.
+    /// Returns whether the buffered replies exceed the limit. If so, only the commands whose
+    /// replies are due next may start.
     fn is_full(&self) -> bool {
         self.buffered > self.buffered_max
     }
@@ -385,7 +389,8 @@ impl InFlight {
         }
     }
 
-    /// Records the reply of a started transaction.
+    /// Completes a started transaction: buffers its reply and unblocks the commands that wait for
+    /// it.
     pub fn end(&mut self, number: u32, reply: Vec<u8>) {
         self.buffered += reply.len();
         if let Some(order) = &mut self.dependencies {
@@ -394,8 +399,8 @@ impl InFlight {
         self.ended.insert(number, reply);
     }
 
-    /// Passes the replies that are due to `give`, in order. Each comes with its command's position
-    /// and whether the client wants it.
+    /// Passes replies to `give` in command order, stopping at the first that has not arrived. Each
+    /// comes with its command's position and whether the client wants it.
     pub fn collect(&mut self, mut give: impl FnMut(usize, &[u8], bool)) {
         while let Some(&turn) = self.order.get(self.next_reply) {
             let (place, is_wanted) = (self.next_reply, turn & MUTE == 0);

@@ -111,7 +111,7 @@ pub struct Op<'a> {
     pub args: Args<'a>,
 }
 
-/// An operation's arguments.
+/// A borrowed view of an operation's arguments, excluding the command name.
 #[derive(Clone, Copy, Debug)]
 pub struct Args<'a> {
     data: &'a [u8],
@@ -216,7 +216,8 @@ impl Batch {
         self.data.len()
     }
 
-    /// Returns the encoded size of the operations in the log, in bytes.
+    /// Returns the encoded size of the operations in the log, in bytes, excluding the two counts
+    /// that precede them.
     pub fn encoded_len(&self) -> usize {
         self.data.len() + self.ends.len() * END_BYTES + self.ops.len() * HEAD_BYTES
     }
@@ -571,7 +572,8 @@ impl Replies {
         }
     }
 
-    /// Returns the number of replies.
+    /// Returns the number of replies, including the empty ones of operations in `not_leader` and
+    /// `deferred`.
     #[inline]
     pub fn len(&self) -> usize {
         self.ends.len()
@@ -583,7 +585,7 @@ impl Replies {
         self.ends.is_empty()
     }
 
-    /// Finishes the current reply at the end of `bytes`.
+    /// Finishes the reply that the caller has appended to `bytes`, by recording its end offset.
     #[inline]
     pub fn end(&mut self) {
         self.ends.push(self.bytes.len() as u32);

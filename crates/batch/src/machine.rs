@@ -73,7 +73,8 @@ pub trait StateMachine: 'static {
     fn keys(op: &Op<'_>, visit: &mut dyn FnMut(TableIndex, &[u8]));
 
     /// Returns whether the operation may return or store the same element more times than it has
-    /// arguments, as `SRANDMEMBER` does with a negative count.
+    /// arguments, as `SRANDMEMBER` does with a negative count. Such an operation cannot join a
+    /// group commit.
     fn repeats(_: OpCode) -> bool {
         false
     }
@@ -123,7 +124,8 @@ pub trait StateMachine: 'static {
         usual
     }
 
-    /// Returns whether a reply reports that its operation was not executed.
+    /// Returns whether a reply reports that its operation was not executed. In an all-or-nothing
+    /// transaction, such a reply prevents the commit.
     fn has_failed(_reply: &[u8]) -> bool {
         false
     }
@@ -142,7 +144,8 @@ pub trait StateMachine: 'static {
     }
 
     /// Appends the operation's reply and returns `true` if the reply does not depend on the stored
-    /// data. Otherwise appends nothing and returns `false`.
+    /// data. Otherwise appends nothing and returns `false`. A transaction can then reply without
+    /// evaluating the operation.
     fn constant_reply(_: &Op<'_>, _: &mut Vec<u8>) -> bool {
         false
     }
@@ -162,7 +165,8 @@ pub trait StateMachine: 'static {
     fn refuse(refusal: &Refusal, reply: &mut Vec<u8>);
 }
 
-/// A query on a key, together with its reply.
+/// A query that a conditional command such as `LMOVE` ran on a locked key, with its reply.
+/// `StateMachine::conclude` derives the command's writes from these.
 #[derive(Clone, Copy)]
 pub struct Answered<'a> {
     /// The query.
@@ -182,7 +186,8 @@ pub const TXN_COST_MAX: usize = 128 << 20;
 pub const TXN_ELEMENTS_MAX: usize =
     if cfg!(test) || quorate_base::TESTING { 1 << 10 } else { 1 << 24 };
 
-/// The accumulated cost of operations that run together, in value bytes processed and created.
+/// The accumulated cost of operations that run together, in value bytes processed and created. It
+/// is checked against `TXN_COST_MAX`.
 #[derive(Clone, Debug, Default)]
 pub struct TxnCost {
     total: usize,
@@ -204,8 +209,8 @@ impl TxnCost {
     }
 }
 
-/// The error for a transaction whose cost exceeds [`TXN_COST_MAX`] or whose replies exceed
-/// [`TXN_REPLY_BYTES_MAX`].
+/// The error for a transaction whose cost exceeds [`TXN_COST_MAX`], or whose replies exceed
+/// [`TXN_REPLY_BYTES_MAX`] or `LARGEST_REPLY_BYTES_MAX`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CostLimit;
 

@@ -80,7 +80,8 @@ impl Pipeline {
         self.ready.first().copied()
     }
 
-    /// Marks a ready command as started.
+    /// Marks a ready command as started. Its dependents in the same lane stop waiting for it,
+    /// because a lane executes in order.
     pub(crate) fn start(&mut self, number: u32) {
         let ready = self.ready.remove(&number);
         assert!(ready, "a command starts once, when it is ready");
@@ -91,7 +92,7 @@ impl Pipeline {
         }
     }
 
-    /// Marks a started command as finished.
+    /// Marks a started command as finished, so that its remaining dependents stop waiting for it.
     pub(crate) fn end(&mut self, number: u32) {
         let command = &mut self.commands[number as usize];
         assert_eq!(

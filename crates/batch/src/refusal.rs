@@ -18,9 +18,12 @@ pub enum Refusal {
     LeadershipLost(PartitionId),
     /// The request, or the reply to a read, exceeds the size limit. Nothing was executed.
     TooLong,
-    /// The request timed out waiting for a key that a transaction has locked.
+    /// The request was not executed, typically because it timed out waiting for a key that a
+    /// transaction has locked. Also reported for a cancelled transaction, and for a whole-partition
+    /// request behind an intent that is stuck in doubt.
     Locked,
-    /// The request lost its locks too many times in a row.
+    /// The transaction was abandoned after too many failed attempts, for example because it kept
+    /// losing its locks. It was not executed.
     Contention,
     /// The node's tables have reached the memory limit.
     OutOfMemory,

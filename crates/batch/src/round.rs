@@ -67,7 +67,8 @@ pub struct Redirect {
 }
 
 impl Redirect {
-    /// Takes the list of operations that reached a non-leader out of `replies`.
+    /// Starts a redirect for the operations that reached a non-leader, and takes their list out of
+    /// `replies`.
     pub fn of(replies: &mut Replies) -> Redirect {
         Redirect { results: BTreeMap::new(), pending: std::mem::take(&mut replies.not_leader) }
     }

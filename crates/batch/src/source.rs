@@ -22,7 +22,8 @@ pub struct KeyChange {
 /// The difference between a table's uncommitted state and its state in the partitions.
 #[derive(Debug, Default)]
 pub struct TableChanges {
-    /// Whether the table was flushed. If so, `keys` lists all of its keys.
+    /// Whether the transaction has flushed the table. If so, the partitions' keys no longer count,
+    /// and `keys` lists all of the table's keys.
     pub is_emptied: bool,
     /// The keys that may have changed.
     pub keys: BTreeMap<Vec<u8>, KeyChange>,

@@ -139,11 +139,12 @@ pub enum Readiness {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BarrierEffect {
     /// Persist that this node is ready, then send `Ready` to every other node.
-    SayReady,
+    AnnounceReady,
     /// Start serving as a founding member: all nodes were ready, including this one with its
     /// current data directory.
     Form,
-    /// Start serving in a cluster that was formed without this node's current data directory.
+    /// Start serving in a cluster that was formed without this node's current data directory. The
+    /// node must have lost its earlier data.
     Join,
 }
 
@@ -156,7 +157,8 @@ pub struct Barrier {
     ready: BTreeMap<NodeId, Incarnation>,
     /// Whether `Ready` has been sent since this node last became connected to all others.
     sent_ready: bool,
-    /// Whether this node has ever been ready, including in an earlier incarnation.
+    /// Whether this node has ever been ready, including in an earlier incarnation. On meeting a
+    /// formed node, it decides between `Form` and `Join`.
     was_ready: bool,
 }
 
@@ -233,7 +235,8 @@ impl Barrier {
         self.advance(effects);
     }
 
-    /// Records that a node is no longer reachable.
+    /// Records that a node is no longer reachable, and discards its `Ready`. Unless the cluster has
+    /// formed, this node sends `Ready` again once it is reconnected to all nodes.
     pub fn on_disconnected(&mut self, node: NodeId) {
         self.met.remove(&node);
         self.ready.remove(&node);
@@ -249,7 +252,7 @@ impl Barrier {
         if !self.sent_ready {
             self.sent_ready = true;
             self.was_ready = true;
-            effects.push(BarrierEffect::SayReady);
+            effects.push(BarrierEffect::AnnounceReady);
         }
         if self.ready.len() == self.others.len() {
             self.own.formed = true;

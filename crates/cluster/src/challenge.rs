@@ -24,7 +24,8 @@ const MAGIC: [u8; 8] = *b"\xffSECRET1";
 /// The size of a nonce or a proof, in bytes.
 const NONCE_BYTES: usize = 32;
 
-/// The shared secret, bound to the cluster's name.
+/// The key with which nodes authenticate each other, derived from the shared secret and the
+/// cluster's name.
 #[derive(Clone, Debug)]
 pub struct ClusterSecret(hmac::Key);
 
@@ -34,7 +35,8 @@ impl ClusterSecret {
         ClusterSecret(hmac::Key::new(hmac::HMAC_SHA256, secret)).bound_to(cluster.as_bytes())
     }
 
-    /// Derives a key whose proofs are valid only if both sides use the same `context`.
+    /// Derives a key whose proofs are valid only if both sides use the same `context`, such as the
+    /// cluster's name or a TLS channel binding.
     pub fn bound_to(&self, context: &[u8]) -> ClusterSecret {
         let bound = hmac::sign(&self.0, context);
         ClusterSecret(hmac::Key::new(hmac::HMAC_SHA256, bound.as_ref()))

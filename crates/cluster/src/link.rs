@@ -75,7 +75,8 @@ pub use log_limiter::LogRateLimiter;
 /// The interval at which [`Link::tick`] must be called, in ms.
 pub const TICK_MS: u64 = 25;
 
-/// The gap between two ticks from which this process is assumed to have been paused, in ms.
+/// The gap between two ticks from which this process is assumed to have been paused, in ms. The
+/// peer's timeouts then restart, so that it is not blamed for the pause.
 pub(crate) const STOPPED_MS: u64 = 8 * TICK_MS;
 
 /// A link is closed if one of its connections delivers no packet for this long, in ms. The node is
@@ -105,14 +106,15 @@ pub(crate) const PENDING_MAX: usize = 4;
 /// stream, in ms.
 pub(crate) const PENDING_TIMEOUT_MS: u64 = 4_000;
 
-/// The maximum number of sent pongs that are retained until the peer acknowledges them.
+/// The maximum number of sent pongs whose send times are retained until the peer acknowledges them.
+/// Further pongs are still sent, but cannot renew the serving lease.
 const PONGS_MAX: usize = 64;
 
 /// The longest extension of the serving lease, in ms.
 const EXTENSION_MS_MAX: u64 = 10_000;
 
-/// The length of an extension, in pauses of the sender. Its next request arrives up to three pauses
-/// after the pong on which the lease is based.
+/// The length of a serving lease extension, as a multiple of the length of the sender's pauses. Its
+/// next request arrives up to three pauses after the pong on which the lease is based.
 const EXTENSION_PAUSES: u64 = 4;
 
 /// A warning is logged when the other node has been busy for this long, in ms.
@@ -121,7 +123,8 @@ const BUSY_LOGGED_MS: u64 = 5_000;
 /// The node-local id of a stream.
 pub type StreamId = u64;
 
-/// The clocks of a node when it reported that it was busy. Only that node interprets them.
+/// The clocks of a node when it reported that it was busy. The peer echoes the stamp in its pings,
+/// and the busy node renews its serving lease from that time. Only that node interprets the clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BusyStamp {
     /// Unix time in ms.
@@ -151,13 +154,17 @@ pub enum LinkMessage {
     Ping {
         /// The sequence number of the ping.
         number: u64,
-        /// The number of the last pong that the sender received, or 0.
+        /// The number of the last pong that the sender received, or 0. The receiver renews its
+        /// serving lease from the time at which it sent that pong.
         seen: u64,
-        /// The id of the last request that the sender may have abandoned, or 0.
+        /// The id of the last request that the sender may have abandoned, or 0. The receiver must
+        /// not execute any request up to this id.
         abandoned: u64,
-        /// The stamp of the last busy report that restarted the sender's timeout.
+        /// The stamp of the last busy report that restarted the sender's timeout, echoed so that
+        /// the receiver can renew its serving lease.
         busy: Option<BusyStamp>,
-        /// The sender's extension of the serving lease, in ms.
+        /// The additional time for which the sender promises to wait for its forwarded writes, in
+        /// ms. It extends the receiver's serving lease.
         extension_ms: u64,
     },
     /// The response to the ping with this number.
@@ -165,7 +172,8 @@ pub enum LinkMessage {
     /// The sender cannot respond because it is running a long command. Repeated until the command
     /// finishes.
     Busy(BusyStamp),
-    /// Traffic for the data connection, sent with each ping.
+    /// Traffic for the data connection, sent with each ping, so that a stall of that connection
+    /// alone is detected.
     Keepalive,
 }
 
@@ -197,6 +205,7 @@ pub enum LinkEffect {
     /// The link is lost for the given reason, and its streams are closed.
     Down(String),
     /// Unanswered requests that were sent over lost links can no longer be executed by the peer.
+    /// They may have been executed already, so the caller fails them with an unknown outcome.
     Final,
     /// An incarnation of the peer is known to have exited.
     Ended {
@@ -280,7 +289,8 @@ struct AcceptedStream {
 #[derive(Debug)]
 pub struct Link {
     own: Hello,
-    /// This node's recent incarnations, oldest first. Empty if its data directory may be a new one.
+    /// This node's recent incarnations, oldest first, used to detect that its data directory is a
+    /// stale copy. Empty if the directory may be a new one.
     past_incarnations: Vec<Incarnation>,
     other: NodeId,
     suspect_ms: u64,
@@ -294,22 +304,27 @@ pub struct Link {
     suspected: bool,
     /// The peer's most recently linked incarnation, and whether its exit has been reported.
     incarnation: Option<(Incarnation, bool)>,
-    /// Whether the peer closed the last link cleanly and has not dialled since.
+    /// Whether the peer closed the last link cleanly. Together with a refused connection, this
+    /// proves that its process is dead.
     closed_by_peer: bool,
     /// The backoff after the next failed dial, in ms.
     backoff_ms: u64,
     log_limiter: LogRateLimiter,
-    /// The time of the last tick.
+    /// The `now_ms` of the last tick, which may overestimate elapsed time. Used to detect that this
+    /// process was paused.
     ticked_ms: Option<u64>,
-    /// The monotonic time of the last tick, in ms.
+    /// The monotonic time of the last tick, in ms. Run time and promised extensions are measured
+    /// with this clock.
     ticked_mono_ms: Option<u64>,
-    /// The length of the last pause between two ticks, and the run time at its end, in ms.
+    /// The length of the last pause between two ticks, and the run time at its end, in ms. A second
+    /// pause soon afterwards makes this node grant an extension.
     last_pause: Option<(u64, u64)>,
     /// The monotonic time until which this node has promised to abandon no forwarded write, in ms.
     promised_until_ms: u64,
     /// The end of the serving lease according to the peer's extensions, in ms.
     extended_until_ms: u64,
-    /// The run time from which the next received ping counts as evidence of a stall, in ms.
+    /// The run time from which the next received ping counts towards `pings_without_data` and
+    /// `pings_without_pong`, in ms. A burst of queued pings thus counts once.
     next_counted_ping_ms: u64,
     /// The run time at the last tick, in ms. See [`Link::run_time_ms`].
     ran_ms: u64,
@@ -317,19 +332,27 @@ pub struct Link {
     control_received_ms: u64,
     /// When the data connection last delivered a packet, on the same clock.
     data_received_ms: u64,
-    /// The number of pings received since the data connection last delivered a packet.
+    /// The number of pings received since the data connection last delivered a packet. Each ping
+    /// comes with a keepalive, so a high count shows that the data connection has stalled.
     pings_without_data: u64,
-    /// When the last pong arrived, in ms of run time.
+    /// When the peer's suspicion timeout last restarted, in ms of run time: at a pong, a busy
+    /// report or a pause of this process.
     ponged_ms: u64,
     /// The number of pings received since the last pong, while a ping of this node was unanswered.
+    /// A high count shows that the peer is not receiving, so its busy reports are ignored.
     pings_without_pong: u64,
-    /// The stamp of the last busy report that restarted the timeout.
+    /// The stamp of the peer's last busy report that restarted the suspicion timeout. Pings echo
+    /// it.
     busy_seen: Option<BusyStamp>,
-    /// The time of the first busy report since the last pong, in ms that this process has run.
+    /// The run time of the first busy report since the last pong, in ms. Used to warn about a peer
+    /// that stays busy.
     busy_since_ms: Option<u64>,
-    /// The value of `ponged_ms` for the last lost link, until the requests on lost links are final.
+    /// The value of `ponged_ms` when the last link was lost. Requests sent over lost links become
+    /// final no earlier than a suspicion timeout after it, unless the peer has exited. `None` once
+    /// they are final.
     lost_link_pong_ms: Option<u64>,
-    /// The value of `promised_until_ms` when that link was lost. Later promises do not cover it.
+    /// The value of `promised_until_ms` when the last link was lost. Its requests do not time out
+    /// before then. Later promises do not cover them.
     lost_link_promise_ms: u64,
     /// Whether the peer's timeouts have been restarted since the last pong because this process was
     /// paused.
@@ -338,16 +361,19 @@ pub struct Link {
     pinged_ms: u64,
     /// The number of the last pong received.
     seen: u64,
-    /// The numbers and send times of the pongs that the peer has not acknowledged yet.
+    /// The numbers and send times of the pongs that the peer has not acknowledged yet. An
+    /// acknowledgement renews the serving lease from the pong's send time.
     pongs: VecDeque<(u64, u64)>,
     /// The start of the serving lease: the send time of the latest message that the peer is known
     /// to have received.
     lease_start_ms: Option<u64>,
     /// The id of this node's last request.
     requests: u64,
-    /// The id of the last request that this node may have abandoned.
+    /// The id of the last request that this node may have abandoned. Pings carry it, so that the
+    /// peer executes no request up to this id.
     abandoned: u64,
-    /// The id of the last request that the other node may have abandoned.
+    /// The id of the last request that the other node may have abandoned. This node executes none
+    /// of its requests up to this id.
     revoked: u64,
 }
 
@@ -398,7 +424,8 @@ impl Link {
         }
     }
 
-    /// Sets the recent incarnations that this node's data directory records, oldest first.
+    /// Sets the recent incarnations that this node's data directory records, oldest first. The link
+    /// uses them to detect that the directory is a stale copy.
     #[must_use]
     pub fn with_past_incarnations(self, past: impl IntoIterator<Item = Incarnation>) -> Link {
         Link { past_incarnations: past.into_iter().collect(), ..self }
@@ -414,7 +441,7 @@ impl Link {
     }
 
     /// Returns whether the peer has seen an incarnation of this node that the data directory does
-    /// not know.
+    /// not know, which shows that the directory is a stale copy or replaces a lost one.
     fn is_own_incarnation_stale(&self, hello: &Hello) -> bool {
         let (seen, own) = (hello.seen.incarnation, self.own.incarnation);
         let past = &self.past_incarnations;
@@ -489,14 +516,16 @@ impl Link {
         if self.dials_data() { self.accepted_stream() } else { self.dialled_stream() }
     }
 
-    /// Returns the id for a request that this node is about to send.
+    /// Allocates the id for a request that this node is about to send. A later ping can revoke the
+    /// request by this id.
     #[inline]
     pub fn next_request(&mut self) -> u64 {
         self.requests += 1;
         self.requests
     }
 
-    /// Returns whether the other node may have abandoned its request with this id.
+    /// Returns whether the other node may have abandoned its request with this id. Such a request
+    /// must not be executed.
     #[inline]
     pub fn is_revoked(&self, request: u64) -> bool {
         request <= self.revoked
@@ -507,7 +536,9 @@ impl Link {
         self.accepted.as_ref().filter(|_| self.up).map(|guest| guest.hello.incarnation)
     }
 
-    /// Returns the end of the serving lease, in ms. The lease does not cover revoked requests.
+    /// Returns the end of the serving lease, in ms, or 0 if there is none. Until then, the peer
+    /// certainly still waits for its requests, so this node may execute them. The lease does not
+    /// cover revoked requests.
     #[inline]
     pub fn serves_until(&self) -> u64 {
         self.lease_end_ms(self.suspect_ms)
@@ -526,8 +557,9 @@ impl Link {
         self.lease_start_ms.map_or(0, |start_ms| start_ms.saturating_add(wait_ms - wait_ms / 8))
     }
 
-    /// Returns whether every extension that this node has granted is over. Until then, the peer may
-    /// execute a forwarded write even if it is suspected.
+    /// Returns whether this node may give up on writes that it forwarded to the peer: every
+    /// extension that it has granted is over. Until then, the peer may execute a forwarded write
+    /// even if it is suspected.
     pub fn may_abandon_writes(&self) -> bool {
         self.ticked_mono_ms.unwrap_or(0) >= self.promised_until_ms
     }
@@ -923,7 +955,8 @@ impl Link {
         }
     }
 
-    /// Records that a stream has delivered a packet.
+    /// Records that a stream has delivered a packet, which restarts that connection's silence
+    /// timeout.
     #[inline]
     pub fn on_packet(&mut self, stream: StreamId, now_ms: u64) {
         if self.data_stream() == Some(stream) {
@@ -955,7 +988,8 @@ impl Link {
         self.ran_ms + self.counted_ms(since_tick)
     }
 
-    /// Returns the run time for a gap between two ticks.
+    /// Returns how much of a gap between two ticks counts as run time, in ms. The cap keeps a pause
+    /// of this process from counting against the peer.
     fn counted_ms(&self, gap_ms: u64) -> u64 {
         gap_ms.min(self.ping_interval_ms().max(2 * TICK_MS))
     }
@@ -964,8 +998,8 @@ impl Link {
         self.suspect_ms / PINGS
     }
 
-    /// Returns the extension to grant after a gap between two ticks, in ms. A single pause needs
-    /// none.
+    /// Records a gap between two ticks, and returns the serving lease extension to grant the peer,
+    /// in ms. Returns 0 unless the gap is a pause that closely follows another one.
     fn extension_after(&mut self, gap_ms: u64) -> u64 {
         if gap_ms <= self.counted_ms(gap_ms) {
             return 0;

@@ -135,9 +135,11 @@ impl SlotRanges {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotMap {
     slot_ranges: SlotRanges,
-    /// The first partition of each table's class.
+    /// For each table, the first partition id that requests use: that of its storage class, or a
+    /// virtual id for an eventual table.
     first: [u16; TABLES],
-    /// Like `first`, but for an eventual table the first partition of its first replica.
+    /// For each table, the first partition that stores it. It differs from `first` only for an
+    /// eventual table, where it is the first partition of the table's first replica.
     first_stored: [u16; TABLES],
     classes: u16,
     eventual: [bool; TABLES],
@@ -203,7 +205,7 @@ impl SlotMap {
         Partitions { first: self.first[table.index()], count: self.slot_ranges.partitions }
     }
 
-    /// Returns the partitions of all tables.
+    /// Returns the stored partitions of all tables, excluding virtual partition ids.
     pub fn all(&self) -> Partitions {
         Partitions { first: 0, count: self.classes * self.slot_ranges.partitions }
     }

@@ -153,7 +153,8 @@ impl fmt::Display for Placement {
     }
 }
 
-/// A leader and its term, packed into one number that is greater for later terms.
+/// A leader and its term, packed into one number that is greater for later terms, so that an atomic
+/// maximum keeps the newest leader.
 #[derive(Clone, Copy)]
 struct Leadership(u64);
 
@@ -190,13 +191,14 @@ impl Topology {
         Topology { placement, leaders, epoch: AtomicU64::new(0) }
     }
 
-    /// Creates a topology with one unreplicated partition on each of the given nodes.
+    /// Creates a topology for tests, with one unreplicated partition on each of the given nodes.
     pub fn of_leaders(nodes: impl IntoIterator<Item = NodeId>) -> Arc<Topology> {
         let replicas = nodes.into_iter().map(|node| vec![node]).collect();
         Arc::new(Topology::new(Arc::new(Placement::new(replicas))))
     }
 
-    /// Returns an independent copy of the current state.
+    /// Returns an independent copy of the current state, for a core whose topology must not change
+    /// while it handles a message. The copy does not follow later changes.
     pub fn view(&self) -> Topology {
         let copy = |one: &AtomicU64| AtomicU64::new(one.load(Ordering::Acquire));
         Topology {
@@ -212,7 +214,8 @@ impl Topology {
         &self.placement
     }
 
-    /// Returns the epoch, which increases with every leader change.
+    /// Returns the epoch, which increases with every leader change and every other event that
+    /// invalidates cached routes.
     #[inline]
     pub fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Acquire)

@@ -18,16 +18,19 @@
 use quorate_base::ids::{NodeId, PartitionId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The decision about an unverified replica.
+/// The decision about an unverified replica, which may have lost acknowledged writes in a machine
+/// crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicaDecision {
-    /// The replica rejoins as a new member.
+    /// The replica rejoins as a new member, because a verified majority remains.
     Replace,
-    /// The replica continues with its current log.
+    /// The replica continues with its current log, because a majority is unverified and waiting
+    /// would recover nothing.
     Trust,
 }
 
-/// The unverified replicas of one node.
+/// One node's replicas that may have lost acknowledged writes, with the reports from other nodes
+/// that decide whether to replace or trust each.
 #[derive(Debug, Default)]
 pub struct UnverifiedReplicas {
     /// For each undecided partition, the other nodes that have a replica.
@@ -61,7 +64,8 @@ impl UnverifiedReplicas {
         self.known.remove(&node);
     }
 
-    /// Removes and returns the partitions that can be decided now.
+    /// Removes and returns the partitions that can be decided now: `Replace` if a majority of the
+    /// replicas is known to be verified, or `Trust` if a majority is known to be unverified.
     pub fn decide(&mut self) -> Vec<(PartitionId, ReplicaDecision)> {
         let known = &self.known;
         let decided: Vec<_> = self

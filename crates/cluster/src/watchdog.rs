@@ -21,7 +21,8 @@
 //! has no possible successor can neither commit nor reject its pending writes, so they would get no
 //! reply.
 
-/// Samples per election timeout. A stall is reported within two periods.
+/// The number of thread samples per election timeout, which sets the sampling period. A stall is
+/// reported within two periods.
 const SAMPLES: u64 = 8;
 
 /// The bounds of the sampling period, in ms.
@@ -35,7 +36,8 @@ const HUNG_MS_MAX: u64 = 10_000;
 /// writes.
 const DISK_HUNG_MS_MAX: u64 = 20_000;
 
-/// The throughput that a working disk is assumed to have: 8 MiB/s.
+/// The throughput that a working disk is assumed to have: 8 MiB/s. It determines how long a large
+/// write may take before the log counts as hung.
 const DISK_BYTES_PER_MS: u64 = (8 << 20) / 1_000;
 
 /// A write to the log is large from this size on. A smaller write gives the disk no extra time.
@@ -61,13 +63,15 @@ pub enum BusyCause {
     Disk,
 }
 
-/// The history of one node's samples.
+/// A detector that decides from periodic thread samples whether a node is busy, so that peers
+/// should wait, or hung, so that it must fail over or exit.
 #[derive(Debug)]
 pub struct Watchdog {
     election_ms: u64,
     /// For each worker: how long it has been blocked without interruption, in ms.
     blocked_ms: Vec<u64>,
-    /// How much longer the log may wait for the disk, in ms.
+    /// How much longer the log may wait for a large write and still count as busy rather than hung,
+    /// in ms.
     disk_allowance_ms: u64,
     /// How long the log has been blocked without interruption and without an allowance, in ms.
     disk_blocked_ms: u64,
@@ -85,7 +89,8 @@ impl Watchdog {
         (self.election_ms / SAMPLES).clamp(PERIOD_MS_MIN, PERIOD_MS_MAX)
     }
 
-    /// Records that the log has begun a large write.
+    /// Records that the log has begun a large write. The log may then stall for 1 s per 8 MiB and
+    /// count as busy rather than hung.
     pub fn large_write(&mut self, bytes: u64) {
         self.disk_allowance_ms = self.disk_allowance_ms.max(bytes / DISK_BYTES_PER_MS);
     }
@@ -101,12 +106,15 @@ impl Watchdog {
         self.disk_blocked_ms >= self.election_ms + DISK_HUNG_MS_MAX
     }
 
-    /// Returns the number of a worker that has been hung for 10 s. The node must then exit.
+    /// Returns the index of a worker thread that has been hung for 10 s, if any. The node must then
+    /// exit.
     pub fn dead_worker(&self) -> Option<usize> {
         self.blocked_ms.iter().position(|blocked_ms| *blocked_ms >= self.election_ms + HUNG_MS_MAX)
     }
 
-    /// Takes the samples of one period, and returns the cause if the node is busy.
+    /// Records the samples of one period, and returns the cause if the node is busy. Returns `None`
+    /// both if the node is responsive and if a worker is hung, so that peers do not wait for a hung
+    /// node.
     pub fn sample(&mut self, workers: &[ThreadSample], log: ThreadSample) -> Option<BusyCause> {
         let period_ms = self.period_ms();
         for (blocked_ms, sample) in self.blocked_ms.iter_mut().zip(workers) {

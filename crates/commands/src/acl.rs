@@ -98,8 +98,8 @@ const ACL: &[Spec] = &[
 ];
 
 impl AclCommand {
-    /// Returns whether the command accepts this number of arguments. Writes an error reply if it
-    /// does not.
+    /// Rejects an `AUTH`, `ACL GENPASS`, `ACL LOG` or `ACL CAT` with too many arguments, which the
+    /// spec's arity cannot express. Writes the error reply and returns `false` in that case.
     pub fn check_arity(self, argv: Argv<'_>, reply: &mut Reply<'_>) -> bool {
         match self {
             _ if argv.len() <= 3 => return true,

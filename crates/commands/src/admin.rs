@@ -196,7 +196,8 @@ fn memory_usage(call: &mut Call<'_>) {
     }
 }
 
-/// The per-key overhead of a table in bytes, in addition to the item itself.
+/// The per-key overhead of a hash table in bytes, which `MEMORY USAGE` adds to the size of the item
+/// itself.
 const SLOT_BYTES: usize = 8;
 
 fn memory_stats(_: &Client, _: &NodeStats, argv: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {

@@ -78,8 +78,8 @@ fn getbit(call: &mut Call<'_>) {
     call.reply.int(i64::from(set));
 }
 
-/// Returns the minimum length in bytes of the value after this `SETBIT` or `BITFIELD`. Returns 0 if
-/// the arguments are invalid or contain no write.
+/// Returns the minimum length in bytes of the value after this `SETBIT` or `BITFIELD`, so that its
+/// growth is known before it runs. Returns 0 if the arguments are invalid or contain no write.
 pub(super) fn required_len(args: Args<'_>) -> usize {
     if args.len() == 3
         && let Some(bit) = offset(args.get(1), None)
@@ -132,8 +132,9 @@ fn bits_between(length: usize, start: i64, end: i64, bits: bool) -> std::ops::Ra
     if start > end { 0..0 } else { start as u64 * unit..(end as u64 + 1) * unit }
 }
 
-/// Iterates over the bytes that overlap the bit range `range`, each with its index. Bits outside
-/// the range are taken from `filler`.
+/// Iterates over the bytes that overlap the bit range `range`, each with its index. In the first
+/// and last byte, bits outside the range are taken from `filler`, so that they do not affect a
+/// count or search.
 fn masked(
     value: &[u8],
     range: std::ops::Range<u64>,

@@ -70,13 +70,16 @@ pub struct BlockedCall {
     kind: BlockingKind,
     /// Whether the client has, at some point, been queued on all its keys while all were empty.
     has_slept: bool,
-    /// Whether it has a single key, and a linearizable read during the call found that key empty.
+    /// Whether the call has a single key, and a linearizable read during the call found that key
+    /// empty. A timeout can then return nil without another read.
     was_empty: bool,
-    /// The index of a key whose queue could not be joined, while that is still so.
+    /// The index of a key that is currently unavailable, because joining its queue is slow or has
+    /// failed. Meanwhile the client leaves the queues in which it would only delay other clients.
     stalled_on: Option<usize>,
     /// The destination key of a move.
     destination: Option<OpHead>,
-    /// Whether the client stays out of the queue until the destination is available.
+    /// Whether the last attempt of a move failed with an error. The client then stays out of the
+    /// source's queue until a probe finds the destination available.
     awaits_destination: bool,
     deadline: CallDeadline,
     /// The most recent attempt.
@@ -99,11 +102,12 @@ enum BlockingKind {
 enum CallDeadline {
     /// The timeout has not passed.
     Pending,
-    /// The call ends when it is served or finds all keys empty.
+    /// The timeout has passed. The client keeps its queue positions, and the call ends when it is
+    /// served or finds all keys empty.
     Expired,
-    /// The call runs without waiting for its turn.
+    /// The timeout and a grace period have passed. Attempts now run without waiting for the turn.
     Overdue,
-    /// The next attempt is the last one, even if it fails.
+    /// The next attempt is the last one, and even a retryable error becomes the client's reply.
     Final,
 }
 
@@ -124,7 +128,8 @@ enum Attempt {
 /// A key that the call blocks on, and the client's state in the key's wait queue.
 #[derive(Debug)]
 struct AwaitedKey {
-    /// The head of its guard operation.
+    /// The header of the key's guard operation, which fails unless the key is empty. Queue
+    /// operations reuse its partition, table and hash.
     head: OpHead,
     /// The index of the key among the command's arguments.
     arg_index: usize,
@@ -152,7 +157,8 @@ impl AwaitedKey {
 enum QueueState {
     /// The client has to join the queue, or rejoin it.
     Unqueued,
-    /// The request to join is in flight. Notifications can overtake its reply.
+    /// The request to join is in flight. Notifications can overtake its reply, so the fields record
+    /// whether the leader has meanwhile granted the turn or reported the key as emptied.
     Joining { has_turn: bool, is_drained: bool },
     /// The key was empty at the last report.
     Empty,
@@ -280,8 +286,9 @@ impl BlockedCall {
         batches.into_iter().collect()
     }
 
-    /// Records that a request to join a queue is slow or has failed, or that an attempt was
-    /// rejected.
+    /// Marks a key as unavailable, because a request to join a queue is slow or has failed, or an
+    /// attempt was rejected. `release` then gives up the queues in which the client would only
+    /// delay other clients.
     pub fn stall(&mut self) {
         let joining = self.keys.iter().position(AwaitedKey::is_joining);
         let unknown = self.keys.iter().position(AwaitedKey::is_unknown);
@@ -293,7 +300,8 @@ impl BlockedCall {
         };
     }
 
-    /// Returns whether the next attempt only probes the destination.
+    /// Returns whether a move is waiting for its destination key to become available. Until the
+    /// call is overdue, its attempts only probe that key.
     pub fn awaits_destination(&self) -> bool {
         self.awaits_destination
     }
@@ -313,7 +321,8 @@ impl BlockedCall {
         self.leave_keys(unusable, QueueStep::Yield)
     }
 
-    /// Returns the keys whose queues the client may be in.
+    /// Returns the indices of the keys whose queues the client may be in. That is all keys, unless
+    /// a key or the destination is unavailable.
     fn usable_keys(&self) -> Range<usize> {
         match self.stalled_on {
             _ if self.awaits_destination => 0..0,
@@ -323,12 +332,14 @@ impl BlockedCall {
         }
     }
 
-    /// Returns whether the call has more than one key.
+    /// Returns whether the call has more than one key. Only such a call needs a timer to detect a
+    /// slow request to join a queue.
     pub fn has_several_keys(&self) -> bool {
         self.keys.len() > 1
     }
 
-    /// Returns the keys whose queues the client may now join for the first time.
+    /// Returns the indices of the keys whose queues the client may now join for the first time. To
+    /// avoid deadlock, a consuming command joins them in key order.
     fn next_to_join(&self) -> Range<usize> {
         let Some(first) = self.keys.iter().position(|key| key.place == 0) else { return 0..0 };
         let (joined, rest) = self.keys.split_at(first);
@@ -392,7 +403,8 @@ impl BlockedCall {
         result
     }
 
-    /// Returns whether the client has ever been assigned a position in a queue.
+    /// Returns whether the client has ever been assigned a position in a queue. Until then, a
+    /// failed request to join is returned to the client instead of being retried.
     pub fn has_waited(&self) -> bool {
         self.keys.iter().any(|key| key.place != 0)
     }
@@ -425,7 +437,7 @@ impl BlockedCall {
     }
 
     /// Returns whether the client has, at some point, been queued on all its keys while all were
-    /// empty.
+    /// empty. From then on, the session reports the client as blocked.
     pub fn has_slept(&self) -> bool {
         self.has_slept
     }
@@ -459,7 +471,8 @@ impl BlockedCall {
         self.deadline = CallDeadline::Overdue;
     }
 
-    /// Returns whether the reply is nil, with no further attempt.
+    /// Returns whether the call can reply nil without a further attempt: the timeout has passed,
+    /// its only key was seen empty during the call, and the client does not have the turn.
     pub fn is_timed_out(&self) -> bool {
         self.is_expired()
             && self.was_empty
@@ -471,7 +484,8 @@ impl BlockedCall {
         self.next_attempt().is_some()
     }
 
-    /// Returns whether the next attempt only confirms that the keys are empty.
+    /// Returns whether the next attempt only confirms that the keys are empty, after the timeout.
+    /// It writes nothing, so it may run during `CLIENT PAUSE`.
     pub fn only_confirms(&self) -> bool {
         self.next_attempt() == Some(Attempt::ConfirmEmpty)
     }
@@ -502,7 +516,8 @@ impl BlockedCall {
         first.filter(|_| self.kind == BlockingKind::Pop).map_or(Attempt::AllKeys, Attempt::Key)
     }
 
-    /// Returns the next attempt. Pass its reply to [`BlockedCall::on_attempt_reply`].
+    /// Chooses the next attempt and returns its plan, which the caller executes. Pass the reply to
+    /// [`BlockedCall::on_attempt_reply`].
     pub fn pop(&mut self, place: &RoutingContext<'_>) -> Pop {
         self.attempt = self.next_attempt().unwrap_or(Attempt::AllKeys);
         let (guarded, argv) = match self.attempt {
@@ -664,12 +679,14 @@ const GROUP_LOST: &[u8] =
     b"-NOGROUP the consumer group this client was blocked on no longer exists\r\n";
 const STREAM_LOST: &[u8] = b"-UNBLOCKED the stream key no longer exists\r\n";
 
-/// Returns whether an attempt found nothing.
+/// Returns whether an encoded reply is nil in RESP2 or RESP3, which means that the attempt found
+/// nothing.
 pub fn is_nil(reply: &[u8]) -> bool {
     matches!(reply, b"*-1\r\n" | b"$-1\r\n" | b"_\r\n")
 }
 
-/// Returns whether an attempt failed for a reason other than a non-empty key.
+/// Returns whether an attempt's reply is an error other than `NOT_EMPTY`. That error only means
+/// that a guarded key has data.
 pub fn is_failure(reply: &[u8]) -> bool {
     reply.starts_with(b"-") && reply != NOT_EMPTY
 }

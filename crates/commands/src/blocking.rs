@@ -261,7 +261,8 @@ pub(super) fn parse_blocking_args(spec: &Spec, argv: Argv<'_>) -> Option<Blockin
 /// its clock.
 const MS_MAX: u64 = i64::MAX as u64 - (1 << 42);
 
-/// Returns a list or sorted set command reduced to the single key at argument index `at`.
+/// Returns a blocking pop rewritten to use only the key at argument index `at`, for an attempt on
+/// the key whose turn the client has. Other commands are returned unchanged.
 pub(super) fn on_one_key(spec: &Spec, argv: Argv<'_>, at: usize) -> ArgvBuf {
     let (key, last) = (argv.get(at), argv.len() - 1);
     match spec.name {

@@ -30,7 +30,8 @@ const SCRIPTS_BYTES_MAX: usize = 128 << 20;
 /// is evicted first.
 const EVALUATED_MAX: usize = 500;
 
-/// The length of a script's key, which is its digest. No other catalog key has this length.
+/// The length of a script's key, which is its digest. No other catalog key has this length, so a
+/// flush identifies scripts by it.
 const DIGEST_BYTES: usize = size_of::<Sha>();
 /// The key of the digests of the scripts that are cached by `EVAL` alone, oldest first.
 const EVALUATED: &[u8] = b"evaluated";
@@ -46,7 +47,8 @@ const REVISION: &[u8] = b"revision";
 /// A request to the catalog. Each variant describes the `content` of its reply.
 #[derive(Clone, Copy, Debug)]
 pub enum CatalogQuery<'a> {
-    /// Returns the libraries, unless their version equals this digest.
+    /// Returns the function libraries, unless their version equals this digest, which means that
+    /// the caller's copy is current.
     Libraries(Sha),
     /// Returns the source of a script, if it is stored.
     Source(Sha),
@@ -56,11 +58,13 @@ pub enum CatalogQuery<'a> {
     /// Stores a script until the next flush. The reply has content only if the script fits within
     /// the limits.
     Load(Sha, &'a [u8]),
-    /// Caches a script from `EVAL`, which may be evicted later.
+    /// Caches a script from `EVAL`. Unlike a loaded script, it may be evicted later. The reply has
+    /// content only if the script fits within the limits.
     Cache(Sha, &'a [u8]),
     /// Deletes all scripts.
     Flush,
-    /// Replaces the libraries if their current version equals this digest (compare-and-swap).
+    /// Replaces the function libraries if their current version equals this digest
+    /// (compare-and-swap). The reply has content only if they were replaced.
     Swap(Sha, &'a [u8]),
     /// Returns the users if the stored revision is newer than this one.
     Users(u64),

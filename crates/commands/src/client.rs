@@ -51,10 +51,10 @@ pub struct Client {
     pub connected_at: Millis,
     /// The time at which the last request arrived.
     pub active_at: Millis,
-    /// The wall-clock time at the start of the current session-local command, in microseconds since
-    /// the Unix epoch.
+    /// The wall-clock time at the start of the current session-local command or `EXEC`, in
+    /// microseconds since the Unix epoch. `TIME` replies with it.
     pub micros: u64,
-    /// The most recent command.
+    /// The most recent command, shown as `cmd` in `CLIENT LIST`.
     pub last: Option<&'static Spec>,
     /// The number of unprocessed bytes in the input buffer.
     pub query_bytes: usize,
@@ -74,9 +74,11 @@ pub enum ReplyMode {
     On,
     /// All replies are suppressed.
     Off,
-    /// The reply to the next command will be suppressed.
+    /// The current command is `CLIENT REPLY SKIP`, so the reply to the next command will be
+    /// suppressed.
     SkipNext,
-    /// The reply to the current command is suppressed.
+    /// The reply to the current command is suppressed, because the previous command was
+    /// `CLIENT REPLY SKIP`.
     Skipping,
 }
 
@@ -223,7 +225,7 @@ pub struct ClientInfo {
     pub connected_at: Millis,
     /// The time at which the last request arrived.
     pub active_at: Millis,
-    /// The most recent command.
+    /// The most recent command, shown as `cmd` in `CLIENT LIST`.
     pub last: Option<&'static Spec>,
     /// The number of unprocessed bytes in the input buffer.
     pub query_bytes: usize,
@@ -236,7 +238,8 @@ pub struct ClientInfo {
 }
 
 impl ClientInfo {
-    /// Copies the fields that can change with every request from `client`.
+    /// Updates the snapshot's fields that can change with every request from `client`. Unlike
+    /// `Client::info`, this does not allocate.
     #[inline]
     pub fn refresh(&mut self, client: &Client) {
         self.blocked = client.blocked;

@@ -69,7 +69,7 @@ const CLUSTER: &[Spec] = &[
         doc: doc("3.0.0", "Returns the leader of each slot range.", "") },
 ];
 
-/// The number of hash table cells that one scan step visits.
+/// The number of hash table cells that one scan step visits while searching for the keys of a slot.
 const STEP: usize = 1024;
 
 /// Visits at most `max` keys of the current table that belong to `slot`.
@@ -130,7 +130,8 @@ fn name(word: &[u8]) -> Option<u64> {
 
 const NO_NAME: &str = "ERR invalid backup name: expected 16 hexadecimal digits";
 
-/// Parses the optional arguments `SKIP table [table ...]`.
+/// Parses the optional arguments `SKIP table [table ...]`, which exclude tables from a backup.
+/// Fails if the list is empty or names all tables.
 pub(super) fn skipped_tables<'a>(
     mut words: impl Iterator<Item = &'a [u8]>,
 ) -> Result<TableSet, &'static str> {

@@ -366,15 +366,16 @@ impl KeyUse {
     }
 }
 
-/// Returns the maximum permissions that a command can need on its first key and on its remaining
-/// keys.
+/// Returns the maximum ACL permissions that a command can need on its first key and on its
+/// remaining keys.
 pub fn key_uses(spec: &Spec) -> (KeyUse, KeyUse) {
     let runs = key_specs(spec);
     let of = |run: Option<&KeySpec>| run.map_or(KeyUse::BOTH, |run| KeyUse::of(run.flags));
     (of(runs.first()), of(runs.last()))
 }
 
-/// Returns the permissions that a request needs on its first key, if they depend on its options.
+/// Returns the ACL permissions that a `SET` or `BITFIELD` needs on its key, which depend on its
+/// options. Returns `None` for other commands.
 pub fn narrowed_use(spec: &Spec, argv: Argv<'_>) -> Option<KeyUse> {
     narrowed(spec, argv).map(KeyUse::of)
 }
@@ -395,7 +396,8 @@ pub fn visit_keys(spec: &Spec, argv: Argv<'_>, visit: &mut dyn FnMut(&[u8])) {
 }
 
 /// Returns the name of the option or feature through which a request reads keys that are not in its
-/// arguments, such as a `SORT` pattern or a backup. Returns `None` if there is none.
+/// arguments, such as a `SORT` pattern or a backup. Returns `None` if there is none. ACL checks
+/// allow such a request only if the user may read all keys.
 pub fn unnamed_keys(spec: &Spec, argv: Argv<'_>) -> Option<&'static str> {
     match (spec.doc.group, spec.name) {
         (CommandGroup::Cluster, "backup" | "image") => Some("A backup"),

@@ -162,7 +162,8 @@ fn restore_piece(call: &mut Call<'_>, payload: &[u8]) -> Option<Result<(), &'sta
     Some(taken.map_err(|_| BAD_DATA))
 }
 
-/// Validates a payload and decodes its value.
+/// Validates a payload and decodes its value. Fails if the footer or data is invalid, or if the
+/// payload is native and `formats` allows only Redis's.
 fn deserialise(
     payload: &[u8],
     formats: Formats,
@@ -198,8 +199,9 @@ fn is_empty_collection(value: Value<'_>) -> bool {
     }
 }
 
-/// Returns the decompressed size in bytes of the value that a `RESTORE` creates. Returns 0 if the
-/// value is no larger than its payload, or if the payload is malformed or exceeds the size limit.
+/// Returns the decompressed size in bytes of the value that a `RESTORE` creates, so that its cost
+/// and growth are known before it runs. Returns 0 if the value is no larger than its payload, or if
+/// the payload is malformed or exceeds the size limit.
 pub(super) fn expanded_len(args: Args<'_>) -> usize {
     let payload = args.get(2);
     let mut reader = PayloadReader::new(payload);

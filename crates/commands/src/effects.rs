@@ -23,12 +23,14 @@ use quorate_store::key_state::{HeldValue, KeyState};
 use quorate_store::tables::{Access, KeyRef};
 use quorate_store::value::{Encoding, ValueBuf};
 
-/// An effect that is accepted even when memory is exhausted.
+/// The opcode of a script's logged write that is accepted even when memory is exhausted.
 pub(super) const EFFECT: OpCode = OpCode(470);
-/// An effect that may allocate. Its script is rejected when memory is exhausted.
+/// The opcode of a script's logged write that is subject to the memory limit. Its script is
+/// rejected when memory is exhausted.
 pub(super) const GROWING_EFFECT: OpCode = OpCode(471);
 
-/// A pseudo-command whose arguments are the complete state of a key.
+/// A pseudo-opcode inside an effect that installs the complete state of a key instead of replaying
+/// a command.
 const STATE: OpCode = OpCode(0);
 /// A pseudo-command that postpones the expiry of a key or of hash fields; see [`ttl`](super::ttl).
 const POSTPONE: OpCode = OpCode(u16::MAX);
@@ -98,7 +100,8 @@ pub fn noop(partition: PartitionId) -> Batch {
     batch
 }
 
-/// Decodes an effect into its timestamp, opcode and arguments.
+/// Decodes an effect into its timestamp, and the opcode and arguments of the command that it wraps.
+/// Returns `None` if the header is malformed, or names an unknown or scripting operation.
 fn read(args: Args<'_>) -> Option<(Millis, OpCode, Args<'_>)> {
     let (stamp, code) = args.get(0).split_first_chunk()?;
     let code = OpCode(u16::from_le_bytes(code.try_into().ok()?));
@@ -113,7 +116,8 @@ pub(super) fn command<'a>(effect: &Op<'a>) -> Option<(Millis, Op<'a>)> {
     Some((stamp, Op { head: OpHead { code, ..effect.head }, args }))
 }
 
-/// Returns the command inside a [`GROWING_EFFECT`], or `None` for any other operation.
+/// Returns the command inside a [`GROWING_EFFECT`], or `None` for any other operation. The effect's
+/// growth is estimated from that command.
 pub(super) fn growing_command<'a>(effect: &Op<'a>) -> Option<Op<'a>> {
     Some((effect.head.code == GROWING_EFFECT).then(|| command(effect))??.1)
 }

@@ -117,7 +117,8 @@ const STORES: [EventCode; 10] = [
     event("geosearchstore"),
 ];
 
-/// The state of a key before an operation runs.
+/// The state of a key before a write runs. Comparing it with the later state reveals which keyspace
+/// events to emit, such as `new` and `del`.
 struct KeyBefore<'a> {
     table: TableIndex,
     key: Cow<'a, [u8]>,
@@ -206,7 +207,8 @@ pub(super) fn run_with_events(
     record_events(spec, op, call, &keys);
 }
 
-/// Returns the indices of the keys that duplicate an earlier key.
+/// Returns the indices of the keys that duplicate an earlier key, so that most commands emit only
+/// one event per key.
 fn repeated(keys: &[KeyBefore<'_>]) -> BTreeSet<usize> {
     if keys.len() < 2 {
         return BTreeSet::new();

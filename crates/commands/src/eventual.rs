@@ -107,7 +107,8 @@ const ORDINARY: &[&str] = &[
     "dump",
 ];
 
-/// The subset of [`ORDINARY`] whose result does not depend on the current value.
+/// The subset of [`ORDINARY`] whose result does not depend on which value the key holds. These
+/// commands need no read quorum, and can run on a key with conflicting siblings.
 const BLIND: &[&str] =
     &["set", "setex", "psetex", "mset", "del", "unlink", "exists", "touch", "type"];
 
@@ -128,7 +129,8 @@ const CONFLICT: &str = "CONFLICT the key has several concurrent values: read the
 pub(super) const NO_TRANSACTION: &str =
     "ERR EXEC is not supported on eventual tables: it requires totally ordered writes";
 
-/// Returns an error message if eventual tables do not support the command with these arguments.
+/// Returns an error message if eventual tables do not support the command with these arguments,
+/// such as `LPUSH` or `SET` with `NX`, which need totally ordered writes.
 pub(super) fn refusal<'a>(spec: &Spec, args: impl Iterator<Item = &'a [u8]>) -> Option<String> {
     let ordered =
         |word: &[u8]| word.eq_ignore_ascii_case(b"nx") || word.eq_ignore_ascii_case(b"xx");
@@ -340,7 +342,7 @@ const RECORD_BYTES_MAX: usize = VALUES_BYTES_MAX + (64 << 10);
 const TOO_LONG: &str =
     "ERR the values of a key in an eventual table are limited to 64 MiB in total";
 
-/// An encoded record and the time at which its last value expires.
+/// An encoded record, and the time at which its last value expires, or `None` if it never does.
 type RecordBytes<'a> = (&'a [u8], Option<Millis>);
 
 /// Stores a key's record. A record without live values counts as expired, so ordinary commands skip
@@ -417,7 +419,8 @@ fn with_copy<R>(
     result
 }
 
-/// Returns the checksum that binds an encoded context to its key and table.
+/// Returns the checksum that binds an encoded context to its key and table, so that `V.SET` and
+/// `V.DEL` reject a context that was read from another key.
 fn context_checksum(content: &[u8], key: KeyRef<'_>, hasher: KeyHasher) -> [u8; 4] {
     let place = [&key.hash.to_le_bytes()[..], &[key.table.index() as u8], content].concat();
     (hasher.hash(&place) as u32).to_le_bytes()
@@ -507,7 +510,8 @@ fn replace(call: &mut Call<'_>, value: Option<Vec<u8>>) -> CommandResult {
 }
 
 /// Checks the envelope of a replication message, and returns it if the message may be applied. For
-/// a message with a wrong address, replies with the current address.
+/// a message with a wrong address, replies with the current address and returns `None`. Fails if
+/// the envelope is malformed or its sender has been replaced.
 fn admit(
     reply: &mut Reply<'_>,
     copy: &mut EventualReplica,
@@ -594,7 +598,8 @@ fn v_summary(call: &mut Call<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Replies with this replica's address, its watermark, and its record of the key if it has one.
+/// Serves a quorum read: replies with this replica's address, its watermark, and its record of the
+/// key if it has one.
 fn v_held(call: &mut Call<'_>) -> CommandResult {
     let copy = call.tables.eventual().ok_or(STRONG)?;
     let mut bytes = Vec::new();
@@ -614,7 +619,8 @@ fn v_add(call: &mut Call<'_>) -> CommandResult {
     })
 }
 
-/// Replays the `V.MERGE` of an earlier version, which kept the dots unless the key was deleted.
+/// Replays a `V.MERGE` from the log of an earlier version. That version kept the values' original
+/// dots (write identifiers), unless the key was deleted.
 fn v_add_with_dots(call: &mut Call<'_>) -> CommandResult {
     add_from_backup(call, |record, other, copy, now, _| {
         match record.siblings().is_empty() && !record.seen().is_empty() {
@@ -656,7 +662,8 @@ fn add_from_backup(
     })
 }
 
-/// Removes a key whose record is still garbage at the given expiry horizon.
+/// Removes a deleted or expired key, if its record is still garbage at the given expiry horizon.
+/// Replies 1 if the key was removed, and 0 otherwise.
 fn v_collect(call: &mut Call<'_>) -> CommandResult {
     let horizon = take_u64(&mut call.args.get(1)).map(Millis).ok_or(SYNTAX)?;
     let key = call.key();
@@ -701,8 +708,8 @@ fn v_forget(call: &mut Call<'_>) -> CommandResult {
     })
 }
 
-/// Replies with this replica's address and clock. Adds the leaves of its hash tree and its key
-/// count, unless the leaves have the given digest.
+/// Serves the first request of anti-entropy: replies with this replica's address and clock. Adds
+/// the leaves of its hash tree and its key count, unless the leaves have the given digest.
 fn v_leaves(call: &mut Call<'_>) -> CommandResult {
     let copy = call.tables.eventual().ok_or(STRONG)?;
     let mut bytes = Vec::new();

@@ -14,7 +14,8 @@ const EXPONENT_MIN: i64 = -16_445;
 const MANTISSA_BITS: i64 = 64;
 /// The number of digits printed after the decimal point.
 const DIGITS: u32 = 17;
-/// The length in bytes at which a text is too long to be parsed.
+/// The exclusive upper limit on the length of a number's text, in bytes. `Float::parse` rejects a
+/// text of this length or longer.
 const TEXT_BYTES_MAX: usize = 5 * 1024;
 /// The largest magnitude of a decimal exponent. Beyond it, any non-zero significand is out of
 /// range.

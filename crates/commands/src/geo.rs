@@ -223,7 +223,8 @@ struct GeoMatch<'s> {
     distance: f64,
 }
 
-/// Returns the position of `member`. A missing member is an error unless the set is empty.
+/// Returns the position of `member`, as the centre of a search. A missing member is an error unless
+/// the set is empty, in which case the point is a placeholder.
 fn centre(set: SortedSetRef<'_>, member: &[u8]) -> Result<GeoPoint, CommandError> {
     match set.score(member) {
         Some(score) => Ok(GeoPoint::of_score(score)),

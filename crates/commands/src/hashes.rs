@@ -243,7 +243,8 @@ fn hincrbyfloat(call: &mut Call<'_>) -> CommandResult {
     Ok(())
 }
 
-/// The maximum number of fields that `HRANDFIELD` returns for a negative count.
+/// The maximum number of fields that `HRANDFIELD` returns for a negative count, which allows
+/// repeats. A larger request is an error.
 const RANDOM_FIELDS_MAX: u64 = 1 << 20;
 
 /// Parses the count and the `WITHVALUES` flag of `HRANDFIELD`. Returns `None` if no count is given.

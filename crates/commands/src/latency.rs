@@ -143,8 +143,9 @@ impl Spelling {
         }
     }
 
-    /// Returns a lower-case name in the remembered spelling. Another command's name is returned in
-    /// upper case if the remembered one was.
+    /// Returns the lower-case command `name` as the client probably spelled it, for the slow log.
+    /// If `name` is the remembered command, this is its exact spelling. Otherwise it is in upper
+    /// case unless the remembered name has a lower-case letter.
     pub fn of(&self, name: &str) -> Vec<u8> {
         if self.0.eq_ignore_ascii_case(name.as_bytes()) {
             self.0.clone()
@@ -209,7 +210,8 @@ pub struct Spike {
 pub struct LatencyEvents(BTreeMap<&'static str, (VecDeque<Spike>, u64)>);
 
 impl LatencyEvents {
-    /// Records a latency that reached the threshold.
+    /// Records a latency that reached `latency-monitor-threshold`. Only the highest sample of each
+    /// second is kept, and at most `SAMPLES_MAX` samples per event.
     pub fn record(&mut self, event: &'static str, spike: Spike) {
         let (samples, max) = self.0.entry(event).or_default();
         *max = spike.ms.max(*max);

@@ -7,7 +7,8 @@ use super::spec::{
 use super::{Call, NOT_AN_INTEGER, SYNTAX};
 use quorate_store::number::parse_int;
 
-/// The maximum number of cells in the table. A full table takes 128 MiB and about 0.1 s to compute.
+/// The maximum number of cells in the dynamic-programming table, which limits the product of the
+/// two strings' lengths. A full table takes 128 MiB and about 0.1 s to compute.
 const CELLS_MAX: usize = 32 << 20;
 
 #[rustfmt::skip]

@@ -372,8 +372,8 @@ impl StateMachine for Redis {
 /// The approximate reply size in bytes of a one-byte match in `LCS`.
 const MATCH_BYTES: usize = 64;
 
-/// Estimates the reply size in bytes of a command that returns values. `values` returns the total
-/// size of its keys' values.
+/// Estimates the reply size in bytes of a command that returns values, before the command runs.
+/// `values` returns the total size of its keys' values.
 fn estimate_reply_bytes(spec: &Spec, args: Args<'_>, values: &mut dyn FnMut() -> usize) -> usize {
     match spec.name {
         // Without options, `SET` cannot return the old value.
@@ -405,7 +405,8 @@ fn estimate_reply_bytes(spec: &Spec, args: Args<'_>, values: &mut dyn FnMut() ->
 }
 
 /// Returns an upper bound on the bytes that a command may add to a value, however short its
-/// arguments are. Returns `usize::MAX` if the arguments give no bound.
+/// arguments are, as with a large `SETRANGE` offset. Returns `usize::MAX` if the growth depends on
+/// the stored data.
 fn max_growth_bytes(spec: &Spec, args: Args<'_>) -> usize {
     let offset = || usize::try_from(parse_int(args.get(1))?).ok();
     let bytes = match spec.name {
@@ -419,7 +420,8 @@ fn max_growth_bytes(spec: &Spec, args: Args<'_>) -> usize {
     bytes.unwrap_or(0)
 }
 
-/// Returns the client-facing error message for a rejected request.
+/// Returns the client-facing error message for a `Refusal`. A message that starts with `UNKNOWN`
+/// means that the write may have been applied.
 pub fn refusal_text(refusal: &Refusal) -> String {
     match refusal {
         Refusal::Unreachable(node) => format!("CLUSTERDOWN node {node} cannot be reached"),
@@ -473,7 +475,7 @@ pub struct Call<'a> {
 }
 
 /// The maximum number of times that `ZUNION`, `ZINTER`, `ZDIFF`, `XREAD` and their variants accept
-/// the same key.
+/// the same key. These commands read the value again for each occurrence.
 const KEY_REPEATS_MAX: usize = 16;
 
 impl<'a> Call<'a> {
@@ -514,7 +516,8 @@ impl<'a> Call<'a> {
     }
 
     /// Fails if a key occurs more than [`KEY_REPEATS_MAX`] times among the arguments at `indices`.
-    /// This is for commands that have to read a value again for each occurrence.
+    /// This is for commands that have to read a value again for each occurrence. Legacy log entries
+    /// are exempt when they are replayed.
     fn limit_repeats(&self, indices: std::ops::Range<usize>) -> CommandResult {
         if indices.len() > KEY_REPEATS_MAX
             && !self.tables.replays_legacy_entry()
@@ -595,7 +598,8 @@ pub fn resolve(argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<&'static Spec> {
     Some(sub)
 }
 
-/// Returns whether the request is an `XREAD` or `XREADGROUP` with the `BLOCK` option.
+/// Returns whether the request is an `XREAD` or `XREADGROUP` with the `BLOCK` option. Scripts may
+/// not call such a command.
 pub fn waits_for_entries(spec: &Spec, argv: Argv<'_>) -> bool {
     spec.flags & spec::BLOCKING != 0
         && spec.doc.group == CommandGroup::Stream
@@ -674,7 +678,8 @@ fn help(container: &str, subcommands: &[Spec], reply: &mut Reply<'_>) {
     }
 }
 
-/// Truncates an argument to `max` bytes or at its first NUL, as C's `printf` would.
+/// Truncates an argument to `max` bytes or at its first NUL, as C's `printf` would. Error messages
+/// that echo an argument use this to match Redis's.
 fn clip(word: &[u8], max: usize) -> &[u8] {
     let word = &word[..word.len().min(max)];
     &word[..memchr::memchr(0, word).unwrap_or(word.len())]

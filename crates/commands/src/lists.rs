@@ -333,7 +333,7 @@ fn ltrim(call: &mut Call<'_>) -> CommandResult {
 struct PosOptions {
     /// The end at which the search starts.
     from: ListEnd,
-    /// The number of matches to skip.
+    /// The number of matches to skip, which is one less than the absolute value of `RANK`.
     skipped: usize,
     /// The maximum number of matches to return as an array. `None` returns a single match without
     /// an array.

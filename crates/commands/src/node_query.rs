@@ -17,8 +17,8 @@ use quorate_base::ids::{Millis, NodeId, PartitionId};
 pub enum NodeQuery {
     /// Sends a request to every worker thread, and merges the responses into the reply.
     Broadcast(WorkerRequest, NodeReplyFormat),
-    /// Collects fresh node statistics, then passes them to the function with the command's
-    /// arguments.
+    /// Collects fresh node statistics, then passes them with the command's arguments to the
+    /// function, which writes the reply.
     Collect(StatsFn, ArgvBuf),
     /// Starts streaming every command of the node's clients to this connection.
     Monitor,
@@ -60,7 +60,8 @@ pub enum WorkerRequest {
     Spikes,
     /// Clears the latency samples of these events, or of all events if the list is empty.
     ResetSpikes(Vec<Vec<u8>>),
-    /// Applies these settings.
+    /// Applies these validated name-value pairs of a `CONFIG SET` to the worker's copy of the
+    /// settings.
     Configure(Vec<(&'static str, String)>),
     /// Resets the statistics counters.
     ResetCounters,
@@ -94,9 +95,10 @@ pub enum WorkerResponse {
 pub enum NodeReplyFormat {
     /// `OK`.
     Ok,
-    /// The sum of the workers' counts.
+    /// The sum of the workers' counts, as an integer reply.
     Sum,
-    /// `OK`, or an error if no client matched.
+    /// `OK` if any worker closed a connection for `CLIENT KILL`, and otherwise the error
+    /// `No such client`.
     Killed,
     /// One line for each client that matches the filter.
     Clients(ClientFilter),
@@ -104,13 +106,13 @@ pub enum NodeReplyFormat {
     SlowLog(usize),
     /// The length of the slow log.
     SlowLogLen,
-    /// The newest sample of each event.
+    /// The newest latency sample of each event, for `LATENCY LATEST`.
     Latest,
-    /// All samples of an event.
+    /// All latency samples of the named event, for `LATENCY HISTORY`.
     History(Vec<u8>),
-    /// A text graph of an event's samples.
+    /// A text graph of the named event's latency samples, for `LATENCY GRAPH`.
     Graph(Vec<u8>),
-    /// A human-readable report on the samples.
+    /// A human-readable report on the latency samples, for `LATENCY DOCTOR`.
     Doctor,
 }
 

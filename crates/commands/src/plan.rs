@@ -111,6 +111,7 @@ impl RoutingContext<'_> {
     }
 
     /// Returns the operation header for a command, addressed to the partition of its first key.
+    /// Unlike `head`, this finds the key itself, even if its position depends on other arguments.
     pub(super) fn head_of(&self, spec: &Spec, data: &Data, argv: Argv<'_>) -> OpHead {
         if spec.keys.first > 0 {
             return self.head(data, argv.get(spec.keys.first as usize));
@@ -251,7 +252,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
 }
 
 /// Returns whether any of the command's keys, including a destination in another table, is in an
-/// eventual table.
+/// eventual table. `plan` uses this to reject a `COPY` or `MOVE` into such a table.
 fn touches_eventual_table(data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) -> bool {
     let mut probe = Batch::new();
     probe.push(place.head_without_keys(data, PartitionId(0)), argv.from(1));
@@ -390,9 +391,10 @@ pub(super) fn all_or_nothing(ops: &Batch, mode: Mode) -> (TxnRequest, ReplyLayou
 
 /// Groups a command's operations by partition, and remembers where each reply will be.
 struct PartsBuilder {
-    /// Sorted by partition.
+    /// The operations of each partition, sorted by partition id.
     parts: Vec<(PartitionId, TxnPart)>,
-    /// One for each operation. Until `finish`, the index of the part is a partition id.
+    /// The location of each operation's reply, in the order of addition. Until `finish`, the `part`
+    /// field holds a partition id instead of an index into `parts`.
     pieces: Vec<ReplyPiece>,
 }
 

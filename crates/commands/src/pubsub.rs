@@ -42,6 +42,7 @@ pub enum PubSubCall {
 
 impl PubSubCall {
     /// Returns whether the command is confirmed by push messages instead of a regular reply.
+    /// `CLIENT REPLY` does not suppress those.
     pub fn is_pushed(self) -> bool {
         matches!(self, PubSubCall::Subscribe(_) | PubSubCall::Unsubscribe(_))
     }

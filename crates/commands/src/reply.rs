@@ -11,7 +11,8 @@ use quorate_batch::machine::LARGEST_REPLY_BYTES_MAX;
 pub struct Reply<'a> {
     out: &'a mut Vec<u8>,
     resp3: bool,
-    /// The buffer length beyond which bulk strings are dropped.
+    /// The buffer length beyond which bulk strings are dropped and the reply is marked as
+    /// truncated.
     end: usize,
     is_truncated: bool,
 }
@@ -46,18 +47,21 @@ impl<'a> Reply<'a> {
         self.resp3 = resp3;
     }
 
-    /// Returns the length of the buffer in bytes.
+    /// Returns the length of the whole buffer in bytes, including earlier replies. Callers save it
+    /// as an offset for `replace_by_error` or `array_before`.
     #[inline]
     pub fn bytes(&self) -> usize {
         self.out.len()
     }
 
-    /// Lowers the size limit for the rest of a reply that may repeat a value many times.
+    /// Limits the rest of the reply to `REPEATED_BYTES_MAX` bytes. Commands such as `HMGET` call
+    /// this, because they can return one value many times.
     pub fn limit_repetition(&mut self) {
         self.end = self.out.len().saturating_add(REPEATED_BYTES_MAX);
     }
 
-    /// Returns whether bulk strings were dropped because the reply exceeded its size limit.
+    /// Returns whether bulk strings were dropped because the reply exceeded its size limit. The
+    /// reply is then invalid, and must be replaced by an error.
     pub fn is_truncated(&self) -> bool {
         self.is_truncated
     }
@@ -241,7 +245,8 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(b"\r\n");
     }
 
-    /// Calls `write` with the buffer, then discards its output.
+    /// Calls `write` with the buffer, then discards its output. This runs a command whose reply is
+    /// not needed, such as a script's effect.
     pub(crate) fn discard(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let begun = self.out.len();
         write(self.out);

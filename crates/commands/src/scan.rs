@@ -88,7 +88,9 @@ impl ScanCursor {
         u64::from(self.slot) << CURSOR_BITS | self.place
     }
 
-    /// Returns the cursor after a step that ended at `place`, or `None` at the end of the table.
+    /// Returns the cursor after a step that ended at `place`. A `place` of 0 means that the
+    /// partition is finished, so the cursor moves to the next one. Returns `None` at the end of the
+    /// table.
     fn advance(self, place: u64, ring: SlotRanges) -> Option<ScanCursor> {
         if place != 0 {
             return Some(ScanCursor { place, ..self });
@@ -199,7 +201,7 @@ pub(super) struct ElementScan<'a> {
     /// The position to continue from, or 0 to start.
     pub(super) cursor: u64,
     pattern: Option<&'a [u8]>,
-    /// The number of elements to visit.
+    /// The number of elements to visit (`COUNT`), capped at `CELLS_MAX`.
     pub(super) count: usize,
 }
 
@@ -248,7 +250,8 @@ pub(super) fn write_scan_reply(reply: &mut Reply<'_>, next: u64, found: usize, r
     reply.raw(replies);
 }
 
-/// Replies with all matching keys of one partition.
+/// Replies with all matching keys of one partition in a single step. Only `KEYS` and `RANDOMKEY` in
+/// scripts use this: a session runs `KEYS` as a series of `scan` steps.
 fn keys(call: &mut Call<'_>) {
     let pattern = match pattern(call.args.get(0)) {
         Ok(pattern) => pattern,
@@ -290,7 +293,7 @@ pub struct ClusterScan {
 
 #[derive(Debug)]
 enum ScanKind {
-    /// `SCAN`: one page.
+    /// The state of one `SCAN` call, which may collect its page from several partitions.
     Page {
         options: ArgvBuf,
         next: Option<ScanCursor>,
@@ -397,7 +400,8 @@ impl ClusterScan {
         }
     }
 
-    /// Processes the reply to a step.
+    /// Processes a partition's reply to the last `step`: collects its keys and advances the scan.
+    /// An error reply ends the scan.
     pub fn on_reply(&mut self, reply: &[u8]) {
         match &mut self.kind {
             ScanKind::Random { queried, answer, .. } => {

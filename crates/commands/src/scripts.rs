@@ -167,7 +167,9 @@ impl Callee {
 }
 
 impl ScriptCommand {
-    /// Returns whether the command's options are valid. If they are not, writes the error.
+    /// Validates the options of `SCRIPT FLUSH` and `FUNCTION FLUSH`, and the argument count of
+    /// `FUNCTION RESTORE`. Writes the error and returns `false` if they are invalid. Other commands
+    /// always pass.
     pub fn check_options(self, argv: Argv<'_>, reply: &mut Reply<'_>) -> bool {
         let is_mode = |mode: &&[u8]| argv.get(2).eq_ignore_ascii_case(mode);
         let has_mode = [&b"sync"[..], b"async"].iter().any(is_mode);

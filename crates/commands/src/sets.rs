@@ -214,7 +214,8 @@ fn spop(call: &mut Call<'_>) -> CommandResult {
     Ok(())
 }
 
-/// The maximum number of members that `SRANDMEMBER` returns for a negative count.
+/// The maximum number of members that `SRANDMEMBER` returns for a negative count, which allows
+/// repeats.
 const RANDOM_MEMBERS_MAX: u64 = 1 << 20;
 
 fn srandmember(call: &mut Call<'_>) -> CommandResult {
@@ -297,7 +298,8 @@ enum Combination {
     Difference,
 }
 
-/// The members that a difference removes at its end.
+/// The members that a set difference, such as `SDIFF`, removes from the first set in one final
+/// pass.
 ///
 /// Looking up every member of the first set in each of a million small sets would take quadratic
 /// time. The members of such sets are collected here instead.
@@ -313,8 +315,8 @@ impl Subtraction {
         Subtraction { lookup_cost, collected: BTreeSet::new() }
     }
 
-    /// Returns whether collecting a set of `len` members is cheaper than the lookups. Collecting a
-    /// member costs about 8 lookups.
+    /// Returns whether collecting a set of `len` members is cheaper than looking up each member of
+    /// the first set in it. Collecting a member costs about 8 lookups.
     pub(super) fn should_collect(&self, len: usize) -> bool {
         len <= self.lookup_cost / 8
     }

@@ -34,12 +34,13 @@ enum SettingKind {
     Events,
     /// Any text.
     Text,
-    /// A value of the given kind, with a maximum lower than Redis's.
+    /// A value of the given kind, with a maximum lower than Redis's. The value is first checked
+    /// against Redis's range, so that errors match Redis's.
     UpTo(&'static SettingKind, i64),
     /// A setting that accepts only its current value. Any other valid value of the given kind is
     /// rejected with this reason.
     Fixed(&'static str, &'static SettingKind),
-    /// A setting that cannot be changed after startup.
+    /// A setting that `CONFIG SET` always rejects, even with its current value.
     Immutable,
 }
 
@@ -149,7 +150,8 @@ const SETTINGS: &[(&str, &str, SettingKind)] = &[
 /// `CONFIG GET` never reveals it.
 pub const REQUIREPASS: &str = "requirepass";
 
-/// Settings whose value is the same on all nodes of a cluster.
+/// The settings whose value is the same on all nodes. A `CONFIG SET` of one of them is propagated
+/// to the whole cluster.
 const SHARED: &[&str] = &["notify-keyspace-events"];
 
 /// Pairs of a setting's legacy name and current name. Both names refer to the same value.
@@ -175,7 +177,8 @@ const SLOW_LEN_MAX: i64 = 100_000;
 pub struct Settings {
     /// The values that override the defaults.
     changed: BTreeMap<&'static str, String>,
-    /// The number of clients that the operating system's limits allow, if known.
+    /// The number of clients that the operating system's limits allow, if known. `CONFIG SET`
+    /// rejects a higher `maxclients`.
     clients_max: Option<i64>,
 }
 
@@ -211,7 +214,8 @@ impl Settings {
         EventClasses::read(classes.as_bytes()).unwrap_or_default()
     }
 
-    /// Returns the setting's static name if all nodes of the cluster share its value.
+    /// Returns the setting's static name if a `CONFIG SET` of it is propagated to all nodes, and
+    /// `None` for a per-node setting.
     pub fn shared(name: &str) -> Option<&'static str> {
         SHARED.iter().copied().find(|shared| *shared == name)
     }

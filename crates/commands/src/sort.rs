@@ -46,7 +46,8 @@ pub(super) const COMMANDS: &[Spec] = &[
 /// again.
 const FOUND_BYTES_MAX: usize = 128 << 20;
 
-/// The bytes of each key name that do not count towards [`FOUND_BYTES_MAX`].
+/// The length up to which a key name built from a `BY` or `GET` pattern is free. Only the excess
+/// counts towards [`FOUND_BYTES_MAX`].
 const FREE_NAME_BYTES: usize = 256;
 
 /// The options of `SORT`.
@@ -132,8 +133,8 @@ pub(super) fn has_dynamic_keys<'a>(spec: &Spec, args: impl Iterator<Item = &'a [
         })
 }
 
-/// Describes the first option that may read keys which are not among the command's arguments, for
-/// an error message.
+/// Names the first `GET` or `BY` option that may read keys which are not among the command's
+/// arguments. ACL checks put the name in their error for a user who may not read all keys.
 pub(super) fn dynamic_key_option(argv: Argv<'_>) -> Option<&'static str> {
     let mut at = 2;
     while at + 1 < argv.len() {
@@ -202,7 +203,7 @@ enum Weight {
     Number(f64),
     /// A string weight, or `None` if the weight key is missing.
     Text(Option<Vec<u8>>),
-    /// The element itself.
+    /// The element is compared by its own bytes, as with `ALPHA` and no `BY` pattern.
     Own,
 }
 

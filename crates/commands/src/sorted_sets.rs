@@ -197,7 +197,7 @@ impl ZaddOptions {
     }
 
     /// Sets a member's score if the options allow it. Returns the old and new scores, or `None` if
-    /// the options prevented the update.
+    /// the options prevented the update. Fails if `INCR` would produce NaN.
     fn apply(
         self,
         set: &mut SortedSetMut<'_>,
@@ -538,7 +538,8 @@ fn zmpop(call: &mut Call<'_>) -> CommandResult {
     Ok(())
 }
 
-/// The maximum number of members that `ZRANDMEMBER` returns for a negative count.
+/// The maximum number of members that `ZRANDMEMBER` returns for a negative count, which allows
+/// repeats. A larger request is an error.
 const RANDOM_MEMBERS_MAX: u64 = 1 << 20;
 
 fn zrandmember(call: &mut Call<'_>) -> CommandResult {

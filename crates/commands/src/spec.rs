@@ -115,15 +115,19 @@ pub const DENYOOM: Flags = 1 << 2;
 pub const ADMIN: Flags = 1 << 3;
 /// The command is not allowed in scripts.
 pub const NOSCRIPT: Flags = 1 << 4;
-/// The command is allowed before the node is ready.
+/// The command is allowed before the node is ready, unless it accesses data. Other commands receive
+/// a `-LOADING` error.
 pub const LOADING: Flags = 1 << 5;
-/// The command is allowed on a replica with stale data.
+/// Redis allows the command on a replica with stale data. Quorate only reports this flag in
+/// `COMMAND`.
 pub(crate) const STALE: Flags = 1 << 6;
-/// The command takes constant or logarithmic time.
+/// The command takes constant or logarithmic time. This selects the ACL category `@fast` and the
+/// latency event `fast-command`.
 pub const FAST: Flags = 1 << 7;
 /// The command is allowed before authentication.
 pub const NO_AUTH: Flags = 1 << 8;
-/// The command is allowed while a script has exceeded its time limit.
+/// Redis allows the command while a script has exceeded its time limit. Quorate only reports this
+/// flag in `COMMAND`.
 pub(crate) const ALLOW_BUSY: Flags = 1 << 9;
 /// The command is not allowed in a `MULTI` transaction.
 pub const NO_MULTI: Flags = 1 << 10;
@@ -143,19 +147,20 @@ pub(crate) const SCRIPTING: Flags = 1 << 15;
 /// Puts a command in the ACL categories `@list`, `@set` and `@sortedset` instead of `@keyspace`.
 /// Hidden from `COMMAND`.
 pub(crate) const SORTS: Flags = 1 << 16;
-/// The key positions depend on the other arguments.
+/// The key positions depend on the other arguments, as with `numkeys` in `LMPOP`. `COMMAND` reports
+/// this as `movablekeys`.
 pub(crate) const MOVABLE_KEYS: Flags = 1 << 17;
 /// The command is excluded from the slow log.
 pub(crate) const SKIP_SLOWLOG: Flags = 1 << 18;
 
 /// The reply may be as large as the values of the command's keys. Hidden from `COMMAND`.
 pub(crate) const RETURNS_VALUES: Flags = 1 << 19;
-/// The command may grow a value by more than the size of its arguments, as `SETRANGE` does. Hidden
-/// from `COMMAND`.
+/// The command may grow a value by more than the size of its arguments, as `SETRANGE` does, so its
+/// growth is estimated before it runs. Hidden from `COMMAND`.
 pub(crate) const GROWS_VALUES: Flags = 1 << 20;
 
-/// The command may scan the whole values of its keys, even if its reply is short. Hidden from
-/// `COMMAND`.
+/// The command may scan the whole values of its keys, even if its reply is short. Their size counts
+/// towards a transaction's cost limit. Hidden from `COMMAND`.
 pub(crate) const SCANS_VALUES: Flags = 1 << 21;
 
 /// The command may block until data arrives.
@@ -231,7 +236,8 @@ pub enum CommandGroup {
 }
 
 impl CommandGroup {
-    /// Returns whether the group's commands operate on collection types.
+    /// Returns whether the group's commands operate on hashes, lists, sets, sorted sets, streams or
+    /// geospatial indexes.
     #[inline]
     pub(crate) fn is_collection(self) -> bool {
         use CommandGroup::{Geo, Hash, List, Set, SortedSet, Stream};
@@ -384,7 +390,8 @@ pub struct Data {
     /// A function that lists the command's keys, if the spec's key positions cannot describe them
     /// all.
     pub visit_keys: Option<VisitKeysFn>,
-    /// A two-step form of a [`Split::Gather`] command that avoids transferring whole values.
+    /// A two-step form of a [`Split::Gather`] command that avoids transferring whole values. It is
+    /// used only if the keys are in several partitions.
     pub steps: Option<&'static Steps>,
 }
 
@@ -395,8 +402,8 @@ pub struct Data {
 /// it from the source and pushes it to the destination.
 #[derive(Debug)]
 pub struct Steps {
-    /// Emits the queries, each a key and a read-only operation. Emits none if the arguments are
-    /// invalid.
+    /// Emits the queries, each a key and a read-only operation. If it emits none, as for invalid
+    /// arguments or a large `COUNT`, the coordinator runs the command on whole values instead.
     pub query: QueryFn,
     /// Writes the reply from the query results, and emits the follow-up operations. The results may
     /// include errors, which this function must handle.
@@ -433,7 +440,8 @@ pub enum Split {
     Streams,
     /// The command scans the partitions in order, from the slot encoded in its cursor.
     Scan,
-    /// The command has no keys and visits the partitions in turn, in steps of bounded work.
+    /// The command has no keys and no cursor, like `KEYS` and `RANDOMKEY`. It visits the partitions
+    /// in turn, in steps of bounded work.
     Iterate,
     /// The command has no keys and goes to the partition that owns the slot in `argv[2]`.
     Slot,
@@ -459,7 +467,7 @@ pub enum TableScope {
     Table,
     /// All tables.
     AllTables,
-    /// All tables except those listed after `SKIP`.
+    /// All tables except those listed after the command's `SKIP` argument.
     AllButSkipped,
     /// The two tables named in the arguments, as in `SWAPDB`.
     Two,
@@ -468,13 +476,15 @@ pub enum TableScope {
 /// The rule for merging the replies of a split command into one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Merge {
-    /// Concatenates one-element arrays in key order.
+    /// Concatenates one-element arrays in key order, as for `MGET`.
     Array,
     /// Adds up integer replies.
     Sum,
-    /// Returns the first reply, because all are identical.
+    /// Returns the first reply. Used when there is only one, or all are identical, like the `OK`s
+    /// of `MSET`.
     Status,
-    /// Returns the last reply.
+    /// Returns the last reply. Used when the earlier operations are only guards, as in a blocked
+    /// client's pop.
     Last,
     /// Concatenates replies that are nil or hold one stream, as an array or a map. Returns nil if
     /// all are nil.
@@ -540,13 +550,14 @@ impl Spec {
         self.keys.step <= 1 || (len - 1).is_multiple_of(self.keys.step as usize)
     }
 
-    /// Returns whether the command needs read or write access.
+    /// Returns `Access::Write` if the command has the `WRITE` flag, and `Access::Read` otherwise.
     #[inline]
     pub fn access(&self) -> Access {
         if self.flags & WRITE != 0 { Access::Write } else { Access::Read }
     }
 
-    /// Returns how much of a partition the command accesses.
+    /// Returns how much of a partition the command accesses: only its keys, the whole partition
+    /// under a lock (`FLUSHDB`), or the whole partition as an unlocked read (`DBSIZE`, `SCAN`).
     #[inline]
     pub fn scope(&self) -> Scope {
         match &self.run {
@@ -570,7 +581,8 @@ impl Spec {
         }
     }
 
-    /// Returns the execution details if the command accesses data.
+    /// Returns the execution details of a data command or of `WATCH`, and `None` for any other
+    /// command.
     #[inline]
     pub const fn data(&self) -> Option<Data> {
         match self.run {
@@ -588,8 +600,9 @@ impl Spec {
         }
     }
 
-    /// Returns the opcode of the command's read-only variant, if it has one. A call without a
-    /// destination key uses that variant, so that it need not be logged.
+    /// Returns the opcode of the read-only variant of `GEORADIUS` or `GEORADIUSBYMEMBER`, and
+    /// `None` for other commands. A call without a destination key uses that variant, so that it
+    /// need not be logged.
     pub(crate) fn read_only_code(&self) -> Option<OpCode> {
         let name: &[u8] = match self.name {
             "georadius" => b"georadius_ro",
@@ -628,7 +641,8 @@ impl Spec {
         self.doc.group == CommandGroup::Connection && matches!(self.name, "quit" | "reset")
     }
 
-    /// Returns whether this is a subcommand of `CLIENT`.
+    /// Returns whether this is a subcommand of `CLIENT`. Such a command does not use up a pending
+    /// `CLIENT CACHING`.
     pub fn is_client_subcommand(&self) -> bool {
         lookup(b"client")
             .is_some_and(|client| client.subcommands().iter().any(|sub| std::ptr::eq(sub, self)))
@@ -644,7 +658,8 @@ impl Spec {
     }
 
     /// Returns whether the command writes, or calls a script that may write. As in Redis,
-    /// publishing a message and `PFCOUNT` count as writes.
+    /// publishing a message and `PFCOUNT` count as writes. `CLIENT PAUSE WRITE` holds these
+    /// commands, and read-only scripts reject them.
     pub fn may_write(&self) -> bool {
         self.flags & WRITE != 0
             || self.callee().is_some() && self.flags & READONLY == 0
@@ -727,7 +742,8 @@ pub fn lookup(name: &[u8]) -> Option<&'static Spec> {
     }
 }
 
-/// Looks up the command or subcommand of a request.
+/// Returns the spec of a request's command or subcommand, or `None` if the name is unknown. Unlike
+/// `resolve`, this does not check the arity and writes no error.
 #[inline]
 pub fn find(argv: Argv<'_>) -> Option<&'static Spec> {
     let spec = lookup(argv.name())?;

@@ -75,7 +75,8 @@ pub struct NodeStats {
     pub partitions: Vec<PartitionInfo>,
     /// The storage classes, starting with the class of table 0.
     pub classes: Vec<StorageClassInfo>,
-    /// The guarantee of an acknowledged write, indexed by table.
+    /// The guarantee of an acknowledged write, indexed by table. `WAIT` and `WAITAOF` reply from
+    /// it.
     pub guarantees: [WriteGuarantee; TABLES],
     /// The statistics of the write-ahead log, if the node has one.
     pub log: Option<WalStats>,
@@ -91,6 +92,7 @@ pub struct NodeStats {
     /// The recent rates at which the node reads from and writes to clients, in bytes per second.
     pub bytes_per_second: (u64, u64),
     /// The numbers of committed transactions, aborted attempts and wounded attempts since startup.
+    /// An attempt is wounded when an older transaction needs its lock.
     pub transactions: (u64, u64, u64),
     /// The number of requests that are waiting for a transaction's lock.
     pub lock_waiting: u64,
@@ -144,7 +146,7 @@ pub struct NodeInfo {
     pub peer_port: u16,
     /// The dedicated port for TLS client connections, if there is one.
     pub tls_port: Option<u16>,
-    /// Whether the node is reachable.
+    /// Whether the reporting node can currently reach this node.
     pub linked: bool,
     /// The inclusive slot ranges that the node leads.
     pub slots: Vec<(u16, u16)>,
@@ -177,7 +179,8 @@ pub struct StorageClassInfo {
 /// The guarantee that an acknowledged write to a table provides.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteGuarantee {
-    /// The number of replicas that have the write, not counting the first.
+    /// The number of replicas that have a write when it is acknowledged, not counting the first.
+    /// `WAIT` returns this number.
     pub followers: u8,
     /// Whether the table has a write-ahead log.
     pub is_logged: bool,

@@ -139,7 +139,7 @@ const INVALID_START: &str = "ERR invalid start ID for the interval";
 const INVALID_END: &str = "ERR invalid end ID for the interval";
 const NO_SUCH_KEY: &str = "ERR no such key";
 
-/// The maximum length in bytes of an ID that Redis parses.
+/// The maximum length in bytes of an entry ID's text. As in Redis, a longer ID is invalid.
 const ID_BYTES_MAX: usize = 127;
 
 /// Parses one part of an ID. Like Redis, falls back to the rules of C's `strtoull` if the text is
@@ -290,7 +290,7 @@ struct AddOptions {
     trimming: Option<Trimming>,
     /// Whether `NOMKSTREAM` forbids creating the stream.
     no_create: bool,
-    /// The index of the ID argument.
+    /// The index of `XADD`'s entry ID argument, which is the first argument after the options.
     id: usize,
 }
 
@@ -301,7 +301,7 @@ const TRIMMED_BLOCKS_MAX: u64 = 100;
 const NODE_SIZE: &[u8] = b"nodesize";
 
 /// Returns an `XADD` or `XTRIM` with the option `NODESIZE` added, or `None` if `size` is the
-/// default.
+/// default and the request needs no change.
 ///
 /// Approximate trimming removes whole blocks, so all replicas need the same block boundaries. Their
 /// `stream-node-max-*` settings may differ. The node that receives the command therefore puts its

@@ -417,8 +417,8 @@ fn setrange(call: &mut Call<'_>) {
     call.reply.count(length);
 }
 
-/// Returns the minimum length of the value after a `SETRANGE`, or 0 if that would exceed the size
-/// limit.
+/// Returns the minimum length of the value after a `SETRANGE`, so that its growth is known before
+/// it runs. Returns 0 if that would exceed the size limit, because the command then fails.
 pub(super) fn required_len(args: Args<'_>) -> usize {
     let offset = parse_int(args.get(1)).and_then(|offset| usize::try_from(offset).ok());
     let end = offset.unwrap_or(0).saturating_add(args.get(2).len());

@@ -189,7 +189,8 @@ pub(super) fn info(
     SessionAction::Continue
 }
 
-/// Visits the keys of a read-only command, or the declared keys of a script.
+/// Visits the keys of a read-only command, or the declared keys of a script. These are the keys
+/// that `CLIENT TRACKING` tracks for the client.
 pub fn visit_keys_read(
     spec: &spec::Spec,
     argv: Argv<'_>,
@@ -212,11 +213,14 @@ pub fn visit_keys_read(
 }
 
 /// Returns whether a command writes, and its first argument is its only key.
+/// `CLIENT TRACKING NOLOOP` uses this to recognise a client's own writes.
 pub fn writes_one_key(spec: &spec::Spec, argv: Argv<'_>) -> bool {
     spec.flags & spec::WRITE != 0 && spec.keys.positions(argv.len()).eq([1])
 }
 
 /// Returns whether the reply proves that the command changed its key exactly once.
+/// `CLIENT TRACKING NOLOOP` uses this to attribute the change to the client itself, which then
+/// needs no invalidation.
 pub fn changed_key_once(code: OpCode, reply: &[u8]) -> bool {
     let Some((spec, _)) = spec::by_code(code) else { return false };
     match spec.name {

@@ -130,7 +130,7 @@ impl WatchedKeys {
     }
 
     /// Returns a copy of a `WATCH` request without duplicates and without the keys that are already
-    /// watched.
+    /// watched, which keep their original versions.
     ///
     /// # Errors
     /// Returns the error reply if the new keys would exceed the client's watch limits.
@@ -225,7 +225,8 @@ pub enum Step {
     Data(ReplyLayout),
     /// The reply is a `DBSIZE` count, computed from the partitions' replies.
     KeyCount(KeyCount),
-    /// The session runs the command after the commit.
+    /// The session runs the command after the commit, outside the transaction. This applies to
+    /// commands such as `SELECT`, `INFO` and `SCAN`.
     Deferred(&'static Spec, ArgvBuf),
 }
 
@@ -272,13 +273,14 @@ impl Queue {
         Ok(())
     }
 
-    /// Returns whether any queued command may write.
+    /// Returns whether any queued command may write, in which case `CLIENT PAUSE WRITE` holds the
+    /// `EXEC`.
     pub fn writes(&self) -> bool {
         self.commands.iter().any(|(spec, _)| spec.may_write())
     }
 
-    /// Returns whether the transaction is not aborted and calls a script. Such a transaction must
-    /// not be passed to [`Queue::plan`].
+    /// Returns whether the transaction is not aborted and calls a script. The session runs such a
+    /// transaction through the script engine, and must not pass it to [`Queue::plan`].
     pub fn calls_scripts(&self) -> bool {
         !self.is_aborted && self.commands.iter().any(|(spec, _)| spec.callee().is_some())
     }
@@ -293,14 +295,16 @@ impl Queue {
         self.commands
     }
 
-    /// Visits the keys of the queued read-only commands.
+    /// Visits the keys of the queued read-only commands and the declared keys of queued scripts, so
+    /// that `CLIENT TRACKING` can track them.
     pub fn visit_keys_read(&self, table: TableIndex, visit: &mut dyn FnMut(&[u8])) {
         for (spec, argv_buf) in &self.commands {
             visit_keys_read(spec, argv_buf.argv(), table, visit);
         }
     }
 
-    /// Records in `client` the tables that the queued commands may write to.
+    /// Records in `client` the tables that the queued commands may write to, for a later `WAIT` or
+    /// `WAITAOF`.
     pub fn record_writes(&self, client: &mut Client) {
         let mut table = client.table;
         for (spec, argv_buf) in &self.commands {
@@ -311,7 +315,8 @@ impl Queue {
         }
     }
 
-    /// Returns whether `CLIENT CACHING` is queued.
+    /// Returns whether `CLIENT CACHING` is queued. It then applies to the reads of the whole
+    /// transaction.
     pub fn has_client_caching(&self) -> bool {
         self.commands.iter().any(|(spec, _)| spec.name == "caching" && spec.is_client_subcommand())
     }
@@ -370,19 +375,25 @@ struct ExecBuilder {
 struct KeyCountTracker {
     /// The keys that may have been written, each with the location of its latest `EXISTS` check.
     keys: BTreeMap<(TableIndex, Vec<u8>), ExistsCheck>,
-    /// The keys that may have been written since their table was last counted.
+    /// The keys that may have been written since their table was last counted. The next `DBSIZE`
+    /// checks only these.
     since: BTreeMap<TableIndex, BTreeSet<Vec<u8>>>,
-    /// The `EXISTS` checks that run before all commands of the transaction.
+    /// The `EXISTS` checks that run before all commands of the transaction, to find out which of
+    /// the written keys already existed. They are sent only if a `DBSIZE` needs them.
     before: BTreeMap<PartitionId, Batch>,
-    /// The number of times that each table has been flushed.
+    /// The number of queued commands so far that flush each table. After a flush, `DBSIZE` counts
+    /// from zero.
     emptied: BTreeMap<TableIndex, u32>,
-    /// The tables that have been counted since their last flush.
+    /// The tables that a queued `DBSIZE` has counted since their last flush. The next `DBSIZE` on
+    /// such a table starts from the previous result.
     counted: BTreeSet<TableIndex>,
-    /// Whether the transaction has swapped tables.
+    /// Whether a `SWAPDB` is queued. Any later `DBSIZE` then runs after the commit, because its
+    /// count cannot be corrected.
     swapped: bool,
 }
 
-/// The location of an `EXISTS` check for one key.
+/// The location of an `EXISTS` check for one key. `DBSIZE` compares two such checks to learn
+/// whether the transaction created or removed the key.
 #[derive(Clone, Copy)]
 struct ExistsCheck {
     /// Whether the check is in [`KeyCountTracker::before`] rather than in the partition's main
@@ -533,7 +544,8 @@ impl ExecBuilder {
         DraftStep::KeyCount { table, base, plus, minus, late: (spec, argv_buf) }
     }
 
-    /// Records an operation on whole partitions in `whole`.
+    /// Copies the operations of a whole-partition command, such as `FLUSHDB`, into `whole`, in case
+    /// the transaction becomes a read-modify-write.
     fn add_whole_partition_op(&mut self, planned: &Plan, argv: Argv<'_>) {
         match planned {
             Plan::One(head) => {
@@ -654,7 +666,7 @@ impl ExecBuilder {
 }
 
 /// Returns write lock requests for the same key name in every table that shares its table's
-/// partitions.
+/// partitions. After a `SWAPDB`, the name may refer to a key of any of those tables.
 fn in_all_tables(claim: &LockRequest, slot_map: &SlotMap) -> Vec<LockRequest> {
     let LockKey::Key(own, key) = &claim.key else { return Vec::new() };
     let tables = TableIndex::all().filter(|table| slot_map.share_partitions(*own, *table));
@@ -671,8 +683,8 @@ fn exists(table: TableIndex, key: &[u8], place: &RoutingContext<'_>) -> OpHead {
 }
 
 impl KeyCountTracker {
-    /// Records that a key may be written. The first write also adds an `EXISTS` check that runs
-    /// before all commands.
+    /// Records that a key may be written, so that a later `DBSIZE` can correct its count. The first
+    /// write also adds an `EXISTS` check that runs before all commands.
     fn touch(&mut self, head: OpHead, key: &[u8]) {
         let KeyCountTracker { keys, before, since, .. } = self;
         let (table, partition) = (head.table, head.partition);
@@ -699,7 +711,8 @@ impl KeyCountTracker {
         self.take_since(table);
     }
 
-    /// Records the effect of `FLUSHDB`, `FLUSHALL` or `SWAPDB`.
+    /// Records a queued `FLUSHDB`, `FLUSHALL` or `SWAPDB`, so that a later `DBSIZE` in the
+    /// transaction accounts for it.
     fn touch_tables(&mut self, spec: &Spec, argv: Argv<'_>, table: TableIndex) {
         match spec.name {
             "flushdb" if flushes(argv) => self.empty(table),

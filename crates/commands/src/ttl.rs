@@ -43,7 +43,8 @@ fn expiry_argument<'a>(name: &str, op: &Op<'a>) -> Option<(Unit, &'a [u8])> {
     Some((unit, args.get(1)))
 }
 
-/// Returns whether an operation sets an expiry or returns a TTL.
+/// Returns whether an operation sets an expiry or returns a TTL. All such operations of a
+/// transaction must run at the same timestamp.
 pub(super) fn uses_clock(op: &Op<'_>) -> bool {
     spec::by_code(op.head.code).is_some_and(|(spec, _)| {
         matches!(spec.name, "ttl" | "pttl" | "httl" | "hpttl")
@@ -54,10 +55,12 @@ pub(super) fn uses_clock(op: &Op<'_>) -> bool {
 /// The relative TTLs that scripts have set in one transaction.
 #[derive(Clone, Debug, Default)]
 pub struct ScriptTtls {
-    /// The timestamps at which the TTLs expire.
+    /// The timestamps at which the TTLs expire. `postpone` moves only expiries that are in this
+    /// set.
     expiries: BTreeSet<Millis>,
     shortest_ms: Option<u64>,
-    /// For each hash, the arguments of the commands that set a TTL on its fields.
+    /// For each hash, the arguments of the commands that set a TTL on its fields. They include the
+    /// names of all fields whose expiry may need postponing.
     fields: BTreeMap<(TableIndex, Vec<u8>), BTreeSet<Vec<u8>>>,
 }
 
@@ -67,7 +70,8 @@ impl ScriptTtls {
         self.expiries.is_empty()
     }
 
-    /// Records the TTLs that these effects set.
+    /// Records the relative TTLs that these effects set. Absolute expiries, as in `EXPIREAT`, are
+    /// ignored because they are never postponed.
     pub fn record(&mut self, effects: &Batch) {
         for (stamp, op) in effects.iter().filter_map(|effect| effects::command(&effect)) {
             let Some((spec, _)) = spec::by_code(op.head.code) else { continue };
@@ -85,7 +89,8 @@ impl ScriptTtls {
         }
     }
 
-    /// Returns whether a running time of `ms` uses up enough of the TTLs to postpone them.
+    /// Returns whether a running time of `ms` is long enough to postpone the TTLs: at least 100 ms,
+    /// or a tenth of the shortest TTL.
     pub fn are_shortened_by(&self, ms: u64) -> bool {
         self.shortest_ms.is_some_and(|shortest| ms >= IGNORED_MS.min(shortest / 10).max(1))
     }

@@ -41,7 +41,8 @@ const fn doc(summary: &'static str) -> Doc {
 /// The opcode of the wait operation.
 const WAIT: OpCode = OpCode(379);
 
-/// The code of the guard, whose arguments are a key and an encoded [`WaitCondition`].
+/// The opcode of the guard, a read that fails with `NOT_EMPTY` if a key has data for a blocked
+/// client. Its arguments are the key and an encoded [`WaitCondition`].
 pub(super) const GUARD: OpCode = OpCode(378);
 
 /// The reply of a guard whose key is not empty. Clients never see it.
@@ -99,7 +100,8 @@ pub(super) fn decode_condition(bytes: &[u8]) -> Option<WaitCondition> {
 pub(crate) enum QueueStep {
     /// Joins or rejoins the queue.
     Wait,
-    /// Claims the turn after a wake-up. The next operation pops at most this many elements.
+    /// Claims the turn after a wake-up. The command that follows in the same batch pops at most
+    /// this many elements.
     Take(u32),
     /// Leaves the queue.
     Leave,
@@ -114,7 +116,8 @@ pub(crate) struct WaitReply {
     pub position: u64,
     /// The state of the key.
     pub status: KeyStatus,
-    /// The encoded condition that the client waits for from now on.
+    /// The encoded condition that the client waits for from now on. It differs from the requested
+    /// one only if the leader resolved `Next` to `After`.
     pub condition: Vec<u8>,
 }
 
@@ -277,7 +280,8 @@ pub(crate) fn parse_wait_reply(reply: &[u8]) -> Option<WaitReply> {
     Some(WaitReply { position, status, condition: parts.next()?.to_vec() })
 }
 
-/// Returns how many clients with this wait condition the key can serve.
+/// Returns how many clients with this wait condition the key can serve, so that the leader knows
+/// how many to wake. The result is `ALL` if every waiter can be served, as for `XREAD`.
 pub(super) fn available(tables: &mut Tables, target: WaitTarget<'_>) -> usize {
     try_available(tables, target).unwrap_or(0)
 }

@@ -42,7 +42,8 @@ const EVENTUAL: &str =
 /// The reason why a script run must abort.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AbortReason {
-    /// The key source lacks a required key or whole partition.
+    /// The key source lacks a required key or whole partition. The script can run again once that
+    /// has been locked and fetched.
     MissingKey,
     /// The run exceeds a limit on the keys it accesses or the bytes it writes.
     LimitExceeded,
@@ -60,7 +61,8 @@ pub struct Workspace {
     /// A buffer for the current command.
     command: Batch,
     effects: Batch,
-    /// Effects that were replaced by the final states of their keys.
+    /// The original effects, after `condense` has replaced them with the final states of their
+    /// keys. They are kept so that `record_ttls` can still read their TTLs.
     replaced: Batch,
     /// The changed keys, if recording is enabled. A key appears once for every command that changed
     /// it.
@@ -133,21 +135,25 @@ impl Workspace {
         self.kind = ignores_memory.then_some(EFFECT);
     }
 
-    /// Starts recording the keys that this run changes.
+    /// Starts recording the keys that this run changes, for `changes_made`.
     pub fn record_changes(&mut self) {
         self.changed = Some(Vec::new());
     }
 
-    /// Returns the recorded keys. The effects cause at least one change event for each entry.
+    /// Returns the keys that the run has changed since `record_changes`, once per changing command,
+    /// so that they can be reported with the script's reply. The effects cause at least one change
+    /// event for each entry.
     #[inline]
     pub fn changes_made(&self) -> &[Vec<u8>] {
         self.changed.as_deref().unwrap_or_default()
     }
 
-    /// Runs a data command and appends its reply. The caller must have checked the arity.
+    /// Runs a script's data command, appends its reply, and records any write as an effect. The
+    /// caller must have checked the arity.
     ///
     /// # Errors
-    /// Returns the reason if the run must abort.
+    /// Returns the reason if the run must abort. A command that merely fails returns `Ok` with an
+    /// error reply.
     pub fn execute(
         &mut self,
         spec: &Spec,
@@ -257,7 +263,8 @@ impl Workspace {
             && (!Redis::has_failed(written) || written.starts_with(b"-UNKNOWN")))
     }
 
-    /// Records an operation as an effect.
+    /// Records an operation as an effect, to be logged and replayed at `stamp`. Fails if the
+    /// effects then exceed `bytes_max`.
     fn record_effect(&mut self, op: &Op<'_>, stamp: Millis) -> Result<(), AbortReason> {
         let kind = self.kind.unwrap_or(EFFECT);
         effects::push(&mut self.effects, kind, (op.head, stamp), op.args.iter());
@@ -276,7 +283,9 @@ impl Workspace {
         self.index.find(key.hash, is_it).copied()
     }
 
-    /// Copies the key into the workspace unless it is already there. Returns the key's timestamp.
+    /// Copies the key into the workspace unless it is already there. Returns the timestamp at which
+    /// commands on the key run. Fails if the source lacks the key, or the run has accessed too many
+    /// keys.
     fn copy(
         &mut self,
         partition: PartitionId,
@@ -319,14 +328,16 @@ impl Workspace {
         &self.effects
     }
 
-    /// Records the TTLs that the run has set.
+    /// Adds the relative TTLs that the run has set to `ttls`, so that they can be postponed by the
+    /// script's running time.
     pub fn record_ttls(&self, ttls: &mut ScriptTtls) {
         ttls.record(&self.replaced);
         ttls.record(&self.effects);
     }
 
-    /// Returns the number of bytes by which the run has grown values, beyond the size of its
-    /// effects.
+    /// Returns the number of bytes by which the run has grown values beyond the size of its
+    /// effects, as `SETRANGE` can. The caller counts these bytes against its memory and cost
+    /// limits.
     pub fn grown(&self) -> usize {
         self.grown
     }
@@ -337,7 +348,7 @@ impl Workspace {
     }
 
     /// Moves the value of each key that the run may have written out of the workspace and passes it
-    /// to `take`.
+    /// to `take`. The caller keeps the values so that later scripts see these uncommitted writes.
     pub fn take_written(&mut self, mut take: impl FnMut(KeyRef<'_>, Option<HeldValue>)) {
         for copy in self.copies.iter().filter(|copy| copy.is_written) {
             let key = copy.key(&self.names);
@@ -345,8 +356,8 @@ impl Workspace {
         }
     }
 
-    /// Drops the copies. Effects that are applied after this need not copy the blocks that they
-    /// touch.
+    /// Drops the key copies, but keeps the effects. The copies share blocks with the stored values,
+    /// so applying the effects first would have to duplicate each block that they touch.
     pub fn drop_copies(&mut self) {
         self.scratch.drop_copies(self.copies.iter().map(|copy| copy.key(&self.names)));
         self.copies.clear();

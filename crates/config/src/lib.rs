@@ -70,7 +70,7 @@ use std::path::{Path, PathBuf};
 
 /// The default data directory.
 pub(crate) const DATA: &str = "./data";
-/// The default number of partitions.
+/// The default number of partitions per storage class.
 pub(crate) const PARTITIONS: u16 = 12;
 /// The maximum number of partitions per storage class.
 pub(crate) const PARTITIONS_MAX: u16 = 4096;
@@ -265,7 +265,7 @@ impl Config {
     }
 
     /// Makes table 2 an eventual table named `carts` with up to three replicas, and selects it for
-    /// `/get` and `/put`. Existing data directories depend on this layout.
+    /// the HTTP endpoints `/get` and `/put`. Existing data directories depend on this layout.
     pub fn with_carts(mut self) -> Config {
         let replicas = self.nodes.len().min(3) as u8;
         let class =
@@ -313,7 +313,8 @@ impl Config {
         self.data.join(format!("node-{node}"))
     }
 
-    /// Returns the seed of the hash that places a key within its table.
+    /// Returns the seed of the hash that places a key within its table. It is derived from the
+    /// cluster's name, so it is the same on all nodes.
     pub fn hash_seed(&self) -> u64 {
         fnv1a(format!("hash seed of {}", self.cluster).as_bytes())
     }
@@ -351,7 +352,7 @@ impl Config {
     }
 
     /// Returns a hash of [`Config::shared_settings`] and of `placement`, the text that lists each
-    /// partition's nodes.
+    /// partition's nodes. Nodes compare it when they connect, to detect mismatched configurations.
     pub fn digest(&self, placement: &str) -> u64 {
         let mut text = format!("placement={placement}\n");
         for (field, value) in self.shared_settings() {
@@ -413,7 +414,7 @@ fn read_bounded(path: &Path, kind: &str) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns all tables, unnamed and with the same class.
+/// Returns the default settings of all 16 tables: unnamed, and of the given class.
 fn tables_of(class: Class) -> Vec<Table> {
     TableIndex::all()
         .map(|index| Table {

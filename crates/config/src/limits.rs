@@ -32,15 +32,15 @@ pub struct Limits {
     /// The highest value that `CONFIG SET maxclients` accepts, which depends on the machine's
     /// resources.
     pub connections_max: usize,
-    /// The maximum number of HTTP connections.
+    /// The maximum number of HTTP connections per node. Default: 256.
     pub http_connections: usize,
     /// The idle timeout of a connection. Default: 0, which means no timeout.
     pub idle: Duration,
     /// The maximum number of bytes queued for a peer that is not reading, not counting one message.
     /// Beyond it, the peer is considered lost. Default: 1 GiB.
     pub peer_queue: usize,
-    /// The maximum memory that a backup may use on a node for data that has changed since the
-    /// backup's point in time. Default: 1 GiB.
+    /// The maximum memory that a backup may use on a node to preserve data that has changed since
+    /// the backup's point in time. Beyond it, the backup fails. Default: 1 GiB.
     pub backup: usize,
     /// The maximum time that a client may leave its replies unread. Default: 300 s.
     pub output_timeout: Duration,

@@ -49,12 +49,14 @@ impl Classes {
 }
 
 impl Config {
-    /// Returns the storage classes in use, ordered by the first table that uses each.
+    /// Returns the storage classes in use, ordered by the first table that uses each. An eventual
+    /// class appears once per replica.
     pub fn classes(&self) -> &[Class] {
         &self.classes.list
     }
 
-    /// Returns the index of a table's class in [`Config::classes`].
+    /// Returns the index of a table's class in [`Config::classes`]. For an eventual table, this is
+    /// the class of its first replica.
     pub fn class_of_table(&self, table: TableIndex) -> usize {
         self.classes.of_table[table.index()]
     }
@@ -87,7 +89,8 @@ impl Config {
         self.partitions
     }
 
-    /// Returns the total number of partitions across all classes. Each is one consensus group.
+    /// Returns the total number of real partitions across all classes, excluding virtual ones. Each
+    /// is one consensus group.
     pub fn groups(&self) -> u16 {
         // This cannot overflow: parsing limits the number of partitions by the number of classes.
         self.classes.list.len() as u16 * self.partitions
@@ -120,7 +123,7 @@ impl Config {
         (leader..leader + replicas).map(|node| self.nodes[node % nodes].id).collect()
     }
 
-    /// Returns the partition that stores scripts and functions.
+    /// Returns the partition that stores scripts, functions and users.
     ///
     /// It is the first partition of the first class that ranks highest by being strong, then having
     /// a log, then replica count. None of these can change while data exists.
@@ -136,7 +139,8 @@ impl Config {
             .unwrap_or(PartitionId(0))
     }
 
-    /// Returns the other replicas of an eventual table's partition. Empty for a strong partition.
+    /// Returns the partitions that hold the other replicas of the same keys, for a partition of an
+    /// eventual table. Empty for a strong partition.
     pub fn peer_partitions(&self, partition: PartitionId) -> Vec<PartitionId> {
         let class = self.class_of(partition);
         let Mode::Eventual { copy } = class.mode else { return Vec::new() };

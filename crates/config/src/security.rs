@@ -35,7 +35,7 @@ pub struct Security {
     pub http_token: Option<Secret>,
     /// Whether a node may expose unauthenticated ports beyond loopback.
     pub insecure: bool,
-    /// The paths of the fields that contain a plaintext secret.
+    /// The paths of the fields that contain a plaintext secret. Each causes a warning at startup.
     plaintext_fields: Vec<String>,
 }
 
@@ -61,7 +61,7 @@ impl fmt::Debug for Secret {
 }
 
 impl Secret {
-    /// Reads the secret for use as a password.
+    /// Reads the secret for use as a password, without trailing line breaks.
     ///
     /// # Errors
     /// Fails if the secret is missing or empty.
@@ -138,7 +138,8 @@ impl Security {
         !self.users.is_empty() || self.acl_file.is_some()
     }
 
-    /// Returns the TLS mode of a node's `client` port.
+    /// Returns the TLS mode of a node's `client` port. It is `Off` if the node has a separate
+    /// `tls_client` port.
     pub fn encryption(&self, node: &Node) -> Encryption {
         self.tls
             .as_ref()
@@ -216,7 +217,8 @@ impl Config {
             && addresses.into_iter().flatten().any(|at| !at.ip().to_canonical().is_loopback())
     }
 
-    /// Rejects a node that would expose an unauthenticated port beyond loopback.
+    /// Rejects a node that would listen beyond loopback while peers, or clients with administrative
+    /// rights, need no authentication. `insecure: true` disables the check.
     ///
     /// # Errors
     /// The error lists the settings to add.

@@ -153,7 +153,8 @@ impl Class {
         ))
     }
 
-    /// Validates that the durability is compatible with the replica count.
+    /// Rejects a strong class that has several replicas and durability `none`, because replication
+    /// needs a log.
     pub(super) fn check(self) -> Result<Class, String> {
         // Without a log, a follower that loses acknowledged entries could elect a leader that never
         // had them.

@@ -195,7 +195,8 @@ impl<'a> Section<'a> {
         self.fields.iter().any(|(key, _)| current_name(&key.value) == name)
     }
 
-    /// Returns a required field. If it is missing, the error includes `hint` as a hint.
+    /// Returns a required field. If it is missing or null, the error ends with `hint`, which tells
+    /// the operator what to set.
     pub(super) fn require(&self, name: &str, hint: &str) -> Result<Field<'a>, YamlError> {
         self.get(name).ok_or_else(|| YamlError {
             place: self.place,
@@ -220,7 +221,8 @@ impl<'a> Field<'a> {
         YamlError { place: self.tree.place, path: self.path.clone(), problem: problem.into() }
     }
 
-    /// Marks the value as possibly containing secrets.
+    /// Marks the value as possibly containing secrets, so that error messages omit it and
+    /// everything nested in it.
     pub(super) fn secret(self) -> Field<'a> {
         Field { is_secret: true, ..self }
     }

@@ -23,7 +23,7 @@ const FETCH_ENTRIES_MAX: u64 = 1024;
 /// The maximum number of fetched appends in flight per follower. Together they fit in the window.
 const FETCHED_APPENDS_MAX: usize = 4;
 
-/// The leader's disk reads in the current term.
+/// The leader's reads of evicted entries from disk for lagging followers, in the current term.
 #[derive(Default)]
 pub(super) struct Fetches {
     /// Fetches for the next drive to emit.
@@ -31,10 +31,12 @@ pub(super) struct Fetches {
     latest: BTreeMap<ReplicaId, LatestFetch>,
 }
 
-/// The latest fetch for one follower.
+/// The latest fetch for one follower. It limits the follower to one outstanding fetch, and sizes
+/// the next one.
 struct LatestFetch {
     is_answered: bool,
-    /// The log's total of evicted bytes when the fetch was issued.
+    /// The log's total of evicted bytes when the fetch was issued. The next fetch is sized by the
+    /// growth since then, so that catch-up outpaces eviction.
     compacted_bytes: u64,
 }
 
@@ -74,8 +76,9 @@ impl Group {
         self.fetches.latest.insert(to, LatestFetch { is_answered: false, compacted_bytes });
     }
 
-    /// Handles the result of a fetch: the index and payload of each entry, in order. An empty list
-    /// means that the first entry is no longer on disk.
+    /// Handles the result of a fetch by sending the entries to the follower. `entries` holds the
+    /// index and payload of each entry, in order. An empty list means that the first entry is no
+    /// longer on disk, so the follower needs a snapshot.
     ///
     /// # Errors
     /// Fails if the entries are not ones that this replica wrote. The node must then stop.

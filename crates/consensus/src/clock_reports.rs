@@ -28,7 +28,8 @@ pub enum ReportedTime {
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
 
-/// An upper bound on valid times in ms, beyond the year 200,000.
+/// The exclusive upper bound on a reported time in ms, beyond the year 200,000. A reply with a
+/// larger time counts as having no reading.
 const TIME_MAX: u64 = 1 << 53;
 
 /// This replica's clock reading, and the readings that voters have reported to it.
@@ -39,9 +40,11 @@ pub(crate) struct ClockReports {
     own: Option<(Millis, u64)>,
     /// The leader whose request awaits a reply.
     requester: Option<ReplicaId>,
-    /// The replies received since this replica became leader.
+    /// The replies received since this replica became leader. `None` means that the voter has no
+    /// reading.
     reported: BTreeMap<ReplicaId, Option<Millis>>,
-    /// The tick count when this replica became leader.
+    /// The tick count at the last change of term or role. A new leader's wait for replies times out
+    /// relative to it.
     since: usize,
 }
 
@@ -80,15 +83,16 @@ impl ClockReports {
         answer.into()
     }
 
-    /// Handles the `context` of an incoming append.
+    /// Handles the `context` of an incoming append. If it is a clock request, the next
+    /// acknowledgement to `from` carries the reply.
     pub(crate) fn on_request(&mut self, from: ReplicaId, context: &[u8]) {
         if context == [REQUEST] {
             self.requester = Some(from);
         }
     }
 
-    /// Handles the `context` of an incoming acknowledgement. Anything other than a reply is
-    /// ignored.
+    /// Records a voter's clock reply from the `context` of its acknowledgement. Anything other than
+    /// a reply is ignored.
     pub(crate) fn reported(&mut self, from: ReplicaId, context: &[u8]) {
         let Some((&REPLY, time)) = context.split_first() else { return };
         let time = <[u8; 8]>::try_from(time).ok().map(u64::from_le_bytes);

@@ -84,8 +84,8 @@ impl Group {
         }
     }
 
-    /// Restarts the timeout after which the disk counts as hung, because the disk is busy with a
-    /// large write.
+    /// Reports that the disk is busy with a large write rather than hung. Restarts the stall
+    /// timeout of all pending writes, so that a leader does not step down.
     pub fn disk_is_busy(&mut self) {
         let now = self.ticks.count();
         self.held.iter_mut().for_each(|held| held.since = now);
@@ -147,8 +147,9 @@ impl Group {
         self.election_ticks as u64 * self.ticks.interval_ms()
     }
 
-    /// Returns whether a disk write has been pending for an election timeout. The time is measured
-    /// in ticks, so that a process pause does not count as a stall.
+    /// Returns whether a disk write has been pending for an election timeout. A replica with a
+    /// stalled disk does not campaign, and a leader may step down. The time is measured in ticks,
+    /// so that a process pause does not count as a stall.
     pub(crate) fn is_disk_stalled(&self) -> bool {
         let oldest = self.held.iter().find(|held| held.has_writes);
         oldest

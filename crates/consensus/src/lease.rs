@@ -28,7 +28,8 @@ use super::rules::{GroupRule, enabled};
 use quorate_base::ids::Now;
 use std::collections::VecDeque;
 
-/// The minimum time between ReadIndex requests while one is in flight, in ms.
+/// The minimum time between ReadIndex requests while one is in flight, in ms. Reads that arrive
+/// sooner share the next request.
 const READ_INDEX_INTERVAL_MS: u64 = 10;
 
 /// A follower lease: the period in which a voter votes for no replica other than its leader.
@@ -72,7 +73,7 @@ pub(crate) struct Lease {
     /// lease.
     drift: u64,
     until: u64,
-    /// The send time of the request that last renewed the lease.
+    /// The send time of the request that last renewed the lease. Clock drift is measured from it.
     since: Now,
     /// The ReadIndex requests in flight, with their send times.
     in_flight: VecDeque<(ReadIndexTicket, Now)>,
@@ -80,7 +81,7 @@ pub(crate) struct Lease {
     /// Whether a read is waiting for the request after `last`, which has not been sent yet.
     has_deferred: bool,
     /// Whether leadership was handed over in this term, so that a successor may be elected at any
-    /// moment.
+    /// moment. If so, the lease is not renewed.
     handed_over: bool,
 }
 
@@ -137,8 +138,8 @@ impl Lease {
         if counts { self.until } else { 0 }
     }
 
-    /// Returns the ticket for a read that arrives at `now`, and whether to send its request
-    /// immediately.
+    /// Returns the ReadIndex ticket for a read that arrives at `now`, and whether to send its
+    /// request immediately. If not, the request is deferred until `take_deferred` returns it.
     pub(crate) fn request(&mut self, now: Now) -> (ReadIndexTicket, bool) {
         if self.can_send(now) {
             return (self.start_request(now), true);

@@ -204,10 +204,12 @@ pub struct Group {
     election_ticks: usize,
     window_bytes: u64,
     appends_max: usize,
-    /// The current limit on in-flight appends per follower.
+    /// The current limit on in-flight appends per follower. It shrinks for large entries, so that
+    /// the appends fit in `window_bytes`.
     window: usize,
     unsynced_bytes_max: u64,
-    /// The total size of the entries that are not yet durable, in bytes.
+    /// The total size of the entries that are not yet durable, in bytes. When it is too large, a
+    /// follower drops appends and a leader stops applying ahead of its own sync.
     unsynced_bytes: u64,
     /// The index of the last entry emitted for the caller to apply.
     emitted_index: u64,
@@ -217,13 +219,14 @@ pub struct Group {
     /// The index of the last applied entry. The raft crate is notified only up to
     /// `raft_emitted_index`.
     applied: u64,
-    /// Whether a leadership transfer was already attempted for the current disk stall.
+    /// Whether a leadership transfer was already attempted for the current disk stall. If that
+    /// transfer fails, the leader steps down instead of retrying.
     stall_transfer_attempted: bool,
     /// The latest time passed in by the caller.
     now: Now,
     held: VecDeque<HeldReady>,
     fetches: Fetches,
-    /// Messages whose disk writes have become durable since the last drive.
+    /// Messages that were held for a disk write that is now durable. The next drive sends them.
     released: Vec<Message>,
     /// The configuration at the applied index. `members_ahead` lists the configurations committed
     /// since then, with their indexes.
@@ -236,7 +239,7 @@ pub struct Group {
     term_and_role: (u64, StateRole),
     /// The voters' readings of the group's clock.
     clock_reports: ClockReports,
-    /// The leadership state last reported in the output.
+    /// The leadership state last reported in the output, kept so that only changes are reported.
     reported_leadership: LeadershipState,
 }
 
@@ -333,13 +336,15 @@ impl Group {
     }
 
     /// Records this replica's reading of the group's clock, as a pair of group time and monotonic
-    /// time in ms. A leader without a reading requests one from its followers.
+    /// time in ms. A follower reports it to a new leader on request. A leader without a reading
+    /// requests one from its followers.
     pub fn set_clock_reading(&mut self, time: Option<(Millis, u64)>) {
         self.clock_reports.set_local(time);
     }
 
-    /// Returns the outcome of the clock readings that voters have reported since this replica
-    /// became leader.
+    /// Returns the group's time as reported by the voters since this replica became leader, or
+    /// whether replies are still awaited. A new leader without its own reading needs this before it
+    /// assigns timestamps.
     pub fn reported_time(&self) -> ReportedTime {
         let members = self.latest_members();
         let others = self.progress().into_iter().map(|one| one.id);
@@ -347,13 +352,14 @@ impl Group {
         self.clock_reports.outcome(others, self.ticks.count(), self.election_ticks)
     }
 
-    /// Returns whether reads that arrived before `now` may be served from the applied state.
+    /// Returns whether this replica is a serving leader with a valid lease at `now`. If so, reads
+    /// that arrived before `now` may be served from the applied state without contacting a quorum.
     pub fn holds_lease(&self, now: Now) -> bool {
         now.mono < self.lease_until(now) && self.is_serving()
     }
 
-    /// Returns the lease's expiry in ms of the monotonic clock, or 0 if there is no lease. The
-    /// clock drift check uses `now`.
+    /// Returns the leader lease's expiry in ms of the monotonic clock. Returns 0 if there is no
+    /// lease, or if the wall and monotonic clocks have drifted too far apart by `now`.
     pub fn lease_until(&self, now: Now) -> u64 {
         self.lease.until(now)
     }
@@ -402,8 +408,8 @@ impl Group {
         self.evict_up_to(to.min(self.min_match_index()), self.retain_bytes.min(snapshot_bytes));
     }
 
-    /// Returns the lowest match index of all replicas, or `u64::MAX` if this replica is not the
-    /// leader.
+    /// Returns the highest index that every replica is known to have, so that eviction can spare
+    /// entries that a follower still needs. Returns `u64::MAX` if this replica is not the leader.
     fn min_match_index(&self) -> u64 {
         let leads = self.raw.raft.state == StateRole::Leader;
         let matched = self.raw.raft.prs().iter().map(|(_, progress)| progress.matched);

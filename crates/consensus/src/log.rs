@@ -94,14 +94,17 @@ pub(crate) struct Log {
     entries: VecDeque<Entry>,
     /// The total [`entry_size`] of `entries`, in bytes.
     bytes: u64,
-    /// The total size of all entries evicted so far, in bytes.
+    /// The total size of all entries evicted from memory so far, in bytes. Catch-up uses its growth
+    /// to size fetches.
     compacted_bytes: u64,
-    /// The index at or below which entries cannot be fetched from disk.
+    /// The index at or below which entries cannot be fetched from disk. A follower that needs them
+    /// gets a snapshot instead.
     floor: u64,
     /// Whether to answer the raft crate's snapshot requests. Normally false, because the crate
     /// requests a snapshot as soon as an entry is missing from memory.
     gives_snapshots: bool,
-    /// The index of the last forced membership change found on disk, or 0.
+    /// The index of the last membership change that unsafe recovery forced into the on-disk log,
+    /// or 0. All entries up to it count as committed.
     forced: u64,
     offer: Option<Offer>,
     /// The replicas that needed a snapshot when no usable one was offered. A `RefCell`, because the
@@ -193,7 +196,8 @@ impl Log {
         self.state = state;
     }
 
-    /// Returns whether the term or vote in `state` differs from the stored one.
+    /// Returns whether the term or vote in `state` differs from the stored one, and so must be
+    /// persisted. The commit index is ignored.
     pub(crate) fn state_differs(&self, state: &HardState) -> bool {
         (self.state.term, self.state.vote) != (state.term, state.vote)
     }
@@ -213,7 +217,8 @@ impl Log {
         self.base.0
     }
 
-    /// Returns the index at or below which entries cannot be fetched from disk.
+    /// Returns the index at or below which entries cannot be fetched from disk. A follower that
+    /// needs them gets a snapshot instead.
     pub(crate) fn floor(&self) -> u64 {
         self.floor
     }
@@ -231,7 +236,8 @@ impl Log {
         }
     }
 
-    /// Returns the total size of all entries evicted so far, in bytes.
+    /// Returns the total size of all entries evicted from memory so far, in bytes. Catch-up uses
+    /// its growth to size fetches.
     pub(crate) fn compacted_bytes(&self) -> u64 {
         self.compacted_bytes
     }
@@ -283,7 +289,8 @@ impl Log {
         self.entries.push_back(entry);
     }
 
-    /// Resets the log to start after `snapshot`.
+    /// Discards all entries and the offered snapshot, and restarts the log after a `snapshot`
+    /// received from the leader.
     pub(crate) fn restore(&mut self, snapshot: &IncomingSnapshot) {
         self.reset(snapshot.meta.index, snapshot.meta.term);
         self.forbid_fetch_up_to(snapshot.meta.index);

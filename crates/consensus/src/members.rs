@@ -50,7 +50,7 @@ impl Members {
         all
     }
 
-    /// Returns whether the replica is a voter or a learner.
+    /// Returns whether the replica is a voter, an outgoing voter or a learner.
     pub fn contains(&self, id: ReplicaId) -> bool {
         self.votes(id) || self.learners.contains(&id)
     }
@@ -169,7 +169,8 @@ pub enum MemberChange {
 }
 
 impl MemberChange {
-    /// Returns whether the change is valid for `members`.
+    /// Returns whether the change can be applied to `members`. For example, only a learner can be
+    /// promoted, and the last voter cannot be removed. No change is valid in a joint configuration.
     pub(super) fn is_valid_for(self, members: &Members) -> bool {
         // The raft crate would replace the change with an empty entry.
         if members.is_joint() {
@@ -234,7 +235,8 @@ pub(super) fn is_known(change: &ConfChangeV2) -> bool {
     }
 }
 
-/// Returns a no-op membership change.
+/// Returns a membership change that changes nothing. It follows each change of voters, because
+/// recovery treats every change except the last as committed.
 pub(super) fn noop_change() -> ConfChangeV2 {
     let mut change = ConfChangeV2::default();
     // The raft crate treats a change for id 0 as cancelled.

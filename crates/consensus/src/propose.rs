@@ -12,7 +12,8 @@ use raft::{ProgressState, StateRole};
 /// The maximum size of a proposal in bytes, which leaves room for the enclosing message.
 pub(crate) const PROPOSAL_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2;
 
-/// The maximum lag, in entries, at which a follower counts as keeping up.
+/// The maximum lag behind the commit index, in entries, at which `send_commit_index` considers a
+/// follower to be keeping up.
 const KEEPS_UP_ENTRIES: u64 = 32;
 
 impl Group {
@@ -38,8 +39,10 @@ impl Group {
         self.append(Entry::default())
     }
 
-    /// Sends the commit index to the replica on `node` now, instead of with the next entry. Returns
-    /// `false` unless this replica leads and the node has exactly one replica, which is keeping up.
+    /// Sends the commit index to the replica on `node` now, instead of with the next entry, so that
+    /// it can serve a follower read promptly. Sends nothing if the replica already knows the index.
+    /// Returns `false` unless this replica leads and the node has exactly one replica, which is
+    /// keeping up.
     pub fn send_commit_index(&mut self, node: NodeId) -> bool {
         let raft = &mut self.raw.raft;
         let committed = raft.raft_log.committed;

@@ -22,7 +22,8 @@ const APPLY_AHEAD_DIVISOR: u64 = 4;
 /// A `Ready` whose messages are held until its writes, and all earlier ones, are durable.
 pub(super) struct HeldReady {
     pub(super) number: u64,
-    /// The tick count when the writes were issued.
+    /// The tick count when the writes were issued, or when the disk was last reported busy. Stall
+    /// detection measures from it.
     pub(super) since: usize,
     /// The total size of the entries, in bytes.
     pub(super) bytes: u64,
@@ -203,7 +204,8 @@ impl Group {
     }
 
     /// Reports that all batches in [`Output::persist`] up to `number` are durable, and that any
-    /// snapshot among them is installed.
+    /// snapshot among them is installed. The next drive sends the messages that were held for those
+    /// writes.
     pub fn persisted(&mut self, number: u64) {
         let mut last = None;
         let mut installed = None;

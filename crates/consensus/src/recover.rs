@@ -22,8 +22,8 @@ impl Group {
         Group::recover(setup, recovered, mono, false)
     }
 
-    /// Creates a replica from its recovered state. If `all_committed` is set, every entry in the
-    /// log is treated as committed.
+    /// Creates a replica from its recovered state. If `all_committed` is set, as for unsafe
+    /// recovery, every entry in the log is treated as committed.
     pub(super) fn recover(
         setup: &GroupConfig,
         recovered: Recovered,
@@ -115,7 +115,8 @@ impl Group {
     }
 }
 
-/// A summary of the membership changes in the log after the applied index.
+/// A summary of the membership changes in the log after the applied index, from which recovery
+/// derives the initial commit index.
 struct Changes {
     any: bool,
     /// The index of the second-to-last change, or of the last forced change if that is higher. The

@@ -27,7 +27,8 @@
 use super::rules::{GroupRule, enabled};
 use super::{Group, MemberChange, ReplicaId};
 
-/// The maximum lag, in entries, at which a learner counts as caught up.
+/// The maximum lag, in entries, at which a learner counts as caught up and may be promoted to
+/// voter.
 const CAUGHT_UP_ENTRIES: u64 = 256;
 
 impl Group {

@@ -7,7 +7,8 @@
 pub(crate) use quorate_base::rules::broken;
 pub(crate) use quorate_base::rules::enabled;
 
-/// A rule that can be broken on purpose.
+/// A safety rule of a raft group. Tests disable one rule at a time to check that the resulting
+/// violation is detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupRule {
     /// Messages that depend on a disk write are sent only after the sync.

@@ -4,7 +4,8 @@ use super::timers::Timeouts;
 use super::{Members, ReplicaId, SnapshotMeta};
 use bytes::Bytes;
 
-/// The reciprocal of the tolerated difference in clock rates: 10 means one part in ten.
+/// The reciprocal of the tolerated difference in clock rates: 10 means one part in ten. A leader
+/// lease is shorter than a follower lease by that fraction.
 const CLOCK_DRIFT_DIVISOR: u64 = 10;
 
 /// A replica's settings.
@@ -116,12 +117,12 @@ impl GroupConfig {
 /// The state recovered from a replica's disk. All fields are empty for a new replica.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
-    /// The latest [`Persist::state`](super::Persist::state).
+    /// The encoded term and vote: the latest [`Persist::state`](super::Persist::state).
     pub state: Option<Bytes>,
     /// The snapshot from which the state machine was restored.
     pub snapshot: Option<SnapshotMeta>,
     /// The index and payload of each entry, in write order. A payload is the header followed by the
-    /// data; see [`Logged`](super::Logged).
+    /// data; see `LoggedEntry`.
     pub entries: Vec<(u64, Bytes)>,
 }
 

@@ -1015,15 +1015,15 @@ fn unsafe_recovery_makes_survivor_the_only_voter() {
                 .unwrap()
                 .is_none()
         );
-        let survivor =
+        let recovery =
             plan_unsafe_recovery(&replica.setup, replica.recovered(), &lost).unwrap().unwrap();
         assert_eq!(
-            (&survivor.others[..], survivor.entries.len()),
+            (&recovery.others[..], recovery.entries.len()),
             (&others[..], 2 + usize::from(is_joint))
         );
-        assert_eq!(Some(survivor.last.0), replica.entries.last().map(|(index, _)| *index));
-        replica.entries.extend(survivor.entries.iter().map(payload));
-        replica.state = Some(Bytes::copy_from_slice(&survivor.state));
+        assert_eq!(Some(recovery.last.0), replica.entries.last().map(|(index, _)| *index));
+        replica.entries.extend(recovery.entries.iter().map(payload));
+        replica.state = Some(Bytes::copy_from_slice(&recovery.state));
         cluster.restart(1);
         assert!(cluster.run_until(3_000, |c| c.leader() == Some(1)), "it leads alone");
         assert_eq!(cluster[1].members().voters, [replica_id(1)]);

@@ -78,7 +78,8 @@ impl Timeouts {
         }
     }
 
-    /// Returns the timeout in ticks for the given term and role.
+    /// Returns the election timeout in ticks. Draws a new one if the term or role has changed since
+    /// the last call.
     pub(crate) fn at(&mut self, term_and_role: (u64, StateRole)) -> usize {
         if self.at != Some(term_and_role) {
             self.at = Some(term_and_role);
@@ -90,7 +91,8 @@ impl Timeouts {
     }
 }
 
-/// SplitMix64 (Steele, Lea and Flood 2014).
+/// SplitMix64 (Steele, Lea and Flood 2014), a seeded random generator that makes election timeouts
+/// reproducible.
 struct SplitMix64(u64);
 
 impl SplitMix64 {

@@ -31,7 +31,7 @@ pub struct UnsafeRecovery {
     pub last: (u64, u64),
     /// The other voters, lost or not, which become learners.
     pub others: Vec<ReplicaId>,
-    /// The encoded term and vote.
+    /// The encoded hard state to write: a new, higher term with no vote.
     pub state: [u8; STATE_BYTES],
     /// The forced membership changes.
     pub entries: Vec<LoggedEntry>,

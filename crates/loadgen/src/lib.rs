@@ -148,7 +148,8 @@ impl Load {
         self.targets.iter().try_for_each(|target| probe(target, &self.dialler))
     }
 
-    /// Writes every key once.
+    /// Writes every key of the workload once, so that reads in the measured run find a value. Fails
+    /// if any write gets an error reply.
     pub fn fill(&self) -> Result<Outcome, LoadError> {
         let pipeline = self.workload.pipeline.max(FILL_PIPELINE_MIN);
         let workload = Workload { pipeline, ..self.workload.clone() };
@@ -250,8 +251,8 @@ impl Load {
     }
 }
 
-/// Sums the workers' reports. Calls `on_second` once all workers have reported the same complete
-/// second.
+/// Returns the sum of all the workers' reports. Calls `on_second` for each complete second, once
+/// all workers have reported it.
 fn collect(
     inbox: &mpsc::Receiver<Report>,
     workers: usize,

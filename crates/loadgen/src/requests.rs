@@ -208,7 +208,7 @@ pub struct Workload {
     pub value_size: usize,
     /// The number of keys in a multiput or multiget.
     pub multi: usize,
-    /// The number of requests sent in one write before waiting for replies.
+    /// The number of requests that a connection sends in one write before waiting for replies.
     pub pipeline: u32,
     /// The number of replicas to wait for after each batch. If it is not 0, a WAIT command follows
     /// each batch in the same write, and is not counted as a request.
@@ -268,7 +268,8 @@ impl Keys {
 #[derive(Debug)]
 struct Template {
     kind: Kind,
-    /// The cumulative weight of this kind and all earlier ones, out of `Requests::weights`.
+    /// The cumulative weight of this kind and all earlier ones. A random number below
+    /// `Requests::weights` selects the first template whose value exceeds it.
     cumulative_weight: u64,
     bytes: Vec<u8>,
     digits: Vec<usize>,
@@ -330,16 +331,16 @@ pub struct Requests {
     rng: XorShiftRng,
     /// The value of the `{}` placeholder: the number of requests generated so far.
     nth: u64,
-    /// The number of commands per request.
+    /// The number of commands per request, which exceeds 1 only for a custom pattern with `;`.
     commands: u32,
     pipeline: u32,
-    /// The number of trailing key digits that can be non-zero, rounded up to an even number because
-    /// digits are written in pairs.
+    /// The number of trailing key digits that can be non-zero, and so must be rewritten for each
+    /// request. Rounded up to an even number, because digits are written in pairs.
     digits: usize,
     /// The encoded WAIT command that follows each batch, or empty.
     trailer: Vec<u8>,
-    /// The previous batch. With a single kind and no WAIT, it always holds a full pipeline of
-    /// requests.
+    /// The encoded previous batch, reused as the buffer for the next. With a single kind and no
+    /// WAIT, it always holds a full pipeline of requests, so only the digits need rewriting.
     bytes: Vec<u8>,
 }
 

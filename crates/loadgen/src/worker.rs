@@ -30,7 +30,8 @@ const SECOND: Duration = Duration::from_secs(1);
 pub(super) struct Report {
     /// The number of the second, starting at 1.
     pub(super) second: u64,
-    /// Whether the report covers a full second.
+    /// Whether the report covers a full second. The final, partial report counts only towards the
+    /// total.
     pub(super) whole: bool,
     pub(super) stats: LoadStats,
 }

@@ -125,7 +125,8 @@ pub fn log_final_line(text: &str) {
 struct Queue {
     lines: SyncSender<String>,
     queued: AtomicU64,
-    /// The number of lines that the writer has processed, successfully or not.
+    /// The number of lines that the writer has processed, successfully or not. An exiting process
+    /// waits until it reaches `queued`.
     done: AtomicU64,
     dropped: AtomicU64,
     closed: AtomicBool,
@@ -168,7 +169,8 @@ impl Queue {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Queues the final line, and waits up to `FLUSH_TIMEOUT` for the writer to process it.
+    /// Closes the queue to further lines, queues the final line, and waits up to `FLUSH_TIMEOUT`
+    /// for the writer to process it. Only the first call has an effect.
     fn close(&self, mut line: String) {
         if self.closed.swap(true, Ordering::Relaxed) {
             // Only the first exit reason is logged.
@@ -198,7 +200,8 @@ struct Writer<W> {
     out: W,
     /// The number of dropped lines reported so far.
     reported_drops: u64,
-    /// Whether the previous line was only partly written.
+    /// Whether the previous line was only partly written. The next write then starts with a
+    /// newline.
     mid_line: bool,
 }
 

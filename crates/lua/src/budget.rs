@@ -14,7 +14,8 @@ const WORK_PER_POLL: usize = 1 << 16;
 /// The bounds on the stride, which is the number of instructions between two polls.
 const STRIDE_MIN: usize = 4;
 const STRIDE_MAX: usize = 4096;
-/// The worst-case number of bytes that instructions may read between two polls.
+/// The worst-case number of bytes that instructions may read between two polls. Dividing it by the
+/// largest allocation gives the number of instructions between polls.
 const STRIDE_BYTES: usize = 16 << 20;
 /// The maximum memory limit, in bytes. Below it, no table or token can overflow Lua's 32-bit
 /// counters.
@@ -25,9 +26,11 @@ const MEMORY_MAX: usize = 1 << 30;
 pub(super) struct Budget {
     /// The bytes currently allocated by Lua, including garbage.
     used: Cell<usize>,
-    /// The cumulative bytes allocated by Lua. Wraps on overflow.
+    /// The cumulative bytes allocated by Lua, used to measure what a compilation allocates. Wraps
+    /// on overflow.
     requested: Cell<usize>,
-    /// The bytes in the run's buffers outside the Lua heap.
+    /// The bytes in the run's buffers outside the Lua heap, which also count against its memory
+    /// limit.
     held: Cell<usize>,
     allowance: Cell<usize>,
     ceiling: Cell<usize>,
@@ -90,7 +93,7 @@ impl Budget {
     }
 
     /// Records that the script can reach an allocation of this size. Returns whether that shortens
-    /// the stride.
+    /// the stride, the number of instructions between polls.
     pub(crate) fn record_block_size(&self, bytes: usize) -> bool {
         let larger = bytes > self.largest.get().max(STRIDE_BYTES / STRIDE_MAX);
         if larger {
@@ -116,14 +119,16 @@ impl Budget {
             .clamp(WORK_PER_POLL / STRIDE_MAX, WORK_PER_POLL / STRIDE_MIN)
     }
 
-    /// Adds `units` of work. Returns whether a poll is due.
+    /// Adds `units` of work. Returns whether a poll of the host is due, which is always the case
+    /// once the run is interrupted.
     pub(crate) fn spend(&self, units: usize) -> bool {
         let work = self.work.get().saturating_add(units);
         self.work.set(if work < WORK_PER_POLL { work } else { 0 });
         work >= WORK_PER_POLL || self.interrupted().is_some()
     }
 
-    /// Interrupts the run. Only the first reason is recorded.
+    /// Marks the run as interrupted, so that it aborts at its next check. Only the first reason is
+    /// recorded.
     pub(crate) fn interrupt(&self, reason: Interrupted) {
         self.interrupted.set(self.interrupted().or(Some(reason)));
     }

@@ -23,7 +23,7 @@ const GARBAGE_BYTES_MAX: usize = 4 << 20;
 const SHORT_STRIDE: usize = 128;
 const SHORT_STRIDE_RUNS_MAX: usize = 1024;
 /// The keywords that add to a chain of jumps. Lua's compiler takes quadratic time in the length of
-/// a chain.
+/// a chain, so a source with more than `JUMP_KEYWORDS_MAX` of them is rejected.
 const JUMP_KEYWORDS: [&[u8]; 4] = [b"and", b"or", b"elseif", b"break"];
 const JUMP_KEYWORDS_MAX: usize = 10_000;
 /// The largest source that is exempt from the compile timeout. A source this small always compiles
@@ -48,7 +48,8 @@ struct LuaRuntime {
     oldest_first: VecDeque<Sha>,
     chunk_bytes: usize,
     loads: usize,
-    /// The bytes in use after the last full collection.
+    /// The bytes in use after the last full collection, the baseline for deciding when to run the
+    /// next.
     used_after_collection: usize,
     short_stride_runs: usize,
     script_globals_selected: bool,
@@ -60,7 +61,8 @@ struct CompiledChunk {
     slot: i32,
     is_library: bool,
     source_bytes: usize,
-    /// The total bytes allocated during compilation, an upper bound on the chunk's size.
+    /// The total bytes allocated during compilation, an upper bound on the chunk's size. It counts
+    /// against the cache's size limit.
     bytes: usize,
 }
 
@@ -103,7 +105,8 @@ impl Interpreter {
         self.load(sha, body, true, &|| false).map(|()| LibraryInfo { name, functions })
     }
 
-    /// Compiles a library that was already validated, without running its top-level code.
+    /// Compiles and caches a library that was already validated but is missing from this thread's
+    /// cache, without running its top-level code.
     pub fn reload_library(&mut self, sha: Sha, source: &[u8]) -> Result<(), Vec<u8>> {
         let (_, body) = shebang::parse_library(source).map_err(|why| error_line(&why))?;
         self.load(sha, body, true, &|| false)

@@ -204,7 +204,8 @@ impl JsonWriter<'_, '_> {
         self.out.put(lua, b"}")
     }
 
-    /// Returns the highest index of an array, or 0 if the table must be encoded as an object.
+    /// Returns the highest index of an array, or 0 if the table must be encoded as an object. An
+    /// excessively sparse array is an error, unless the options convert it to an object.
     fn array_length(&self, lua: &mut Stack<'_>, table: i32) -> Fallible<i32> {
         let Some((count, highest)) = lua.indices(table)? else { return Ok(0) };
         let JsonOptions { sparse_ratio, sparse_safe, sparse_convert, .. } = self.options;

@@ -21,7 +21,8 @@ pub(super) const ESCAPES: [(u8, u8); 8] = [
 enum JsonToken {
     /// One of `{}[]:,`.
     Punctuation(u8),
-    /// For this variant and the next three, the value is already on the Lua stack.
+    /// A string. For this variant and the next three, the decoded value is already on the Lua
+    /// stack.
     String,
     Number,
     Boolean,
@@ -223,7 +224,8 @@ impl JsonReader<'_> {
     }
 }
 
-/// Returns the length of the digits, fraction and exponent at the start of `text`.
+/// Returns the length of the digits, fraction and exponent at the start of `text`, or `None` if
+/// there are no digits. `exponent` is the letter that introduces the exponent.
 fn numeral_length(text: &[u8], radix: u32, exponent: u8) -> Option<usize> {
     let digits = |from: usize, radix| {
         text[from..].iter().take_while(|byte| char::from(**byte).is_digit(radix)).count()

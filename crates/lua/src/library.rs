@@ -16,8 +16,8 @@ use super::{FunctionInfo, Host, ScriptFlags, Stop};
 pub(super) const BAD_NAME: &str = "Library names can only contain letters, numbers, or \
     underscores(_) and must be at least one character long";
 
-/// The maximum number of polls while a library's top-level code is loaded: about 50 ms, or less if
-/// the code creates large values.
+/// The maximum number of polls while `FUNCTION LOAD` runs a library's top-level code, after which
+/// the load times out: about 50 ms, or less if the code creates large values.
 pub(super) const LOAD_POLLS_MAX: usize = 2000;
 
 /// The mode of `redis.register_function`.
@@ -26,9 +26,11 @@ pub(super) enum Registration {
     /// Registration fails, because no top-level code is running.
     #[default]
     Closed,
-    /// Every function is recorded. The set holds the lower-case names, to detect duplicates.
+    /// Every function is recorded, as during `FUNCTION LOAD`. The set holds the lower-case names,
+    /// to detect duplicates.
     Listing(Vec<FunctionInfo>, BTreeSet<Vec<u8>>),
-    /// The function with this name is stored in [`RegistrySlot::Callback`].
+    /// The top-level code is running again before a call. Only the function with this name is kept,
+    /// in [`RegistrySlot::Callback`].
     Seeking(SmallVec<[u8; 32]>),
 }
 

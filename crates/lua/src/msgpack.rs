@@ -123,8 +123,9 @@ fn unpack_limit(lua: &mut Stack<'_>) -> Fallible<i32> {
     unpack(lua, limit as i32, offset as i32)
 }
 
-/// Decodes values. If a limit or an offset is given, the first result is the next offset, or -1 at
-/// the end of the input.
+/// Decodes up to `limit` MessagePack values from byte `offset` of the first argument, or all values
+/// if both are 0. If either is non-zero, the first result is the next offset, or -1 at the end of
+/// the input.
 fn unpack(lua: &mut Stack<'_>, limit: i32, offset: i32) -> Fallible<i32> {
     let bytes = lua.check_bytes(1)?;
     let length = bytes.len();

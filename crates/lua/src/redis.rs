@@ -54,7 +54,8 @@ pub(super) fn raise_error_reply(lua: &mut Stack<'_>, message: &str) -> Thrown {
     Thrown
 }
 
-/// Handles an uncaught error by recording the script's source location.
+/// Lua's error handler for a run. Records the source name and line of an uncaught error for the
+/// error reply, and returns the error unchanged.
 pub(super) fn locate_error(lua: &mut Stack<'_>) -> Fallible<i32> {
     if lua.check_interrupted().is_ok() {
         let failed = lua.activation(1).filter(|one| !one.is_native).or_else(|| lua.activation(2));

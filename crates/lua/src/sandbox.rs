@@ -106,7 +106,8 @@ pub(super) fn build(lua: &mut Stack<'_>) -> Fallible {
     select_globals(lua, RegistrySlot::ScriptGlobals)
 }
 
-/// Makes `_G` a proxy for one of the three globals tables.
+/// Makes the read-only `_G` a proxy for the globals of scripts, of functions or of a library's
+/// top-level code.
 pub(super) fn select_globals(lua: &mut Stack<'_>, globals: RegistrySlot) -> Fallible {
     lua.push_metatable(GLOBALS);
     lua.push_from_registry(globals);

@@ -5,7 +5,8 @@ use std::cell::{Cell, RefCell};
 use super::json::JsonOptions;
 use super::library::Registration;
 
-/// The settings of one run.
+/// The state of the built-in libraries for one run, which is reset so that runs do not affect each
+/// other.
 #[derive(Debug, Default)]
 pub(super) struct RunSettings {
     /// Whether the script has called `redis.setresp(3)`.
@@ -15,7 +16,8 @@ pub(super) struct RunSettings {
     /// The options of `cjson`, followed by those of each `cjson.new()` instance. Missing entries
     /// use the defaults.
     pub json: RefCell<Vec<JsonOptions>>,
-    /// The number of objects to which `tostring` has assigned a serial number.
+    /// The number of objects to which `tostring` has assigned a serial number, which it shows
+    /// instead of an address so that runs are repeatable.
     pub numbered: Cell<usize>,
     /// The source name and line of an uncaught error.
     pub failed_at: RefCell<Option<Vec<u8>>>,

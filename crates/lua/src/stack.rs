@@ -42,8 +42,8 @@ pub(super) const GLOBALS: i32 = ffi::LUA_GLOBALSINDEX;
 /// The result count that requests all results of a call.
 pub(super) const ALL: i32 = ffi::LUA_MULTRET;
 
-/// The smallest allocation that may fail. Smaller ones always succeed, because Lua allocates some
-/// error messages outside protected mode.
+/// The smallest allocation that may fail when a run exceeds its memory limit. Smaller ones always
+/// succeed, because Lua allocates some error messages outside protected mode.
 const FAILABLE_BYTES_MIN: usize = 4096;
 /// The maximum number of bytes of the thread's stack that recursive Rust code may use.
 const THREAD_STACK_BYTES_MAX: usize = 1 << 20;
@@ -99,16 +99,19 @@ pub(super) struct LuaState {
 /// The state shared by the allocator, the instruction hook and the libraries.
 #[derive(Debug)]
 struct SharedLuaState {
-    /// The key of [`quorate_lua_hash`].
+    /// The secret key of [`quorate_lua_hash`], which keeps clients from crafting colliding table
+    /// keys.
     hash_key: (u64, SharedSeed),
     budget: Budget,
     settings: RunSettings,
     host: Cell<Option<NonNull<dyn Host>>>,
     /// The running coroutine. Null outside a run.
     running: Cell<*mut lua_State>,
-    /// Whether Lua's C code is running, in which case `longjmp` is allowed.
+    /// Whether Lua's C code is running, in which case `longjmp` is allowed and an allocation may
+    /// therefore fail.
     may_jump: Cell<bool>,
-    /// The position of the thread's stack at the start of the run.
+    /// The position of the thread's stack at the start of the run, from which `can_recurse`
+    /// measures stack use.
     entered_at: Cell<usize>,
 }
 
@@ -554,7 +557,7 @@ impl Stack<'_> {
         Ok(unsafe { ffi::lua_next(self.state, table) != 0 })
     }
 
-    /// Pushes a value's metatable, if it has one.
+    /// Pushes a value's metatable and returns true, or pushes nothing if it has none.
     pub(crate) fn push_metatable(&self, at: i32) -> bool {
         // SAFETY: there is a free slot, and no allocation fails while Rust runs.
         unsafe { ffi::lua_getmetatable(self.state, at) != 0 }
@@ -597,8 +600,9 @@ impl Stack<'_> {
         self.call(count - 1, ALL)
     }
 
-    /// Like [`Stack::call`], for a function that resumes a coroutine. `coroutine` is the index of
-    /// the argument or upvalue that holds it.
+    /// Like [`Stack::call`], for a function that resumes a coroutine. Moves the instruction hook to
+    /// the coroutine, so that it can be interrupted too. `coroutine` is the index of the argument
+    /// or upvalue that holds it.
     pub(crate) fn call_resuming(&mut self, coroutine: i32, arguments: i32) -> Fallible {
         // Poll here, because each coroutine has its own instruction counter and every switch resets
         // it.
@@ -613,7 +617,8 @@ impl Stack<'_> {
         result
     }
 
-    /// Compiles source text and pushes the resulting function.
+    /// Compiles source text and pushes the resulting function, or the error message on failure.
+    /// `name` is the source's name in error messages.
     pub(crate) fn compile(&mut self, source: &[u8], name: &[u8]) -> Fallible {
         self.push_bytes(before_nul(name))?;
         let mut feed = SourceReader { shared: self.shared, rest: source };

@@ -7,7 +7,8 @@ use super::buffer::Metered;
 use super::pattern::{Captured, LuaMatcher};
 use super::stack::{Fallible, LuaType, Stack, before_nul, upvalue};
 
-/// The number of bytes that `rep`, `upper`, `lower` and `reverse` produce per step.
+/// The number of bytes that `rep`, `upper`, `lower` and `reverse` produce per step. The run can be
+/// interrupted between steps.
 const BLOCK_BYTES: usize = 4096;
 
 pub(super) fn install(lua: &mut Stack<'_>) {

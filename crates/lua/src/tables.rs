@@ -38,7 +38,7 @@ impl Stack<'_> {
     }
 
     /// Returns a table's key count and highest key, or `None` unless all keys are positive
-    /// integers.
+    /// integers. The encoders use this to decide whether a table is an array.
     pub(crate) fn indices(&mut self, table: i32) -> Fallible<Option<(i32, i32)>> {
         let (mut count, mut highest) = (0, 0);
         self.push_nil();
@@ -134,6 +134,7 @@ fn maxn(lua: &mut Stack<'_>) -> Fallible<i32> {
     Ok(1)
 }
 
+/// Implements `table.sort`, charging each comparison as work so that it can be interrupted.
 /// Delegates to Lua's own sort, so that equal elements end up in the same order as in Redis.
 fn sort(lua: &mut Stack<'_>) -> Fallible<i32> {
     check_length(lua)?;

@@ -46,16 +46,17 @@ use quorate_txn::timeout_clock::TimeoutClock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The reply size in bytes at which a batch stops; the remaining operations run when they are
-/// resubmitted. Operations that wait for the log or a lock count with their estimated reply size.
+/// The total size in bytes of a batch's replies above which the batch stops; the remaining
+/// operations run when they are resubmitted. Operations that wait for the log or a lock count with
+/// their estimated reply size.
 pub(crate) const REPLY_BYTES_MAX: usize = 1 << 20;
 
 /// The number of processed bytes at which a batch stops early. This corresponds to about ten
 /// milliseconds in which no other client is served.
 const BATCH_COST_MAX: usize = 1 << 24;
 
-/// The maximum size of a single reply in bytes. A larger reply would overflow a frame and its end
-/// offset.
+/// The maximum size of a single reply in bytes, plus a margin of `REPLY_BYTES_MAX`. A larger reply
+/// would overflow a frame and its end offset, so it is replaced by an error.
 pub(crate) const ONE_REPLY_BYTES_MAX: usize = 1 << 29;
 
 /// The maximum number of active expiry steps per partition and tick.
@@ -68,8 +69,8 @@ const EXPIRE_SUBSCRIBED_STEPS_MAX: usize = 64;
 /// The number of calls to [`Bucket::tick`] per second.
 const TICKS_A_SECOND: usize = 10;
 
-/// The number of removed items at which an expiry step is followed by another. As in Redis, the
-/// work scales with the number of expired keys, up to a limit.
+/// The number of items that a step of active expiry must remove for another step to follow in the
+/// same tick. As in Redis, the work scales with the number of expired keys, up to a limit.
 const EXPIRE_MORE: usize = 64;
 
 /// The limit on background table work per tick, in steps of a few tens of microseconds each.
@@ -85,16 +86,19 @@ const READY_CYCLES_EACH_MAX: usize = 64;
 /// The result of submitting a batch.
 #[derive(Debug)]
 pub enum Executed {
-    /// The batch, or a prefix with one operation per reply, has been executed.
+    /// The batch is finished and is returned with its replies. If it stopped early, the operations
+    /// after the last reply did not run and must be resubmitted.
     Done(Batch, Replies),
-    /// The batch is waiting. It will appear in [`Outbox::completed`].
+    /// The batch is waiting for the log or a lock. It will appear in [`Outbox::completed`] under
+    /// this handle.
     Parked(Parked),
 }
 
 /// The actions that a Bucket needs its caller to perform.
 #[derive(Debug, Default)]
 pub struct Outbox {
-    /// Messages of the commit protocol.
+    /// Messages for Coordinators, other partitions and the lock manager, and wake-ups of blocked
+    /// clients.
     pub effects: Vec<PartitionEffect>,
     /// Raft messages for replicas on other nodes.
     pub raft: Vec<(NodeId, PartitionId, Bytes)>,
@@ -126,7 +130,7 @@ pub struct Outbox {
 /// A Bucket's counters since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BucketCounts {
-    /// Operations executed.
+    /// Operations processed in batches, including those that were rejected or redirected.
     pub operations: u64,
     /// Batches executed.
     pub batches: u64,
@@ -142,7 +146,8 @@ pub struct BucketCounts {
     pub conflicts: u64,
 }
 
-/// The state of one Bucket.
+/// The partitions that one worker thread owns, and the batches that wait on them. It performs no
+/// I/O: its actions go into an `Outbox`.
 #[derive(Debug)]
 pub struct Bucket<M> {
     incarnation: Incarnation,
@@ -176,7 +181,8 @@ pub struct Bucket<M> {
     /// cheap.
     ready_output: Option<Box<ReadyOutput>>,
     balancer: LeaderBalancer,
-    /// The bytes of log that a partition may write between two snapshots.
+    /// The log growth in bytes after which a partition takes a snapshot. If the last snapshot was
+    /// larger, its size applies instead.
     snapshot_after: u64,
     backup_bytes_max: usize,
     snapshot_requests: Vec<ToSnapshotStore>,
@@ -321,7 +327,8 @@ impl<M: StateMachine> Bucket<M> {
         self.snapshot_after = bytes;
     }
 
-    /// Sets the maximum number of bytes that backups may retain in this Bucket.
+    /// Sets the maximum number of bytes that backups may retain in this Bucket. Above it, all of
+    /// the Bucket's backups are abandoned.
     pub fn backup_bytes_max(&mut self, bytes: usize) {
         self.backup_bytes_max = bytes;
     }
@@ -359,7 +366,9 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Runs a batch. `replies` must be an empty buffer, which is reused for the result.
+    /// Runs a batch's operations in order, stopping early if the replies or the cost grow too
+    /// large. The batch is parked if an operation must wait for the log or a lock. `replies` must
+    /// be an empty buffer, which is reused for the result.
     pub fn execute(
         &mut self,
         batch: Batch,
@@ -453,7 +462,7 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Prefetches the memory that the batches will access.
+    /// Prefetches the batches' keys into the CPU cache, so that their cache misses overlap.
     pub fn prefetch<'a>(&self, batches: impl Iterator<Item = &'a Batch> + Clone) {
         for batch in batches.clone() {
             self.each_keyed(batch, |tables, head| tables.prefetch_slot(head.table, head.hash));
@@ -481,7 +490,9 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Handles a commit protocol message for one of the partitions.
+    /// Handles a commit protocol message for one of the partitions. A lock request or prepare is
+    /// rejected first if it exceeds the cost limit or the memory budget, or would wait in vain for
+    /// its locks.
     pub fn handle(&mut self, to: PartitionId, message: ToPartition, now: Now, out: &mut Outbox) {
         let ticket = Ticket(self.next());
         if let Some(Some(partition)) = self.partitions.get_mut(to.index()) {
@@ -840,7 +851,8 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Returns whether no request is waiting and no key is locked.
+    /// Returns whether no request is waiting, no key is locked, and no transaction or proposal is
+    /// unfinished in any partition.
     pub fn is_idle(&self) -> bool {
         self.parking.is_empty()
             && self.tickets.is_empty()

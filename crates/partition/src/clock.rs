@@ -92,7 +92,7 @@ impl HybridClock {
         };
         let elapsed = now.mono.saturating_sub(anchor.mono);
         let slack = elapsed.min(WINDOW_MS) / SLEW_PART;
-        let steady = match enabled(Rule::StampsKeepPace) {
+        let steady = match enabled(Rule::ClockRateIsBounded) {
             true => anchor.at(now.mono, None),
             false => anchor.stamp,
         };
@@ -128,7 +128,8 @@ impl HybridClock {
     }
 
     /// Returns a timestamp and the monotonic time at which it was current, or `None` if the time
-    /// since the latest timestamp is unknown.
+    /// since the latest timestamp is unknown. Replicas report this reading so that a new leader can
+    /// continue the clock.
     pub(crate) fn known(&self) -> Option<(Millis, u64)> {
         self.anchor.map(|anchor| (anchor.stamp, anchor.mono))
     }
@@ -239,7 +240,7 @@ mod tests {
         assert!((1_390..=1_490).contains(&first), "{first}");
         assert!((449..=500).contains(&later), "{later}");
         // With the rule broken, the clock would issue the same timestamp for half a minute.
-        assert_eq!(broken(Rule::StampsKeepPace, after).1, 0);
+        assert_eq!(broken(Rule::ClockRateIsBounded, after).1, 0);
     }
 
     #[test]

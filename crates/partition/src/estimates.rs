@@ -16,8 +16,8 @@ use std::collections::BTreeMap;
 /// cause large replies, because a batch has a limited number of operations.
 const GROWN_BYTES: usize = 4 << 10;
 
-/// The limit in bytes on the worst-case reply size of a transaction batch's part, assuming that
-/// each argument returns all of the part's values.
+/// The limit in bytes on the worst-case reply size of a group commit's part, assuming that each
+/// argument returns all of the part's values. A group above it is rejected and split up.
 const TXN_BATCH_BYTES_MAX: usize = TXN_REPLY_BYTES_MAX / 8;
 
 /// The growth that a batch's waiting writes will cause, used to estimate the reply sizes of its
@@ -30,7 +30,8 @@ pub struct ReplySizeEstimator {
     has_unbounded_growth: bool,
 }
 
-/// Returns the operations of a transaction batch, if their replies depend on stored values.
+/// Returns the operations of a group commit's part, if their replies depend on stored values.
+/// Returns `None` for any other prepare.
 fn value_dependent_batch<M: StateMachine>(prepare: &Prepare) -> Option<&Batch> {
     let Prepared::Share(TxnPart { batch, .. }) = &prepare.work else { return None };
     (prepare.is_group && constant_replies::<M>(batch.iter()).is_none()).then_some(batch)
@@ -63,8 +64,9 @@ impl<M: StateMachine> Partition<M> {
         })
     }
 
-    /// Estimates the reply size in bytes of an operation that has to wait. `waits` tracks the
-    /// growth caused by the batch's earlier waiting operations, and is updated with this one.
+    /// Estimates the reply size in bytes of an operation that has to wait, so that it counts
+    /// towards the batch's reply limit. `waits` tracks the growth caused by the batch's earlier
+    /// waiting operations, and is updated with this one.
     #[inline]
     pub fn estimate_reply_size(&self, op: &Op<'_>, waits: &mut ReplySizeEstimator) -> usize {
         let tables = self.replica.tables();
@@ -92,8 +94,8 @@ impl<M: StateMachine> Partition<M> {
         bytes
     }
 
-    /// Returns whether the values of a transaction batch cannot be measured yet, because writes to
-    /// them are proposed but not applied.
+    /// Returns whether the values that a group commit reads cannot be measured yet, because writes
+    /// to them are proposed but not applied. The prepare is then deferred.
     pub(super) fn awaits_values(&mut self, prepare: &Prepare) -> bool {
         let (Some(batch), Some(pipeline)) =
             (value_dependent_batch::<M>(prepare), &mut self.pipeline)
@@ -111,8 +113,8 @@ impl<M: StateMachine> Partition<M> {
     }
 
     /// Returns whether a part of an attempt with voters may exceed its fraction of the
-    /// transaction's reply limit. Assumes that each key may receive all the data that the part
-    /// writes or moves.
+    /// transaction's reply limit. A vote cannot be retracted, so such a part is rejected before it
+    /// is logged. Assumes that each key may receive all the data that the part writes or moves.
     pub(super) fn may_exceed_reply_limit(&self, prepare: &Prepare) -> bool {
         let Prepared::Share(TxnPart { batch, .. }) = &prepare.work else { return false };
         if prepare.voters == 0 || prepare.term.is_some() {

@@ -137,8 +137,8 @@ const LINGER: u64 = 1 << 12;
 /// The number of hash table cells scanned by one step of active expiry. A step finds at most this
 /// many expired items, so the list of expired keys cannot overflow.
 const EXPIRE_CELLS: usize = 1024;
-/// The maximum age in ms of writes that a power failure can remove from the log. The log is synced
-/// every second.
+/// A conservative bound in ms on the age of writes that a power failure can remove from the log.
+/// The log is synced every second.
 const UNSYNCED_MS: u64 = 5_000;
 const _: () = assert!(EXPIRE_CELLS <= EXPIRED_NOTED_MAX);
 
@@ -318,10 +318,11 @@ pub struct Partition<M> {
     /// Reads that the leader has delegated to this replica, each with its monotonic arrival time in
     /// ms.
     follower_reads: Vec<(FollowerRead, u64)>,
-    /// Transactions with a long-running script.
+    /// Transactions with a long-running script. Requests for their keys are rejected instead of
+    /// queued.
     busy: BTreeSet<TxnId>,
     /// Whether the last tick found an intent that had been in doubt for longer than its client's
-    /// timeout.
+    /// timeout. If so, blocked requests for the whole partition are rejected instead of queued.
     is_stuck: bool,
     exchange: VoteExchange,
     sent_replies: SentReplies,
@@ -486,8 +487,10 @@ impl<M: StateMachine> Partition<M> {
             && self.pipeline.as_ref().is_none_or(|pipeline| pipeline.is_idle())
     }
 
-    /// Runs a single operation, or proposes it on behalf of `waiter`. Returns
-    /// [`ExecuteStatus::Blocked`] if one of its keys has a conflicting lock holder or waiter.
+    /// Runs a single operation, or proposes it on behalf of `waiter`, if this node is the leader.
+    /// Returns [`ExecuteStatus::Blocked`] if one of its keys has a conflicting lock holder or
+    /// waiter. If waiting is futile, as behind a long-running script, it replies with an error
+    /// instead.
     #[inline]
     pub fn execute(
         &mut self,
@@ -566,13 +569,14 @@ impl<M: StateMachine> Partition<M> {
     }
 
     /// Returns the timestamp for a transaction: `pinned` if it is set, otherwise the current
-    /// timestamp.
+    /// timestamp. A pinned timestamp also raises the partition's clock, so that later operations do
+    /// not run before it.
     fn timestamp_for(&mut self, pinned: Option<Millis>, now: Now) -> Millis {
         let present = self.timestamp(now);
         pinned.map_or(present, |pinned| self.hybrid_clock.raise(pinned))
     }
 
-    /// Returns whether a key with blocked clients has changed.
+    /// Returns whether a key with blocked clients has changed, so that `wake` has work to do.
     #[inline]
     pub fn has_ready_waiters(&self) -> bool {
         self.replica.tables().waiters().has_work()
@@ -658,7 +662,7 @@ impl<M: StateMachine> Partition<M> {
     }
 
     /// Scans the next part of the eventual tables and returns the deleted or expired keys that it
-    /// finds.
+    /// finds, as candidates for tombstone removal. It removes nothing itself.
     pub(crate) fn take_deleted(&mut self, now: Now) -> Vec<(TableIndex, Vec<u8>)> {
         let tables = self.replica.tables();
         let deleted =
@@ -689,7 +693,8 @@ impl<M: StateMachine> Partition<M> {
         self.pipeline.as_ref().is_some_and(|pipeline| pipeline.backlog() > EXPIRE_BACKLOG_MAX)
     }
 
-    /// Returns the number of active expiry steps needed to scan all keys once.
+    /// Estimates the number of active expiry steps needed for one scan of the tables that have
+    /// expiring keys.
     pub(crate) fn expiry_round(&self) -> usize {
         let tables = self.replica.tables();
         let volatile = TableIndex::all().filter(|table| tables.volatile(*table) > 0);
@@ -839,7 +844,8 @@ impl<M: StateMachine> Partition<M> {
         self.report_uncontended(uncontended, effects);
     }
 
-    /// Cancels a request that is queued at the lock manager.
+    /// Cancels a request that is queued at the lock manager. It sends no reply: the caller must
+    /// notify the requester.
     pub(crate) fn cancel(&mut self, ticket: Ticket, effects: &mut Vec<PartitionEffect>) {
         let Some(queued) = self.queued.remove(&ticket) else { return };
         let uncontended = self.locks.remove_waiter(&queued.claims);
@@ -847,7 +853,8 @@ impl<M: StateMachine> Partition<M> {
         self.report_uncontended(uncontended, effects);
     }
 
-    /// Becomes leader in `term` and rebuilds the locks from the logged intents.
+    /// Becomes leader in `term`. Rebuilds the locks from the logged intents, resends their direct
+    /// votes, and resets the watches and blocked clients.
     fn become_leader(&mut self, term: Term, now: Now) {
         self.term = term;
         if self.replica.tables().eventual().is_some() {
@@ -913,7 +920,8 @@ impl<M: StateMachine> Partition<M> {
         }
     }
 
-    /// Notifies the Coordinator that its request was not accepted.
+    /// Sends `NotLeader` to the Coordinator, so that it retries the request. This is used for any
+    /// request that was not accepted, even on a leader.
     fn refuse(&self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
         let refused = ToCoordinator::NotLeader { txn, partition: self.id };
         effects.push(PartitionEffect::Coordinator(txn.node, refused));

@@ -19,12 +19,14 @@ const SWEEP_KEYS_MIN: usize = 256;
 /// The number of ticks without a lookup after which tracking stops.
 const IDLE_TICKS_MAX: u32 = 100;
 
-/// The keys that unapplied proposals affect. Mutation counts match those of the proposal pipeline.
+/// The keys that unapplied proposals affect, so that a script on the leader sees earlier writes
+/// before they are applied. Mutation counts match those of the proposal pipeline.
 #[derive(Debug)]
 pub(super) struct PendingWrites {
     /// The pending write for each table and key hash. Iteration order is never observable.
     keys: HashMap<(TableIndex, u64), PendingWrite, foldhash::fast::FixedState>,
-    /// The number of mutations that must be applied before any key's value is predictable.
+    /// The number of mutations that must be applied before any key's value is predictable. It
+    /// covers whole-partition writes, and proposals made before tracking began.
     fence: u64,
     sweep_at: usize,
     idle_ticks: u32,
@@ -103,7 +105,8 @@ impl PendingWrites {
         }
     }
 
-    /// Prunes applied writes. Returns whether the tracker has been used recently.
+    /// Prunes applied writes. Returns false after `IDLE_TICKS_MAX` ticks without a lookup, and the
+    /// caller then drops the tracker.
     pub(super) fn tick(&mut self, settled: u64) -> bool {
         self.sweep(settled);
         self.idle_ticks += 1;

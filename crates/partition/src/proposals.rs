@@ -44,7 +44,8 @@ const RENEW_BELOW_MS: u64 = 150;
 /// The number of raft ticks after which waiting outcome markers get their own entry.
 const MARKER_TICKS_MAX: u8 = 2;
 
-/// A reference to one operation of a parked batch.
+/// A reference to one operation of a parked batch, to which a reply is delivered after a wait for
+/// the log or a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpWaiter {
     /// The parked batch that contains the operation.
@@ -69,7 +70,7 @@ pub(crate) enum Completion {
     Decide(Decide),
     /// Sends the final decision to a participant that requested it.
     SendDecision {
-        /// The transaction whose decision was requested.
+        /// The transaction whose decision a participant requested from this partition, its primary.
         txn: TxnId,
         /// The participant that requested the decision.
         requester: PartitionId,
@@ -183,14 +184,16 @@ pub struct ProposalPipeline {
     pub(super) in_flight: VecDeque<ProposedEntry>,
     proposed: u64,
     resolved: u64,
-    /// Whether this node is the leader and has applied all entries of earlier terms.
+    /// Whether this node is the leader and is ready to serve: it has applied all entries of earlier
+    /// terms and initialised its clock.
     leads: bool,
     /// The latest read index request that a quorum has confirmed.
     confirmed: Option<ReadIndexTicket>,
-    /// The batch that proposed most recently. Its later reads must be ordered after its proposals.
+    /// The batch that most recently added an operation to the open entry. Its later reads must go
+    /// through the log, so that they see its writes.
     batch: Option<Parked>,
-    /// The effects of unapplied proposals on keys. Tracked only while scripts or transaction
-    /// batches need them.
+    /// The effects of unapplied proposals on keys. Tracked only while scripts or group commits need
+    /// them.
     pending: Option<PendingWrites>,
 }
 
@@ -256,7 +259,8 @@ impl ProposalPipeline {
         self.resolved >= proposed
     }
 
-    /// Returns whether mutations are waiting to be proposed in the next ready cycle.
+    /// Returns whether mutations are waiting in the open entry, which the next ready cycle proposes
+    /// to raft.
     pub fn has_open_entry(&self) -> bool {
         !self.writer.is_empty()
     }
@@ -272,7 +276,8 @@ impl ProposalPipeline {
         self.writer.sync();
     }
 
-    /// Adds a mutation to the open entry.
+    /// Adds a mutation to the open entry, which the next ready cycle proposes to raft. `completion`
+    /// runs once the mutation is applied.
     pub(crate) fn propose(&mut self, mutation: Mutation<'_>, completion: Completion) {
         if let Completion::Reply(waiter) = &completion {
             self.batch = Some(waiter.parked);
@@ -290,13 +295,15 @@ impl ProposalPipeline {
         self.completions.push(completion);
     }
 
-    /// Returns the value that a key will have once all proposals are applied.
+    /// Returns the value that a key will have once all proposals are applied, if that is known. The
+    /// first call starts the tracking of pending writes.
     pub(super) fn pending_value(&mut self, key: KeyRef<'_>) -> PendingValue<'_> {
         let pending = self.pending.get_or_insert_with(|| PendingWrites::new(self.proposed));
         pending.pending_value(key, self.resolved)
     }
 
-    /// Records the value that the most recently proposed mutations will leave in a key.
+    /// Records the value that the most recently proposed mutations will leave in a key, so that a
+    /// later script can read it before it is applied. Does nothing if tracking is off.
     pub(super) fn record_pending_value(&mut self, key: KeyRef<'_>, held: Option<HeldValue>) {
         if let Some(pending) = &mut self.pending {
             pending.record_value(key, held, self.proposed);
@@ -359,7 +366,9 @@ impl ProposalPipeline {
         self.hold_reads_from(mono + STALLED_AFTER_MS);
     }
 
-    /// Makes reads wait for all mutations proposed so far, if these are not applied by `deadline`.
+    /// Makes reads wait for all mutations proposed so far, if these are not applied by `deadline`,
+    /// in monotonic ms. Their clients may then be told that the outcome is unknown, and a later
+    /// read must be conclusive.
     pub(super) fn hold_reads_from(&mut self, deadline: u64) {
         while self.unlocked.pop_back_if(|(_, later)| *later >= deadline).is_some() {}
         self.unlocked.push_back((self.proposed, deadline));
@@ -403,7 +412,9 @@ impl ProposalPipeline {
         self.confirmed >= Some(ticket)
     }
 
-    /// Proposes the open entry to raft. Returns the entry's completions if it was rejected.
+    /// Proposes the open entry to raft, with the queued outcome markers first. If there is no open
+    /// entry, proposes any overdue markers alone. Returns the entry's completions if it was
+    /// rejected.
     fn propose_entry(&mut self, stamp: quorate_base::ids::Millis, mono: u64) -> Vec<Completion> {
         if self.writer.is_empty() {
             if self.markers_are_due() {
@@ -705,7 +716,8 @@ impl<M: StateMachine> Partition<M> {
         }
     }
 
-    /// Fails the completions of mutations that could not be proposed.
+    /// Fails the completions of mutations that could not be proposed. None was executed, so single
+    /// operations and Coordinators receive `NotLeader` and may retry.
     fn reject_unproposed(
         &mut self,
         completions: Vec<Completion>,

@@ -40,7 +40,7 @@ const LEGACY_VERSION: u8 = 3;
 /// The flag in the first byte that requires the entry to be synced before it is acknowledged
 /// ([`must_sync`]).
 const SYNCED: u8 = 1 << 7;
-/// Bytes before the first section.
+/// The size in bytes of an entry's version and timestamp, which precede the first section.
 const PREFIX_BYTES: usize = 9;
 /// The size of a section header in bytes.
 const SECTION_BYTES: usize = 5;
@@ -57,7 +57,8 @@ pub struct OutcomeMarker {
     pub decision: Decision,
     /// Whether the entry with this marker must be synced before it is acknowledged.
     pub synced: bool,
-    /// The participants to notify once the marker is logged. This field is not encoded.
+    /// The participants that may retain this commit for this partition. They receive a confirmation
+    /// once the marker is logged. This field is not encoded.
     pub confirm_to: Participants,
 }
 
@@ -107,7 +108,8 @@ pub fn must_sync(entry: &[u8]) -> bool {
     entry.first().is_some_and(|version| version & SYNCED != 0)
 }
 
-/// Returns whether the previous version of the program wrote this entry.
+/// Returns whether this entry has the previous format version, so that it must be replayed without
+/// the newer command limits.
 pub(crate) fn is_legacy(entry: &[u8]) -> bool {
     entry.first().is_some_and(|version| version & !SYNCED == LEGACY_VERSION)
 }
@@ -282,7 +284,7 @@ pub struct Entry<'a> {
 /// A decoded section of an entry.
 #[derive(Debug)]
 pub enum Section<'a> {
-    /// Single operations, as parsed by [`Runs::read`].
+    /// Consecutive single operations, which belong to no transaction.
     Runs(EncodedOps<'a>),
     /// The removal of an expired item.
     Expire(TableIndex, &'a [u8]),
@@ -298,7 +300,7 @@ pub enum Section<'a> {
     Applied(Vec<TxnId>, PartitionId),
     /// Low watermarks below which a participant has confirmed all commits.
     Floors(Vec<TxnId>, PartitionId),
-    /// A node's new incarnation.
+    /// A node's new incarnation. Transactions of its earlier incarnations can no longer prepare.
     Began(NodeId, Incarnation),
 }
 

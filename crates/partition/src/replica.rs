@@ -55,12 +55,14 @@ pub enum Mutation<'a> {
     Run(Op<'a>),
     /// Removes an expired item.
     Expire(TableIndex, &'a [u8]),
-    /// Turns a transaction part into an intent.
+    /// Turns a transaction part into an intent that locks the given keys. A part whose partition is
+    /// the only participant and a voter commits at once instead.
     Prepare(Box<Prepare>, &'a [LockRequest]),
     /// Finishes a transaction in this partition, unless it has already finished. An abort never
     /// revokes a voter's logged vote; at a voter it only rejects a prepare that is not logged yet.
     Decide(TxnId, Decision),
     /// Records that a participant has logged these commits, so they need not be retained for it.
+    /// With an empty list, it only logs the current timestamp.
     Applied(Vec<TxnId>, PartitionId),
     /// Records that a participant has logged all commits below these low watermarks.
     Floors(Vec<TxnId>, PartitionId),
@@ -76,7 +78,8 @@ pub enum Applied {
     Done,
     /// The transaction part is prepared, with these replies.
     Voted(Replies),
-    /// The transaction part is prepared, and will produce its replies when it commits.
+    /// The transaction part is prepared, but its replies are computed only when it commits. This
+    /// happens with direct votes.
     Prepared,
     /// The mutation was rejected: the transaction has finished, another intent conflicts, or a vote
     /// is already logged.
@@ -93,7 +96,8 @@ pub struct ApplyResults {
     /// One reply for each operation of the entry, in order. Empty if no local client is waiting.
     /// Some reads may be marked as skipped.
     pub replies: Replies,
-    /// The number of reply bytes already buffered from earlier entries.
+    /// The number of reply bytes already buffered from earlier entries. The caller sets it, and it
+    /// counts towards the limits on buffered replies.
     pub waiting: usize,
     /// The results of the mutations other than single operations, in order.
     pub applied: Vec<Applied>,
@@ -127,7 +131,7 @@ const CONTRADICTED: &str = "abort of a transaction already applied here, because
 /// The reply buffer capacity in bytes that is retained for the next entry.
 pub(crate) const REPLY_BYTES_RETAINED: usize = 1 << 20;
 
-/// A replica of one partition.
+/// The replicated state machine of one partition: its tables, intents and transaction outcomes.
 #[derive(Debug)]
 pub struct Replica<M> {
     id: PartitionId,
@@ -194,7 +198,8 @@ impl<M: StateMachine> Replica<M> {
         self.scratch.set_thresholds(thresholds);
     }
 
-    /// Intents by transaction.
+    /// Returns the intents, which are the prepared transaction parts whose outcome is not logged
+    /// yet.
     pub fn intents(&self) -> &TxnMap<Intent> {
         &self.intents
     }
@@ -264,10 +269,10 @@ impl<M: StateMachine> Replica<M> {
         self.tables.sweep(table, cursor, cells)
     }
 
-    /// Runs a batch of read-only operations and returns their replies.
+    /// Runs the read-only operations of a transaction part and returns their replies.
     ///
     /// # Errors
-    /// Fails if the replies are too large.
+    /// Fails if the replies exceed a transaction's size limits.
     pub(crate) fn read_all(&mut self, batch: &Batch, stamp: Millis) -> Result<Replies, CostLimit> {
         let mut replies = Replies::default();
         let tables = &self.tables;
@@ -319,7 +324,8 @@ impl<M: StateMachine> Replica<M> {
         watched.iter().all(|key| tables.is_unchanged((key.table, &key.key), key.version, stamp))
     }
 
-    /// Starts a new epoch of watch versions. Discards all existing watches and blocked clients.
+    /// Starts a new epoch of watch versions, so that no earlier `WATCH` can match. Discards all
+    /// existing watches and blocked clients, and resets the backup state.
     pub(crate) fn reset_watches(&mut self, incarnation: Incarnation) {
         *self.tables.waiters_mut() = Waiters::default();
         *self.tables.watches_mut() = Watches::new(incarnation);
@@ -381,6 +387,8 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Retains outcomes for this many sequence numbers below each Coordinator's low watermark.
+    /// In-memory partitions need them to answer status queries after a primary and its Coordinator
+    /// die together.
     pub fn linger(&mut self, sequences: u64) {
         self.finished.linger(sequences);
     }

@@ -68,7 +68,8 @@ pub(super) fn put_finished(out: &mut Vec<u8>, ends: &impl Serialize) {
 pub struct Restorer<M> {
     id: PartitionId,
     hasher: KeyHasher,
-    /// The maximum length of the stream in bytes.
+    /// The maximum length of the stream in bytes. It bounds the item counts in the head, so that a
+    /// corrupt count cannot cause a huge allocation.
     length: u64,
     /// The bytes received so far of an incomplete prefix or block.
     rest: Vec<u8>,
@@ -79,7 +80,8 @@ pub struct Restorer<M> {
     /// The decoder for values that span several pages.
     pages: PagesReader,
     restored: [u64; STORED_TABLES],
-    /// Keys that were skipped, and that the caller has not taken.
+    /// Keys that were skipped because their values could not be decoded. `finish` fails unless the
+    /// caller has taken them.
     unreadable: Vec<UnreadableKey>,
     ended: bool,
     /// The first error found. All later input is rejected.
@@ -122,13 +124,14 @@ impl<M: StateMachine> Restorer<M> {
         taken
     }
 
-    /// Returns the keys whose values could not be decoded. [`Restorer::finish`] then succeeds
-    /// without them.
+    /// Takes the keys whose values could not be decoded. Call it after the last chunk:
+    /// [`Restorer::finish`] then succeeds without these keys, and otherwise fails.
     pub fn take_unreadable(&mut self) -> Vec<UnreadableKey> {
         std::mem::take(&mut self.unreadable)
     }
 
-    /// Returns the restored replica. Fails if the stream is corrupt or incomplete.
+    /// Returns the restored replica. Fails if the stream is corrupt or incomplete, or has
+    /// unreadable keys that the caller has not taken.
     pub fn finish(self) -> Result<Replica<M>, Damaged> {
         let end = self.bytes();
         if let Some(key) = self.unreadable.first() {

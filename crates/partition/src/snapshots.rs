@@ -35,7 +35,8 @@ const IDLE_LOG_PART: u64 = 4;
 const IDLE_LOG_MIN: u64 = 1 << 20;
 const IDLE_LOG_EVERY_MS: u64 = 15_000;
 
-/// The overhead of a log entry in bytes, both in memory and on disk.
+/// The overhead of a log entry in bytes, both in memory and on disk. It is added to each entry's
+/// size when deciding whether a snapshot is due.
 const ENTRY_OVERHEAD: u64 = 48;
 
 /// The delay in ms before retrying after a snapshot could not be written.
@@ -122,7 +123,8 @@ struct SnapshotInProgress {
     unwritten: u32,
     /// Whether all chunks have been copied.
     copied: bool,
-    /// The bytes of log applied between the previous snapshot and the start of this one.
+    /// The bytes of log applied between the previous snapshot and the start of this one. They are
+    /// subtracted from the log growth once this snapshot is durable.
     since: u64,
 }
 
@@ -131,7 +133,8 @@ struct SnapshotInProgress {
 pub(super) struct Snapshots<M> {
     /// Bytes of log applied since the last snapshot.
     since: u64,
-    /// The size of the last snapshot in bytes.
+    /// The size of the last snapshot in bytes. The log normally grows by at least this much before
+    /// the next snapshot.
     bytes: u64,
     /// Whether the partition is waiting for the snapshot store's permission to start.
     requested: bool,

@@ -18,7 +18,8 @@ use quorate_batch::machine::StateMachine;
 use quorate_txn::protocol::{Decision, ToCoordinator, ToPartition, TxnStatus};
 use std::collections::BTreeMap;
 
-/// The answers collected so far about one transaction's outcome.
+/// The answers collected so far from the participants and the Coordinator about a transaction whose
+/// primary has lost its state.
 #[derive(Debug, Default)]
 pub(super) struct StatusQuery {
     answers: BTreeMap<PartitionId, TxnStatus>,

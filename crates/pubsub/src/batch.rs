@@ -35,7 +35,8 @@ pub struct PublishedMessage<'a> {
     pub payload: &'a [u8],
 }
 
-/// Returns a worker thread's bit in a destination bitmask.
+/// Returns a worker thread's bit in a destination bitmask. Threads whose indexes are equal modulo
+/// 64 share a bit.
 pub fn worker_bit(worker: u16) -> u64 {
     1 << (worker % 64)
 }

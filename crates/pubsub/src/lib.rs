@@ -66,7 +66,8 @@ use serde::{Deserialize, Serialize};
 /// A pub/sub rule that a test can disable on purpose, like the rules in [`quorate_base::rules`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MessageRule {
-    /// A subscription is confirmed only after all responsive recipients have acknowledged it.
+    /// A subscription is confirmed to the client only after all responsive nodes and worker threads
+    /// have acknowledged its update.
     SubscriptionsAreAcknowledged,
     /// A new link starts with a full sync of all subscriber counts.
     LinksStartWithFullSync,

@@ -17,11 +17,12 @@ type PatternGroup<L> = BTreeMap<Box<[u8]>, Subscribers<L>>;
 pub(super) struct Patterns<L> {
     /// The patterns, grouped by prefix.
     groups: HashMap<Box<[u8]>, PatternGroup<L>, NameHasher>,
-    /// The number of distinct prefixes of each length.
+    /// The number of distinct prefixes of each length. Matching looks up a channel's prefix only at
+    /// these lengths.
     lengths: BTreeMap<usize, usize>,
     /// The number of patterns.
     len: usize,
-    /// The total cost of all patterns.
+    /// The total matching cost (`pattern_cost`) of all patterns.
     cost: usize,
 }
 
@@ -31,7 +32,8 @@ pub(super) fn literal_prefix(pattern: &[u8]) -> &[u8] {
     &pattern[..pattern.iter().position(special).unwrap_or(pattern.len())]
 }
 
-/// Returns whether a `?`, a character class or an escape follows the first `*`.
+/// Returns whether a `?`, a character class or an escape appears anywhere after the first `*`,
+/// which makes the pattern expensive to match.
 fn has_special_after_star(pattern: &[u8]) -> bool {
     let star = pattern.iter().position(|byte| *byte == b'*').unwrap_or(pattern.len());
     pattern[star..].iter().any(|byte| matches!(byte, b'?' | b'[' | b'\\'))
@@ -61,7 +63,7 @@ impl<L> Patterns<L> {
         self.len
     }
 
-    /// Returns the total cost of all patterns.
+    /// Returns the total matching cost (`pattern_cost`) of all patterns.
     pub(super) fn cost(&self) -> usize {
         self.cost
     }
@@ -71,7 +73,8 @@ impl<L> Patterns<L> {
         self.groups.get(literal_prefix(pattern))?.get(pattern)
     }
 
-    /// Modifies the subscribers of a pattern, and removes the pattern if none remain.
+    /// Modifies the subscribers of a pattern. Adds the pattern if it is new, and removes it if no
+    /// subscribers remain.
     pub(super) fn change(&mut self, pattern: &[u8], change: impl FnOnce(&mut Subscribers<L>)) {
         let begin = literal_prefix(pattern);
         if let Some(subscribers) =

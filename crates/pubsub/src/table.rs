@@ -25,14 +25,16 @@ pub struct SubscriptionTable<L> {
     /// The clients that use client-side caching.
     trackers: Topics<L>,
     patterns: Patterns<L>,
-    /// The number of subscribed topics that can receive keyspace events.
+    /// The number of subscribed topics in the cluster that can receive keyspace events. While it is
+    /// 0, those events need not be published.
     keyspace_topics: usize,
     /// The topics whose local subscriber count has changed since the last update was sent.
     changed: BTreeSet<(TopicKind, Box<[u8]>)>,
     /// The number of each remote thread's latest full sync. Counts from earlier syncs are removed
     /// when it ends.
     rounds: BTreeMap<WorkerId, u32>,
-    /// The nodes that are currently unreachable.
+    /// The nodes that are currently unreachable. Their subscribers stay in the table, but published
+    /// messages skip them.
     cut: BTreeSet<NodeId>,
 }
 
@@ -182,8 +184,8 @@ impl<L> SubscriptionTable<L> {
         self.changed.insert((kind, name.into()));
     }
 
-    /// Returns the recipients of a message. Calls `visit` with the local subscribers of each
-    /// matching topic, and with the pattern if the topic is one.
+    /// Returns the recipients of a message in the whole cluster, without sending it. Calls `visit`
+    /// with the local subscribers of each matching topic, and with the pattern if the topic is one.
     #[inline]
     pub fn publish(
         &self,
@@ -241,7 +243,8 @@ impl<L> SubscriptionTable<L> {
         }
     }
 
-    /// Returns whether any client in the cluster subscribes to this channel or to any pattern.
+    /// Returns whether any client in the cluster subscribes to this channel or to any pattern,
+    /// matching or not. This is a cheap check to skip publishing.
     #[inline]
     pub fn may_reach(&self, channel: &[u8]) -> bool {
         self.patterns.len() > 0 || self.channels.contains_key(channel)
@@ -266,7 +269,8 @@ impl<L> SubscriptionTable<L> {
         self.keyspace_topics > 0
     }
 
-    /// Returns whether there are subscription changes to send.
+    /// Returns whether local subscriber counts have changed and must still be sent to the other
+    /// worker threads.
     pub fn has_changed(&self) -> bool {
         !self.changed.is_empty()
     }
@@ -362,7 +366,8 @@ impl<L> SubscriptionTable<L> {
         self.keyspace_topics = about_keys.count();
     }
 
-    /// Sets whether a node is unreachable.
+    /// Sets whether a node is unreachable. While it is, `publish` counts the node as missed instead
+    /// of listing it as a destination. Its subscriptions are kept.
     pub fn cut(&mut self, node: NodeId, is_cut: bool) {
         match is_cut {
             true => self.cut.insert(node),
@@ -390,7 +395,8 @@ impl<L> SubscriptionTable<L> {
         self.patterns.len()
     }
 
-    /// Returns the total cost of these patterns ([`super::pattern_cost`]).
+    /// Returns the total matching cost ([`super::pattern_cost`]) of all subscribed patterns in the
+    /// cluster, which limits new pattern subscriptions.
     pub fn patterns_cost(&self) -> usize {
         self.patterns.cost()
     }

@@ -86,7 +86,7 @@ impl World {
                     number,
                     begins,
                     ends,
-                    asks: false,
+                    flushes_invalidations: false,
                     audiences,
                     settings: None,
                 };
@@ -155,9 +155,16 @@ impl World {
         }
         let audiences = node.exchange.take_changes();
         let number = node.announcements.next_number();
-        let (begins, ends, asks, settings) = (false, false, false, None);
-        let update =
-            SubscriptionUpdate { worker: 0, number, begins, ends, asks, audiences, settings };
+        let (begins, ends, flushes_invalidations, settings) = (false, false, false, None);
+        let update = SubscriptionUpdate {
+            worker: 0,
+            number,
+            begins,
+            ends,
+            flushes_invalidations,
+            audiences,
+            settings,
+        };
         for to in (0..NODES).filter(|to| *to != at) {
             self.send(at, to, NodeMessage::Announced(update.clone()));
         }
@@ -209,9 +216,9 @@ impl World {
     /// Delivers the next message on a link. Returns false if there is none.
     fn deliver_next(&mut self, from: u16, to: u16) -> bool {
         let Some(Some(link)) = self.links.get_mut(&(from, to)) else { return false };
-        let Some(spoken) = link.pop_front() else { return false };
+        let Some(packet) = link.pop_front() else { return false };
         let node = &mut self.nodes[usize::from(to)];
-        match spoken {
+        match packet {
             NodeMessage::Announced(update) => {
                 node.exchange.apply_update(NodeId(from), &update);
                 if update.ends {

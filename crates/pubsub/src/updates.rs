@@ -21,7 +21,7 @@ pub struct SubscriptionUpdate {
     pub ends: bool,
     /// Whether the receiver must send its pending key invalidations before it acknowledges this
     /// update.
-    pub asks: bool,
+    pub flushes_invalidations: bool,
     /// The topics and their new subscriber counts.
     pub audiences: Vec<SubscriberCount>,
     /// The cluster-wide settings, if any were ever changed.
@@ -66,7 +66,8 @@ pub enum UpdateRecipient {
     Node(NodeId),
 }
 
-/// Tracks which subscription updates each recipient has acknowledged.
+/// Tracks which of one worker thread's subscription updates each recipient has acknowledged, so
+/// that `SUBSCRIBE` is confirmed only once they all know of it.
 #[derive(Debug, Default)]
 pub struct UpdateAcks {
     /// The sequence number of the latest update.

@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 /// wait.
 const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 
-/// The batches that one node has not acknowledged yet.
+/// The flow control window for one worker thread's publish batches to one node. It tracks the
+/// batches that the node has not acknowledged yet.
 #[derive(Debug, Default)]
 pub struct SendWindow {
     incarnation: Option<Incarnation>,
@@ -40,13 +41,15 @@ impl SendWindow {
         self.incarnation.replace(incarnation).is_some_and(|known| known != incarnation)
     }
 
-    /// Records that the link is lost. Returns the number of messages that were in flight.
+    /// Records that the link is lost, and empties the window. Returns the number of messages that
+    /// were in flight and may be lost.
     pub fn on_link_down(&mut self) -> u32 {
         self.is_cut = true;
         self.remove_batches(|_| true)
     }
 
-    /// Sets whether the node is suspected.
+    /// Sets whether the node is suspected. While it is, a full window drops batches instead of
+    /// making publishers wait.
     pub fn suspect(&mut self, is_suspected: bool) {
         self.is_suspected = is_suspected;
     }
@@ -65,7 +68,8 @@ impl SendWindow {
         Some(self.send_anyway(bytes, messages))
     }
 
-    /// Records a batch as sent even if the window is full, and returns its sequence number.
+    /// Records a batch as sent even if the window is full, and returns its sequence number. Used
+    /// for a gap report that the node has requested.
     pub fn send_anyway(&mut self, bytes: usize, messages: u32) -> u64 {
         self.number += 1;
         self.bytes += bytes;
@@ -73,21 +77,23 @@ impl SendWindow {
         self.number
     }
 
-    /// Returns whether a gap must be reported now, and clears it if so. A gap is reported once the
-    /// window has space, or at once if the node has requested all pending invalidations
-    /// (`is_requested`).
+    /// Returns whether the node must be notified now of a gap (dropped batches), and clears the gap
+    /// if so. A gap is reported once the window has space, or at once if the node has requested all
+    /// pending invalidations (`is_requested`).
     pub fn take_gap(&mut self, is_requested: bool) -> bool {
         let is_due = self.has_gap && (is_requested || self.bytes <= IN_FLIGHT_BYTES_MAX);
         self.has_gap &= !is_due;
         is_due
     }
 
-    /// Returns whether there is an unreported gap and the window has space.
+    /// Returns whether there is an unreported gap (dropped batches) and the window has space for
+    /// the report.
     pub fn can_report_gap(&self) -> bool {
         self.has_gap && self.bytes <= IN_FLIGHT_BYTES_MAX
     }
 
-    /// Returns whether publishers must wait for the node.
+    /// Returns whether publishers must wait for the node: too many bytes are unacknowledged, and
+    /// the node is not suspected.
     pub fn is_full(&self) -> bool {
         self.bytes > IN_FLIGHT_BYTES_MAX && !self.is_suspected
     }

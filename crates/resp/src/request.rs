@@ -102,7 +102,7 @@ pub struct RequestParser {
     /// The buffer offset up to which the current request has been parsed.
     at: usize,
     /// The buffer offset up to which the line starting at `at` has been searched for its
-    /// terminator.
+    /// terminator, so that the search resumes there after the next read.
     searched: usize,
     /// The number of arguments still to be parsed. It is 0 between requests.
     missing: usize,

@@ -29,7 +29,8 @@ const PREDICTIONS_MAX: usize = 4096;
 pub(super) const PREDICTED_KEYS_MAX: usize = 16;
 const PREDICTED_KEY_BYTES_MAX: usize = 256;
 
-/// The keys that a call used without declaring them.
+/// The keys that a completed call used without declaring them. `PredictedKeys` learns from them
+/// which keys to lock up front for similar calls.
 #[derive(Clone, Debug)]
 pub struct UndeclaredKeys {
     of: PredictionKey,
@@ -61,11 +62,13 @@ impl UndeclaredKeys {
     }
 }
 
-/// A predictor of the undeclared keys that scripts will use.
+/// A predictor of the undeclared keys that scripts will use, learnt from earlier calls. Locking
+/// those keys up front saves lock rounds and reruns.
 #[derive(Debug, Default)]
 pub struct PredictedKeys {
-    /// The undeclared keys of the last call, and the length of the prefix that the call before it
-    /// also used.
+    /// For each script and first key: the undeclared keys of the last call, and how many of them,
+    /// at the front, are predicted. Those are the keys that the call before it also used, or all
+    /// keys if there was no such call.
     known: BTreeMap<PredictionKey, (Vec<Vec<u8>>, usize)>,
 }
 
@@ -86,12 +89,14 @@ impl PredictedKeys {
         self.known.insert(of, (keys, usual));
     }
 
-    /// Returns whether any of these calls is predicted to use undeclared keys.
+    /// Returns whether any of these calls is predicted to use undeclared keys. A refused
+    /// transaction may then have failed on a key that no call needs.
     pub fn expects_more(&self, calls: &CallList) -> bool {
         calls.ops().iter().any(|op| self.keys(&op).count() > ScriptCall::declared(&op).count())
     }
 
-    /// Drops the predictions for these calls.
+    /// Drops the predictions for these calls, so that a refused transaction can be retried without
+    /// them.
     pub fn forget(&mut self, calls: &CallList) {
         for caller in calls.ops().iter().filter_map(|op| PredictionKey::of(&op)) {
             self.known.remove(&caller);
@@ -145,18 +150,20 @@ pub struct QueuedCall<T> {
     pub client: T,
 }
 
-/// The identifier of a batch.
+/// The identifier of a batch: the script calls that run together as one transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TxnBatchId(u64);
 
 /// A batch that is ready to start.
 pub type ReadyBatch<T> = (TxnBatchId, Vec<QueuedCall<T>>);
 
-/// The in-flight batches, and the clients queued behind each.
+/// The in-flight batches of script calls, and the clients queued behind each because they need one
+/// of its keys. Those clients form the next batch.
 #[derive(Debug)]
 pub struct TxnBatcher<T> {
     last: TxnBatchId,
-    /// The in-flight batch that owns each key hash.
+    /// The in-flight batch that owns each key hash. A new call that needs the key queues behind
+    /// that batch.
     owners: BTreeMap<u64, TxnBatchId>,
     in_flight: BTreeMap<TxnBatchId, (Vec<u64>, Vec<QueuedCall<T>>)>,
 }
@@ -220,7 +227,8 @@ pub struct CallGroup<T> {
     pub waits_together: bool,
 }
 
-/// The parts of a group that was refused.
+/// The result of splitting a group whose transaction was refused: the calls to retry, and the
+/// clients that get the refusal.
 #[derive(Debug)]
 pub struct GroupSplit<T> {
     /// Groups to retry. Each is smaller than the refused group, or now waits together.

@@ -13,10 +13,12 @@ use quorate_lua::{ScriptFlags, Sha};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The time for which a catalog response is valid.
+/// The time for which cached scripts and functions may be used without querying the catalog again,
+/// counted from when the request was sent.
 pub const LEASE_MS: u64 = 200;
 
-/// The time after which every lease has expired, allowing for clock rates that differ by 10%.
+/// The time after which every cache lease has expired, allowing for clock rates that differ by 10%.
+/// `SCRIPT FLUSH` and library changes wait this long before they are acknowledged.
 pub const LEASE_EXPIRY_WAIT_MS: u64 = LEASE_MS + LEASE_MS / 4;
 
 /// The maximum number and total size of cached scripts. The cache is cleared when either is
@@ -45,15 +47,17 @@ pub struct CatalogCache {
     flushes: u64,
     libraries: Arc<Libraries>,
     /// The version of the compiled `libraries`. The next field is the version that the catalog last
-    /// reported.
+    /// reported. Functions are served only while the two are equal.
     compiled: Sha,
     reported: Sha,
-    /// The most recently sent request that has received a response.
+    /// The most recently sent request that has received a response. The lease counts from its send
+    /// time.
     latest: Option<CatalogTicket>,
     requests: u64,
 }
 
-/// The sequence number and send time of a catalog request.
+/// The sequence number and send time of a catalog request. The number detects responses that arrive
+/// out of order, and the lease counts from the send time.
 #[derive(Clone, Copy, Debug)]
 pub struct CatalogTicket {
     number: u64,
@@ -82,8 +86,8 @@ impl CatalogCache {
         CatalogTicket { number: self.requests, at: now }
     }
 
-    /// Applies a catalog response and renews the lease. Ignores the response if a newer request has
-    /// already completed.
+    /// Applies a catalog response and renews the lease. Drops the cached scripts if the response
+    /// reports a `SCRIPT FLUSH`. Ignores the response if a newer request has already completed.
     pub fn on_response(&mut self, ticket: CatalogTicket, answer: &CatalogReply) {
         if self.latest.is_some_and(|latest| latest.number > ticket.number) {
             return;
@@ -94,15 +98,16 @@ impl CatalogCache {
         (self.latest, self.flushes, self.reported) = (Some(ticket), answer.flushes, answer.version);
     }
 
-    /// Returns the age of the lease in milliseconds. Uses whichever of the monotonic and wall
-    /// clocks has advanced more, because a virtual machine's monotonic clock may stop.
+    /// Returns the age of the lease in milliseconds, or `u64::MAX` before the first response. Uses
+    /// whichever of the monotonic and wall clocks has advanced more, because a virtual machine's
+    /// monotonic clock may stop.
     pub fn age(&self, now: Now) -> u64 {
         self.latest.map_or(u64::MAX, |CatalogTicket { at, .. }| {
             now.mono.saturating_sub(at.mono).max(now.wall.0.saturating_sub(at.wall.0))
         })
     }
 
-    /// Returns the cached script with this digest.
+    /// Returns the cached script with this digest. Does not check the lease.
     pub fn script(&self, sha: Sha) -> Option<&Program> {
         self.scripts.get(&sha)
     }

@@ -21,7 +21,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 const HEAD_BYTES: usize = 42;
-/// The number of operation arguments that precede the keys.
+/// The number of operation arguments that precede the keys: the header, function name, source and
+/// ACL rules.
 const PREFIX_ARGS: usize = 4;
 
 /// The kind of code that a call executes.
@@ -36,7 +37,7 @@ pub enum CallKind {
     Command,
 }
 
-/// The header of a call: the inputs that must be identical in every run.
+/// The header of a script call: the inputs that must be identical each time that the call is rerun.
 #[derive(Clone, Copy, Debug)]
 pub struct ScriptCall {
     /// Whether this is a script, a function or a command.
@@ -134,8 +135,8 @@ impl CallList {
         self.restrictions = restrictions;
     }
 
-    /// Sets whether calls that are appended from now on report their changes as
-    /// [`Notice::Changed`].
+    /// Sets whether calls that are appended from now on report the keys that they change as
+    /// [`Notice::Changed`], for `CLIENT TRACKING ... NOLOOP`.
     #[inline]
     pub fn report_changes(&mut self, reports: bool) {
         self.flags = if reports { REPORTS_CHANGES } else { ScriptFlags::default() };
@@ -173,7 +174,7 @@ impl CallList {
         Ok(())
     }
 
-    /// Appends an ordinary command.
+    /// Appends an ordinary command, for a transaction that also contains scripts.
     pub fn push_command(
         &mut self,
         spec: &Spec,
@@ -241,7 +242,8 @@ impl CallList {
     }
 }
 
-/// An internal call flag that scripts cannot declare. See [`CallList::report_changes`].
+/// An internal flag that makes a call report the keys that it changes. Scripts cannot declare it.
+/// See [`CallList::report_changes`].
 pub(super) const REPORTS_CHANGES: ScriptFlags = ScriptFlags(1 << 7);
 
 /// The tag bytes of results that are not a plain reply. No RESP reply starts with one of them.
@@ -254,9 +256,11 @@ const HAS_NOTICES: u8 = 3;
 pub enum CallResult<'a> {
     /// The call took effect or was rejected. Holds its reply and its deferred side effects.
     Reply(&'a [u8], Notices<'a>),
-    /// The call did not run, because it needs a transaction.
+    /// The call had no effect, because it could not complete in place. It must be retried in a
+    /// transaction, under locks.
     NeedsLocks,
-    /// The call did not run, because the Bucket does not have the script's source.
+    /// The call did not run, because the Bucket does not have the script's source. It must be
+    /// resent with the source.
     NeedsText,
 }
 
@@ -282,7 +286,7 @@ impl CallResult<'_> {
 pub enum Notice<'a> {
     /// `PUBLISH`: a channel and a message.
     Publish(&'a [u8], &'a [u8]),
-    /// `SPUBLISH`.
+    /// `SPUBLISH`: a shard channel and a message.
     PublishToShard(&'a [u8], &'a [u8]),
     /// `redis.log`: a level from 0 (debug) to 3 (warning), and a line.
     Log(u8, &'a [u8]),
@@ -309,7 +313,8 @@ impl Notice<'_> {
     }
 }
 
-/// The notices of a call, in order.
+/// An iterator over a call's encoded notices, the side effects to perform after it commits, in
+/// order.
 #[derive(Debug)]
 pub struct Notices<'a>(&'a [u8]);
 
@@ -331,7 +336,8 @@ impl<'a> Iterator for Notices<'a> {
     }
 }
 
-/// Inserts `notices` before the reply that starts at offset `begun` of `out`.
+/// Inserts the encoded `notices`, with a tag and a length, before the reply that starts at offset
+/// `begun` of `out`. Does nothing if there are none.
 pub(super) fn prepend_notices(notices: &[u8], out: &mut Vec<u8>, begun: usize) {
     if !notices.is_empty() {
         let length = (notices.len() as u32).to_le_bytes();

@@ -27,13 +27,15 @@ pub(super) const NO_MEMORY: &str =
 const CALLS_PER_DEADLINE_CHECK: u32 = 16;
 
 /// The number of initial writes in a run that are not timed, provided that they are fast commands.
+/// Other writes are timed to estimate how long replicas will take to apply them.
 const UNTIMED_WRITES_MAX: usize = 8;
 
 /// The maximum number of lines that one run may log, and the maximum length of each.
 const LINES_MAX: u32 = 100;
 const LINE_BYTES_MAX: usize = 1 << 10;
 
-/// The Lua host for one run.
+/// The Lua host for one run of a script. It checks and executes the script's commands, and collects
+/// its notices.
 pub(super) struct ScriptHost<'a> {
     call: &'a ScriptCall,
     /// The caller's permissions, or `None` if the caller is unrestricted.
@@ -84,7 +86,9 @@ impl<'a> ScriptHost<'a> {
         (self.retry_reason, self.notices)
     }
 
-    /// Executes a command and appends its reply.
+    /// Checks and executes a command and appends its reply, which is an error if the script may not
+    /// call it. Returns `Stop` if the run must abort because of a missing key, its deadline or a
+    /// size limit.
     pub(super) fn command(
         &mut self,
         words: &[&[u8]],
@@ -153,7 +157,8 @@ impl<'a> ScriptHost<'a> {
         }
     }
 
-    /// Records a notice for a log, unless the run has reached `LINES_MAX`.
+    /// Records a `redis.log` line or an ACL denial, unless the run has already recorded `LINES_MAX`
+    /// of them.
     fn log_notice(&mut self, notice: Notice<'_>) {
         if self.lines < LINES_MAX {
             self.lines += 1;

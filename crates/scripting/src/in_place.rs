@@ -14,7 +14,9 @@ use quorate_partition::bucket::{Bucket, Executed, InPlace};
 const CALLS_PER_DEADLINE_CHECK: usize = 32;
 
 impl Evaluator {
-    /// Runs a non-empty batch of calls. `replies` is an empty buffer to reuse.
+    /// Runs a non-empty batch of calls in order inside `bucket`, without locks. Stops early at the
+    /// first call that cannot run here, or when time or reply space runs out, and leaves the
+    /// remaining calls unanswered. `replies` is an empty buffer to reuse.
     pub fn run_in_place(
         &mut self,
         bucket: &mut Bucket<Redis>,

@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The maximum number of times that one call may request more keys in one attempt. Each request
-/// restarts the call.
+/// restarts the call. At the limit, the call fails with an error.
 const ROUNDS_MAX: u32 = 4096;
 
 /// The number of rounds after which speculation is abandoned. The call then moves to a thread that
@@ -34,8 +34,8 @@ const GUESSING_ROUNDS_MAX: u32 = 16;
 /// choices may use different keys each time.
 const REFRESHES_MAX: u32 = 3;
 
-/// The number of bytes by which a speculative run may grow values. A run that exceeds this is the
-/// last of its round.
+/// The number of bytes by which a run may grow values before the job pauses the remaining calls. It
+/// bounds the memory that speculative runs use in one round.
 const GUESSED_GROWTH_MAX: usize = 1 << 20;
 
 /// The options that control how a job runs its calls.
@@ -46,7 +46,8 @@ pub struct JobMode {
     /// Whether separate calls would all wait for the same locks or leader, so that splitting them
     /// early gains nothing.
     pub waits_together: bool,
-    /// Whether the job may speculate, and so lock keys that turn out to be unnecessary.
+    /// Whether a run may continue speculatively past a missing key, to discover more keys in one
+    /// round. The job may then lock keys that turn out to be unnecessary.
     pub may_guess: bool,
 }
 
@@ -58,11 +59,13 @@ pub struct Job {
     mode: JobMode,
     has_guessed: bool,
     refreshes: u32,
-    /// Whether all keys were reread together after the last lock was acquired.
+    /// Whether all keys were reread together after the last lock was acquired, so that no further
+    /// reread is needed.
     is_fresh: bool,
     locked: LockedKeys,
     done: DoneCalls,
-    /// The errors of stopped calls, by call index. They persist across attempts.
+    /// The error replies of calls that were stopped for exceeding a limit, by call index. They
+    /// persist across attempts, so those calls do not run again.
     stopped: BTreeMap<usize, String>,
 }
 
@@ -89,7 +92,8 @@ pub enum JobStep {
     Commit(BTreeMap<PartitionId, Batch>),
     /// Lock and read these additional keys.
     Keys(BTreeMap<PartitionId, TxnPart>),
-    /// Reread all locked keys at a single timestamp.
+    /// Reread all locked keys at a single timestamp, because the earlier reads do not form a
+    /// consistent snapshot. All calls then run again.
     Refresh,
     /// Yield, then run the job again. Some calls are done and others remain.
     Yield,
@@ -168,12 +172,14 @@ impl Job {
         !self.mode.is_atomic && self.calls.ops().len() > 1
     }
 
-    /// Returns whether the job should be split after a short wait for locks or a leader.
+    /// Returns whether the job should give up after only a short wait for locks or a leader, so
+    /// that it can be split and one blocked call does not delay the others.
     pub fn fails_fast(&self) -> bool {
         self.may_split() && !self.mode.waits_together
     }
 
-    /// Returns whether the job has requested keys speculatively.
+    /// Returns whether the job has requested keys speculatively. A refusal may then be due to a key
+    /// that no call needs.
     pub fn has_guessed(&self) -> bool {
         self.has_guessed
     }
@@ -188,7 +194,8 @@ impl Job {
         (self.next_index() < self.calls.ops().len()).then(|| self.calls.ops().op(self.next_index()))
     }
 
-    /// Stops the next call, making `error` its reply.
+    /// Makes the next call fail with `error` as its reply, without any effect. The remaining calls
+    /// still run.
     pub fn stop(&mut self, error: String) {
         self.stopped.insert(self.next_index(), error);
     }
@@ -274,8 +281,9 @@ impl Job {
             && done.replay.excluding_longest() <= replay_max
     }
 
-    /// Discards all keys and completed calls if the keys do not form a consistent snapshot. Returns
-    /// whether it did.
+    /// Discards all keys and completed calls if the keys do not form a consistent snapshot, unless
+    /// they were just reread or `REFRESHES_MAX` is reached. Returns whether it did, in which case
+    /// the keys must be reread.
     fn reset_if_stale(&mut self) -> bool {
         let is_stale = self.locked.is_stale(!self.done.ttls.is_empty());
         if self.is_fresh || self.refreshes >= REFRESHES_MAX || !is_stale {

@@ -107,7 +107,7 @@ pub trait RunContext {
     fn elapsed(&self) -> Duration;
 
     /// Executes a command that concerns the node rather than keys. `PUBLISH` only counts the
-    /// subscribers.
+    /// subscribers, because its message is sent after the call commits.
     fn execute_node_command(&mut self, spec: &'static Spec, argv: Argv<'_>, reply: &mut Reply<'_>);
 }
 

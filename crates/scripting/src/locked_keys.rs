@@ -17,7 +17,8 @@ use quorate_txn::coordinator::LockedRead;
 use quorate_txn::protocol::{LockKey, LockRequest, TxnPart};
 use std::collections::BTreeMap;
 
-/// The window within which reads count as one snapshot, unless a key expired between them.
+/// The window within which a transaction's reads count as one snapshot, unless a key expired
+/// between them. If the reads span this long or longer, the keys are read again.
 const SNAPSHOT_WINDOW_MS: u64 = 50;
 
 /// A callback that locks and reads keys while the run blocks. It returns `None` if the run must
@@ -49,7 +50,8 @@ pub(super) struct LockedKeys {
     index: HashTable<usize>,
     /// The indices of keys that have a speculative value.
     guessed: Vec<usize>,
-    /// The partitions that are locked as a whole, with their timestamps.
+    /// The partitions that are locked as a whole, for commands that read a whole table, with their
+    /// timestamps.
     whole: BTreeMap<PartitionId, Millis>,
     /// The replies to whole-table reads, keyed by the encoded operation. The next field holds the
     /// reads most recently sent to each partition.
@@ -64,15 +66,20 @@ pub(super) struct LockedKeys {
     last_received: u64,
     latest_received: u64,
     /// The transaction's timestamp, and how many of the first `keys` have been moved forward to it.
+    /// Commands on later keys run at each key's own read timestamp.
     common: (Millis, usize),
-    /// False if a key may have expired between two rounds.
+    /// False if a key may have expired between two rounds of locking, in which case the keys must
+    /// be read again.
     is_consistent: bool,
-    /// Whether commands that must share a timestamp may have run at different timestamps.
+    /// Whether commands that must share a timestamp may have run at different timestamps. If the
+    /// calls also set TTLs, the keys must be read again.
     is_mixed: bool,
-    /// The total size of the key names, followed by its limit.
+    /// The total size of the key names. The next field is the limit beyond which no more keys are
+    /// locked.
     name_bytes: usize,
     bytes_max: usize,
-    /// The indices of the keys that the current run has accessed.
+    /// The indices of the keys that the current run has accessed, from which undeclared keys are
+    /// predicted for later calls.
     opened: Vec<usize>,
 }
 
@@ -181,16 +188,18 @@ impl LockedKeys {
         }
     }
 
-    /// Returns whether the keys must be read again, because time advanced between the first and the
-    /// last read. Always false after a whole-table read, because time is frozen for a table that is
-    /// being scanned.
+    /// Returns whether the keys must be read again: the reads spanned `SNAPSHOT_WINDOW_MS`, a key
+    /// may have expired between rounds, or the calls set TTLs at mixed timestamps. Always false
+    /// after a whole-table read, because time is frozen for a table that is being scanned.
     pub(super) fn is_stale(&self, sets_ttls: bool) -> bool {
         let is_slow = self.last_received >= self.first_received.saturating_add(SNAPSHOT_WINDOW_MS);
         (is_slow || !self.is_consistent || self.is_mixed && sets_ttls)
             && self.table_replies.is_empty()
     }
 
-    /// Appends effects that extend `ttls` so that they count from the monotonic time `mono`.
+    /// Appends effects that extend the TTLs that the calls set, so that they count from the
+    /// monotonic time `mono` instead of from when the keys were read. Otherwise a slow script would
+    /// shorten them.
     pub(super) fn extend_ttls(
         &self,
         ttls: &ScriptTtls,
@@ -243,7 +252,8 @@ impl LockedKeys {
         });
     }
 
-    /// Returns the keys accessed since the previous call.
+    /// Returns the keys that runs have accessed since this method was last called, and clears that
+    /// list.
     pub(super) fn take_opened(&mut self) -> impl Iterator<Item = (TableIndex, &[u8])> {
         self.opened.drain(..).map(|at| (self.keys[at].table, &self.keys[at].name[..]))
     }

@@ -10,7 +10,8 @@ use quorate_base::ids::PartitionId;
 use quorate_batch::Op;
 use quorate_cluster::slots::SlotMap;
 
-/// A partition's location relative to this node.
+/// A partition's location relative to this node, which determines where a script on its keys can
+/// run.
 #[derive(Clone, Copy, Debug)]
 pub struct PartitionRoute {
     /// The local Bucket that holds the partition, if the partition has no log.

@@ -79,7 +79,7 @@ impl World {
         if self.kind == WorldKind::Lossy { Ok(()) } else { self.check_order(&lists) }
     }
 
-    /// Checks that all replicas hold the same lists.
+    /// Checks that all replicas of each replicated partition hold the same lists.
     fn check_replicas_agree(&mut self) -> Result<(), String> {
         let kind = self.kind;
         for key in (0..KEYS).filter(|key| kind.is_replicated(partition_of(*key))) {
@@ -157,7 +157,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the order given by the lists and by real time has no cycle.
+    /// Checks strict serialisability: every read saw a prefix of the final list, and the order
+    /// given by the lists, by real time and by each pipeline has no cycle.
     fn check_order(&self, lists: &[Vec<u32>]) -> Result<(), String> {
         let mut after: BTreeMap<u32, BTreeSet<u32>> = BTreeMap::new();
         let mut edge = |one: u32, other: u32| {

@@ -36,7 +36,8 @@ pub(super) struct Request {
     pub(super) begun: usize,
     pub(super) ended: usize,
     pub(super) outcome: Outcome,
-    /// Whether the Coordinator reported an unknown outcome.
+    /// Whether the Coordinator reported an unknown outcome, as opposed to the client's node
+    /// crashing. The transaction must then not take effect later.
     pub(super) reported_unknown: bool,
     /// The list that the request observed in each key.
     pub(super) seen: BTreeMap<usize, Vec<u32>>,
@@ -74,7 +75,8 @@ impl Request {
         }
     }
 
-    /// Returns the next step of an [`APPEND_STEPWISE`] transaction after it has read some keys.
+    /// Returns the next step of an [`APPEND_STEPWISE`] transaction after it has read some keys:
+    /// lock the next unread key, or commit once all are read.
     pub(super) fn on_keys_locked(&mut self, txn: TxnId, shown: Vec<LockedRead>) -> NextStep {
         if self.attempt.replace(txn) != Some(txn) {
             self.shown.clear();
@@ -211,7 +213,8 @@ impl World {
         self.send(Actor::Client(request), to, execute);
     }
 
-    /// Retries a request on a random data node, because the previous node was not the leader.
+    /// Retries a request on a random data node, because the previous node was not the leader. After
+    /// 200 redirects, ends the request as refused.
     fn retry_on_random_node(&mut self, request: usize) {
         self.requests[request].redirects += 1;
         if self.requests[request].redirects > 200 {
@@ -222,7 +225,8 @@ impl World {
         self.submit_single_partition(request, node);
     }
 
-    /// Handles a node's response to a single-partition request.
+    /// Handles a node's response to a single-partition request: records the reply, or retries
+    /// elsewhere if the node was not the leader.
     pub(super) fn on_replied(&mut self, request: usize, replies: Replies) {
         if !replies.not_leader.is_empty() {
             self.retry_on_random_node(request);

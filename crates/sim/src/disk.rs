@@ -79,8 +79,8 @@ impl Disk {
         self.stored.entry(id).or_default().store(persist);
     }
 
-    /// Simulates a crash. Only a prefix of the unsynced writes survives. `reached` chooses its
-    /// length, given the number of these writes.
+    /// Simulates a crash. Only a prefix of the unsynced writes, including those of a sync in
+    /// progress, survives. `reached` chooses its length, given the number of these writes.
     pub(super) fn crash(&mut self, reached: impl FnOnce(usize) -> usize) {
         let under_way = self.syncing.take().map(|(_, writes)| writes).unwrap_or_default();
         let unsynced: Vec<Write> = under_way.into_iter().chain(self.unsynced.drain(..)).collect();

@@ -65,7 +65,8 @@ struct SimReplica {
     prepared: Option<TxnId>,
     /// The writes that the replica held at the last check.
     held: Writes,
-    /// The writes that must never appear on this replica again.
+    /// The writes that have disappeared from this replica or were replaced on it, and so must never
+    /// appear on it again.
     forbidden: Writes,
 }
 
@@ -107,7 +108,7 @@ impl SimReplica {
 /// The step of the protocol that waits for the reply to a request.
 #[derive(Clone, Copy)]
 enum Waiter {
-    Nobody,
+    None,
     Message(u64),
     Leaves(RepairId),
     Keys(RepairId, u64),
@@ -140,13 +141,14 @@ struct EventualWorld {
     wire: Vec<Packet>,
     /// Links that lose all packets.
     cut: BTreeSet<(usize, usize)>,
-    /// Links that hold all requests until [`EventualWorld::release`].
+    /// Links that hold all new requests until [`EventualWorld::release`].
     stalled: BTreeSet<(usize, usize)>,
-    /// Whether faults have stopped: no packet is lost or delayed any more.
+    /// Whether random faults have stopped: packets are no longer lost, duplicated or delayed,
+    /// except on cut or stalled links.
     is_reliable: bool,
     /// The counter that generates unique values and transaction ids.
     sequence: u32,
-    /// The number of replication messages sent.
+    /// The number of replication messages sent, used to check that idle replicas send none.
     messages: u64,
     /// Whether some writes have an expiry time.
     has_expiries: bool,
@@ -291,7 +293,8 @@ impl EventualWorld {
         self.observe(at);
     }
 
-    /// Reads a key from the next replica. The read repair is sent like any other packet.
+    /// Simulates a quorum read on replica `at`: fetches the key's record from the next replica, and
+    /// sends `at` the resulting read repair like any other packet.
     fn quorum_read(&mut self, at: usize, key: usize) {
         let (other, name) = ((at + 1) % REPLICAS, name(key));
         if self.replicas[other].prepared.is_some() {
@@ -309,7 +312,7 @@ impl EventualWorld {
             &held,
             &[remote],
         );
-        self.request(at, at, Waiter::Nobody, batch);
+        self.request(at, at, Waiter::None, batch);
     }
 
     fn request(&mut self, from: usize, to: usize, waiter: Waiter, batch: Batch) {
@@ -318,7 +321,8 @@ impl EventualWorld {
         self.wire.push(Packet { from, incarnation, to, waiter, content, due });
     }
 
-    /// Returns the delivery time for a new packet.
+    /// Returns the delivery time for a new packet: usually now, but sometimes delayed or held while
+    /// faults are active.
     fn due(&mut self) -> u64 {
         match self.rng.roll(40) {
             0 if !self.is_reliable => HELD,
@@ -417,7 +421,7 @@ impl EventualWorld {
         let bucket = &mut self.replicas[from].bucket;
         let string = replies.and_then(|(replies, _)| messages::string(replies.result(0)));
         match waiter {
-            Waiter::Nobody => {}
+            Waiter::None => {}
             Waiter::Message(number) => {
                 let outcome = replies.map(|(replies, count)| messages::outcome(replies, 0..*count));
                 bucket.on_replication_reply(

@@ -34,7 +34,8 @@ impl World {
         }
     }
 
-    /// Returns whether a node's machine is running.
+    /// Returns whether a node's machine is running, that is, not paused. `None` stands for a
+    /// client, which is never paused.
     pub(super) fn is_running(&self, node: Option<usize>) -> bool {
         self.stopped.is_none_or(|stop| Some(stop.node) != node)
     }

@@ -92,7 +92,7 @@ fn caught_by(rule: Rule) -> CaughtBy {
         Rule::LossesReopenInquiries => Scripted(scripted::commit_reaches_one_of_two_participants),
         Rule::LatePreparesAreRefused => Scripted(scripted::prepare_arrives_after_abort),
         Rule::ReadsNeedLease => Scripted(scripted::deposed_leader_receives_read),
-        Rule::StampsKeepPace => Scripted(scripted::ttl_is_set_by_leader_with_fast_clock),
+        Rule::ClockRateIsBounded => Scripted(scripted::ttl_is_set_by_leader_with_fast_clock),
         Rule::StampJumpsAreBounded => Scripted(scripted::a_clock_jumps_by_a_year),
         Rule::IntentsAgeHere => Scripted(scripted::intent_is_prepared_by_leader_with_fast_clock),
         Rule::LeadersDecideExpiry => Scripted(scripted::a_coordinator_is_ahead_of_the_leaders),

@@ -65,7 +65,8 @@ pub(super) enum Message {
     Step(TxnId, NextStep),
     Replied(usize, Replies),
     Ended(usize, TxnResult),
-    /// A message to forward to the given actor.
+    /// A message that a third node forwards to the given actor, because the sender has lost or
+    /// suspects the destination.
     Relay(Actor, Box<Message>),
 }
 

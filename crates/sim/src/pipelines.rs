@@ -42,7 +42,8 @@ pub(super) struct SessionRequestId {
     name: u64,
 }
 
-/// A batch that several Buckets of a node execute.
+/// A batch from another node that is split among this node's Buckets, with the replies gathered so
+/// far.
 #[derive(Debug)]
 pub(super) struct Split {
     pub(super) node: usize,
@@ -228,7 +229,8 @@ impl World {
         }
     }
 
-    /// Returns the replies for operations whose destination is unreachable.
+    /// Returns the replies for operations whose destination is unreachable. Operations on
+    /// replicated partitions are marked for a redirect, and the others are refused.
     fn unreachable(&self, batch: &Batch) -> Replies {
         let mut replies = Replies::default();
         for (index, head) in batch.heads().enumerate() {
@@ -369,7 +371,8 @@ impl World {
         }
     }
 
-    /// Fails the requests that `node` has in flight to `other`, after their link was lost.
+    /// Fails the requests that `node` has in flight to `other`, after their link was lost. Reads
+    /// are refused, and writes get an unknown outcome.
     pub(super) fn fail_requests_to(&mut self, node: usize, other: usize) {
         let mut lost = Vec::new();
         for pipeline in self.pipelines.iter().filter(|pipeline| pipeline.node == node) {

@@ -14,7 +14,8 @@ use std::collections::{BTreeSet, VecDeque};
 /// The maximum delay of a message, in ms. A slower link would be treated as broken.
 const SLOW_MS: usize = 3_000;
 
-/// The sync duration above which a disk counts as hung, in ms. It equals an election timeout.
+/// The sync duration above which a disk is counted as hung in the fault statistics, in ms. It
+/// equals an election timeout.
 const HUNG_MS: u64 = 500;
 
 /// The maximum pause of a machine, in ms. It exceeds every election timeout.

@@ -62,7 +62,8 @@ impl Run {
         self.world.slow.insert((from, to), u64::MAX);
     }
 
-    /// Holds all leader announcements to a node.
+    /// Delays all leader announcements to a node until they are released, so that its view of the
+    /// leaders goes stale.
     fn hold_announcements(&mut self, to: usize) {
         (0..DATA).for_each(|from| self.hold(Actor::Bucket(from, 0), Actor::Router(to)));
     }
@@ -109,7 +110,7 @@ impl Run {
 }
 
 impl Run {
-    /// Reads a key and returns the length of its list.
+    /// Reads a key through `node` and returns the length of its list.
     fn length(&mut self, key: usize, node: usize) -> Result<usize, String> {
         self.submit_and_wait(&[key], READ, node, key)
     }
@@ -492,11 +493,11 @@ pub(super) fn commit_arrives_after_status_query() -> Result<(), String> {
 /// node. The third knows of the commit, notifies one of the two, and crashes. The other must query
 /// its neighbour again, although the neighbour reported earlier that it knew no outcome.
 pub(super) fn commit_reaches_one_of_two_participants() -> Result<(), String> {
-    let (requester, told) = (PartitionId(1), PartitionId(4));
+    let (requester, informed) = (PartitionId(1), PartitionId(4));
     let mut run = Run::placed(WorldKind::Lossy, PARTITIONS as u16)?;
     let writing = run.submit(&[0, 1, 2, 4], APPEND, COORDINATOR);
     run.until(SOON_MS, |run| {
-        [(1, requester), (1, told), (2, PartitionId(2))]
+        [(1, requester), (1, informed), (2, PartitionId(2))]
             .iter()
             .all(|(at, id)| run.is_locked(*at, *id))
     })?;
@@ -511,7 +512,7 @@ pub(super) fn commit_reaches_one_of_two_participants() -> Result<(), String> {
         let Message::Partition(to, ToPartition::Status { status, .. }) = message else {
             return false;
         };
-        *to == told && *status == TxnStatus::Committed
+        *to == informed && *status == TxnStatus::Committed
     };
     let sent = |run: &Run| {
         run.world.queues.get(&answers).is_some_and(|all| all.iter().any(is_notification))

@@ -28,7 +28,8 @@ use std::collections::VecDeque;
 
 /// The number of partitions. Node `n` leads partition `n`.
 const PLACED: u16 = 3;
-/// The coordinating node. Neither it nor `BYSTANDER` has partitions.
+/// The node that coordinates the transaction under test by default. Neither it nor `BYSTANDER` has
+/// partitions.
 pub(super) const COORDINATOR: usize = 3;
 pub(super) const BYSTANDER: usize = 4;
 
@@ -37,8 +38,8 @@ pub(super) const BYSTANDER: usize = 4;
 const TICK_MS: u64 = 25;
 /// The time after which an unresponsive peer is suspected, in ms.
 const SUSPECT_MS: u64 = 600;
-/// The time from suspecting a Coordinator to the release of its locks, in ms. The participants
-/// query the primary, whose leader is on another node.
+/// The maximum time allowed from suspecting a Coordinator to the release of its locks, in ms. The
+/// participants query the primary, whose leader is on another node.
 const RELEASE_MS: u64 = 1_000;
 /// The time after which a silent peer counts as lost, in ms.
 const SILENCE_MS: u64 = 3_000;
@@ -76,7 +77,7 @@ const FAULTS: [Fault; 6] = [
     Fault::Paused { ms: LONG_PAUSE_MS },
 ];
 
-/// The transaction under test.
+/// The transaction into which faults are injected at every step, and its circumstances.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TxnScenario {
     code: OpCode,
@@ -85,7 +86,8 @@ pub(super) struct TxnScenario {
     at: usize,
     /// Whether the first key is watched.
     watched: bool,
-    /// Whether the transaction counts as too large for direct votes.
+    /// Whether the transaction counts as too large for direct votes between participants, so that
+    /// votes go only to the Coordinator.
     is_large: bool,
     rival: Rival,
 }
@@ -121,7 +123,8 @@ const TXN_KEYS: [usize; 3] = [0, 1, 2];
 /// tags.
 const BEFORE: usize = 2;
 
-/// One event in a round.
+/// One event in a round: the delivery of one message between two actors, or the sync of a node's
+/// disk.
 enum Turn {
     Deliver(Actor, Actor),
     Sync(usize),
@@ -228,7 +231,7 @@ impl Run {
         self.taken = 0;
     }
 
-    /// Runs the next step, after any ticks that are due.
+    /// Delivers the next message or performs the next disk sync, after any ticks that are due.
     pub(super) fn step(&mut self) {
         let until = self.world.now + SILENCE_MS;
         // Bound the loop, because without raft groups there may be no message at all.
@@ -424,7 +427,8 @@ impl Run {
         self.quiesce(QUIESCE_MS)
     }
 
-    /// Returns whether every partition has a leader that holds no locks.
+    /// Returns whether every partition has a leader with no locks or other pending transaction
+    /// state.
     fn is_free(&self) -> bool {
         (0..self.world.placed).map(PartitionId).all(|id| {
             let replicas = self.world.buckets.iter().flatten().filter_map(|b| b.partition(id));
@@ -433,7 +437,8 @@ impl Run {
         })
     }
 
-    /// Checks a quiescent cluster from outside.
+    /// Checks a quiescent cluster from outside: a new transaction on the same keys succeeds, no
+    /// transaction committed over a changed watched key, and the history passes the checker.
     fn check(&mut self, scenario: TxnScenario) -> Result<(), String> {
         // Any leftover lock or intent would block the next transaction.
         let last = self.world.requests.len();

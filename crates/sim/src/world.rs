@@ -85,7 +85,8 @@ pub(super) struct World {
     /// The real time in ms, which no node can observe.
     pub(super) now: u64,
     pub(super) clocks: [Clock; NODES],
-    /// A separate random generator, so that clock faults do not change a seed's schedule.
+    /// A separate random generator for clocks, disk delays, pauses and some request variants, so
+    /// that they do not consume numbers from `rng`.
     pub(super) clock_rng: Rng,
     pub(super) step: usize,
     pub(super) incarnations: [Incarnation; NODES],
@@ -104,9 +105,11 @@ pub(super) struct World {
     pub(super) queues: BTreeMap<(Actor, Actor), VecDeque<Message>>,
     /// The delayed queues, each with the time before which it delivers nothing.
     pub(super) slow: BTreeMap<(Actor, Actor), u64>,
-    /// Selects messages to drop even though their link is up.
+    /// A filter that selects messages to drop even though their link is up. Hand-written schedules
+    /// set it.
     pub(super) loses: fn(&Message) -> bool,
-    /// The maximum number of voters that exchange votes directly.
+    /// The maximum number of voters in a transaction that exchange votes directly. With more, votes
+    /// go only to the Coordinator.
     pub(super) direct_voters_max: usize,
     /// The pairs of nodes that cannot reach each other, with the smaller index first.
     pub(super) cut: BTreeSet<(usize, usize)>,
@@ -118,13 +121,15 @@ pub(super) struct World {
     pub(super) early: BTreeMap<(usize, usize, Parked), Replies>,
     pub(super) requests: Vec<Request>,
     pub(super) pipelines: Vec<Pipeline>,
-    /// Batches that several Buckets of a node execute.
+    /// The batches from other nodes that are split among a node's Buckets and still await replies,
+    /// by id.
     pub(super) splits: BTreeMap<u64, Split>,
     /// The counter that generates ids for Session requests and split batches.
     pub(super) last_id: u64,
     /// A violation found during the run: a reply that is malformed or out of order.
     pub(super) violation: Option<String>,
-    /// The numbers of truncated batches, disk hangs and machine pauses.
+    /// The numbers of truncated batches, disk hangs and machine pauses. A test uses them to check
+    /// that the schedules do inject these faults.
     pub(super) counts: [u64; 3],
     /// The machine that is currently paused, if any.
     pub(super) stopped: Option<MachinePause>,
@@ -312,7 +317,8 @@ impl World {
         self.clocks[node].at(self.now)
     }
 
-    /// Returns the node that `node` believes to be a partition's leader.
+    /// Returns the node that `node` believes to be a partition's leader, or node 0 if it knows of
+    /// none.
     pub(super) fn leader(&self, node: usize, partition: PartitionId) -> usize {
         self.topologies[node].leader(partition).map_or(0, |leader| usize::from(leader.0) - 1)
     }

@@ -20,8 +20,9 @@ pub struct Thresholds {
     pub hash_entries: usize,
     /// `hash-max-listpack-value`: the maximum size of a field name or value, in bytes.
     pub hash_value: usize,
-    /// `list-max-listpack-size`: the maximum number of elements. A negative value selects a limit
-    /// in bytes.
+    /// `list-max-listpack-size`: the maximum number of elements per list node in a `DUMP` payload.
+    /// A negative value selects a limit in bytes. It does not affect how lists are stored in
+    /// memory.
     pub list_size: i64,
     /// `set-max-intset-entries`: the maximum number of integers.
     pub set_integers: usize,
@@ -37,7 +38,8 @@ pub struct Thresholds {
 }
 
 impl Thresholds {
-    /// Returns the size of new blocks in streams.
+    /// Returns the entry and byte limits at which a stream block is full, so that the next entry
+    /// starts a new block.
     pub fn stream_block(&self) -> BlockSize {
         BlockSize::new(self.stream_block_entries, self.stream_block_bytes)
     }
@@ -70,7 +72,8 @@ pub enum Form<'e> {
     Packed(Encoding, &'e mut Vec<u8>),
     /// A large collection, borrowed from its item.
     Large(&'e mut Large),
-    /// A collection that became large during this edit.
+    /// A large collection that this edit created, from a packed one or as a new stream. It is not
+    /// stored in an item yet.
     Grown(Box<Large>),
 }
 
@@ -79,7 +82,8 @@ pub enum Form<'e> {
 pub struct Draft<'e> {
     /// The current representation.
     pub form: Form<'e>,
-    /// Whether the collection was changed. Code that modifies `form` must set this.
+    /// Whether the collection was changed. Code that modifies `form` must set this, or a packed
+    /// collection is not written back and watchers are not notified.
     pub changed: bool,
     /// The limits above which a packed collection becomes large.
     pub thresholds: Thresholds,
@@ -99,7 +103,8 @@ impl<'e> Draft<'e> {
         Draft { form, changed: false, thresholds, hasher, now, garbage: Vec::new() }
     }
 
-    /// Returns whether the collection is empty, in which case its key is removed.
+    /// Returns whether the collection is empty, in which case its key is removed. A stream never
+    /// counts as empty.
     #[inline]
     pub fn is_empty(&self) -> bool {
         match &self.form {

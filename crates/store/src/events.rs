@@ -20,7 +20,8 @@ pub struct KeyEvent {
 }
 
 impl KeyEvent {
-    /// Returns whether this is the first event that reports a change of the key.
+    /// Returns whether the event reports a change that is neither a repeat nor a key miss. Only
+    /// such events invalidate client-side caches.
     pub fn changes(&self) -> bool {
         !self.repeats && self.event != MISSED
     }
@@ -187,12 +188,15 @@ impl fmt::Display for EventClasses {
 /// The pending key events of one partition.
 #[derive(Debug, Default)]
 pub struct KeyEventLog {
-    /// The table and hash of each key that the current operation has changed.
+    /// The table and hash of each key that the current operation has changed. A command's own
+    /// events, such as `set`, are emitted only for these keys.
     touched: Vec<(TableIndex, u64)>,
     events: Vec<KeyEvent>,
-    /// The length of `events` when the current operation began.
+    /// The length of `events` when the current operation began. Only later events are considered
+    /// when detecting repeats.
     begun: usize,
-    /// Whether key misses are recorded. This is set only while a client's operation runs.
+    /// Whether reads of missing or expired keys are recorded. This is set only while a client's
+    /// operation runs.
     notes_misses: bool,
 }
 
@@ -211,7 +215,8 @@ impl KeyEventLog {
         self.touched.sort_unstable();
     }
 
-    /// Records that the current operation changed a key.
+    /// Records that the current operation changed a key, for `has_touched`. This does not add an
+    /// event.
     pub fn touch(&mut self, table: TableIndex, hash: u64) {
         self.touched.push((table, hash));
     }
@@ -247,14 +252,16 @@ impl KeyEventLog {
         );
     }
 
-    /// Records a change when a client reads a key that has expired but has not been removed yet.
+    /// Records a change when a client reads a key that has expired but has not been removed yet, so
+    /// that client-side caches are invalidated.
     pub(crate) fn see_expired(&mut self, table: TableIndex, key: &[u8]) {
         if self.notes_misses {
             self.record(table, key, CHANGED);
         }
     }
 
-    /// Records a read of a missing key.
+    /// Records a `keymiss` event for a read of a missing key, if the current operation records
+    /// misses.
     pub(crate) fn miss(&mut self, table: TableIndex, key: &[u8]) {
         if self.notes_misses {
             self.record(table, key, MISSED);

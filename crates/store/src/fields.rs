@@ -101,7 +101,7 @@ impl Fields {
         Fields { tree: HashTree::new(hasher), live_hint: LiveRegionHint::default() }
     }
 
-    /// Returns the number of fields, including expired ones.
+    /// Returns the number of fields, including expired ones that have not been removed yet.
     #[inline]
     pub fn len(&self) -> usize {
         self.tree.len()
@@ -119,7 +119,7 @@ impl Fields {
         self.tree.bytes()
     }
 
-    /// Returns the field called `name`.
+    /// Returns the field called `name`, even if it has expired.
     #[inline]
     pub fn get(&self, name: &[u8]) -> Option<Field<'_>> {
         self.tree.get(name).map(Field::from)
@@ -137,7 +137,7 @@ impl Fields {
         self.tree.remove(name)
     }
 
-    /// Returns all fields in unspecified order.
+    /// Returns all fields, including expired ones, in unspecified order.
     pub fn iter(&self) -> impl Iterator<Item = Field<'_>> {
         self.tree.iter().map(Field::from)
     }
@@ -151,7 +151,8 @@ impl Fields {
         scan(&self.tree, cursor, budget, &mut |element| visit(element.into()))
     }
 
-    /// Returns a uniformly random field, using the same algorithm as [`MemberSet::pick`].
+    /// Returns a uniformly random field, which may have expired, using the same algorithm as
+    /// [`MemberSet::pick`].
     pub fn pick(&self, random: u64) -> Option<Field<'_>> {
         self.tree.nth(rank(self.len(), random)).map(Field::from)
     }
@@ -219,8 +220,8 @@ impl Fields {
         Ok(())
     }
 
-    /// Performs one step of lazy freeing, which takes tens of microseconds. Returns whether any
-    /// fields remain.
+    /// Performs one step of lazily freeing a deleted hash, which takes tens of microseconds.
+    /// Returns whether more remains.
     pub fn shrink(&mut self) -> bool {
         self.tree.shrink()
     }
@@ -316,8 +317,8 @@ impl MemberSet {
         Ok(())
     }
 
-    /// Performs one step of lazy freeing, which takes tens of microseconds. Returns whether any
-    /// members remain.
+    /// Performs one step of lazily freeing a deleted set, which takes tens of microseconds. Returns
+    /// whether more remains.
     pub fn shrink(&mut self) -> bool {
         self.tree.shrink()
     }

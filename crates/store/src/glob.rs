@@ -15,8 +15,8 @@ pub const PATTERN_BYTES_MAX: usize = 1 << 10;
 /// The error reply for a longer pattern.
 pub const LONG_PATTERN: &str = "ERR the pattern is longer than 1024 bytes";
 
-/// Returns an upper bound on the steps that matching takes per byte of text. With fewer than two
-/// stars, only the ends of the text are read.
+/// Returns an upper bound on the steps that matching takes per byte of text, for estimating a
+/// command's cost. Returns 0 with fewer than two stars, because only the ends of the text are read.
 pub fn steps_per_byte(pattern: &[u8]) -> usize {
     match memchr::memchr_iter(b'*', pattern).nth(1) {
         Some(_) => pattern.len().div_ceil(64),
@@ -146,8 +146,8 @@ impl GlobTokens<'_> {
         if self.ignore_case { byte.to_ascii_lowercase() } else { byte }
     }
 
-    /// Matches the tokens before the next star with the start of `text`, and returns the remaining
-    /// text.
+    /// Matches the tokens before the next star with the start of `text`. Returns the remaining
+    /// text, or `None` on a mismatch.
     fn strip_prefix<'t>(&mut self, mut text: &'t [u8]) -> Option<&'t [u8]> {
         while self.rest.first() != Some(&b'*')
             && let Some(token) = self.next()
@@ -164,7 +164,8 @@ impl GlobTokens<'_> {
         Some(text)
     }
 
-    /// Reads a class, after its opening bracket.
+    /// Consumes a character class such as `[a-z]`, after its opening bracket, and returns the bytes
+    /// that it accepts.
     fn class(&mut self) -> ByteSet {
         let inverted = self.rest.first() == Some(&b'^');
         self.rest = &self.rest[usize::from(inverted)..];

@@ -111,8 +111,8 @@ impl<'a> HashRef<'a> {
 
     /// Returns a field and its value, selected uniformly by the 64 random bits in `random`.
     pub fn pick(self, hasher: KeyHasher, random: u64) -> Option<(Text<'a>, Text<'a>)> {
-        /// The maximum number of random picks that may hit expired fields before falling back to a
-        /// scan.
+        /// The maximum number of random picks to try while they hit expired fields. After that, the
+        /// first live field is returned.
         const PICKS_MAX: u64 = 32;
         match self {
             HashRef::Packed(packed) => {
@@ -185,7 +185,8 @@ impl HashMut<'_> {
         }
     }
 
-    /// Replaces the expiry of an existing field.
+    /// Replaces the expiry of a field, or clears it if `expires` is `None`. Does nothing if the
+    /// field is absent or expired.
     pub fn set_expiry(&mut self, field: &[u8], expires: Option<Millis>) {
         let Some((value, before)) = self.as_ref().get_with_expiry(field) else { return };
         if before == expires {

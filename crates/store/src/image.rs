@@ -121,7 +121,7 @@ impl ImageReader {
         }
     }
 
-    /// Returns the number of items in the image.
+    /// Checks that the image is complete, and returns the number of items in it.
     ///
     /// # Errors
     /// Fails if the end block has not been read.

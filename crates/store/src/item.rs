@@ -57,7 +57,8 @@ const _: () = assert!(ENCODING_SHIFT + ENCODING_BITS == u32::BITS);
 
 const _: () = assert!(size_of::<Option<Item>>() == size_of::<usize>());
 
-/// The size in bytes of a value that is a pointer to a large collection.
+/// The size in bytes of the pointer that an item stores as its value when it owns a large
+/// collection.
 const POINTER: usize = size_of::<*mut Large>();
 
 /// Returns the allocation size for `len` bytes.
@@ -257,7 +258,8 @@ impl<'a> ItemRef<'a> {
         fields.earliest_expiry()
     }
 
-    /// Returns whether the item or any of its hash fields is expired at `now`.
+    /// Returns whether the item or any of its hash fields is expired at `now`, so that something in
+    /// it is due for removal.
     #[inline]
     pub fn is_due(&self, now: Millis) -> bool {
         self.earliest_expiry().is_some_and(|soonest| soonest <= now)
@@ -446,8 +448,9 @@ impl Item {
         }
     }
 
-    /// Replaces the value and the expiry in place. Returns false and changes nothing if the item
-    /// would change in size, or would gain or lose an expiry.
+    /// Replaces the value with a plain string, and the expiry, in place. Returns false and changes
+    /// nothing if the item holds a large collection, needs a different allocation size, or would
+    /// gain or lose an expiry.
     #[inline]
     pub(super) fn overwrite(&mut self, value: &[u8], expires: Option<Millis>) -> bool {
         let old = self.as_ref().shape();

@@ -96,16 +96,18 @@ impl Large {
         each!(self, collection => collection.piece(at, budget, out))
     }
 
-    /// Adds the elements of a piece.
+    /// Adds the elements of a serialised piece to a collection that is being rebuilt.
     ///
     /// # Errors
-    /// Fails if `piece` is not valid output of [`Large::piece`].
+    /// Fails if `piece` is not valid output of [`Large::piece`], or repeats a field or member that
+    /// is already present.
     pub fn take(&mut self, piece: &[u8]) -> Result<(), &'static str> {
         each!(self, collection => collection.take(piece))
     }
 
-    /// Returns a counter that increases with each piece added to a list or stream. Returns `None`
-    /// for other types, whose pieces may be repeated or arrive in any order.
+    /// Returns a counter that increases with each piece added to a list or stream, which is used to
+    /// detect repeated or out-of-order pieces. Returns `None` for other types, whose pieces may be
+    /// repeated or arrive in any order.
     pub fn progress(&self) -> Option<u64> {
         match self {
             Large::List(list) => Some(list.len() as u64),

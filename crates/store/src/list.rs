@@ -84,7 +84,8 @@ pub enum ListIter<'a> {
 }
 
 impl<'a> ListIter<'a> {
-    /// Returns an iterator that starts at the given end.
+    /// Returns an iterator that yields the elements forwards from the front or backwards from the
+    /// back, according to `end`.
     pub fn from_end(mut self, end: ListEnd) -> impl Iterator<Item = Element<'a>> {
         std::iter::from_fn(move || match end {
             ListEnd::Front => self.next(),
@@ -173,8 +174,8 @@ const PACKED_BYTES_MAX: usize = 2 << 10;
 /// The maximum number of matches that `remove_equal` collects before removing them.
 const MATCH_BATCH: usize = 256;
 
-/// The maximum number of removed elements that are freed immediately. Larger ranges are freed
-/// lazily.
+/// The maximum number of elements in a removed range for which it is freed immediately. Larger
+/// ranges are freed lazily.
 const LAZY_FREE_THRESHOLD: usize = 10_000;
 
 impl ListMut<'_> {

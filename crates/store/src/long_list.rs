@@ -164,7 +164,7 @@ impl LongList {
     }
 
     /// Returns the head or tail block, whichever contains the element at the given end. Refills an
-    /// empty end block from the body first.
+    /// empty end block from the body first, or returns the opposite block if the body is empty too.
     #[inline]
     fn end_block(&mut self, end: ListEnd) -> &mut ListBlock {
         let (near, far) = match end {

@@ -390,8 +390,8 @@ impl<'a> DoubleEndedIterator for Scores<'a> {
     }
 }
 
-/// The error returned when an edit would exceed [`ENTRIES_MAX`] entries or [`ELEMENT_BYTES_MAX`]
-/// bytes. The collection is left unchanged.
+/// The error returned when an edit would take the collection above [`ENTRIES_MAX`] entries or
+/// [`ELEMENT_BYTES_MAX`] bytes in total. The collection is left unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Full;
 
@@ -610,13 +610,13 @@ pub fn check(bytes: &[u8]) -> Result<(), &'static str> {
     check_entries(bytes, |_, form| check_element(form))
 }
 
-/// Validates that `bytes` is a packed set.
+/// Validates that `bytes` is a canonically encoded packed set without duplicate members.
 pub(crate) fn check_set(bytes: &[u8]) -> Result<(), &'static str> {
     check(bytes)?;
     check_distinct(Packed::new(bytes).iter())
 }
 
-/// Validates that `bytes` is a packed hash.
+/// Validates that `bytes` is a canonically encoded packed hash: complete pairs with distinct keys.
 pub(crate) fn check_pairs(bytes: &[u8]) -> Result<(), &'static str> {
     check(bytes)?;
     check_even(bytes)?;

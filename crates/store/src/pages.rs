@@ -59,7 +59,7 @@ impl std::error::Error for Damaged {}
 
 /// The size of a block header in bytes.
 pub const BLOCK_BYTES: usize = 9;
-/// The size in bytes after which the writer starts a new block of items.
+/// The size in bytes above which the writer closes a block of items and starts a new one.
 const ITEMS_BYTES: usize = 1 << 20;
 /// The page size in bytes. Longer values are split into pages.
 pub(crate) const PAGE_BYTES: usize = 256 << 10;
@@ -329,7 +329,7 @@ pub struct PagesReader {
     /// The incomplete paged value of each table.
     open: BTreeMap<TableIndex, OpenItem>,
     is_version_1: bool,
-    /// The hasher for decoded large collections.
+    /// The hasher with which decoded large collections index their fields and members.
     hasher: KeyHasher,
     unreadable: Vec<UnreadableKey>,
 }
@@ -340,7 +340,8 @@ struct OpenItem {
     key: Vec<u8>,
     content: Vec<u8>,
     large: Option<Large>,
-    /// The first decoding error. The remaining pages are then discarded.
+    /// This item's first decoding error. Its remaining pages are skipped, and its key is reported
+    /// as unreadable.
     decoded: Result<(), &'static str>,
 }
 
@@ -437,12 +438,14 @@ impl PagesReader {
         Ok(())
     }
 
-    /// Returns the keys that were skipped since the last call.
+    /// Takes the keys that were skipped since the last call because their values could not be
+    /// decoded.
     pub fn take_unreadable(&mut self) -> Vec<UnreadableKey> {
         std::mem::take(&mut self.unreadable)
     }
 
-    /// Returns whether all paged values are complete.
+    /// Returns whether no paged value is still waiting for pages. If one is at the end of a stream,
+    /// the stream is incomplete.
     pub fn is_whole(&self) -> bool {
         self.open.is_empty()
     }

@@ -341,8 +341,8 @@ impl SortedSet {
         Ok(())
     }
 
-    /// Performs one step of lazy freeing, which takes tens of microseconds. Returns whether more
-    /// remains. After the first call, the set must not be used for anything else.
+    /// Performs one step of lazily freeing a deleted set, which takes tens of microseconds. Returns
+    /// whether more remains. After the first call, the set must not be used for anything else.
     ///
     /// Dropping a set frees it all at once, which takes a few milliseconds per million members.
     pub fn shrink(&mut self) -> bool {

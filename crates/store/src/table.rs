@@ -78,8 +78,8 @@ pub(super) const PREFIX_BITS: u32 = 22;
 /// The number of hash bits that a cell stores.
 pub(super) const TAG_BITS: u32 = 16;
 
-/// The maximum number of directory entries per segment. With a good hash, segments fill at nearly
-/// the same rate and two would suffice.
+/// The maximum ratio of directory entries to segments. A full segment grows instead of splitting if
+/// doubling the directory would exceed it. With a good hash, two would suffice.
 const DIRECTORY_SLACK: usize = 8;
 
 /// The target number of items per segment in a preallocated table. It is 80% of the item limit of a
@@ -112,7 +112,7 @@ pub(crate) struct Table {
     /// The total number of cells in all segments.
     cells: usize,
     len: usize,
-    /// The number of items with an expiry.
+    /// The number of items with an expiry, on the key or on a hash field.
     volatile: usize,
     /// The total memory usage of the items, in bytes.
     item_bytes: usize,
@@ -162,7 +162,7 @@ impl Table {
         self.len
     }
 
-    /// Returns the number of items with an expiry.
+    /// Returns the number of items with an expiry, on the key or on a hash field.
     #[inline]
     pub(crate) fn volatile(&self) -> usize {
         self.volatile
@@ -491,8 +491,8 @@ impl Table {
         self.segments[self.route(hash)].prefetch_item(hash);
     }
 
-    /// Prefetches the parts of that item's collection that [`Table::prefetch_item`] does not cover,
-    /// for operations that search the collection.
+    /// Prefetches the parts of the collection for `hash` that [`Table::prefetch_item`] does not
+    /// cover, for operations that search the collection.
     #[inline]
     pub(crate) fn prefetch_value(&self, hash: u64) {
         self.segments[self.route(hash)].prefetch_value(hash);

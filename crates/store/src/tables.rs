@@ -133,7 +133,8 @@ pub struct Tables {
     tables: [Option<Box<Table>>; STORED_TABLES],
     hasher: KeyHasher,
     now: Millis,
-    /// `now` in seconds, which is the unit of an item's last-access time.
+    /// `now` in seconds. It is stored as the last-access time of the items that the current
+    /// operation uses.
     second: u32,
     /// The number of items removed because they expired.
     expirations: u64,
@@ -141,7 +142,8 @@ pub struct Tables {
     hits: u64,
     misses: u64,
     access: Access,
-    /// The expired keys that reads have found.
+    /// The expired keys that reads or active expiry have found. The partition takes them in order
+    /// to log their removal.
     expired: Vec<(TableIndex, Vec<u8>)>,
     /// The keys that lookups did not find. `None` until [`Tables::take_missed`] enables recording.
     missed: Option<BTreeSet<(TableIndex, Vec<u8>)>>,
@@ -161,7 +163,8 @@ pub struct Tables {
     events: Option<Box<KeyEventLog>>,
     /// The replica state, if this partition holds eventual tables.
     eventual: Option<Box<EventualReplica>>,
-    /// The number of random values generated for reads.
+    /// The counter from which `random` derives its values. Each call increments it, and `seed` sets
+    /// it.
     random_counter: u64,
     /// The digest in progress. `verified` is the last completed digest.
     verification: Option<Verification>,
@@ -169,7 +172,8 @@ pub struct Tables {
     replays_legacy_entry: bool,
 }
 
-/// The maximum number of items in a cleared table that is freed immediately.
+/// The maximum number of items for which a cleared table is freed immediately. A larger table is
+/// freed incrementally.
 const CLEARED_ITEMS_MAX: usize = 1024;
 /// The minimum size in bytes of a deleted collection that is freed incrementally instead of
 /// immediately.
@@ -244,7 +248,7 @@ impl Tables {
         self.eventual.as_deref()
     }
 
-    /// Returns the number of tombstones in the table.
+    /// Returns the number of uncollected tombstones in an eventual table, or 0 for any other table.
     pub fn deleted(&self, table: TableIndex) -> usize {
         self.eventual.as_ref().map_or(0, |copy| copy.deleted(table))
     }
@@ -325,8 +329,8 @@ impl Tables {
             && !self.has_expired_unseen((table, key), now)
     }
 
-    /// Returns whether a watched key is still stored but has expired by `now`, and its version does
-    /// not yet reflect the expiry.
+    /// Returns whether a watched key is still stored, but the key or one of its hash fields has
+    /// expired by `now` and its version does not yet reflect that. `WATCH` treats this as a change.
     pub(crate) fn has_expired_unseen(
         &self,
         (table, key): (TableIndex, &[u8]),
@@ -395,8 +399,8 @@ impl Tables {
         self.events.as_deref_mut()
     }
 
-    /// Returns whether the latest operation changed the key. Always `false` while event recording
-    /// is disabled.
+    /// Returns whether the latest operation changed the key, which decides whether a keyspace event
+    /// is emitted for it. Always `false` while event recording is disabled.
     pub fn has_touched(&self, table: TableIndex, hash: u64) -> bool {
         self.events.as_ref().is_some_and(|events| events.has_touched(table, hash))
     }
@@ -447,7 +451,7 @@ impl Tables {
     }
 
     /// Returns the table and position of the key if it exists and is not expired. A write removes
-    /// an expired key, and a read records it for removal.
+    /// an expired key, and a read records it for removal. A read also counts a hit or miss.
     #[inline]
     fn live(
         &mut self,
@@ -540,7 +544,7 @@ impl Tables {
         Some(items.at(place))
     }
 
-    /// Returns the key's item without updating its last-access time.
+    /// Returns the key's item without updating its last-access time, as `OBJECT` requires.
     #[inline]
     pub fn peek(&mut self, table: TableIndex, hash: u64, key: &[u8]) -> Option<ItemRef<'_>> {
         let (items, place) = self.live(table, hash, key)?;
@@ -555,7 +559,9 @@ impl Tables {
         items.find(hash, key).map_or(0, |place| items.at(place).value().bytes())
     }
 
-    /// Returns the key's string even if it has expired, or an empty slice if the key is absent.
+    /// Returns the stored bytes of the key's value even if it has expired, or an empty slice if the
+    /// key is absent or holds a large collection. Eventual tables use this to read records,
+    /// including tombstones.
     pub fn content(&self, key: KeyRef<'_>) -> &[u8] {
         let items = self.table(key.table);
         let place = items.and_then(|items| Some((items, items.find(key.hash, key.name)?)));
@@ -567,7 +573,8 @@ impl Tables {
         KeyRef { table, hash: self.hasher.hash(name), name }
     }
 
-    /// Returns the number of elements if the key holds a large collection, and 0 otherwise.
+    /// Returns the number of elements if the key holds a large collection, and 0 otherwise. It is
+    /// used to limit how much data a transaction collects at one node.
     pub fn value_elements(&self, table: TableIndex, hash: u64, key: &[u8]) -> usize {
         let place = self.table(table).and_then(|items| Some((items, items.find(hash, key)?)));
         match place.map(|(items, place)| items.at(place).value()) {
@@ -576,7 +583,8 @@ impl Tables {
         }
     }
 
-    /// Sets the key's last-access time, in seconds since the Unix epoch.
+    /// Sets the key's last-access time, in seconds since the Unix epoch, for `RESTORE`. Does
+    /// nothing if the key is absent.
     pub fn set_last_access(&mut self, table: TableIndex, hash: u64, key: &[u8], second: u32) {
         if let Some((items, place)) = self.live(table, hash, key) {
             items.set_last_access(place, second);
@@ -696,7 +704,8 @@ impl Tables {
         }
     }
 
-    /// Overrides the default encoding of the key's value.
+    /// Sets the encoding of the key's value without changing its bytes, so that `OBJECT ENCODING`
+    /// matches Redis. Does nothing if the key is absent.
     pub fn set_encoding(&mut self, table: TableIndex, hash: u64, key: &[u8], encoding: Encoding) {
         if let Some((items, place)) = self.live_mut(table, hash, key) {
             items.edit(place, |item| item.set_encoding(encoding));
@@ -746,7 +755,8 @@ impl Tables {
     }
 
     /// Translates the key's expiry, if any, from one clock to another by shifting it by
-    /// `to - from`. This does not count as a change of the key.
+    /// `to - from`, which preserves its remaining TTL. Scratch tables use this for keys from
+    /// partitions with different timestamps. This does not count as a change of the key.
     pub fn rebase(&mut self, table: TableIndex, key: &[u8], from: Millis, to: Millis) {
         let hash = self.hasher.hash(key);
         let Some(items) = self.tables[table.index()].as_deref_mut() else { return };
@@ -807,7 +817,7 @@ impl Tables {
             .sum()
     }
 
-    /// Returns the number of items in the table that have an expiry.
+    /// Returns the number of items in the table that have an expiry, on the key or on a hash field.
     #[inline]
     pub fn volatile(&self, table: TableIndex) -> usize {
         self.table(table).map_or(0, Table::volatile)
@@ -870,8 +880,8 @@ impl Tables {
         tables.chain(&mut self.retired).for_each(|table| table.abandon_copy(purpose));
     }
 
-    /// Returns the number of bytes that writes forced the snapshot to copy ahead of its steps. A
-    /// large value means that the snapshot is falling behind.
+    /// Returns the number of buffered bytes that writes forced the snapshot to copy early and that
+    /// no step has emitted yet. A large value means that the snapshot is falling behind.
     pub fn snapshot_backlog(&self) -> usize {
         self.all_in_memory().map(|table| table.copied_ahead(CopyPurpose::Snapshot)).sum()
     }
@@ -907,7 +917,8 @@ impl Tables {
         }
     }
 
-    /// Visits all items of a table whose key hashes start with the `count`-bit prefix `bits`.
+    /// Visits all items of a table, including expired ones, whose key hashes start with the
+    /// `count`-bit prefix `bits`. Anti-entropy uses this to list the keys below a Merkle tree node.
     pub fn for_each_with_prefix(
         &self,
         table: TableIndex,
@@ -923,13 +934,15 @@ impl Tables {
         });
     }
 
-    /// Returns whether reads have found expired items since the last [`Tables::take_expired`].
+    /// Returns whether reads or active expiry have recorded expired keys since the last
+    /// [`Tables::take_expired`].
     #[inline]
     pub fn has_expired(&self) -> bool {
         !self.expired.is_empty()
     }
 
-    /// Takes the expired keys that reads have found, sorted and without duplicates.
+    /// Takes the expired keys that reads or active expiry have found, sorted and without
+    /// duplicates, so that the partition can log their removal.
     pub fn take_expired(&mut self) -> Vec<(TableIndex, Vec<u8>)> {
         let mut expired = std::mem::take(&mut self.expired);
         expired.sort_unstable();
@@ -938,7 +951,8 @@ impl Tables {
     }
 
     /// Takes the keys that lookups did not find since the last call. The first call enables
-    /// recording. This is meant for tables that hold only a subset of the keys.
+    /// recording. Scratch tables use this to detect that a command needed a key that was not copied
+    /// into them.
     pub fn take_missed(&mut self) -> BTreeSet<(TableIndex, Vec<u8>)> {
         self.missed.replace(BTreeSet::new()).unwrap_or_default()
     }
@@ -951,7 +965,8 @@ impl Tables {
     }
 
     /// Returns whether the key is stored, and the key or one of its hash fields was expired at
-    /// `then`.
+    /// `then`. The partition uses this to check whether the log's timestamp already makes an expiry
+    /// final.
     pub fn was_expired(&self, table: TableIndex, key: &[u8], then: Millis) -> bool {
         let Some(items) = self.table(table) else { return false };
         let place = items.find(self.hasher.hash(key), key);
@@ -998,20 +1013,22 @@ impl Tables {
         }
     }
 
-    /// Returns the key's state as of [`Tables::begin`].
+    /// Returns a copy of the key's current value and expiry as a `KeyState` without events. A key
+    /// that is expired at the timestamp given to [`Tables::begin`] counts as absent.
     pub fn key_state(&mut self, table: TableIndex, key: &[u8]) -> KeyState {
         let held = self.copy(self.key(table, key));
         KeyState { table, key: key.to_vec(), held, events: Vec::new() }
     }
 
-    /// Returns a copy of the key's value and expiry as of [`Tables::begin`].
+    /// Returns a copy of the key's current value and expiry, or `None` if the key is absent or is
+    /// expired at the timestamp given to [`Tables::begin`].
     pub fn copy(&mut self, key: KeyRef<'_>) -> Option<HeldValue> {
         let item = self.peek(key.table, key.hash, key.name)?;
         Some(HeldValue { value: item.value().into(), expires: item.expires() })
     }
 
-    /// Overwrites a key with the given state. The key counts as changed even if the state is
-    /// identical.
+    /// Overwrites a key with the given state, or removes it if the state has no value, and records
+    /// the state's events. The key counts as changed even if the state is identical.
     pub fn install(&mut self, image: KeyState) {
         let KeyState { table, key, held, events } = image;
         let hash = self.hasher.hash(&key);
@@ -1107,7 +1124,8 @@ impl Tables {
         }
     }
 
-    /// Edits the key's stream, creating it if necessary.
+    /// Runs `change` on the key's stream. If the key is absent, the stream is created only if
+    /// `change` calls `get_or_create`.
     ///
     /// # Errors
     /// Fails if the key holds another type.
@@ -1191,7 +1209,9 @@ impl Tables {
         })
     }
 
-    /// Edits a collection of type `wanted`. A new collection starts in the encoding `initial`.
+    /// Runs `change` on the key's collection of type `wanted`. If it changed, stores the result or
+    /// removes the key if it is empty, and notifies watchers and blocked clients. A new collection
+    /// starts in the encoding `initial`.
     fn edit<R>(
         &mut self,
         key: KeyRef<'_>,
@@ -1362,7 +1382,7 @@ fn has_live(item: ItemRef<'_>, now: Millis) -> bool {
     }
 }
 
-/// Records an expired key, unless the list is full.
+/// Adds an expired key to the list of keys whose removal must be logged, unless the list is full.
 #[cold]
 fn record_expired(expired: &mut Vec<(TableIndex, Vec<u8>)>, table: TableIndex, key: &[u8]) {
     if expired.len() < EXPIRED_NOTED_MAX {

@@ -240,7 +240,8 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Returns the approximate size in bytes.
+    /// Returns the approximate size in bytes: the content length, or the memory usage of a large
+    /// collection.
     pub fn bytes(self) -> usize {
         match self {
             Value::Encoded(_, content) => content.len(),

@@ -27,9 +27,10 @@
 //! clients ahead of it empty the key.
 //!
 //! A notified client may be unable to use its turn, because another of its keys is unavailable. It
-//! needs about 250 ms to find that out, and then yields ([`Waiters::yield_turn`]). After several yields
-//! in a row, the queue notifies more clients at once, doubling their number in each round. A usable
-//! client behind N such clients thus waits for about log2(N) rounds, but may overtake another one.
+//! needs about 250 ms to find that out, and then yields ([`Waiters::yield_turn`]). After several
+//! yields in a row, the queue notifies more clients at once, doubling their number in each round. A
+//! usable client behind N such clients thus waits for about log2(N) rounds, but may overtake
+//! another one.
 //!
 //! This state exists only in the leader's memory. Neither the log nor snapshots depend on it.
 
@@ -48,7 +49,8 @@ pub(crate) const NOTIFY_TIMEOUT_MS: u64 = 1_000;
 pub(crate) const CLAIM_TIMEOUT_MS: u64 = 10_000;
 const _: () = assert!(NOTIFY_TIMEOUT_MS < CLAIM_TIMEOUT_MS);
 
-/// The number of consecutive yields after which a queue still notifies one client at a time.
+/// The maximum number of consecutive yielded turns for which a queue still notifies one client at a
+/// time. Each further yield adds one client to those notified at once.
 const ORDERED_YIELDS_MAX: usize = 2;
 
 /// The grace period in milliseconds during which a new leader sends no notifications, so that the
@@ -59,7 +61,8 @@ pub(crate) const GRACE_PERIOD_MS: u64 = 200;
 /// The maximum number of waiters per partition. A client counts once for each of its keys.
 pub(crate) const WAITERS_MAX: usize = 1 << 18;
 
-/// The availability that means that all waiting clients can be served.
+/// The element count that `serve` treats as enough for every client in a queue, as for stream
+/// readers. All of them are then notified at once.
 pub const ALL: usize = usize::MAX;
 
 /// The estimated memory per waiter in bytes, including its share of the map's nodes.
@@ -75,7 +78,7 @@ pub struct Waiter {
     pub worker: u16,
     /// The client's id on that node.
     pub client: u64,
-    /// The number of the client's blocking command.
+    /// The number that distinguishes this blocking command from the client's other ones.
     pub call: u32,
     /// The index of the key among the command's keys, below 32,768. Notifications use the top bit:
     /// see [`Waiter::is_drained`].
@@ -108,7 +111,8 @@ pub struct WaitTarget<'a> {
     pub key: &'a [u8],
     /// The awaited data, in an encoding that the command layer defines.
     pub want: &'a [u8],
-    /// The place that this or an earlier leader assigned, or 0 if none has been assigned.
+    /// The client's position in the queue order, where lower places are served first. This or an
+    /// earlier leader assigned it. It is 0 if none has been assigned.
     pub place: u64,
 }
 
@@ -119,7 +123,8 @@ pub struct Waiters {
     /// The number of waiters. `bytes` is the memory usage of their queues.
     count: usize,
     bytes: usize,
-    /// The most recently assigned place.
+    /// The counter for new places in the queue order. Each call to `wait` raises it, so a new
+    /// client is queued behind all earlier ones.
     last: u64,
     /// The keys that the next [`Waiters::serve`] must check.
     dirty: Vec<(TableIndex, u64)>,
@@ -137,7 +142,8 @@ pub struct Waiters {
     dirty_during_grace: Vec<(TableIndex, u64)>,
 }
 
-/// The timeout for one waiter's state. It applies only if the state still has the same `until`.
+/// The timeout for a notified or claiming waiter, which is dropped from its queue when the timeout
+/// passes. It applies only if the waiter's state still has the same `until`.
 #[derive(Clone, Debug)]
 struct Deadline {
     until: Millis,
@@ -154,7 +160,7 @@ struct AwaitedKeys {
     dirty: DirtyQueues,
 }
 
-/// The queues that must be checked.
+/// The queues of one key hash that the next `serve` must check for clients to notify.
 #[derive(Debug, Default)]
 enum DirtyQueues {
     #[default]
@@ -173,9 +179,11 @@ struct WaitQueue {
     order: BTreeMap<(u64, Waiter), WaiterState>,
     /// The clients to notify if the key becomes empty before their turn.
     behind: BTreeSet<(u64, Waiter)>,
-    /// The number of elements claimed by the clients that have the turn.
+    /// The number of elements claimed by the clients that have the turn. No further client is
+    /// notified unless more are available.
     taken: usize,
-    /// The number of consecutive yields, and the time at which the next one no longer follows them.
+    /// The number of turns that clients have yielded in a row, and the time at which this count
+    /// resets to zero.
     yields: (usize, Millis),
 }
 
@@ -198,7 +206,8 @@ impl WaiterState {
 }
 
 impl WaitQueue {
-    /// Returns the number of consecutive yields that ended recently.
+    /// Returns the number of turns that clients have yielded in a row, or 0 if the last yield was
+    /// at least `NOTIFY_TIMEOUT_MS` ago.
     fn recent_yields(&self, now: Millis) -> usize {
         if now < self.yields.1 { self.yields.0 } else { 0 }
     }
@@ -303,7 +312,8 @@ impl Waiters {
         Some(place)
     }
 
-    /// Records that a queued client found its key non-empty but did not get the turn.
+    /// Records that a queued client found its key non-empty but did not get the turn, so that it is
+    /// notified if the key becomes empty first.
     pub fn note_behind(&mut self, waiter: Waiter, target: WaitTarget<'_>) {
         let awaited = self.keys.get_mut(&(target.table, target.hash));
         if let Some(queue) = awaited.and_then(|awaited| awaited.queues.get_mut(&target.queue()[..]))
@@ -347,7 +357,9 @@ impl Waiters {
         }
     }
 
-    /// Removes a client that cannot use a turn, because another of its keys is unavailable.
+    /// Removes a client that cannot use a turn, because another of its keys is unavailable. If the
+    /// client had the turn, this counts as a yield, and repeated yields make the queue notify more
+    /// clients at once.
     pub fn yield_turn(&mut self, waiter: Waiter, target: WaitTarget<'_>, now: Millis) {
         let Some(queue) = self.queue_of_notified(waiter, target) else {
             return self.leave(waiter, target);
@@ -359,7 +371,8 @@ impl Waiters {
         self.leave(waiter, target);
     }
 
-    /// Returns the queue in which a client has been notified or has claimed its turn.
+    /// Returns the queue for `target` if the client has been notified or has claimed its turn
+    /// there, and `None` otherwise.
     fn queue_of_notified(
         &mut self,
         waiter: Waiter,

@@ -90,7 +90,8 @@ impl Watches {
         watched.version
     }
 
-    /// Removes a watcher that received `version`.
+    /// Removes a watcher that received `version`, and drops the key with its last watcher. Does
+    /// nothing if `version` belongs to an earlier, dropped entry for the key.
     pub fn unwatch(&mut self, table: TableIndex, hash: u64, version: u64) {
         let Some(watched) = self.keys.get_mut(&(table, hash)) else { return };
         if version < watched.first {
@@ -112,7 +113,8 @@ impl Watches {
         self.keys.get(&(table, hash)).is_some_and(|watched| watched.expired)
     }
 
-    /// Records a change of a key by assigning it a new version.
+    /// Records a change of a watched key by assigning it a new version, which invalidates its
+    /// existing watches. Does nothing if the key is not watched.
     pub fn touch(&mut self, table: TableIndex, hash: u64) {
         if let Some(watched) = self.keys.get_mut(&(table, hash)) {
             self.next += 1;

@@ -22,8 +22,9 @@ pub fn clocks() -> Now {
     Now { wall: wall_clock(), mono }
 }
 
-/// The CPU time of one thread, which any thread can read. On systems other than Linux it is the
-/// monotonic clock, so the thread always appears to run.
+/// The CPU time of one thread, which any thread can read. The watchdog uses it to distinguish a
+/// busy thread from a blocked one. On systems other than Linux it is the monotonic clock, so the
+/// thread always appears to run.
 #[derive(Clone, Copy, Debug)]
 pub struct ThreadClock(libc::clockid_t);
 

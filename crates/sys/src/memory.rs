@@ -136,7 +136,7 @@ impl IdleDetector {
     }
 }
 
-/// Returns the calling thread's cached free memory to the operating system.
+/// Releases the calling thread's cached free memory to the operating system.
 pub fn release_free_memory() {
     unsafe extern "C" {
         fn mi_collect(force: bool);

@@ -36,7 +36,8 @@ pub fn forbid_core_dumps() {
     };
 }
 
-/// Sends `SIGKILL` to this process. All threads stop at once, and no buffer is flushed.
+/// Sends `SIGKILL` to this process, so that a failpoint can simulate a crash. All threads stop at
+/// once, and no buffer is flushed.
 pub fn kill_self() -> ! {
     // SAFETY: neither call takes a pointer.
     unsafe { libc::kill(libc::getpid(), libc::SIGKILL) };

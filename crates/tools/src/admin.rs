@@ -199,7 +199,8 @@ struct Node {
     /// The dialler for the client port. `http_dialler` is the dialler for the HTTP port.
     dialler: Dialler,
     http_dialler: Dialler,
-    /// The complete `authorization` header line, or an empty string.
+    /// The complete `authorization` header line for `/status` requests, or an empty string if there
+    /// is no token or password.
     authorization: String,
     status: Option<Json>,
     /// The error message, if the node is reachable but rejected the status request.
@@ -338,7 +339,8 @@ impl Cluster {
         Ok(Cluster { name, nodes: nodes.collect() })
     }
 
-    /// Sends a command to every responding node, and returns each node's ID with its integer reply.
+    /// Sends a command to each node that has returned a status, and returns each node's ID with its
+    /// integer reply. Stops at the first connection error or other reply.
     fn call_all(&self, args: &[&str]) -> Result<Vec<(u16, i64)>, String> {
         let mut replies = Vec::new();
         for node in self.nodes.iter().filter(|node| node.status.is_some()) {

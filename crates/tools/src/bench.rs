@@ -305,8 +305,8 @@ impl Bench {
         }
     }
 
-    /// Returns the request types that get a CSV column. The first three are always present, because
-    /// consumers of the CSV rely on them.
+    /// Returns the request types that get a CSV column. Get, set and multiput are always present,
+    /// because consumers of the CSV rely on them. Multiget is added if the mix has it.
     fn kinds_reported(&self) -> Vec<Kind> {
         let mut kinds = vec![Kind::Get, Kind::Set, Kind::MultiPut];
         kinds.extend(Some(Kind::MultiGet).filter(|&kind| self.mix.has(kind)));

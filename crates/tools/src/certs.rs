@@ -108,7 +108,8 @@ impl Certs {
         ))?)
     }
 
-    /// Returns the users named by `--client` and the users that already have a certificate.
+    /// Returns the users to issue client certificates for: those named by `--client`, and those
+    /// that already have one in the directory, so that it is renewed.
     fn users(&self) -> CertResult<BTreeSet<String>> {
         let user = |file: fs::DirEntry| {
             Some(
@@ -122,7 +123,8 @@ impl Certs {
         Ok(fs::read_dir(&self.dir)?.flatten().filter_map(user).chain(self.client.clone()).collect())
     }
 
-    /// Returns the subject alternative names in an existing certificate.
+    /// Returns the host names and addresses in an existing certificate, so that a renewal can keep
+    /// them. Returns `None` if the file is unreadable or has no subject alternative names.
     fn hosts_of(&self, file: &str) -> Option<Vec<String>> {
         let (_, pem) = parse_x509_pem(&fs::read(self.dir.join(file)).ok()?).ok()?;
         let host = |name: &GeneralName<'_>| match *name {

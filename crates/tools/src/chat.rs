@@ -21,7 +21,8 @@ use std::time::Duration;
 /// The default listen address of the chat server.
 pub const LISTEN: &str = "127.0.0.1:8080";
 
-/// The configured name of the table that stores user presence.
+/// The name of the table that stores user presence. If no table has this name, the first eventual
+/// table is used, or else table 0.
 const PRESENCE: &str = "presence";
 
 /// Run a chat server on a cluster, a terminal client (--connect), or a load test (--bench)
@@ -173,8 +174,8 @@ pub fn settings(config: &Config) -> Settings {
     }
 }
 
-/// Returns the default settings plus the credentials and TLS options. Tries a login first, and
-/// fails if a node rejects it.
+/// Returns the default settings plus the credentials and TLS options. If either is in use, tries a
+/// login first, and fails if a node rejects it. Unreachable nodes are not an error.
 fn settings_with_access(options: &Chat, config: &Config) -> Result<Settings> {
     let (user, password_file) =
         (options.cluster_user.clone(), options.cluster_password_file.clone());

@@ -169,7 +169,8 @@ fn history_file() -> Option<PathBuf> {
     named.map(PathBuf::from).or_else(|| Some(std::env::home_dir()?.join(HISTORY_FILE)))
 }
 
-/// Parses and runs one input line.
+/// Parses and runs one input line: a server command with an optional repeat count, or one of the
+/// built-in commands `quit`, `exit`, `clear` and `help`.
 fn run_line(shell: &mut Shell, line: &[u8]) -> io::Result<Next> {
     let mut argv_buf = ArgvBuf::default();
     let whole = split_line(line, &mut argv_buf).is_some();

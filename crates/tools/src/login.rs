@@ -82,7 +82,8 @@ impl Login {
     }
 }
 
-/// Returns the client port that tools use for `node`, and whether that port uses TLS.
+/// Returns the client port that tools use for `node`, and whether that port uses TLS. A separate
+/// TLS port is preferred if the node has one.
 pub fn client_port(config: &Config, node: &Node) -> (u16, bool) {
     let usual = (node.client, config.security.encryption(node) != Encryption::Off);
     node.tls_client.map_or(usual, |port| (port, true))

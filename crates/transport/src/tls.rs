@@ -219,7 +219,8 @@ impl Stream {
     }
 
     /// Returns the channel binding (RFC 9266), a value known only to the two ends of this TLS
-    /// connection. Returns `None` for plaintext.
+    /// connection. Nodes bind their authentication proofs to it, so that a proof cannot be relayed
+    /// to another connection. Returns `None` for plaintext.
     ///
     /// # Errors
     /// Fails if the handshake is incomplete.

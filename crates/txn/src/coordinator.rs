@@ -58,10 +58,12 @@ use voting::{PollReason, VoteState};
 /// The number of failed attempts after which a transaction is rejected. Wounds do not count.
 const FAILURES_MAX: u32 = 16;
 
-/// The delay before retrying an attempt that found a partition without a leader, in ms.
+/// The delay before retrying an attempt that found a partition without a reachable, responsive
+/// leader, in ms.
 const PAUSE_MS: u64 = 20;
 
-/// The shortened wait of [`Transactions::begin_fail_fast`] and [`Transactions::begin_blocking`], in ms.
+/// The shortened wait of [`Transactions::begin_fail_fast`] and [`Transactions::begin_blocking`], in
+/// ms.
 const FAIL_FAST_MS: u64 = 250;
 
 /// The interval at which a decision request is resent, in case the primary's leader changed, in ms.
@@ -86,7 +88,8 @@ const DIRECT_VOTERS_MAX: usize = 4;
 /// The number of recent commits retained for participants whose primary died before notifying them.
 const COMMITS_REMEMBERED: usize = 1 << 16;
 
-/// The id of a client's request to the Coordinator.
+/// An id that the caller gives to a request to the Coordinator, so that it can route the reply to
+/// the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientId(pub u64);
 
@@ -97,8 +100,8 @@ pub enum TxnEffect {
     Partition(PartitionId, ToPartition),
     /// Return the result of a request to its client.
     Reply(ClientId, TxnResult),
-    /// Send the keys that this attempt locked most recently to the client of an interactive
-    /// transaction.
+    /// Send the results of an interactive transaction's latest lock round to its client, which
+    /// responds with a `NextStep`.
     KeysLocked(ClientId, TxnId, Vec<LockedRead>),
 }
 
@@ -125,14 +128,15 @@ pub struct Transactions<M> {
     /// Locates keys that an evaluated command reads without naming them. If `None`, such keys are
     /// treated as missing.
     slot_map: Option<SlotMap>,
-    /// The durability level of each partition.
+    /// The durability level of each partition, indexed by partition id. It determines the primary
+    /// and the voters.
     durability_levels: Vec<DurabilityLevel>,
     /// The incarnations of the reachable nodes, including this one.
     reachable: BTreeMap<NodeId, Incarnation>,
     /// The reachable nodes that do not respond to pings.
     suspected: BTreeSet<NodeId>,
     hasher: KeyHasher,
-    /// The Lamport clock.
+    /// The Lamport clock, which gives each new transaction its age for wound-wait.
     clock: u64,
     next: u64,
     active: BTreeMap<u64, Box<Txn>>,
@@ -198,7 +202,9 @@ struct Txn {
     /// Whether the replies can still prevent the commit. If so, there are no voters and the
     /// transaction commits by a decision.
     may_veto: bool,
-    /// Whether the result depends on the timestamp even if no key expires between the grants.
+    /// Whether the result depends on the timestamp even if no key expires between the grants, as
+    /// when a TTL is set or read. Such a write takes its locks before it prepares, to fix one
+    /// timestamp.
     uses_clock: bool,
     round: Round,
     /// The limit of each wait for locks or a leader, in ms.
@@ -208,12 +214,14 @@ struct Txn {
     /// The time on the failover clock at which the current wait first lacked a leader.
     leaderless_since: Option<u64>,
     failures: u32,
-    /// The size of this attempt's replies and, in `gathered`, of the values that it has fetched.
+    /// The total size of this attempt's replies, checked against the reply limits. `gathered` does
+    /// the same for the values that the attempt has fetched.
     answers: TxnReplyBytes,
     gathered: TxnCost,
     /// The start time, on the monotonic clock.
     begun: u64,
-    /// The deadline, on the timeout clock.
+    /// The time on the timeout clock at which the transaction is rejected or, if it is voting, its
+    /// voters are polled.
     deadline: u64,
     phase: Phase,
 }
@@ -255,7 +263,7 @@ enum Phase {
 /// The partitions that have not responded yet.
 type Awaiting = Participants;
 
-/// Replies in order of arrival.
+/// The replies of each participant, in order of arrival.
 type PartReplies = SmallVec<[(PartitionId, Replies); 3]>;
 
 type VoterPrepares = SmallVec<[(PartitionId, Box<Prepare>); 3]>;
@@ -346,7 +354,8 @@ impl<M: StateMachine> Transactions<M> {
         self.direct_voters_max = max;
     }
 
-    /// Sets the map from keys to partitions.
+    /// Sets the map from keys to partitions, which locates the keys that a command such as `SORT`
+    /// reads without naming them.
     pub fn set_slot_map(&mut self, slot_map: SlotMap) {
         self.slot_map = Some(slot_map);
     }
@@ -371,7 +380,8 @@ impl<M: StateMachine> Transactions<M> {
         self.attempt(sequence, now, effects);
     }
 
-    /// Starts a transaction in which each wait for locks or a leader lasts at most [`FAIL_FAST_MS`].
+    /// Starts a transaction in which each wait for locks or a leader lasts at most
+    /// [`FAIL_FAST_MS`].
     ///
     /// This is for a batch of independent script calls. Its client splits the batch after a
     /// refusal, so that the other calls do not wait for the keys of one.
@@ -408,7 +418,8 @@ impl<M: StateMachine> Transactions<M> {
         self.attempt(sequence, now, effects);
     }
 
-    /// Aborts a client's transaction, unless its commit has begun. The client gets a reply either way.
+    /// Aborts a client's transaction, unless its commit has begun. The client gets a reply either
+    /// way.
     pub fn cancel(&mut self, client: ClientId, effects: &mut Vec<TxnEffect>) {
         let Some(txn) = self.active.values().find(|txn| txn.client == client) else { return };
         if !matches!(txn.phase, Phase::Voting(_) | Phase::Deciding { .. }) {
@@ -474,7 +485,8 @@ impl<M: StateMachine> Transactions<M> {
         }
     }
 
-    /// Handles one message.
+    /// Handles one message from a partition or a lock manager, and appends the resulting actions to
+    /// `effects`.
     pub fn handle(&mut self, message: ToCoordinator, now: Now, effects: &mut Vec<TxnEffect>) {
         match message {
             ToCoordinator::Granted {
@@ -593,7 +605,8 @@ impl<M: StateMachine> Transactions<M> {
         }
     }
 
-    /// Pauses all timeouts, because a node has reported that it is busy with a long command.
+    /// Pauses the timeout clock briefly, because a node has reported that it is busy with a long
+    /// command. The failover clock keeps running.
     pub fn node_busy(&mut self, now: Now) {
         self.timeout_clock.on_busy(now.mono);
     }

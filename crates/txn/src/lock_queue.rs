@@ -86,7 +86,8 @@ struct Queues {
     watch_whole: BTreeSet<QueuePlace>,
     /// The transactions that are known to hold locks.
     holding: BTreeMap<TxnId, HeldLocks>,
-    /// Grants to transactions that their Bucket may not have received yet.
+    /// Grants to transactions that their Bucket may not have received yet. They are retained so
+    /// that a cancellation that crosses a grant can release its locks.
     granted: BTreeMap<Ticket, Granted>,
     /// Keys that changed and whose watchers have not been re-examined yet.
     changed: VecDeque<KeySlot>,
@@ -121,7 +122,8 @@ struct LockWaiter {
     watching: Option<KeySlot>,
 }
 
-/// A summary of one transaction's locks in the partition.
+/// A summary of one transaction's locks in the partition, used to check requests for the whole
+/// partition without visiting every key.
 #[derive(Debug)]
 struct HeldLocks {
     age: Age,
@@ -150,7 +152,8 @@ struct Contended {
 struct QueueEntry {
     place: QueuePlace,
     access: Access,
-    /// Whether the request watches this key.
+    /// Whether the request watches this key, and so is re-examined when the key's holders or
+    /// waiters change.
     watching: bool,
 }
 
@@ -273,11 +276,11 @@ impl Queues {
     ) -> bool {
         let Acquire { ticket, age, owner, locks, holders, .. } = acquire;
         let place = QueuePlace { age: *age, ticket: *ticket };
-        let told = drain_within_budget(holders, steps, |(lock_key, holder)| {
+        let is_drained = drain_within_budget(holders, steps, |(lock_key, holder)| {
             let number = self.slot_for(lock_key);
             self.hold(number, holder);
         });
-        if !told {
+        if !is_drained {
             return false;
         }
         let mut entering = self.waiting.remove(ticket).unwrap_or_else(|| LockWaiter {
@@ -514,7 +517,8 @@ impl Queues {
         taken.then_some(want.number)
     }
 
-    /// Makes the request wait for a change to the key in slot `number`.
+    /// Makes the request watch the key in slot `number`, which blocks its lock at index `at`. The
+    /// request is re-examined when that key's holders or waiters change.
     fn watch(&mut self, place: QueuePlace, at: usize, number: KeySlot) {
         let Some(waiter) = self.waiting.get_mut(&place.ticket) else { return };
         waiter.watched = at;
@@ -730,16 +734,16 @@ mod tests {
             args.end()?;
             // Run one step at a time: the result must not depend on where the work is interrupted.
             while !self.0.work(&mut 1, &mut effects) {}
-            let mut told = String::new();
+            let mut output = String::new();
             for effect in effects {
                 match effect {
-                    LockEffect::Grant { ticket, .. } => writeln!(told, "grant {}", ticket.0)?,
-                    LockEffect::Wound { txn } => writeln!(told, "wound {}", txn.sequence)?,
+                    LockEffect::Grant { ticket, .. } => writeln!(output, "grant {}", ticket.0)?,
+                    LockEffect::Wound { txn } => writeln!(output, "wound {}", txn.sequence)?,
                 }
             }
             let empty = if self.0.is_empty() { ", nothing contended" } else { "" };
-            writeln!(told, "{} waiting{empty}", self.0.waiting())?;
-            Ok(told)
+            writeln!(output, "{} waiting{empty}", self.0.waiting())?;
+            Ok(output)
         }
     }
 

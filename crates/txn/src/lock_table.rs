@@ -78,7 +78,8 @@ impl LockTable {
         self.locks.is_empty()
     }
 
-    /// Returns whether a single operation on this key must wait.
+    /// Returns whether a single operation on this key must wait: the key has a conflicting holder
+    /// or any waiter, or a lock on the whole partition is held or requested.
     pub fn blocks(&self, table: TableIndex, key: &[u8], access: Access) -> bool {
         self.whole_waiting > 0
             || self.whole_held > 0
@@ -88,7 +89,8 @@ impl LockTable {
                 .is_some_and(|lock| lock.blocks(None, access))
     }
 
-    /// Returns whether a lock request from `owner` must wait.
+    /// Returns whether a lock request from `owner` must wait, because of a conflicting holder or
+    /// any queued waiter. `owner` is `None` for a single operation.
     pub fn conflicts(&self, owner: Option<TxnId>, claim: &LockRequest) -> bool {
         if claim.key == LockKey::Whole {
             return self.locks.values().any(|lock| lock.blocks(owner, claim.access));
@@ -98,7 +100,8 @@ impl LockTable {
         whole || key.is_some_and(|lock| lock.blocks(owner, claim.access))
     }
 
-    /// Takes a lock that was free or has been granted.
+    /// Records `txn` as a holder of a lock. It does not check for conflicts: the lock must be free
+    /// or granted.
     pub fn hold(&mut self, claim: &LockRequest, txn: TxnId, age: quorate_base::ids::Age) {
         if claim.key == LockKey::Whole {
             self.whole_held += 1;
@@ -126,7 +129,8 @@ impl LockTable {
         }
     }
 
-    /// Releases a transaction's lock.
+    /// Releases a transaction's lock on a key, and returns what the caller must report to the lock
+    /// manager.
     pub fn release(&mut self, lock_key: &LockKey, txn: TxnId) -> Released {
         let Some(lock) = self.lock_mut(lock_key) else { return Released::Untracked };
         let before = lock.holders.len();

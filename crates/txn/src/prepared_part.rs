@@ -30,8 +30,8 @@ const WHOLE: u8 = u8::MAX;
 /// The size of an encoded lock without its key, in bytes.
 const LOCK_HEADER_BYTES: usize = 6;
 
-/// The flag bits, in order: [`PrepareHead::synced`], [`PrepareHead::replies`], whether a timestamp
-/// follows, [`PrepareHead::is_direct`] and [`PrepareHead::is_group_commit`].
+/// The flag bit for [`PrepareHead::synced`]. The next bits are, in order: [`PrepareHead::replies`],
+/// whether a timestamp follows, [`PrepareHead::is_direct`] and [`PrepareHead::is_group_commit`].
 const SYNCED: u8 = 1;
 const REPLIES: u8 = 2;
 const CHECKED: u8 = 4;
@@ -52,17 +52,21 @@ pub struct PrepareHead {
     /// The Coordinator's low watermark: all its transactions with smaller sequence numbers have
     /// finished.
     pub done_below: u64,
-    /// Whether some participant's writes must survive a power loss.
+    /// Whether some participant's writes must survive a power loss. If so, this partition must sync
+    /// the transaction's records too.
     pub synced: bool,
-    /// Whether the Coordinator needs this part's replies.
+    /// Whether the Coordinator needs this part's replies. False if it computed the client's replies
+    /// itself, under the locks.
     pub replies: bool,
-    /// See [`Prepare::voters`].
+    /// The number of participants whose logged prepares commit the attempt. See
+    /// [`Prepare::voters`].
     pub voters: u16,
-    /// See [`Prepare::checked`].
+    /// The timestamp at which the part runs, or `None` to use that of its log entry. See
+    /// [`Prepare::checked`].
     pub checked: Option<Millis>,
-    /// See [`Prepare::is_direct`].
+    /// Whether the voters' leaders exchange their votes directly. See [`Prepare::is_direct`].
     pub is_direct: bool,
-    /// See [`Prepare::is_group`].
+    /// Whether the part combines the operations of several transactions. See [`Prepare::is_group`].
     pub is_group_commit: bool,
 }
 

@@ -127,7 +127,7 @@ pub enum ToPartition {
     /// [`ToCoordinator::Granted`].
     Lock(Box<Lock>),
     /// Like [`ToPartition::Lock`], for a transaction that already holds locks granted in the given
-    /// term.
+    /// term. It adds locks, or reads the locked keys again.
     Extend(Box<Lock>, Term),
     /// From the leader to the replica on the Coordinator's node: serve the read for a lock that the
     /// leader has granted.
@@ -153,7 +153,8 @@ pub enum ToPartition {
         /// The term in which the locks were granted.
         term: Term,
     },
-    /// Requests a missing vote. A voter that has not logged the prepare by now never will.
+    /// Requests a missing vote. A voter that has not logged the prepare by now refuses it
+    /// permanently, which aborts the attempt.
     Poll {
         /// The transaction whose vote is missing.
         txn: TxnId,
@@ -233,7 +234,8 @@ pub enum ToPartition {
 }
 
 impl ToPartition {
-    /// Returns the transaction and the part that this message locks, if any.
+    /// Returns the transaction and the `TxnPart` of a lock request or a prepare. Returns `None` for
+    /// other messages, and for prepares that carry key states.
     pub fn part(&self) -> Option<(TxnId, &TxnPart)> {
         match self {
             ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => Some((lock.txn, &lock.part)),
@@ -336,7 +338,8 @@ pub struct Lock {
     /// The transaction's age, which is its priority in wound-wait.
     pub age: Age,
     /// Selects the response. [`Mode::Read`] and [`Mode::Conditional`] evaluate the operations.
-    /// [`Mode::ReadModifyWrite`] returns snapshots of the keys.
+    /// [`Mode::ReadModifyWrite`] and `Mode::Interactive` return snapshots of the keys.
+    /// `Mode::Write` locks only to fix the transaction's timestamp.
     pub mode: Mode,
     /// The part to lock.
     pub part: TxnPart,
@@ -359,7 +362,7 @@ pub struct FollowerRead {
     pub committed: Vec<TxnId>,
     /// The leader's term. The locks are lost when this term ends.
     pub term: Term,
-    /// The partition's Lamport time.
+    /// The partition's Lamport time, which the follower reports to the Coordinator in its grant.
     pub time: u64,
     /// The timestamp at which the keys are read.
     pub stamp: Millis,
@@ -471,7 +474,7 @@ pub struct Decide {
 /// A message to a Coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToCoordinator {
-    /// The requested locks are held.
+    /// The response to a lock request: the locks are held, and the keys have been read under them.
     Granted {
         /// The transaction that now holds the locks.
         txn: TxnId,
@@ -479,11 +482,13 @@ pub enum ToCoordinator {
         partition: PartitionId,
         /// The leader's term. The locks are lost when this term ends.
         term: Term,
-        /// The partition's Lamport time.
+        /// The partition's Lamport time. The Coordinator advances its own clock to it, which keeps
+        /// transaction ages comparable across nodes.
         time: u64,
         /// The timestamp of the read. The snapshots omit values that had expired by then.
         stamp: Millis,
-        /// The expiry of the keys, as of `stamp`.
+        /// The next expiry among the locked keys as of `stamp`, and whether any may have expired
+        /// already. The Coordinator uses this to choose the transaction's timestamp.
         expiries: Expiries,
         /// The replies of the operations.
         replies: Replies,
@@ -496,7 +501,8 @@ pub enum ToCoordinator {
         txn: TxnId,
         /// The voting participant.
         partition: PartitionId,
-        /// The partition's Lamport time.
+        /// The partition's Lamport time. The Coordinator advances its own clock to it, which keeps
+        /// transaction ages comparable across nodes.
         time: u64,
         /// The part's replies if it is prepared, or `None` for a vote against.
         vote: Option<Replies>,
@@ -533,8 +539,9 @@ pub enum ToCoordinator {
         /// The attempt that must be retried.
         txn: TxnId,
     },
-    /// The voter received a [`ToPartition::Poll`] but cannot respond yet. This proves that the
-    /// prepare is no longer in flight to that node.
+    /// The polled node cannot vote yet, because its log entry is uncommitted or it is not the
+    /// leader. This response to [`ToPartition::Poll`] proves that the prepare is no longer in
+    /// flight to that node.
     Pending {
         /// The transaction that the poll was about.
         txn: TxnId,
@@ -549,7 +556,9 @@ pub enum ToCoordinator {
         /// Whether the transaction committed or aborted.
         decision: Decision,
     },
-    /// The receiving node does not lead the partition, and did not accept the request.
+    /// The partition did not accept the request: the receiving node does not lead it, has lost
+    /// contact with the Coordinator, or no longer has the transaction's locks. The Coordinator
+    /// retries.
     NotLeader {
         /// The transaction that the request was for.
         txn: TxnId,
@@ -571,10 +580,10 @@ pub enum ToCoordinator {
         /// The younger transaction that holds the lock.
         txn: TxnId,
     },
-    /// A status query from a participant whose primary is lost. The response is
-    /// [`ToPartition::CoordinatorStatus`].
+    /// A status query from a participant whose primary is lost, or that has held the transaction's
+    /// unlogged locks for a long time. The response is [`ToPartition::CoordinatorStatus`].
     QueryStatus {
-        /// The transaction whose outcome is in doubt.
+        /// The transaction whose status is requested.
         txn: TxnId,
         /// The requesting participant.
         requester: PartitionId,
@@ -591,7 +600,8 @@ pub enum ToCoordinator {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// A request for contended keys.
+/// A Bucket's request that the lock manager queue an operation or transaction until its contended
+/// keys are free.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acquire {
     /// The id of the request.

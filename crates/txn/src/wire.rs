@@ -19,7 +19,8 @@ use std::fmt;
 /// The value that encodes the absence of a term.
 const NO_TERM: u64 = u64::MAX;
 
-/// Encodes a prepare.
+/// Encodes a prepare for the network. A prepare of operations normally uses the log's binary
+/// format, which is faster to decode than MessagePack.
 ///
 /// # Errors
 /// Returns any error of the serializer.

@@ -50,7 +50,8 @@ impl AlignedBuffer {
         self.bytes.capacity()
     }
 
-    /// Frees the memory that a large batch required.
+    /// Frees the buffer if a large batch grew it beyond `RETAINED_BYTES_MAX`, keeping the last
+    /// block for the next write.
     pub(super) fn shrink(&mut self) {
         if self.bytes.capacity() > RETAINED_BYTES_MAX {
             // Keep the last block, in which the next batch may start.

@@ -66,7 +66,7 @@ pub struct Directory<D: Disk = RealDisk> {
 /// The result of [`Directory::inspect`].
 #[derive(Debug, Default)]
 pub struct Inspection {
-    /// The value of [`Directory::placement`].
+    /// The stored assignment of partitions to nodes, as [`Directory::placement`] returns it.
     pub placement: Option<String>,
     /// Whether a running process has locked the directory.
     pub is_in_use: bool,
@@ -79,16 +79,18 @@ struct IdentityFile {
     /// The layout's fields as ordered name-value pairs.
     layout: Vec<(String, String)>,
     incarnation: Incarnation,
-    /// The earlier incarnations since the cluster formed, oldest first.
+    /// The most recent earlier incarnations since the cluster formed, oldest first. They are used
+    /// to detect that the directory is a stale copy.
     past: Vec<Incarnation>,
     segment: u32,
-    /// Whether the log has a sync marker.
+    /// Whether the log has a sync marker. Once this is set, a missing marker file is reported as
+    /// corruption.
     has_sync_marker: bool,
     replica: u32,
     /// Per-partition replica generations that supersede `replica`.
     replaced: BTreeMap<PartitionId, u32>,
     unverified: BTreeSet<PartitionId>,
-    /// The writer ids, oldest first. See [`Directory::writers`].
+    /// The writer ids of eventual-table replicas, oldest first. See [`Directory::writers`].
     writers: Vec<WriterName>,
     ready: bool,
     formed: bool,
@@ -225,7 +227,8 @@ impl<D: Disk> Directory<D> {
         self.path.join(SYNCED)
     }
 
-    /// Returns the number of the newest log segment, or 0 if there is none.
+    /// Returns the number of the newest log segment as recorded in the identity file, or 0 if there
+    /// is none. Recovery uses it to detect a missing last segment.
     pub fn segment(&self) -> u32 {
         self.record.segment
     }
@@ -257,7 +260,8 @@ impl<D: Disk> Directory<D> {
         self.record.formed
     }
 
-    /// Persists that the cluster has formed. The flag is never cleared.
+    /// Persists that the cluster has formed, so that a restart waits for a majority instead of all
+    /// nodes. The flag is never cleared.
     pub fn mark_formed(&mut self) -> Result<()> {
         self.change(|record| record.formed = true)
     }
@@ -268,7 +272,8 @@ impl<D: Disk> Directory<D> {
         self.record.replica.max(replaced.unwrap_or_default())
     }
 
-    /// Returns the highest generation of any of this node's replicas or writer ids.
+    /// Returns the highest generation of any of this node's replicas or writer ids. A node-wide new
+    /// generation must exceed it.
     pub(crate) fn latest_replica(&self) -> u32 {
         let writers = self.record.writers.iter().map(|writer| writer.number);
         self.record.replaced.values().copied().chain(writers).fold(self.record.replica, u32::max)
@@ -320,8 +325,8 @@ impl<D: Disk> Directory<D> {
         self.record.seen.get(&node).copied().unwrap_or_default()
     }
 
-    /// Persists that `node` was seen with this incarnation and replica generation. The stored
-    /// values never decrease.
+    /// Persists that `node` was seen with this incarnation and replica generation, so that it can
+    /// choose higher ones if it loses its directory. The stored values never decrease.
     pub fn mark_seen(&mut self, node: NodeId, seen: LastSeen) -> Result<()> {
         self.change(|record| {
             let known = record.seen.entry(node).or_default();
@@ -343,7 +348,8 @@ impl<D: Disk> Directory<D> {
     ///
     /// # Errors
     /// [`Error::Directory`] if the directory was already formed when it was opened. It must then
-    /// have been restored from an old copy, and lacks the writes acknowledged since.
+    /// have been restored from an old copy, and lacks the writes acknowledged since. The directory
+    /// is marked as stale, so that later starts fail too.
     pub fn bump_incarnation(&mut self, by: NodeId, seen: LastSeen) -> Result<Incarnation> {
         if self.was_formed {
             // A supervisor will restart the node, perhaps while the peer with the proof is down.
@@ -378,8 +384,9 @@ impl<D: Disk> Directory<D> {
         Ok(self.record.incarnation)
     }
 
-    /// Returns whether the last run ended without a clean stop. The log may then lack its last
-    /// writes: after a power loss, or if the directory is a snapshot of a running node's volume.
+    /// Returns whether the last run in a formed cluster ended without a clean stop. The log may
+    /// then lack its last writes: after a power loss, or if the directory is a snapshot of a
+    /// running node's volume. Call this before `mark_running`, which clears the clean-stop flag.
     pub fn was_interrupted(&self) -> bool {
         !self.record.clean && self.record.formed
     }
@@ -440,7 +447,8 @@ impl<D: Disk> Directory<D> {
         Ok(self.record.incarnation)
     }
 
-    /// Persists a clean shutdown. Call this after syncing all data.
+    /// Persists a clean shutdown, so that the next start trusts the log even after a reboot. Call
+    /// this after syncing all data.
     pub fn mark_clean(&mut self) -> Result<()> {
         self.change(|record| record.clean = true)
     }
@@ -584,9 +592,9 @@ fn read<D: Disk>(disk: &D, dir: &Path) -> Result<IdentityFile> {
     IdentityFile::parse(text).ok_or_else(|| damaged("missing or invalid field"))
 }
 
-/// Describes a changed layout field in the terms of `cluster.yaml`, which has no field for storage
-/// classes. Switching between `sync` and `interval` durability is allowed, so that setting is not
-/// stored.
+/// Describes a changed layout field for an error message, in the terms of `cluster.yaml`, which has
+/// no field for storage classes. Switching between `sync` and `interval` durability is allowed, so
+/// that setting is not stored.
 fn describe_layout_change(name: &str, was: &str, now: &str) -> String {
     let (setting, words): (_, fn(&str) -> String) = match name {
         // Tables of the same storage class share partitions, so classes can be neither merged nor

@@ -19,7 +19,7 @@ use std::rc::Rc;
 /// The size of the blocks that a power loss affects independently, in bytes.
 const BLOCK: usize = 512;
 
-/// An in-memory disk.
+/// An in-memory disk for tests, which injects power losses, I/O errors and full disks.
 #[derive(Clone)]
 pub(crate) struct FaultyDisk {
     state: Rc<RefCell<State>>,
@@ -71,7 +71,7 @@ pub(crate) struct FaultyFile {
     disk: FaultyDisk,
     node: u64,
     epoch: u64,
-    /// Whether the file was opened for direct I/O.
+    /// Whether the file was opened for direct I/O, so that its writes must be block-aligned.
     direct: bool,
 }
 
@@ -137,7 +137,7 @@ impl FaultyDisk {
         self.state.borrow_mut().operations_left = Some(operations);
     }
 
-    /// Makes all further direct writes fail.
+    /// Makes all further direct writes fail, to test the fallback to the page cache.
     pub(crate) fn reject_direct_io(&self) {
         self.state.borrow_mut().rejects_direct_io = true;
     }

@@ -43,7 +43,8 @@ pub(super) struct Group {
     first: u64,
     /// The locations of consecutive entries, starting at `first`.
     entries: VecDeque<RecordLocation>,
-    /// The highest index that was copied forward. Entries above it are stored in index order.
+    /// The highest entry index that garbage collection copied to the end of the log. Entries above
+    /// it are stored in index order, so a scan for one segment's entries can stop early.
     last_copied: u64,
     /// Entries that are not adjacent to `entries`. These exist only during recovery, because a
     /// copied entry appears in the log after its successors. A map keeps memory proportional to the
@@ -79,13 +80,14 @@ impl Index {
         self.groups.entry(record.group).or_default().apply(record, place);
     }
 
-    /// Completes the index after recovery has read the whole log. No group may have a
-    /// [`Group::hole`].
+    /// Completes the index after recovery has read the whole log, by merging each group's
+    /// out-of-order entries. The caller must have checked that no group has a [`Group::hole`].
     pub(super) fn finish_recovery(&mut self) {
         self.groups.values_mut().for_each(Group::join);
     }
 
-    /// Returns the locations of all live records in `segment`, in no particular order.
+    /// Returns the locations of all live records in `segment`, in no particular order. They must be
+    /// copied forward before the segment is dropped.
     pub(super) fn needed_in(
         &self,
         segment: u32,
@@ -116,14 +118,15 @@ impl Index {
 }
 
 impl Group {
-    /// Returns the index and location of each entry that is not covered.
+    /// Returns the index and location of each entry that no snapshot covers yet.
     pub(super) fn needed(&self) -> impl Iterator<Item = (u64, RecordLocation)> {
         let covered = self.covered_entries();
         let first = self.first + covered as u64;
         (first..).zip(self.entries.range(covered..).copied())
     }
 
-    /// Returns whether the entries that are not covered total more than `bytes` bytes.
+    /// Returns whether the entries that no snapshot covers total more than `bytes` bytes. Garbage
+    /// collection uses this to choose between copying them and requesting a snapshot.
     pub(super) fn needs_more_than(&self, bytes: u64) -> bool {
         let mut sum = 0;
         self.needed().any(|(_, place)| {
@@ -138,6 +141,7 @@ impl Group {
     }
 
     /// Returns the first missing index between the covered index and the last entry, if any.
+    /// Recovery reports such a gap as corruption.
     pub(super) fn hole(&self) -> Option<u64> {
         let mut expected = self.covered + 1;
         let joined = self.first..self.first + self.entries.len() as u64;
@@ -200,7 +204,7 @@ impl Group {
         self.entries.get(usize::try_from(n).ok()?).copied()
     }
 
-    /// Returns the number of covered entries in `entries`.
+    /// Returns the number of leading elements of `entries` that a snapshot covers.
     fn covered_entries(&self) -> usize {
         ((self.covered + 1).saturating_sub(self.first) as usize).min(self.entries.len())
     }

@@ -55,7 +55,8 @@ pub struct Options {
     /// The total size of segments to retain for lagging followers, even without live records. This
     /// counts file lengths rather than written bytes, because restarts leave mostly empty segments.
     pub retain_bytes: u64,
-    /// The written size in bytes above which the log is too long. Large snapshots raise the limit
+    /// The written size in bytes above which the log is too long, so that snapshots or bulk copying
+    /// are used to free its oldest segment. Large snapshots raise the limit
     /// ([`SegmentLog::is_long`]).
     pub long_bytes: u64,
     /// Whether to use direct I/O where supported. It is faster if every batch is synced, and slower
@@ -64,7 +65,8 @@ pub struct Options {
     /// The newest segment known to have been written, as recorded outside the log, or 0. A log that
     /// lacks this segment is rejected.
     pub newest: u32,
-    /// The path of the sync marker, if any. It must be outside the log's directory.
+    /// The path of the sync marker, if any: the file that records the last sync, so that recovery
+    /// can distinguish corruption from a torn tail. It must be outside the log's directory.
     pub synced: Option<PathBuf>,
 }
 
@@ -104,7 +106,8 @@ pub struct Usage {
     pub appended: u64,
     /// Bytes of zeros written for preallocation.
     pub preallocated: u64,
-    /// Bytes of live records copied to the end of the log.
+    /// Bytes of live records that garbage collection has copied to the end of the log since it was
+    /// opened.
     pub copied: u64,
 }
 
@@ -140,10 +143,11 @@ pub struct SegmentLog<D: Disk = RealDisk> {
     synced: u64,
     /// The sync marker, which records `synced` on disk.
     sync_marker: Option<SyncMarker<D::File>>,
-    /// The number of the oldest segment that is still needed.
+    /// The number of the oldest segment that is still needed. Each batch records it, so that
+    /// recovery can detect a missing segment.
     oldest: u32,
-    /// The cached list of groups that pin the oldest segment. It stays valid until a snapshot
-    /// covers more entries.
+    /// The cached list of groups that pin the oldest segment, with their live bytes in it. It is
+    /// discarded when a snapshot is recorded or a segment is dropped.
     pinned_by: Option<Vec<(PartitionId, usize)>>,
     index: Index,
     /// The size of each group's latest snapshot, in bytes.
@@ -170,13 +174,13 @@ const COPY_STEP_DIVISOR: u64 = 16;
 /// then write at most half as many bytes as the log.
 const LOG_PER_SNAPSHOTS: u64 = 2;
 
-/// A group's live entries are copied forward only while they total at most its snapshot size
-/// divided by this value. The threshold is below the full size because a snapshot is written once,
-/// whereas a copy recurs on every pass through the log.
+/// A group's live entries are cheap to copy forward if they total at most its snapshot size divided
+/// by this value. Otherwise the group is asked to snapshot. The threshold is below the full size
+/// because a snapshot is written once, whereas a copy recurs on every pass through the log.
 const CHEAP_COPY_DIVISOR: u64 = 4;
 
-/// Groups that fail to snapshot are copied forward once their live entries total at most the log
-/// size divided by this value.
+/// Groups that fail to snapshot are copied forward instead once the log is twice its limit,
+/// provided that their live entries total at most the log size divided by this value.
 const FORCED_COPY_DIVISOR: u64 = 4;
 
 /// The file name of the next segment before it is numbered: a dropped segment, or a new file being
@@ -186,8 +190,8 @@ const SPARE: &str = "spare";
 /// The suffix of a dropped segment that awaits deletion.
 const DROPPED: &str = ".dropped";
 
-/// Deletes a [dropped segment](Collected::obsolete). The deletion is not synced: if a power loss
-/// restores the file, opening the log deletes it again.
+/// Deletes a dropped segment (`Collected::file_to_remove`). The deletion is not synced: if a power
+/// loss restores the file, opening the log deletes it again.
 pub fn remove_dropped<D: Disk>(disk: &D, left: &Path) -> Result<()> {
     disk.remove(left).map_err(failed("remove", left))
 }
@@ -285,6 +289,8 @@ impl<D: Disk> SegmentLog<D> {
     }
 
     /// Records the size of a group's latest snapshot, as an estimate of the cost of its next one.
+    /// Garbage collection uses it to choose between a snapshot and copying, and to limit the log's
+    /// length.
     pub fn set_snapshot_size(&mut self, group: PartitionId, bytes: u64) {
         self.snapshots.insert(group, bytes);
         self.pinned_by = None;
@@ -455,7 +461,8 @@ impl<D: Disk> SegmentLog<D> {
         }
     }
 
-    /// Returns `outcome` unchanged, and disables the log if it is an error.
+    /// Returns `outcome` unchanged. If it is an error, disables the log, so that every later write
+    /// or sync fails.
     fn disable_on_error<T>(&mut self, outcome: Result<T>) -> Result<T> {
         outcome.inspect_err(|error| self.broken = Some(error.to_string()))
     }
@@ -592,7 +599,8 @@ impl<D: Disk> SegmentLog<D> {
         Ok(())
     }
 
-    /// Starts a new segment of minimal size, deleting the spare instead of reusing it.
+    /// Starts a new segment of minimal size, so that garbage collection can drop the current one.
+    /// The spare file is deleted instead of reused.
     fn leave_current(&mut self) -> Result<()> {
         self.sync()?;
         let spare = self.dir.join(SPARE);

@@ -186,7 +186,8 @@ pub(super) fn records(body: &[u8]) -> impl Iterator<Item = Result<Record<'_>, us
     split(body, read)
 }
 
-/// Like [`records`], but skips the checksums. Use it only for bytes that come from [`Records`].
+/// Like [`records`], but skips the checksums. Use it only for bytes freshly encoded in a
+/// [`Records`] buffer, never for bytes read from disk.
 pub(super) fn unverified(body: &[u8]) -> impl Iterator<Item = Result<Record<'_>, usize>> {
     split(body, parse)
 }

@@ -56,7 +56,7 @@ use std::path::{Path, PathBuf};
 /// The contents of a log when it was opened.
 #[derive(Debug, Default)]
 pub struct Recovered {
-    /// The state of every group that has written to the log.
+    /// The recovered state of every raft group that has written to the log.
     pub groups: BTreeMap<PartitionId, GroupLog>,
     /// The torn tail that was discarded, if any.
     pub torn: Option<Torn>,
@@ -114,7 +114,8 @@ pub(super) struct Segment<F> {
     pub(super) length: u64,
 }
 
-/// Recovers the log in `dir`, which is known to be synced at least up to `synced`.
+/// Recovers the log in `dir`. `synced` is the sync marker's position: unreadable data before it is
+/// corruption, not a torn tail.
 pub(super) fn read<D: Disk>(
     disk: &D,
     dir: &Path,
@@ -259,7 +260,7 @@ fn classify_tail(bytes: &[u8], number: u32, at: u64, path: &Path) -> Result<Opti
 }
 
 /// Rewrites and syncs the bytes from `proven_synced` onwards, which no later batch proves to be
-/// durable.
+/// durable. After a crash or a failed sync, they may exist only in the page cache.
 fn rewrite_unproven<F: File>(file: &F, bytes: &[u8], proven_synced: u64) -> std::io::Result<()> {
     file.write_at(&bytes[proven_synced as usize..], proven_synced)?;
     file.sync_data()

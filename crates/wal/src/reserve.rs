@@ -12,7 +12,8 @@ pub(crate) const RESERVE_BYTES: u64 = 6 << 20;
 /// The file's name in the data directory.
 const NAME: &str = "reserve";
 
-/// Creates the ballast file, unless it already exists at its full size.
+/// Creates the ballast file, which reserves space for starting on a full disk, unless it already
+/// exists at its full size.
 ///
 /// # Errors
 /// [`Error::DiskFull`](quorate_base::error::Error::DiskFull) if there is not enough space. No
@@ -32,7 +33,8 @@ pub fn ensure<D: Disk>(disk: &D, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Deletes the ballast file. Returns whether a file was deleted.
+/// Deletes the ballast file, to free enough space to start on a full disk. Returns whether a file
+/// was deleted.
 pub fn release<D: Disk>(disk: &D, dir: &Path) -> bool {
     disk.remove(&dir.join(NAME)).is_ok()
 }

@@ -120,7 +120,8 @@ pub(super) struct Batch<'a> {
     pub(super) offset: u64,
     /// The number of records.
     pub(super) count: u32,
-    /// The offset up to which the segment was synced when the batch was written.
+    /// The offset up to which the segment was synced when the batch was written. Recovery uses it
+    /// to distinguish corruption from a torn tail.
     pub(super) synced: u64,
     /// The number of the oldest segment still needed. Live records from earlier segments were
     /// copied into this batch or a previous one.
@@ -174,7 +175,8 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Scans a segment's bytes for valid batches at any offset from `from` onwards.
+/// Scans a segment's bytes for valid batches at any offset from `from` onwards. Recovery uses this
+/// to look beyond a damaged batch for proof that it had been synced.
 pub(super) fn search(bytes: &[u8], segment: u32, from: u64) -> impl Iterator<Item = Batch<'_>> {
     let mut at = from as usize;
     std::iter::from_fn(move || {

@@ -128,8 +128,8 @@ impl<D: Disk + Clone> Snapshots<D> {
         Ok(reader)
     }
 
-    /// Deletes the snapshots of `partition` below `index`, and returns their number. The deletion
-    /// is not synced, because an old snapshot that reappears is harmless.
+    /// Deletes the snapshots of `partition` below `index`, and returns how many were deleted. The
+    /// deletion is not synced, because an old snapshot that reappears is harmless.
     pub fn remove_older(&self, partition: PartitionId, index: u64) -> Result<usize> {
         let mut all = self.all()?;
         all.retain(|snapshot| snapshot.partition == partition && snapshot.index < index);

@@ -41,7 +41,8 @@ pub enum Packet {
     Claim(u64),
     /// The response to a `Claim`: the nonce, and whether it belongs to the responding node.
     ClaimReply(u64, bool),
-    /// The sender is connected to all nodes.
+    /// The sender is connected to all nodes, and is ready to form a new cluster (the startup
+    /// barrier).
     Ready,
     /// Operations for partitions that the receiver serves.
     Execute {
@@ -67,7 +68,8 @@ pub enum Packet {
         /// Whether this is the last chunk.
         last: bool,
     },
-    /// A message of the commit protocol for a partition. A prepare needs a proof of freshness.
+    /// A message of the commit protocol for a partition. A prepare needs a proof of freshness, so
+    /// that the receiver can tell whether its Coordinator still waits for the vote.
     Partition(PartitionId, ToPartition, Option<FreshnessProof>),
     /// A message of the commit protocol for the Coordinator.
     Coordinator(ToCoordinator),
@@ -121,11 +123,14 @@ pub enum Packet {
     Ping {
         /// The sequence number of the ping on this link.
         number: u64,
-        /// The number of the last pong that the sender received.
+        /// The number of the last pong that the sender received, or 0. The receiver renews its
+        /// serving lease from the time at which it sent that pong.
         seen: u64,
-        /// The id of the last request that the sender may have abandoned, or 0.
+        /// The id of the last request that the sender may have abandoned, or 0. The receiver must
+        /// not execute any request up to this id.
         abandoned: u64,
-        /// The timestamp of the last [`Packet::Busy`] that extended the sender's timeout.
+        /// The stamp of the last [`Packet::Busy`] that restarted the sender's timeout, echoed so
+        /// that the receiver can renew its serving lease.
         busy: Option<BusyStamp>,
         /// The additional time for which the sender waits for its forwarded writes, in ms.
         extension_ms: u64,
@@ -136,7 +141,8 @@ pub enum Packet {
     Busy(BusyStamp),
     /// The state of the sender's ACL users. Sent twice a second and after every change.
     Users(Box<UsersGossip>),
-    /// Traffic for the data connection, sent with each ping.
+    /// Traffic for the data connection, sent with each ping, so that a stall of that connection
+    /// alone is detected.
     Keepalive,
 }
 
@@ -145,7 +151,8 @@ pub enum Packet {
 pub struct FreshnessProof {
     /// The request's id on this link. A ping can revoke the prepare by this id.
     pub id: u64,
-    /// The term in which the receiver led the partition, as known to the sender.
+    /// The term in which the receiver led the partition, as known to the sender. The prepare is
+    /// stale if a replicated partition has since reached a later term.
     pub term: Term,
 }
 
@@ -183,11 +190,12 @@ impl From<Relayed> for Packet {
     }
 }
 
-/// The upper bound on a plausible term: one election per millisecond for 34 years.
+/// The exclusive upper bound on a term in an incoming packet: one election per millisecond for 34
+/// years.
 const TERM_MAX: u64 = 1 << 40;
 
-/// The upper bound on a plausible Lamport time: one tick per nanosecond for 146 years. It leaves
-/// room to keep counting without overflow.
+/// The exclusive upper bound on a Lamport time in an incoming packet: one tick per nanosecond for
+/// 146 years. It leaves room to keep counting without overflow.
 const TIME_MAX: u64 = 1 << 62;
 
 /// The cluster layout against which an incoming packet is validated.

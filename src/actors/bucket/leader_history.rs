@@ -7,7 +7,7 @@ use quorate_commands::stats;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The number of changes that are retained.
+/// The number of recent leader changes that each Bucket retains for `/status`.
 const CHANGES_MAX: usize = 32;
 
 /// A change of leader.

@@ -14,8 +14,9 @@ pub(super) struct Linger {
 }
 
 impl Linger {
-    /// Returns whether to defer the flush. If so, the task is woken after the sockets have been
-    /// polled.
+    /// Returns whether to defer the flush, so that newly arrived requests can join the open raft
+    /// entries. Defers only if the flush `proposes` entries, and never twice in a row. The task is
+    /// woken after the sockets have been polled.
     pub(super) fn waits(&mut self, proposes: bool, task: &mut Context<'_>) -> bool {
         // The first poll of `yield_now` registers the waker with the runtime, so the future can
         // then be dropped.

@@ -70,15 +70,17 @@ pub enum ReplyTo {
         stream: u64,
         /// The request's id on that stream.
         id: u64,
-        /// The permission to execute the request.
+        /// The time until which this node may execute the request. After it, the sender may have
+        /// abandoned the request.
         lease: ServingLease,
     },
     /// A reply channel to the local task that split a remote request over several Buckets.
     Split(oneshot::Sender<Outcome>, ServingLease),
 }
 
-/// The expiry of a remote request's serving lease. The Peer extends it with each ping,
-/// and closes the channel when the request is revoked.
+/// The time until which this node may execute another node's request; after it, the sender may have
+/// abandoned the request. The Peer extends it with each ping, and closes the channel when the
+/// request is revoked.
 pub type ServingLease = watch::Receiver<Now>;
 
 impl ReplyTo {
@@ -122,7 +124,7 @@ pub fn not_executed(batch: &Batch) -> Replies {
 pub struct ReplicationResult {
     /// The local replica and the remote replica.
     pub between: (PartitionId, PartitionId),
-    /// The number of the message.
+    /// The number of the replication message that this result answers.
     pub number: u64,
     /// The outcome of sending that message to the remote replica.
     pub reply: ReplicationReply,
@@ -139,7 +141,8 @@ pub struct Serve;
 pub struct ForPartitions {
     /// The messages.
     pub messages: Vec<(PartitionId, ToPartition)>,
-    /// The time after which the sending node may have abandoned its prepares.
+    /// The time after which the sending node may have abandoned its prepares, so that a partition
+    /// must not vote for them. `None` for messages from this node.
     pub until: Option<Now>,
 }
 
@@ -168,12 +171,14 @@ pub struct Granted {
 #[rtype(result = "()")]
 pub struct SnapshotEvent(pub PartitionId, pub FromSnapshotStore<Redis>);
 
-/// The current generations of another node's replicas.
+/// The current generations of another node's replicas, as announced by that node. Its replicas of
+/// earlier generations have lost their state, so the leaders replace them in the raft membership.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct ReplicaGenerations(pub NodeId, pub Vec<(PartitionId, u32)>);
 
-/// Raises this node's incarnation. Sent only before the node has started serving.
+/// Raises this node's incarnation, because a peer has seen a newer one. Sent only before the node
+/// has started serving.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct BumpIncarnation(pub Incarnation);
@@ -183,13 +188,14 @@ pub struct BumpIncarnation(pub Incarnation);
 #[rtype(result = "()")]
 pub struct Rejoin(pub Vec<Partition<Redis>>);
 
-/// The decisions on unverified replicas. A replica with a setup continues under that new identity;
-/// a replica without one keeps its identity.
+/// The decisions on local replicas that may have lost acknowledged writes in a machine crash. A
+/// replica with a `GroupConfig` rejoins its group under that new generation; a replica with `None`
+/// keeps its generation.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct ResolveReplicas(pub Vec<(PartitionId, Option<consensus::GroupConfig>)>);
 
-/// Requests a snapshot of a partition, if this Bucket holds it.
+/// Asks the Bucket to snapshot a partition to disk, if it holds a replica of that partition.
 #[derive(Clone, Copy, Message)]
 #[rtype(result = "()")]
 pub struct Snapshot(pub PartitionId);
@@ -229,7 +235,8 @@ pub struct NodeDown {
 #[rtype(result = "()")]
 pub struct NodeBusy(pub NodeId);
 
-/// This node's disk is busy with a large write.
+/// The watchdog's notification that this node's disk is busy with a large write, so the disk gets
+/// more time before it counts as hung.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct DiskBusy;
@@ -291,7 +298,8 @@ pub struct RunHttpCommand(pub Command);
 #[rtype(result = "WorkerResponse")]
 pub struct BucketQuery(pub WorkerRequest);
 
-/// Wakes blocked clients of this thread, because data is available for them.
+/// Wakes this thread's clients that are blocked in a command such as `BLPOP`, because data is
+/// available for them.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Wake(pub Vec<Waiter>);
@@ -306,7 +314,7 @@ pub struct FlushPubSub;
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct DeliverMessages {
-    /// The messages, encoded as in [`quorate_pubsub::Published`].
+    /// The messages, encoded as in [`quorate_pubsub::PublishBatch`].
     pub messages: Bytes,
     /// Signalled when the messages have been delivered.
     pub delivered: oneshot::Sender<()>,
@@ -329,11 +337,13 @@ pub struct ApplySubscriptions {
 #[derive(Message)]
 #[rtype(result = "()")]
 pub enum PubSubAck {
-    /// The other threads of this node have applied the subscription updates up to this number.
+    /// The other threads of this node have applied this thread's subscription updates up to this
+    /// number.
     LocalUpdate(u64),
     /// Another node has applied the subscription updates up to this number.
     RemoteUpdate(NodeId, u64),
-    /// A node has received the publish batch with this number.
+    /// A node has delivered this thread's publish batch with this number, which frees space in the
+    /// send window for that node.
     Published(NodeId, u64),
 }
 
@@ -358,7 +368,8 @@ pub struct AddMonitor {
     pub feed: Feed,
 }
 
-/// Provides the address of the Metrics actor.
+/// Provides the address of the Metrics actor at startup, so that Sessions can request fresh
+/// statistics and reset the counters.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct SetMetrics(pub Addr<Metrics>);

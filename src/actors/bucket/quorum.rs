@@ -24,10 +24,13 @@ use tokio::time::{Instant, timeout_at};
 /// The maximum number of batches waiting for a quorum read. Further batches are rejected.
 const WAITING_MAX: usize = 10_000;
 
-/// The pause between attempts while a replica applies a flush or replays its log.
+/// The pause between retries of a quorum read or write, while a replica applies a table flush or
+/// replays its log.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// A notification that a remote replica has rejected a write and returned its current address.
+/// A notification that a remote replica has rejected a quorum write as misaddressed and returned
+/// its current address. The reply is the envelope and record for the retry, or `None` if the local
+/// replica has a pending transaction and the retry must wait.
 #[derive(Message)]
 #[rtype(result = "Option<(ReplicationEnvelope, Vec<u8>)>")]
 struct Readdress {
@@ -44,7 +47,8 @@ pub(super) struct QuorumReads {
     batches: BTreeMap<u64, (Batch, Replies, Requester)>,
 }
 
-/// The result of a batch's quorum reads, successful or not.
+/// The result of a batch's quorum reads, successful or not. It resumes the waiting batch with this
+/// `number`.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct QuorumResult {
@@ -82,8 +86,9 @@ impl PartialBatch {
 }
 
 impl Bucket {
-    /// Starts the quorum reads that a batch needs and takes ownership of it. Returns the batch if
-    /// it needs none.
+    /// Starts the quorum reads that a batch needs and returns `None`; the batch runs when they
+    /// finish, or is rejected at once if too many batches are waiting. Returns the batch to the
+    /// caller if it needs no quorum read.
     pub(super) fn start_quorum_reads(
         &mut self,
         batch: Batch,
@@ -150,7 +155,8 @@ impl Bucket {
         }
     }
 
-    /// Replies to a batch, after waiting for the write quorum if the batch needs one.
+    /// Replies to an executed batch, after waiting for the write quorum if the batch needs one. A
+    /// write that misses its quorum gets `NOREPLICAS` but is not undone.
     pub(super) fn reply_after_quorum(&self, batch: Batch, replies: Replies, requester: Requester) {
         let (Some(own), Some(local)) = (&self.own, &self.local) else {
             return requester.reply(batch, replies);
@@ -211,8 +217,9 @@ fn key_of(one: &QuorumRequest, hasher: KeyHasher) -> KeyRef<'_> {
     KeyRef { table: one.held.table, hash: hasher.hash(&one.held.key), name: &one.held.key }
 }
 
-/// Returns the local replica's address before the read, and the records of other replicas. Stops at
-/// the quorum or at the deadline.
+/// Fetches one key's records from the other replicas for a quorum read, until enough have replied
+/// or the deadline passes. Also returns the local replica's address before the read, to which read
+/// repairs are addressed.
 async fn read(
     one: &QuorumRequest,
     router: &Router,

@@ -20,7 +20,8 @@ use tokio::sync::oneshot;
 #[rtype(result = "()")]
 pub(super) struct RepairReply {
     id: RepairId,
-    /// The hash tree node whose keys were requested; `None` for the leaves.
+    /// The hash tree node whose keys were requested, or `None` if the request was for the tree's
+    /// leaf digests.
     node: Option<u64>,
     /// `None` if the request failed.
     reply: Option<Vec<u8>>,
@@ -35,7 +36,8 @@ impl Bucket {
         }
     }
 
-    /// Collects tombstones and drives the anti-entropy rounds.
+    /// Runs on each tick for the replicas of eventual tables: garbage collects tombstones, and
+    /// sends the anti-entropy requests that are due.
     pub(super) fn maintain_replicas(&mut self) {
         let (Some(own), Some(local)) = (&self.own, &self.local) else { return };
         let (own, router) = (own.clone(), local.router.clone());
@@ -63,7 +65,7 @@ impl Bucket {
     }
 }
 
-/// The size in bytes at which a batch is sent and a new one is started.
+/// The size in bytes at which a batch of replication messages is sent and a new one is started.
 const BATCH_BYTES: usize = 4 << 20;
 
 /// Messages for several replicas at the same destination.

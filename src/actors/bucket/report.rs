@@ -17,9 +17,9 @@ use std::collections::BTreeSet;
 pub struct Report {
     /// The counters of the Bucket's Sessions.
     pub counts: SessionStats,
-    /// Whether the Sessions still reply with `-LOADING`.
+    /// Whether the node is not serving yet, so that the Sessions reply with `-LOADING`.
     pub is_loading: bool,
-    /// The nodes that have been connected at least once.
+    /// The other nodes that have been connected at least once since this process started.
     pub met: BTreeSet<NodeId>,
     /// The nodes that are unreachable.
     pub unreachable: BTreeSet<NodeId>,
@@ -83,7 +83,8 @@ pub struct PartitionReport {
     /// The replication state of the other replicas, for a partition of an eventual table.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub peer_replicas: Vec<PeerReplicaReport>,
-    /// The latest content verification: the request's token and the digest, as 16 hex digits each.
+    /// The replica's latest content digest, for comparison with the other replicas: the token of
+    /// the verification request and the digest, as 16 hex digits each.
     pub verified: Option<[String; 2]>,
 }
 

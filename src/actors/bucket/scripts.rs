@@ -8,8 +8,9 @@ use quorate_partition::bucket::Executed;
 use tokio::time::Instant;
 
 impl Bucket {
-    /// Executes a batch. The first operation determines whether it is a script batch or goes
-    /// directly to the core.
+    /// Executes a batch. Its first operation selects the path: script calls run in this thread's
+    /// Lua evaluator, a kill request stops this node's long-running scripts, and anything else goes
+    /// to the core.
     #[inline]
     pub(super) fn run(&mut self, batch: Batch, mut replies: Replies, now: Now) -> Executed {
         let first = batch.heads().next().map(|head| head.code);

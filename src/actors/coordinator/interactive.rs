@@ -15,13 +15,15 @@ use tokio::sync::mpsc;
 pub struct BeginInteractive {
     /// The initial locks, ordered by partition.
     pub parts: Vec<(PartitionId, TxnPart)>,
-    /// Whether to give up early on locks and leaders, because the client can split its work.
+    /// Whether to give up early on locks and leaders. Set for a batch of independent script calls,
+    /// which the caller splits and retries after a refusal.
     pub fails_fast: bool,
     /// The channel for the transaction's events. There is one event per step and per attempt.
     pub events: mpsc::UnboundedSender<TxnEvent>,
 }
 
-/// The next step of a transaction attempt.
+/// The caller's response to `TxnEvent::Locked`: the next step of an interactive transaction's
+/// attempt, such as locking more keys, committing or aborting.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Proceed(pub TxnId, pub NextStep);

@@ -28,7 +28,8 @@ pub struct LoggedReplica {
     pub id: PartitionId,
     /// The index of the Bucket that holds the replica.
     pub bucket: usize,
-    /// The replica's generation.
+    /// The replica's generation, which increases whenever the replica rejoins its group under a new
+    /// identity after losing state.
     pub generation: u32,
     /// The other nodes with a replica.
     pub others: Vec<NodeId>,
@@ -44,7 +45,8 @@ pub struct ReplicaFactory {
     pub setup: Box<dyn Fn(PartitionId, u32) -> GroupConfig>,
 }
 
-/// The replicas of this node.
+/// This node's replicas that have a log: their generations, and which of them are unverified
+/// because they may lack acknowledged writes.
 pub struct Replicas {
     logged: BTreeMap<PartitionId, LoggedReplica>,
     unverified: BTreeSet<PartitionId>,
@@ -92,8 +94,8 @@ impl Replicas {
         self.broadcast_generations(router);
     }
 
-    /// Returns whether generation `seen`, which a peer has observed, is newer than all local
-    /// replicas.
+    /// Returns whether generation `seen`, which a peer has observed for this node, is newer than
+    /// all local replicas. If so, the data directory is out of date.
     pub fn is_older_than(&self, seen: u32) -> bool {
         let latest = self.logged.values().map(|logged| logged.generation).max();
         latest.is_some_and(|latest| latest < seen)
@@ -153,7 +155,8 @@ impl Replicas {
         router.peers.values().for_each(|peer| peer.do_send(UpdateHello(unverified.clone())));
     }
 
-    /// Handles a new link to a node.
+    /// Handles a new link to a node: records which of its replicas are unverified, and sends it the
+    /// generations of this node's replaced replicas.
     pub fn on_node_up(&mut self, hello: &Hello, router: &Router) {
         self.suspects.on_connected(hello.node, hello.formed.then_some(hello.unverified.as_slice()));
         self.send_generations(hello.node, router);
@@ -164,7 +167,7 @@ impl Replicas {
         self.suspects.on_verified(node, partitions);
     }
 
-    /// Records that a node is unreachable.
+    /// Records that a node is unreachable, for the decisions on this node's unverified replicas.
     pub fn on_node_down(&mut self, node: NodeId) {
         self.suspects.on_disconnected(node);
     }

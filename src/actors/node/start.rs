@@ -57,7 +57,8 @@ struct StartupContext {
     layout: ThreadLayout,
     env: NodeEnv,
     setup: WorkerSetup,
-    /// The watchdog's signal to the control connections.
+    /// The channel on which the watchdog reports that this node is busy. The control connections
+    /// forward each report to the other nodes.
     busy: watch::Sender<BusyStamp>,
 }
 
@@ -65,7 +66,8 @@ struct StartupContext {
 struct PersistedState {
     /// The recovered state, if any partition has a log.
     recovered: Option<RecoveredState>,
-    /// The data directory, if no partition has a log.
+    /// The data directory, which then stores the node's incarnation. Set only if no partition has a
+    /// log; otherwise `recovered` owns the directory.
     record: Option<Directory>,
     incarnation: Incarnation,
     placement: Arc<Placement>,
@@ -460,7 +462,8 @@ impl StartupContext {
     }
 
     /// Returns the last incarnation and generation that the data directory has recorded for each
-    /// node.
+    /// node. They are sent in the handshake, so that a node can detect that its own data directory
+    /// is out of date.
     fn last_seen(&self, directory: Option<&Directory>) -> BTreeMap<NodeId, LastSeen> {
         let Some(directory) = directory else { return BTreeMap::new() };
         let nodes = self.config.nodes().iter().map(|node| node.id);
@@ -601,7 +604,8 @@ impl StartupContext {
     }
 }
 
-/// Returns the durability level of the partitions of a storage class.
+/// Returns the durability level of the partitions of a storage class, for the commit protocol:
+/// their number of replicas, and the kind of failure that their writes survive.
 fn durability_level(class: Class) -> DurabilityLevel {
     let survives = match class.durability {
         Durability::None => Persistence::Nothing,

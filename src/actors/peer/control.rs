@@ -28,8 +28,8 @@ pub struct ControlThread {
 }
 
 impl ControlThread {
-    /// Moves a connection to this thread, and returns the line for writing to it. `rest` has the
-    /// bytes that were already read, and `opened` is signalled when the link is up.
+    /// Moves a control connection to the control thread, and returns the sink for writing to it.
+    /// `rest` has the bytes that were already read, and `opened` is signalled when the link is up.
     pub(super) fn serve(
         &self,
         stream: Stream,
@@ -62,7 +62,8 @@ impl ControlThread {
     }
 }
 
-/// Writes the Peer's frames until the Peer drops the line. Adds `Busy` packets once the link is up.
+/// Writes the Peer's frames to a control connection until the Peer drops its sink. Once the link is
+/// up, also sends a `Busy` packet for each report of the watchdog.
 async fn write(
     writer: &Writer,
     mut queue: mpsc::Receiver<Vec<u8>>,

@@ -36,7 +36,8 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(2);
 /// can use.
 pub(super) const HELLO_BYTES_MAX: usize = 64 << 10;
 
-/// Returns an unpredictable number.
+/// Returns an unpredictable number for a dial's `Hello`. The link uses it to verify that an
+/// incoming connection comes from the node that it claims to be.
 pub(super) fn nonce() -> u64 {
     // The standard library seeds its hasher from the operating system's random source.
     RandomState::new().build_hasher().finish()

@@ -181,9 +181,9 @@ impl Peer {
         }
     }
 
-    /// Sends the other node the partition's leader, if it has addressed a different node. A node
-    /// without a link to the new leader has no other way to learn of it, and would keep sending its
-    /// votes to the wrong node.
+    /// Tells the other node who leads a replicated partition, if it has sent a message for that
+    /// partition to a node that is not the leader. A node without a link to the new leader has no
+    /// other way to learn of it, and would keep sending its votes to the wrong node.
     fn send_leader_hint(
         &mut self,
         partition: PartitionId,
@@ -212,7 +212,8 @@ impl Peer {
         }
     }
 
-    /// Delivers a prepare with an expired deadline, so that its partition refuses to vote.
+    /// Delivers a prepare that has no valid proof of freshness. It is given an expired deadline, so
+    /// that its partition refuses to vote.
     fn deliver_expired(&mut self, to: PartitionId, prepare: ToPartition, router: &Router) {
         self.deliver();
         let until = self.dispatch.until.replace(Now::default());

@@ -36,7 +36,9 @@ pub struct RequestCompleted {
 }
 
 impl Peer {
-    /// Fails the requests that no longer need to wait for a suspected or disconnected node.
+    /// Fails, with an unknown outcome, the requests that need not wait for a suspected or
+    /// disconnected node: reads of replicated partitions, and writes whose partitions have another
+    /// leader. Also routes eventual tables away from that node.
     pub(super) fn fail_abandoned(&mut self) {
         let Some(router) = self.router.clone() else { return };
         let other = self.other;
@@ -59,7 +61,7 @@ impl Peer {
     }
 
     /// Returns the replies for a batch that cannot be sent. Operations on replicated partitions are
-    /// marked for a retry, because another node may soon lead them.
+    /// marked for a retry, because another node may soon lead them. All others get an error.
     fn unreachable(&self, batch: &Batch) -> Replies {
         let mut replies = Replies::default();
         for (index, head) in batch.heads().enumerate() {
@@ -80,26 +82,31 @@ impl Peer {
         replies
     }
 
-    /// Publishes the end of the serving lease to the requests that wait on this node.
+    /// Updates the time until which this node may execute the other node's requests, including
+    /// those that are already waiting here.
     pub(super) fn renew_lease(&mut self) {
         let now = (self.clock)();
         let left_ms = self.link.serves_batches_until().saturating_sub(self.elapsed.at(now));
         self.lease.send_replace(now.plus(left_ms));
     }
 
-    /// Ends the lease of the requests that wait on this node. Later requests get a new lease.
+    /// Ends the lease of the other node's requests that wait on this node, so that they are not
+    /// executed. Later requests get a new lease.
     pub(super) fn revoke_lease(&mut self) {
         std::mem::take(&mut self.lease).send_replace(Now::default());
     }
 
-    /// Returns the proof of freshness for a prepare that is about to be sent.
+    /// Returns the proof that accompanies an outgoing prepare: a new request id and the leader's
+    /// term, from which the receiver can tell whether this node has abandoned the prepare. Returns
+    /// `None` if the other node is not the known leader.
     pub(super) fn prove_fresh(&mut self, to: PartitionId) -> Option<FreshnessProof> {
         let (leader, term) = self.router.as_ref()?.topology.leader_and_term(to)?;
         (leader == self.other).then(|| FreshnessProof { id: self.link.next_request(), term })
     }
 
-    /// Returns whether the serving lease covers a prepare. A coordinator stops waiting for a vote
-    /// if it suspects this node, or if the partition has had another leader in the meantime.
+    /// Returns whether the sender of a prepare may still be waiting for the vote. A coordinator
+    /// stops waiting if it suspects this node, which revokes its requests, or if the partition has
+    /// had another leader in the meantime.
     pub(super) fn is_fresh(&self, to: PartitionId, proof: FreshnessProof, router: &Router) -> bool {
         let is_past = |(_, term)| term > proof.term && router.is_replicated(to);
         !self.link.is_revoked(proof.id) && !router.topology.leader_and_term(to).is_some_and(is_past)
@@ -195,7 +202,8 @@ fn reads(code: OpCode) -> bool {
     Redis::access(code) == Access::Read
 }
 
-/// Executes a batch whose partitions belong to several Buckets of this node.
+/// Executes another node's batch whose partitions belong to several Buckets of this node, and sends
+/// one combined reply in the original order.
 async fn split(batch: Batch, answer: ReplyTo, lease: ServingLease, router: Arc<Router>) {
     let place =
         |op: &Op<'_>| router.placed.get(op.head.partition.index()).copied().flatten().unwrap_or(0);

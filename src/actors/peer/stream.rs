@@ -23,13 +23,15 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 /// The reason recorded when the other side closes the connection cleanly. That happens whenever its
-/// process exits, unless it leaves input unread.
+/// process exits, unless it leaves input unread, so the link uses it as evidence that the process
+/// is dead.
 pub(super) const CLOSED_BY_PEER: &str = "peer closed the connection";
 
 /// The capacity, in bytes, that an empty buffer retains.
 const BUFFER_BYTES_RETAINED: usize = 1 << 20;
 
-/// The maximum number of chunks written per turn of the event loop.
+/// The maximum number of chunks of large packets that a connection writes before it yields to the
+/// thread's other tasks.
 const PIECES_AT_ONCE: usize = 16;
 
 #[derive(Debug)]

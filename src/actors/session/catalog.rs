@@ -27,8 +27,8 @@ const TRIES_MAX: usize = 4;
 /// The maximum number of compare-and-swap attempts for a change to the libraries.
 const SWAPS_MAX: usize = 64;
 
-/// The timeout for catalog requests that a call can do without, and for kill requests to other
-/// nodes.
+/// The timeout for catalog requests that a script call can proceed without (renewing the cache's
+/// lease, caching an `EVAL` script), and for kill requests to other nodes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time limit for loading a new script or library. One that is already in the catalog has no
@@ -66,8 +66,9 @@ async fn query_catalog(
     Err(error)
 }
 
-/// Renews the cache's lease in the background once half of it has elapsed. Returns whether it has
-/// expired, in which case the call must wait for [`renew`].
+/// Returns whether the script cache's lease has expired, in which case the call must wait for
+/// [`renew`]. Returns false if the catalog is not responding. Also starts a background renewal once
+/// half of the lease has elapsed.
 pub(super) fn has_lapsed(local: &Rc<WorkerState>, now: Now) -> bool {
     let age = local.scripts.cache.borrow().age(now);
     if age >= LEASE_MS / 2 && local.scripts.renewal.get().is_none() {
@@ -92,7 +93,8 @@ fn is_unresponsive(local: &WorkerState, now: Now) -> bool {
     })
 }
 
-/// Renews the cache's lease, which checks that the cached entries are still valid.
+/// Renews the script cache's lease with a catalog request, which checks that the cached entries are
+/// still valid. Gives up silently after `REQUEST_TIMEOUT`.
 pub(super) async fn renew(local: &Rc<WorkerState>) {
     let _ = timeout(REQUEST_TIMEOUT, query_catalog(local, CatalogQuery::Exists(b""))).await;
 }
@@ -275,7 +277,8 @@ async fn swap(
     Err("TRYAGAIN the function libraries are being changed concurrently".into())
 }
 
-/// Stops the scripts that run for long on any node, or the functions. False if there are none.
+/// Stops the long-running scripts on all nodes, or the functions if `function` is set. Returns
+/// whether any was stopped.
 ///
 /// If some have exceeded `lua-time-limit`, only those are stopped: killing a runaway script must
 /// not fail the long scripts of other clients.

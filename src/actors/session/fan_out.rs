@@ -123,7 +123,7 @@ pub(super) fn send(
 }
 
 /// Waits for the replies to a batch, and retries on the new leader if the recipient was not the
-/// leader.
+/// leader. A failed batch yields error replies; `Err` means that the node is stopping.
 pub(super) async fn await_replies(
     local: Rc<WorkerState>,
     outcome: oneshot::Receiver<Outcome>,

@@ -28,11 +28,12 @@ use std::task::Poll;
 const UNAUTHENTICATED_LIMITS: Limits =
     Limits { arg_bytes: 16 << 10, argv: 10, line_bytes: 16 << 10, request_bytes: 64 << 10 };
 
-/// The reply bytes that an unauthenticated client may leave unread.
+/// The reply bytes that an unauthenticated client may leave unread before it is disconnected.
 const UNAUTHENTICATED_UNSENT_MAX: usize = 64 << 10;
 
-/// The maximum number of rounds for an unauthenticated client. A round is one read, or the number
-/// of requests in the next constant. Other clients are served between rounds.
+/// The number of rounds after which a client that is still unauthenticated is disconnected. A round
+/// is one read, or the number of requests in the next constant. Other clients are served between
+/// rounds.
 const UNAUTHENTICATED_TURNS_MAX: u16 = 256;
 const UNAUTHENTICATED_PIPELINE: usize = 16;
 
@@ -47,9 +48,11 @@ pub(super) struct Guard {
     user: Option<Arc<User>>,
     /// Whether all requests are allowed without a check.
     is_unrestricted: bool,
-    /// Whether the users are unconfirmed.
+    /// Whether this node could not confirm that its copy of the ACL users is current. Commands that
+    /// need a majority then wait or are rejected.
     users_unconfirmed: bool,
-    /// Whether a wait for confirmed users has timed out since the last read from the client.
+    /// Whether a wait for confirmed users has timed out since the last read from the client. If so,
+    /// further commands that need confirmation are rejected without waiting.
     pub(super) has_waited: bool,
     /// The number of rounds that the client has had while unauthenticated.
     turns: u16,
@@ -64,7 +67,8 @@ pub(super) enum Denied {
 }
 
 impl Guard {
-    /// Returns whether a request may proceed without [`check`].
+    /// Returns whether a quick test shows that a request is allowed. False means that the full
+    /// [`check`] is needed, not that the request is denied.
     #[inline]
     pub(super) fn surely_allows(&self, spec: &Spec, argv: Argv<'_>) -> bool {
         self.is_unrestricted
@@ -193,7 +197,9 @@ impl Session {
     }
 }
 
-/// Checks that the client may run a request.
+/// Checks that the client may run a request. On a denial, writes the error reply and aborts any
+/// open `MULTI`. Returns `Denied::Unconfirmed`, without a reply, if the request must wait until the
+/// users are confirmed.
 pub(super) fn check(
     spec: &'static Spec,
     argv: Argv<'_>,
@@ -244,8 +250,9 @@ pub(super) fn check(
     Err(Denied::Answered)
 }
 
-/// Returns whether a command may have to wait for a majority. If stale users allowed such a
-/// command, it would run once the node reconnects.
+/// Returns whether a command may have to wait for a majority. Such a command must not start while
+/// the users are unconfirmed: stale rules could allow it, and it would run once the node
+/// reconnects.
 pub(super) fn needs_majority(spec: &Spec, table: TableIndex, local: &WorkerState) -> bool {
     let is_replicated = |table| {
         let slot_map = &local.setup.slot_map;

@@ -34,8 +34,9 @@ pub(super) fn limits(local: &WorkerState) -> Limits {
     }
 }
 
-/// Returns whether a command may allocate memory on this node while the node is at its limit. Keys
-/// without a local replica are checked by their leader.
+/// Returns whether a command must be refused as out of memory: it may allocate, the node is at its
+/// limit, and one of its keys has a replica here. Keys without a local replica are checked by their
+/// leader.
 pub(super) fn grows_when_full(
     spec: &Spec,
     argv: Argv<'_>,
@@ -100,7 +101,8 @@ impl Session {
         });
     }
 
-    /// Records the keys that the replies prove the client has changed.
+    /// Records the keys that the replies prove a `NOLOOP` tracking client has changed itself, so
+    /// that it receives no invalidation for them.
     #[cold]
     fn confirm_writes(&self, batch: &Batch, replies: &Replies) {
         for (index, op) in batch.iter().enumerate().take(replies.len()) {
@@ -233,7 +235,8 @@ impl Session {
         Ok(())
     }
 
-    /// Waits until the pause ends or the Session must close.
+    /// Waits until the `CLIENT PAUSE` ends or the Session must close. Returns at once if only
+    /// writes are paused and the held request calls only `no-writes` scripts.
     pub(super) async fn wait_for_pause(&mut self) -> io::Result<()> {
         if self.local.pauses_writes_only() && self.holds_read_only_scripts().await {
             self.state.passes_pause = true;
@@ -314,7 +317,8 @@ impl Session {
         }
     }
 
-    /// Waits, with a timeout, until at most `left` bytes are unsent.
+    /// Waits until at most `left` bytes are unsent, for at most `OUTPUT_FULL_TIMEOUT`. A timeout
+    /// also returns `Ok`, so the caller must check the output limit.
     pub(super) async fn wait_for_room(&mut self, left: usize) -> io::Result<()> {
         self.update_info();
         // After a timeout, the caller's check of the output limit closes the client.

@@ -50,8 +50,8 @@ fn failed(batch: &Batch, failure: &Failure) -> Replies {
     }
 }
 
-/// Appends the error for an operation that was in flight when a node was lost. `None` stands for a
-/// transaction.
+/// Appends the error for an operation that was in flight when a node was lost: `TRYAGAIN` for a
+/// read, and `UNKNOWN` for a write. `None` stands for a transaction, which also gets `UNKNOWN`.
 pub(super) fn unknown(lost: Option<(NodeId, Access)>, out: &mut Vec<u8>) {
     let mut reply = Reply::new(out, false);
     match lost {

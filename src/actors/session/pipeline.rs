@@ -89,7 +89,8 @@ pub(super) fn can_pipeline_exec(work: &TxnRequest, script: &ExecReplyPlan) -> bo
         && keys_only(&work.coordinator_ops)
 }
 
-/// Appends the hashes of a transaction's keys to `keys`.
+/// Appends the hashes of a transaction's keys to `keys`, so that pipelined requests that share a
+/// key run in order.
 fn work_keys(work: &TxnRequest, hasher: KeyHasher, keys: &mut Vec<u64>) {
     for (_, part) in &work.parts {
         part.batch.iter().for_each(|op| op_keys::<Redis>(&op, hasher, keys));
@@ -105,7 +106,8 @@ fn work_keys(work: &TxnRequest, hasher: KeyHasher, keys: &mut Vec<u64>) {
 pub(super) enum Sink<'a> {
     /// The client's connection.
     Client,
-    /// A callback that receives each reply with its index.
+    /// A callback that receives each reply with its index, for commands that combine the replies
+    /// before writing them.
     Callback(&'a mut dyn FnMut(usize, &[u8])),
 }
 

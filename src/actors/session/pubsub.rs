@@ -20,8 +20,8 @@ use tokio::time::timeout;
 /// The number of topics that a client subscribes to or unsubscribes from before yielding.
 const TOPICS_AT_ONCE: usize = 1_000;
 
-/// The timeout for acknowledgements of a subscription update. Recipients that miss it are assumed
-/// to be busy.
+/// How long a Session waits for other threads and nodes to acknowledge a subscription update.
+/// Recipients that miss the timeout are assumed to be busy, and the command proceeds.
 const ACK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Publishes a client's message.
@@ -221,8 +221,9 @@ impl Session {
         Ok(())
     }
 
-    /// Finishes the writes of a `NOLOOP` client, after waiting for all of their change
-    /// notifications.
+    /// Finishes the writes of a `NOLOOP` client: waits for their change notifications, then
+    /// invalidates the written keys that other clients may also have changed. Invalidates the
+    /// client's whole cache if the wait times out.
     pub(super) async fn end_writes(&mut self) -> io::Result<()> {
         let is_acknowledged = self.await_ack(self.local.request_sync()).await?;
         self.local.finish_writes(self.state.client.id);
@@ -233,7 +234,8 @@ impl Session {
         Ok(())
     }
 
-    /// Releases the invalidations that were held behind the replies.
+    /// Releases the invalidations that were held behind a tracking client's replies. Also
+    /// invalidates its whole cache if an unreachable node may change keys without notice.
     pub(super) fn end_reads(&self) {
         self.output.free_messages();
         if self.local.may_miss_changes() {
@@ -249,7 +251,8 @@ impl Session {
         self.update_info();
     }
 
-    /// Waits until enough published messages have been acknowledged that no send window is full.
+    /// Applies pub/sub backpressure: waits until enough published messages have been acknowledged
+    /// that no node's send window is full.
     pub(super) async fn wait_for_window(&mut self) -> io::Result<()> {
         let local = self.local.clone();
         self.wait(|context| local.poll_window(context)).await

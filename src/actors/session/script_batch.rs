@@ -30,10 +30,12 @@ use tokio::time::{Instant, interval, timeout};
 /// waits for the locks, with a timeout.
 const HOLD_BACK_MAX: Duration = Duration::from_millis(100);
 
-/// How often a call on a Runner is checked.
+/// How often a call on a Runner is checked, to split its batch or to mark its keys as `BUSY` when
+/// it runs for too long.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a Runner waits for a key. The lock's holder may itself be waiting for the Runner.
+/// How long a script on a Runner waits for a key's lock before the run is abandoned. The lock's
+/// holder may itself be waiting for the Runner.
 const FETCH_MAX: Duration = Duration::from_millis(250);
 
 /// A batch is split once one call has delayed the other calls, and held their keys, for this long.
@@ -156,9 +158,11 @@ struct BatchDriver<'a> {
     event_sender: Option<mpsc::UnboundedSender<TxnEvent>>,
     events: mpsc::UnboundedReceiver<TxnEvent>,
     attempt: Option<TxnId>,
-    /// The index of the furthest call that has run, and its total time over all runs.
+    /// The index of the furthest call that has run, and its total time over all runs, which counts
+    /// against `limits.script_time`.
     spent: (usize, Duration),
-    /// The total time of all runs of all calls.
+    /// The total time of all runs of all calls. The batch is split when it reaches
+    /// `BATCH_TIME_MAX`.
     spent_by_all: Duration,
 }
 

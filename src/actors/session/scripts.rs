@@ -158,7 +158,8 @@ impl Session {
         Ok(())
     }
 
-    /// Runs the resolved calls, one group at a time.
+    /// Runs the resolved calls and appends their replies, one group of consecutive calls at a time.
+    /// A group runs in a Bucket without locks if it can, and otherwise in a transaction.
     async fn run_list(&mut self, calls: &mut Calls) -> io::Result<()> {
         let (local, first, count) = (self.local.clone(), calls.answered, calls.list.ops().len());
         let about = |id: PartitionId| {
@@ -327,8 +328,9 @@ impl Session {
         Ok(())
     }
 
-    /// Publishes the messages and writes the log lines of scripts that have committed. All are
-    /// processed, even if the client has disconnected.
+    /// Processes the side effects that finished scripts report: publishes their messages, writes
+    /// their log lines, and records ACL denials and changed keys. All are processed, even if the
+    /// client has disconnected.
     async fn publish_notices(&mut self, answers: &Replies) {
         let notices =
             (0..answers.len()).filter_map(|index| match CallResult::read(answers.get(index)) {

@@ -72,8 +72,9 @@ impl Session {
         self.write_out().await
     }
 
-    /// Runs a queued command that is not part of the atomic work, after the transaction has
-    /// committed.
+    /// Runs a command queued in `MULTI` that is not part of the atomic work, such as a connection
+    /// or pub/sub command, after the transaction has committed. Rechecks the user's permissions
+    /// first.
     pub(super) async fn serve_later(
         &mut self,
         spec: &'static Spec,
@@ -123,7 +124,8 @@ impl Session {
         Ok(())
     }
 
-    /// Reads the versions of keys and stores them for the next `EXEC`.
+    /// Executes `WATCH`: reads the versions of the keys, stores them for the next `EXEC` to
+    /// compare, and writes the reply.
     pub(super) async fn watch(&mut self, argv_buf: ArgvBuf, plan: Plan) -> io::Result<()> {
         let keys = || argv_buf.argv().from(1);
         let mut response = Vec::new();

@@ -46,7 +46,8 @@ const OFFER_INTERVAL: Duration = Duration::from_secs(1);
 /// receives the snapshot that is current then.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
 
-/// The delay between a failed transfer and the next one.
+/// How long the sender waits after a receiver has rejected a snapshot, before it reports the
+/// failure and starts the next transfer to that node.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// A node's outgoing and incoming snapshot transfers.
@@ -142,7 +143,8 @@ impl SnapshotStore {
     }
 
     /// Queues a snapshot for a follower, replacing any queued transfer of the same partition to
-    /// that node.
+    /// that node. If the requested snapshot is no longer the latest or cannot be read, reports a
+    /// failed transfer and schedules a new snapshot.
     pub(super) fn send(&mut self, partition: PartitionId, outgoing: OutgoingSnapshot) {
         let OutgoingSnapshot { to, index, message, .. } = outgoing;
         let latest = self.snapshots.latest(partition);
@@ -308,7 +310,8 @@ impl SnapshotStore {
         }
     }
 
-    /// Reports to the sender that a snapshot was rejected.
+    /// Reports to the sender that an incoming snapshot was rejected. Stops the node if the error is
+    /// neither a corrupt snapshot nor a full disk.
     fn refuse(&mut self, from: NodeId, snapshot: Snapshot, error: &Error) {
         let Snapshot { partition, index, .. } = snapshot;
         log::warn!(target: "snapshot", "partition {partition} from node {from}: {error}");
@@ -368,7 +371,8 @@ impl SnapshotStore {
         }
     }
 
-    /// Restores one more chunk. Returns true when none is left.
+    /// Loads the next chunk of a received snapshot into memory. Returns true when no chunk is left,
+    /// and `None` if the partition is not being restored.
     fn restore_some(&mut self, partition: PartitionId) -> Option<Result<bool, Error>> {
         let receiving = self.transfers.receiving.get_mut(&partition)?;
         let Stage::Restoring { reader, restorer, .. } = &mut receiving.stage else { return None };

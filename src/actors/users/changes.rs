@@ -58,7 +58,8 @@ pub(super) struct Changes {
     /// The queued changes and their deadlines.
     waiting: VecDeque<(Change, Instant)>,
     is_busy: bool,
-    /// Whether a failed write may still reach the catalog without any node noticing.
+    /// Whether a write with an unknown outcome may still reach the catalog without any node
+    /// noticing. While this is set, every round rereads the catalog.
     pub(super) is_in_doubt: bool,
     rollouts: Vec<PendingRollout>,
 }
@@ -70,7 +71,8 @@ struct PendingRollout {
     client: oneshot::Sender<Outcome>,
 }
 
-/// A catalog request that failed, and whose write may still have taken effect.
+/// A catalog request that failed. `may_have_written` is set if it may nevertheless have been
+/// executed.
 pub(super) struct Unanswered {
     may_have_written: bool,
 }

@@ -46,7 +46,8 @@ pub struct LeaderTenure {
 pub(super) struct BlockedClients {
     /// The number of blocked clients.
     waiting: Cell<u64>,
-    /// The number of times that the link to each node has come up.
+    /// The number of times that the link to each node has come up. A change shows that the node has
+    /// dropped this node's blocked clients from its queues.
     links: RefCell<BTreeMap<NodeId, u64>>,
     /// The topology epoch at the last check.
     epoch: Cell<u64>,
@@ -111,7 +112,8 @@ impl WorkerState {
         self.blocked.waiting.set(if waits { count + 1 } else { count.saturating_sub(1) });
     }
 
-    /// Returns a partition's current leader, term and link.
+    /// Returns a partition's current leader, term and link. A blocked client compares it with the
+    /// earlier value to detect that it must rejoin the leader's queues.
     pub fn leader_tenure(&self, partition: PartitionId) -> LeaderTenure {
         let (leader, term) = (self.router.leader(partition), self.router.topology.term(partition));
         let link = self.blocked.links.borrow().get(&leader).copied().unwrap_or(0);
@@ -136,8 +138,8 @@ impl WorkerState {
         waiting.is_some()
     }
 
-    /// Handles a new link to a node, which has dropped all of this node's blocked clients from its
-    /// queues.
+    /// Handles a new link to a node. That node has dropped all of this node's blocked clients from
+    /// its queues, so they are woken to rejoin.
     pub fn relinked(&self, node: NodeId) {
         *self.blocked.links.borrow_mut().entry(node).or_default() += 1;
         self.notify_leader_change();

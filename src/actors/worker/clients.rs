@@ -33,7 +33,8 @@ pub struct ClientEntry {
     pub topics: RefCell<Subscriptions>,
     /// The time since which the client has had pending output and has read none of it.
     pub unread_since: Cell<Option<Millis>>,
-    /// Whether the Session is waiting for a request, as opposed to executing one.
+    /// Whether the Session is waiting for a request, as opposed to executing one. Only a waiting
+    /// Session is subject to the idle timeout.
     pub awaits_request: Cell<bool>,
     /// Raised when the Session must close.
     pub signal: Signal,
@@ -92,7 +93,8 @@ impl Clients {
     }
 
     /// Closes clients that have been idle for more than `idle` ms, or have left replies unread for
-    /// more than `unread` ms.
+    /// more than `unread` ms. An `idle` of 0 disables the idle timeout, which never applies to
+    /// monitors and subscribers.
     pub(super) fn close_timed_out(&self, now: Millis, idle: u64, unread: u64) {
         // The time of the last activity is only accurate to one tick.
         let idle_max = idle + bucket::TICK.as_millis() as u64;

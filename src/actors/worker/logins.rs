@@ -25,7 +25,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// The longest time for which a login waits in the throttle after failed attempts.
+/// The longest time for which a login waits in the throttle after failed attempts. It is then
+/// rejected with `TRYAGAIN`.
 const THROTTLED_MAX: Duration = Duration::from_secs(2);
 
 /// A worker thread's users, their lease, and its login state.
@@ -34,13 +35,13 @@ pub(super) struct Logins {
     users: RefCell<Arc<Users>>,
     term: Cell<LeaseDeadlines>,
     are_open: Cell<bool>,
-    /// The deadline, in monotonic ms, for a reply from a node that connected while the users were
-    /// unconfirmed.
+    /// The time, in monotonic ms, until which a newly connected node may still confirm the users.
+    /// Until then, clients wait instead of treating this node as cut off.
     grace_until: Cell<u64>,
     has_provisional: Cell<bool>,
     changed: Notify,
     /// For each unauthenticated client id, the monotonic time in ms since which it has been
-    /// unauthenticated.
+    /// unauthenticated, for the login timeout.
     pub(super) unauthenticated: RefCell<BTreeMap<u64, u64>>,
     throttle: RefCell<LoginThrottle>,
     denials: RefCell<DenialLog>,
@@ -152,7 +153,8 @@ impl WorkerState {
         true
     }
 
-    /// Gives a newly connected node one round to confirm or update the users.
+    /// Gives a newly connected node one gossip round to confirm or update unconfirmed users.
+    /// Meanwhile, clients wait instead of treating this node as cut off.
     pub fn extend_users_grace(&self) {
         if self.freshness() != Freshness::Confirmed {
             self.logins.grace_until.set((self.setup.clock)().mono + ROUND_MS);
@@ -234,7 +236,7 @@ impl WorkerState {
     }
 
     /// Sets a client's user, and the password that it used, if any. Without a user, the client is
-    /// unauthenticated.
+    /// unauthenticated. Closes the oldest unauthenticated client if there are too many.
     pub fn log_in(
         &self,
         entry: &ClientEntry,
@@ -287,7 +289,7 @@ impl WorkerState {
         self.logins.denials.borrow_mut().push(entry, self.stats().settings.size("acllog-max-len"));
     }
 
-    /// Returns this thread's `ACL LOG` entries, and optionally clears them.
+    /// Returns this thread's `ACL LOG` entries, and clears them if `reset` is set.
     pub fn denials(&self, reset: bool) -> DenialLog {
         if reset { self.logins.denials.take() } else { self.logins.denials.borrow().clone() }
     }

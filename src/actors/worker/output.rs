@@ -34,7 +34,8 @@ pub struct OutputBuffer {
     begun: Cell<usize>,
     /// The number of buffered bytes that have not been written.
     unsent: Cell<usize>,
-    /// The total number of bytes written from the buffer.
+    /// The total number of bytes written from the buffer. Its growth shows that the client is still
+    /// reading.
     taken: Cell<u64>,
     failed: Cell<Option<io::ErrorKind>>,
     messages: PushMessages,
@@ -117,7 +118,8 @@ impl OutputBuffer {
         self.messages.waiting.borrow().len()
     }
 
-    /// Returns the total number of bytes that were buffered and later written.
+    /// Returns the total number of bytes that were buffered and later written. The Session uses its
+    /// growth to tell a slow reader from one that has stopped.
     pub fn taken(&self) -> u64 {
         self.taken.get()
     }
@@ -166,7 +168,8 @@ impl OutputBuffer {
         self.messages.has_task.set(true);
     }
 
-    /// Sets whether the client has subscriptions.
+    /// Sets whether the client has subscriptions, which decides whether the pub/sub output limits
+    /// apply to it.
     pub fn subscribe(&self, is_subscriber: bool) {
         self.messages.is_subscriber.set(is_subscriber);
     }
@@ -202,8 +205,9 @@ impl OutputBuffer {
         self.messages.hold.set(Hold::NextReply);
     }
 
-    /// Queues a push message. Returns true if it is the first since the last flush, in which case
-    /// the caller must schedule one.
+    /// Queues a push message, and closes the client if that exceeds its output limit. Returns true
+    /// if the message is the first since the last flush, in which case the caller must schedule
+    /// one.
     #[inline]
     pub fn push(&self, message: &[u8]) -> bool {
         let mut waiting = self.messages.waiting.borrow_mut();

@@ -60,7 +60,8 @@ impl Pauses {
 }
 
 impl WorkerState {
-    /// Returns whether a command must wait for the pause to end.
+    /// Returns whether a `CLIENT PAUSE` in force applies to a command. A pause of writes applies
+    /// only to commands that may write, and to an `EXEC` whose `queue` does.
     #[inline]
     pub fn is_paused(&self, spec: &Spec, queue: Option<&Queue>) -> bool {
         self.pauses.pause.get().is_some_and(|pause| {

@@ -64,6 +64,7 @@ pub(super) struct PubSubState {
     /// The monotonic time of the last stall check, in ms.
     awake_at: Cell<u64>,
     /// Whether the thread has stalled since it last synchronised with the other threads and nodes.
+    /// If so, it may have missed subscriptions, and must fetch them before it publishes.
     has_stalled: Cell<bool>,
     counts: Cell<MessageCounts>,
     pub(super) unread: Cell<OutputLimit>,
@@ -72,12 +73,13 @@ pub(super) struct PubSubState {
     settings: RefCell<Option<SharedSettings>>,
     /// Whether the settings were changed on this thread and must be broadcast.
     has_settings: Cell<bool>,
-    /// Whether the next subscription update must request a sync, because a client needs all earlier
-    /// changes.
+    /// Whether the next subscription update must ask all threads in the cluster to flush their
+    /// pending key changes and subscriptions, because a client needs them.
     needs_sync: Cell<bool>,
 }
 
-/// Returns a batch that invalidates all keys.
+/// Returns a publish batch that invalidates all keys of tracking clients, for a node that has
+/// missed key changes.
 fn gap() -> PublishBatch {
     let mut gap = PublishBatch::default();
     gap.push(PublishedMessage {
@@ -226,13 +228,13 @@ impl WorkerState {
     pub fn flush_pubsub(self: &Rc<WorkerState>) {
         self.pubsub.flush_scheduled.set(false);
         if self.has_announcement() {
-            let (has_settings, asks) =
+            let (has_settings, flushes_invalidations) =
                 (self.pubsub.has_settings.take(), self.pubsub.needs_sync.take());
             loop {
                 let mut exchange = self.pubsub.exchange.borrow_mut();
                 let (audiences, is_last) = (exchange.take_changes(), !exchange.has_changed());
                 drop(exchange);
-                self.announce(audiences, has_settings, asks, is_last);
+                self.announce(audiences, has_settings, flushes_invalidations, is_last);
                 if is_last {
                     break;
                 }
@@ -307,7 +309,7 @@ impl WorkerState {
         self: &Rc<WorkerState>,
         audiences: Vec<SubscriberCount>,
         has_settings: bool,
-        asks: bool,
+        flushes_invalidations: bool,
         is_last: bool,
     ) {
         // Only the last part of an update is numbered, so its acknowledgement covers all parts.
@@ -322,7 +324,7 @@ impl WorkerState {
             number,
             begins: false,
             ends: false,
-            asks,
+            flushes_invalidations,
             audiences,
             settings,
         };
@@ -353,7 +355,8 @@ impl WorkerState {
         self.schedule_flush();
     }
 
-    /// Returns the number of the subscription update that covers all changes so far.
+    /// Returns the number of the subscription update, sent or pending, that covers all changes so
+    /// far. Callers wait for its acknowledgement before they confirm a command.
     pub fn next_announcement(&self) -> u64 {
         let last = self.pubsub.announcements.borrow().last();
         last + u64::from(self.has_announcement())
@@ -398,14 +401,17 @@ impl WorkerState {
         self.configure(&settings.values.iter().filter_map(of).collect::<Vec<_>>());
     }
 
-    /// Returns whether any client needs keyspace events or invalidations.
+    /// Returns whether any client in the cluster needs keyspace events or tracking invalidations.
+    /// Otherwise the core does not produce key events.
     pub fn needs_key_events(&self) -> bool {
         let exchange = self.pubsub.exchange.borrow();
         self.pubsub.events.get().any() && exchange.has_keyspace_subscribers()
             || exchange.has_trackers()
     }
 
-    /// Returns whether this thread has stalled and may have missed new subscriptions elsewhere.
+    /// Returns whether this thread has stalled since it last caught up, and may have missed new
+    /// subscriptions elsewhere. A gap of more than `STALL_MS` between calls counts as a stall, so
+    /// the Bucket calls this regularly.
     pub fn has_stalled(&self) -> bool {
         if self.router.peers.is_empty() {
             return false;
@@ -445,7 +451,8 @@ impl WorkerState {
         self.schedule_flush();
     }
 
-    /// Publishes a keyspace event.
+    /// Publishes a keyspace event on its `__keyspace@` and `__keyevent@` channels, as far as
+    /// `notify-keyspace-events` enables them.
     pub fn publish_event(&self, key_event: &KeyEvent) {
         let (KeyEvent { table, event, .. }, Some(key)) = (key_event, &key_event.key) else {
             return;
@@ -576,7 +583,7 @@ impl WorkerState {
                 number,
                 begins,
                 ends,
-                asks: false,
+                flushes_invalidations: false,
                 audiences,
                 settings,
             };
@@ -601,7 +608,9 @@ impl WorkerState {
         self.pubsub.wake_all();
     }
 
-    /// Handles a connected node that has stopped responding, or responds again.
+    /// Handles a connected node that has stopped responding, or responds again. While it is
+    /// suspected, clients do not wait for its acknowledgements. Suspicion also invalidates all
+    /// tracked keys.
     pub fn pubsub_node_suspected(&self, node: NodeId, suspected: bool) {
         self.pubsub.announcements.borrow_mut().suspect(UpdateRecipient::Node(node), suspected);
         self.pubsub.windows.borrow_mut().entry(node).or_default().suspect(suspected);

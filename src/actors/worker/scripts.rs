@@ -20,11 +20,13 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// How long scripts may occupy a worker thread at a time.
+/// How long scripts may occupy a worker thread at a time. A script that needs longer moves to a
+/// Runner.
 const SLICE: Duration = Duration::from_millis(5);
 
-/// A run with fewer clock checks than this may continue until [`SLICE_MAX`], because it was
-/// probably descheduled. Each check stands for a few tens of microseconds of work.
+/// A script run with fewer clock checks than this may continue until [`SLICE_MAX`] instead of
+/// `SLICE`, because its thread was probably descheduled. Each check stands for a few tens of
+/// microseconds of work.
 const CLOCK_CHECKS_MIN: u32 = 16;
 const SLICE_MAX: Duration = Duration::from_millis(50);
 
@@ -38,9 +40,11 @@ pub struct Scripts {
     pub evaluator: RefCell<Evaluator>,
     /// The cache of script and function sources.
     pub cache: RefCell<CatalogCache>,
-    /// The monotonic time in ms at which the pending renewal of the cache's lease started.
+    /// The monotonic time in ms at which the pending renewal of the cache's lease started, if any.
+    /// A renewal that takes too long shows that the catalog is not responding.
     pub renewal: Cell<Option<u64>>,
-    /// The undeclared keys that scripts are predicted to access.
+    /// The undeclared keys that scripts are predicted to access, learnt from earlier calls so that
+    /// they can be locked in advance.
     pub predicted_keys: RefCell<PredictedKeys>,
     /// The calls waiting to be committed together.
     pub txn_batches: RefCell<TxnBatcher<oneshot::Sender<ScriptTxnResult>>>,
@@ -121,7 +125,9 @@ impl WorkerState {
         self.setup.hasher.hash(parts.map(u64::to_le_bytes).as_flattened())
     }
 
-    /// Answers a script's command about the node, if this thread can do so without waiting.
+    /// Answers a script's command that involves no keys, such as `INFO`, or rejects it if this
+    /// thread would have to wait. `PUBLISH` only counts the subscribers; the message is sent after
+    /// the script commits.
     pub fn answer_script(&self, spec: &'static Spec, argv: Argv<'_>, reply: &mut Reply<'_>) {
         const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
         let (stats, resp3) = (self.stats(), reply.resp3());

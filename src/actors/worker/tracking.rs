@@ -33,7 +33,8 @@ pub(super) struct Trackers {
     keys: RefCell<TrackedKeys>,
     /// The nodes whose key changes may not reach this thread.
     unreachable: RefCell<BTreeSet<NodeId>>,
-    /// The maximum number of tracked keys, or 0 for no limit.
+    /// The maximum number of tracked keys, or 0 for no limit. Beyond it, a key is evicted and
+    /// invalidated for its clients.
     pub(super) keys_max: Cell<usize>,
 }
 
@@ -41,7 +42,8 @@ pub(super) struct Trackers {
 struct Tracker {
     output: Rc<OutputBuffer>,
     mode: TrackingMode,
-    /// Whether the client's whole cache was invalidated and it has read nothing since.
+    /// Whether the client's whole cache was invalidated and it has read nothing since, so that
+    /// another full invalidation can be skipped.
     is_cache_empty: Cell<bool>,
     /// Whether the target of the client's redirect has disconnected.
     is_broken: Rc<Cell<bool>>,
@@ -58,8 +60,8 @@ impl Tracker {
     }
 }
 
-/// The number of changes to a key during a client's write, and how many of them were certainly the
-/// client's own.
+/// The number of changes to a key during a `NOLOOP` client's write, and how many of them were
+/// certainly the client's own. If the two are equal, the client needs no invalidation.
 #[derive(Clone, Copy, Debug, Default)]
 struct OwnWrites {
     changes: u32,
@@ -128,21 +130,24 @@ impl WorkerState {
         }
     }
 
-    /// Records that a client is about to read, so its cache may no longer be empty.
+    /// Records that a client is about to read, so its cache may no longer be empty and the next
+    /// full invalidation must be sent.
     pub fn expect_reads(&self, client: u64) {
         if let Some(tracker) = self.trackers.clients.borrow().get(&client) {
             tracker.is_cache_empty.set(false);
         }
     }
 
-    /// Records that a `NOLOOP` client is about to write a key.
+    /// Records that a `NOLOOP` client is about to write a key. Until `finish_writes`, changes to
+    /// the key are counted instead of being sent to that client.
     pub fn expect_write(&self, client: u64, key: &[u8]) {
         if let Some(tracker) = self.trackers.clients.borrow().get(&client) {
             tracker.writes.borrow_mut().insert(key.into(), OwnWrites::default());
         }
     }
 
-    /// Records that a reply proves that the client itself changed a key.
+    /// Records that a reply proves that a `NOLOOP` client itself changed a key, so that this change
+    /// causes it no invalidation.
     pub fn confirm_write(&self, client: u64, key: &[u8]) {
         if let Some(tracker) = self.trackers.clients.borrow().get(&client)
             && let Some(writes) = tracker.writes.borrow_mut().get_mut(key)
@@ -169,7 +174,8 @@ impl WorkerState {
         }
     }
 
-    /// Tracks a key that a client reads and may cache.
+    /// Tracks a key that a client reads and may cache. If the table of tracked keys is full, evicts
+    /// another key and invalidates it for its clients.
     pub fn note_read(&self, client: u64, key: &[u8]) {
         let max = self.trackers.keys_max.get();
         let forgotten = self.trackers.keys.borrow_mut().track(key, client, max);
@@ -251,7 +257,8 @@ impl WorkerState {
         };
     }
 
-    /// Returns whether any node's key changes may fail to reach this thread.
+    /// Returns whether any node is unreachable or suspected, so that its key changes may not reach
+    /// this thread and clients cannot safely cache reads.
     pub fn may_miss_changes(&self) -> bool {
         !self.trackers.unreachable.borrow().is_empty()
     }

@@ -22,13 +22,15 @@ use tokio::sync::oneshot;
 #[derive(Clone, Debug)]
 pub(super) struct Remote {
     pub(super) address: SocketAddr,
-    /// The common name in the client's certificate.
+    /// The common name in the client's certificate. It identifies the user if a request has no
+    /// valid `Authorization` header.
     pub(super) common_name: Option<String>,
-    /// Whether an admitted request is in progress. Otherwise the connection may be evicted to make
-    /// room for a new one.
+    /// Whether an admitted request or a health check is in progress. Otherwise the connection may
+    /// be evicted to make room for a new one.
     pub(super) is_busy: Arc<AtomicBool>,
     /// Whether any request on this connection has passed authentication, including on a node that
-    /// requires none. Never cleared.
+    /// requires none. Never cleared. Without it, the connection is closed after
+    /// `UNAUTHENTICATED_REQUESTS_MAX` responses.
     pub(super) is_admitted: Arc<AtomicBool>,
 }
 
@@ -63,10 +65,12 @@ pub struct Admit {
 pub struct Caller {
     /// The client's address.
     pub address: SocketAddr,
-    /// The user whose ACL rules apply. `None` for the bearer token, which grants access to the
-    /// whole HTTP API.
+    /// The user whose ACL rules apply. `None` if no rules apply: for the bearer token, which grants
+    /// access to the whole HTTP API, or for a client certificate on a request that accesses no
+    /// keys.
     pub user: Option<Arc<[u8]>>,
-    /// Whether the caller authenticated with a secret or a certificate.
+    /// Whether the caller authenticated with a secret or a certificate. If not, its key requests
+    /// are checked for DNS rebinding.
     pub is_authenticated: bool,
 }
 
@@ -118,8 +122,9 @@ fn authorization(headers: &HeaderMap) -> Option<ClientCredentials> {
     Some(ClientCredentials::Password(pair[..colon].to_vec(), PasswordHash::of(&pair[colon + 1..])))
 }
 
-/// Returns whether the request comes from a browser. A web page cannot remove both of these
-/// headers.
+/// Returns whether the request appears to come from a browser: it has `Accept-Language` or a
+/// Mozilla `User-Agent`. A web page cannot remove both. Only such requests are checked for DNS
+/// rebinding.
 fn is_browser(headers: &HeaderMap) -> bool {
     headers.contains_key(header::ACCEPT_LANGUAGE)
         || headers

@@ -20,7 +20,8 @@ use serde_json::json;
 /// A node's health. The default value describes a node without problems.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
-    /// The missing nodes, until the cluster has formed.
+    /// The IDs of the nodes that this node is still waiting for. `None` once the cluster has
+    /// formed.
     pub waiting_for: Option<Vec<u16>>,
     /// Whether the node is shutting down.
     pub is_stopping: bool,
@@ -45,7 +46,8 @@ pub struct Unserved {
 /// A check's name, and a function that returns the reason if the check fails.
 type Check = (&'static str, fn(&Health) -> Option<&'static str>);
 
-/// Every check fails if the workers do not answer, so this one tests nothing else.
+/// The check that the worker threads respond. Its function always passes, because `probe` fails
+/// every check when there is no response.
 const WORKERS: Check = ("workers", |_| None);
 
 const LIVENESS: &[Check] = &[WORKERS];
@@ -70,7 +72,7 @@ impl Health {
     }
 }
 
-/// Returns whether `path` is a health endpoint.
+/// Returns whether `path` is a health endpoint, which needs no credentials.
 pub(super) fn is_endpoint(path: &str) -> bool {
     path == "/health" || matches!(path.split('/').nth(1), Some("livez" | "readyz"))
 }

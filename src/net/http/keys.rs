@@ -45,7 +45,8 @@ pub struct Command {
 /// The table metadata and limits that the HTTP API needs.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
-    /// This node's host name.
+    /// This node's host name. To prevent DNS rebinding, unauthenticated browsers may access keys
+    /// only through this name, `localhost` or an IP address.
     pub host: String,
     /// For each table index, the table's optional name and whether its keys may have siblings.
     pub tables: Vec<(Option<String>, bool)>,
@@ -53,7 +54,8 @@ pub struct Catalog {
     pub default_table: TableIndex,
     /// The maximum size of a value, in bytes.
     pub value_bytes_max: usize,
-    /// The maximum total size of buffered request and response bodies, in bytes.
+    /// The maximum total size of buffered request and response bodies across all HTTP connections,
+    /// in bytes. A request that would exceed it gets a 503.
     pub held_bytes_max: usize,
 }
 
@@ -188,7 +190,7 @@ fn reject_cross_site(headers: &HeaderMap) -> Result<(), HttpError> {
     let hides_page = text("user-agent").is_some_and(|agent| agent.starts_with("Mozilla/"));
     let is_foreign = match text("sec-fetch-site") {
         Some(site) => !matches!(site, "same-origin" | "none"),
-        // Browsers send `Sec-Fetch-HttpState` only to secure origins, and a page can suppress the
+        // Browsers send `Sec-Fetch-Site` only to secure origins, and a page can suppress the
         // referrer. A browser request without any origin therefore counts as cross-site.
         None => text("origin").or(text("referer")).map_or(hides_page, |page| {
             let host = page.split("://").nth(1).and_then(|rest| rest.split('/').next());

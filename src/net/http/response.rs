@@ -99,8 +99,8 @@ fn plain(value: Vec<u8>, kind: &'static str, held: &BodyBudget) -> Result<Respon
     Ok((head, Body::from(held.charge(value)?)).into_response())
 }
 
-/// Converts the reply to `V.GET` into a response with all siblings and their causal context. The
-/// 404 for a deleted key also carries a context.
+/// Converts the reply to `V.GET` into a response: 200 for one value, 300 with all siblings for
+/// several, and 404 for none. Each of these carries the causal context in a header.
 pub(super) fn siblings(
     reply: Value,
     headers: &HeaderMap,

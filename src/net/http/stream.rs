@@ -16,7 +16,8 @@ pub(super) struct WriteTimeoutStream<S> {
     timeout: Duration,
     /// The timer that runs while a write is blocked.
     timer: Option<Pin<Box<Sleep>>>,
-    /// Whether a write is currently blocked.
+    /// Whether a write is currently blocked. The accept loop reads it, and prefers to evict other
+    /// connections.
     is_write_blocked: Arc<AtomicBool>,
 }
 

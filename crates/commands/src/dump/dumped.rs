@@ -144,7 +144,8 @@ impl Dumped {
     }
 }
 
-/// Returns the total decompressed size in bytes of the strings in a value of type `code`.
+/// Returns the total decompressed size in bytes of the strings in a value of type `code`. It reads
+/// only their lengths and decompresses nothing. Returns `None` if the value is malformed.
 pub(super) fn unpacked_bytes(code: u8, payload: &mut PayloadReader<'_>) -> Option<usize> {
     let groups = match code {
         code::LIST | code::SET | code::HASH | code::SORTED_SET | code::SORTED_SET_2 => {

@@ -79,7 +79,8 @@ impl Listpack {
         }
     }
 
-    /// Appends a string entry. `bytes` must not parse as an integer.
+    /// Appends a string entry. `bytes` must not parse as an integer, because Redis would store that
+    /// as an integer entry.
     fn push_bytes(&mut self, bytes: &[u8]) {
         let start = self.bytes.len();
         match bytes.len() {

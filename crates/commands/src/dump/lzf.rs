@@ -18,7 +18,8 @@ const RUN_MAX: usize = 264;
 const LITERALS_MAX: usize = 32;
 /// The width in bits of the three-byte hash.
 const HASH_BITS: u32 = 16;
-/// The minimum number of bytes that compression must save.
+/// The minimum number of bytes that compression must save. Otherwise the string is stored
+/// uncompressed.
 const SAVED_MIN: usize = 4;
 
 /// An LZF compressor that reuses its hash table across strings.

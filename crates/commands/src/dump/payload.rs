@@ -127,7 +127,8 @@ pub fn sealed(mut bytes: Vec<u8>, version: u16) -> Vec<u8> {
 #[derive(Debug)]
 pub(super) struct PayloadReader<'a> {
     rest: &'a [u8],
-    /// The remaining budget for decompressed output, in bytes.
+    /// The number of bytes that compressed strings may still expand to. Reading fails beyond it, so
+    /// that a small payload cannot exhaust memory.
     budget: usize,
 }
 
@@ -175,7 +176,7 @@ impl<'a> PayloadReader<'a> {
     }
 
     /// Reads an element count, where each element takes at least `least` bytes. Returns `None` if
-    /// the rest of the payload is too short for that count.
+    /// the rest of the payload is too short for that count, which rejects a forged count early.
     pub(super) fn count(&mut self, least: usize) -> Option<usize> {
         let count = usize::try_from(self.length()?).ok()?;
         (count.checked_mul(least)? <= self.rest.len()).then_some(count)

@@ -373,8 +373,8 @@ fn read_group(
 
 impl DumpedStream {
     /// Returns the number of entries added up to and including `id`, assuming that none was
-    /// deleted. As in Redis, returns `None` if the count would require a scan or `id` is beyond the
-    /// last id.
+    /// deleted. This supplies a group's entries-read counter, which Redis 5 payloads lack. As in
+    /// Redis, returns `None` if the count would require a scan or `id` is beyond the last id.
     fn entries_up_to(&self, id: EntryId) -> Option<u64> {
         let first = self.entries.first().map_or(EntryId::MIN, |entry| entry.0);
         match id {

@@ -65,7 +65,8 @@ pub(crate) fn dump_string(string: &[u8]) -> Vec<u8> {
 const NODE_BYTES: [usize; 5] = [4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10];
 /// The size limit in bytes of a list node when `list-max-listpack-size` is an element count.
 const COUNTED_NODE_BYTES_MAX: usize = 8 << 10;
-/// Redis's estimate of the overhead per element, in bytes.
+/// Redis's estimate of the overhead per list element in bytes, used to decide whether an element
+/// fits in the current node.
 const ELEMENT_OVERHEAD: usize = 8;
 
 /// Serialises a list. `node_size` is the `list-max-listpack-size` setting, and nodes are filled as

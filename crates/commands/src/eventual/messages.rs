@@ -50,7 +50,9 @@ pub fn push_all(
     }
 }
 
-/// Returns the outcome of the message whose operations have these positions in their batch.
+/// Returns the outcome of the replication message whose operations have these positions in their
+/// batch: `Applied` if all succeeded, and otherwise `Misaddressed` or `Failed`, according to the
+/// first that did not.
 pub fn outcome(replies: &Replies, operations: Range<usize>) -> ReplicationReply {
     let mut parts = operations.map(|at| replies.result(at));
     let Some(failed) = parts.find(|part| !matches!(part, OpResult::Answered([b':', ..]))) else {
@@ -68,18 +70,19 @@ pub fn string(part: OpResult<'_>) -> Option<&[u8]> {
     Some(&reply[end + 1..])
 }
 
-/// Returns the request for a replica's hash tree leaves. The replica omits the leaves if they have
-/// this `digest`.
+/// Returns the anti-entropy request for a replica's hash tree leaves. The replica omits the leaves
+/// if they have this `digest`, because they then match the sender's.
 pub fn leaves(to: PartitionId, digest: [u8; 8]) -> Batch {
     single(head(LEAVES, to, None), &digest)
 }
 
-/// Returns the request for a replica's keys below a hash tree node.
+/// Returns the anti-entropy request for a replica's keys below a hash tree node, which locates the
+/// keys on which two replicas differ.
 pub fn keys_below(to: PartitionId, node: u64) -> Batch {
     single(head(KEYS_BELOW, to, None), node.to_string().as_bytes())
 }
 
-/// Returns the request for a replica's [`RemoteRecord`] of a key.
+/// Returns the quorum read request for a replica's [`RemoteRecord`] of a key.
 pub fn held(to: PartitionId, key: KeyRef<'_>) -> Batch {
     single(head(HELD, to, Some(key)), key.name)
 }

@@ -293,8 +293,8 @@ impl SearchArea {
         }
     }
 
-    /// Returns the finest precision at which one cell and its neighbours are likely to cover the
-    /// area.
+    /// Returns the finest precision, in bits per coordinate, at which one cell and its neighbours
+    /// are likely to cover the area.
     fn step(&self) -> u32 {
         let mut reach = self.unit
             * match self.shape {

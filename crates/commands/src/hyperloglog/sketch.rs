@@ -79,13 +79,14 @@ pub(crate) struct Sketch<'a> {
     bytes: &'a [u8],
 }
 
-/// The outcome of raising a register of a sparse sketch.
+/// The outcome of trying to increase the rank in one register of a sparse sketch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RaiseOutcome {
     /// The register already had this rank or a higher one.
     No,
     Yes,
-    /// The rank or the resulting size exceeds the limits of the sparse encoding.
+    /// The rank or the resulting size exceeds the limits of the sparse encoding. The register is
+    /// unchanged, and the caller must convert the sketch to the dense encoding.
     NeedsDense,
 }
 
@@ -229,8 +230,8 @@ pub(crate) fn estimate(registers: &[u8; REGISTERS]) -> i64 {
     Histogram::of(registers).estimate()
 }
 
-/// Adds 1,000 elements to a sparse and a dense sketch, and checks that both give the same accurate
-/// estimate.
+/// Implements `PFSELFTEST`: adds 1,000 elements to a sparse and a dense sketch, and checks that
+/// both give the same accurate estimate.
 ///
 /// # Errors
 ///
@@ -345,8 +346,8 @@ impl SketchBuf {
         self.bytes.extend(fours.iter().flat_map(|four| pack(*four)));
     }
 
-    /// Raises the sketch's registers to `registers`. Each given rank must be at least the sketch's
-    /// current rank.
+    /// Raises the sketch's registers to `registers`, for `PFMERGE`. Each given rank must be at
+    /// least the sketch's current rank, so `registers` must be a union that includes this sketch.
     ///
     /// # Errors
     ///
@@ -479,8 +480,8 @@ fn find_run(sketch: &[u8], from: RunPosition, register: usize) -> Result<RunFoun
     }
 }
 
-/// Skips ahead eight runs at a time. Returns a position at least eight runs before the run that
-/// contains `register`, or `from` if that run is closer.
+/// Speeds up `find_run` by skipping ahead eight runs at a time. Returns a position at least eight
+/// runs before the run that contains `register`, or `from` if that run is closer.
 fn skip_runs(sketch: &[u8], from: RunPosition, register: usize) -> RunPosition {
     let (mut last, mut here) = (from, from);
     while let Some(next) = skip_eight_runs(sketch, here).filter(|next| next.first <= register) {

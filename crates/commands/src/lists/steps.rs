@@ -23,7 +23,8 @@ const LINDEX: OpCode = OpCode(158);
 /// count, the whole lists are sent to the coordinator.
 const QUERIED_ELEMENTS_MAX: usize = 128;
 
-/// The steps of `LMOVE`.
+/// The cross-partition form of `LMOVE` and `BLMOVE`: reads the element to move, then pops and
+/// pushes it.
 pub(crate) const MOVE: Steps = Steps {
     query: |args, emit| {
         if let (Ok(end), Ok(_)) = (list_end(args.get(2)), list_end(args.get(3))) {
@@ -36,7 +37,8 @@ pub(crate) const MOVE: Steps = Steps {
     },
 };
 
-/// The steps of `RPOPLPUSH`.
+/// The cross-partition form of `RPOPLPUSH` and `BRPOPLPUSH`: reads the source's tail, then pops it
+/// and pushes it onto the destination.
 pub(crate) const POP_AND_PUSH: Steps = Steps {
     query: |args, emit| query_move([args.get(0), args.get(1)], ListEnd::Back, emit),
     conclude: |args, answers, reply, follows| {
@@ -45,20 +47,23 @@ pub(crate) const POP_AND_PUSH: Steps = Steps {
     },
 };
 
-/// The steps of `LMPOP`.
+/// The cross-partition form of `LMPOP`: reads `COUNT` elements of each list, then pops from the
+/// first non-empty one.
 pub(super) const POP_FIRST: Steps = Steps { query: query_ranges::<0>, conclude: pop_first::<0> };
 
 /// The steps of `BLMPOP`, whose `numkeys` follows the timeout.
 pub(crate) const POP_FIRST_BLOCKING: Steps =
     Steps { query: query_ranges::<1>, conclude: pop_first::<1> };
 
-/// The steps of `BLPOP`.
+/// The cross-partition form of `BLPOP`: reads the head of each list, then pops from the first
+/// non-empty one.
 pub(crate) const TAKE_FIRST: Steps = Steps {
     query: |args, emit| query_each(args, b"0", emit),
     conclude: |args, answers, reply, follows| take_one(args, LPOP, answers, reply, follows),
 };
 
-/// The steps of `BRPOP`.
+/// The cross-partition form of `BRPOP`: reads the tail of each list, then pops from the first
+/// non-empty one.
 pub(crate) const TAKE_LAST: Steps = Steps {
     query: |args, emit| query_each(args, b"-1", emit),
     conclude: |args, answers, reply, follows| take_one(args, RPOP, answers, reply, follows),
@@ -68,6 +73,7 @@ type EmitListQuery<'a> = dyn FnMut(&[u8], OpCode, &[&[u8]]) + 'a;
 type EmitListFollowUp<'a> = dyn FnMut(usize, OpCode, &[&[u8]]) + 'a;
 
 /// Queries each list for the elements that a pop would remove. `AT` is the index of `numkeys`.
+/// Emits nothing if the arguments are invalid or the count exceeds `QUERIED_ELEMENTS_MAX`.
 fn query_ranges<const AT: usize>(args: Args<'_>, emit: &mut EmitListQuery<'_>) {
     let Some(MultiPop { end, count }) = MultiPop::parse(args, AT).ok() else { return };
     if count > QUERIED_ELEMENTS_MAX {
@@ -158,7 +164,8 @@ fn pops(end: ListEnd) -> OpCode {
     if end == ListEnd::Front { LPOP } else { RPOP }
 }
 
-/// Maps each key to the index of its first query result.
+/// Maps each key to the index of its first query result. The results are ordered by partition, not
+/// by argument.
 pub(crate) fn indexes_by_key<'a>(answers: &[Answered<'a>]) -> BTreeMap<&'a [u8], usize> {
     let mut places = BTreeMap::new();
     for (place, answer) in answers.iter().enumerate() {

@@ -45,7 +45,8 @@ fn not_nan(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
 
-/// A set or a sorted set.
+/// An input of `ZUNION`, `ZINTER` or `ZDIFF`: a sorted set, or a plain set whose members all have
+/// the score 1.
 #[derive(Clone, Copy)]
 enum ScoredSource<'a> {
     Set(SetRef<'a>),
@@ -106,7 +107,8 @@ struct CombineRequest {
     limit: usize,
 }
 
-/// The use of the result, which determines the options that the command accepts.
+/// Whether the result is returned (`ZINTER`), stored (`ZINTERSTORE`) or only counted
+/// (`ZINTERCARD`). This determines the options that the command accepts.
 #[derive(Clone, Copy, PartialEq)]
 enum CombineOutput {
     Listed,

@@ -35,7 +35,8 @@ fn fill(call: &mut Call<'_>) -> CommandResult {
 /// larger count, the whole sets are sent to the coordinator.
 const QUERIED_MEMBERS_MAX: usize = 128;
 
-/// The steps of `ZMPOP`.
+/// The cross-partition form of `ZMPOP`: reads `COUNT` members of each sorted set, then pops from
+/// the first non-empty one.
 pub(super) const POP_FIRST: Steps = Steps {
     query: |args, emit| {
         let Ok(PopOptions { end, count, .. }) = PopOptions::read(args, 0) else { return };
@@ -81,7 +82,8 @@ pub(super) const POP_FIRST: Steps = Steps {
     },
 };
 
-/// The steps of `ZRANGESTORE`.
+/// The cross-partition form of `ZRANGESTORE`: reads only the range from the source, then overwrites
+/// the destination with it.
 pub(super) const STORE_RANGE: Steps = Steps {
     query: |args, emit| {
         let (destination, source) = (args.get(0), args.get(1));

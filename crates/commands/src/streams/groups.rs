@@ -192,8 +192,8 @@ struct ClaimOptions {
 }
 
 impl ClaimOptions {
-    /// Assigns an entry to a consumer and writes it to the reply. Returns false if the entry was
-    /// delivered too recently or no longer exists.
+    /// Assigns an entry to a consumer and writes it to the reply. Returns false, and does neither,
+    /// if the entry was delivered less than `min_idle` ago or no longer exists.
     fn claim(
         &self,
         group: &mut GroupMut<'_>,
@@ -314,7 +314,8 @@ fn delivery_time(ms: i64, now: Millis) -> Millis {
     u64::try_from(ms).map_or(now, |ms| Millis(ms).min(now))
 }
 
-/// The number of pending entries that `XAUTOCLAIM` examines for each entry that it may claim.
+/// The number of pending entries that `XAUTOCLAIM` examines for each entry that it may claim. One
+/// call thus examines at most `COUNT` times this many.
 const ATTEMPTS: usize = 10;
 /// The `COUNT` values that `XAUTOCLAIM` accepts, as in Redis.
 const COUNTS: std::ops::RangeInclusive<usize> = 1..=i64::MAX as usize / 16;

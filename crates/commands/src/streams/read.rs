@@ -38,7 +38,8 @@ pub(crate) struct XreadRequest<'a> {
     pub keys: usize,
 }
 
-/// Access to a command's arguments, excluding its name.
+/// Uniform access to a command's arguments, excluding its name. It lets one parser read both a
+/// client's request (`Argv`) and an operation (`Args`).
 pub(crate) trait CommandArgs<'a>: Copy {
     /// Returns the number of arguments.
     fn arg_count(self) -> usize;
@@ -282,7 +283,9 @@ pub(super) fn xreadgroup(call: &mut Call<'_>) -> CommandResult {
     Ok(())
 }
 
-/// Delivers entries of one stream. Returns whether the stream was added to the reply.
+/// Delivers entries of one stream to a consumer of `XREADGROUP`: new entries, or its own pending
+/// ones. Returns whether the stream was added to the reply, which it is not if the consumer asked
+/// for new entries and there are none.
 fn read_group(
     call: &mut Call<'_>,
     key: KeyRef<'_>,

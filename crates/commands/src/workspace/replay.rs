@@ -10,13 +10,16 @@ use quorate_batch::OpHead;
 use quorate_store::tables::{Access, KeyRef};
 use std::time::Duration;
 
-/// The replay time up to which effects are always logged unchanged.
+/// The estimated replay time up to which a script's effects are always logged unchanged. Slower
+/// effects may be replaced by the final states of the written keys.
 pub const REPLAY_SHORT: Duration = Duration::from_millis(250);
 
-/// The maximum replay time. Slower effects are not committed.
+/// The maximum estimated replay time of a script's effects, excluding the slowest command. Slower
+/// effects are not committed unless key states can replace them.
 pub const REPLAY_MAX: Duration = Duration::from_secs(3);
 
 /// The approximate cost of encoding, logging and installing one byte of key state, in nanoseconds.
+/// `condense` uses it to decide whether logging key states is cheaper than replaying commands.
 const STATE_NANOS_PER_BYTE: u128 = 20;
 
 /// The time that write commands took on the copies, which estimates their replay time.
@@ -39,14 +42,14 @@ impl ReplayTime {
     }
 
     /// Returns the total without the slowest command, which a client could also have sent outside a
-    /// script.
+    /// script. The replay limits apply to this duration.
     pub fn excluding_longest(self) -> Duration {
         self.total - self.longest
     }
 }
 
 impl Workspace {
-    /// Records the duration of a write command.
+    /// Adds the duration of a write command to the run's estimated replay time.
     pub fn record_time(&mut self, took: Duration) {
         self.replay.join(ReplayTime { total: took, longest: took });
     }

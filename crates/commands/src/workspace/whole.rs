@@ -173,8 +173,9 @@ impl Workspace {
     }
 }
 
-/// Opens whole partitions and returns their timestamps. Tries every partition before failing, so
-/// that the source learns of all missing ones in one run.
+/// Requests access to whole partitions from the key source, and returns their timestamps. Tries
+/// every partition before failing with `MissingKey`, so that the source learns of all missing ones
+/// in one run.
 fn open(partitions: Partitions, source: &mut dyn KeySource) -> Result<Vec<Millis>, AbortReason> {
     let stamps: Vec<Option<Millis>> = partitions.iter().map(|id| source.open_whole(id)).collect();
     stamps.into_iter().collect::<Option<_>>().ok_or(AbortReason::MissingKey)

@@ -82,7 +82,8 @@ impl Security {
         self.add_user(user, section.get("password"))
     }
 
-    /// Adds a user. `passwords` is a single password or a list.
+    /// Adds a declared user. `passwords` is a single password or a list. SHA-256 hashes are applied
+    /// at once, and other passwords are kept as sources to read later.
     fn add_user(&mut self, mut user: User, passwords: Option<Field<'_>>) -> Result<(), YamlError> {
         let mut unread = Vec::new();
         for field in

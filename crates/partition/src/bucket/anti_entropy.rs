@@ -26,28 +26,33 @@ use std::collections::{BTreeMap, BTreeSet};
 /// replicas different.
 const ROUND_MS: u64 = 1_000;
 const BUSY_ROUND_MS: u64 = 10_000;
-/// The most hash tree nodes that are requested before their repairs are sent.
+/// The maximum number of hash tree nodes in one request. The next request waits until their repairs
+/// are sent.
 const NODES_MAX: usize = 256;
 /// The approximate number of keys below a requested node: one segment of a table.
 const NODE_KEYS: u64 = 512;
-/// The number of differing leaves below a node at which the whole node is requested.
+/// The average number of differing leaves per node at which whole nodes are requested instead of
+/// individual leaves.
 const LEAVES_TOGETHER: usize = 4;
 
 /// An anti-entropy round in progress, which finds and repairs differences between two replicas.
 #[derive(Debug)]
 pub(super) struct RepairRound {
     number: u64,
-    /// The sender's state when the round began.
+    /// The sender's watermark, retired writers and timestamp when the round began. The receiver
+    /// adopts them once the round is complete.
     pub(super) summary: RoundSummary,
     /// The receiver's address, once its leaves have arrived.
     pub(super) receiver: Option<ReplicaAddress>,
-    /// Differing nodes that are not requested yet.
+    /// Hash tree nodes that differ between the replicas, and whose keys have not been requested
+    /// yet.
     nodes: Vec<u64>,
-    /// Requested nodes without a reply.
+    /// Hash tree nodes whose keys have been requested but have not arrived.
     requested: BTreeSet<u64>,
     /// Keys whose records are not sent yet.
     pub(super) repairs: BTreeSet<KeyName>,
-    /// The monotonic time of the last request or reply.
+    /// The monotonic time in ms of the last request or reply. A waiting round is abandoned
+    /// `REPLY_TIMEOUT_MS` after it.
     active_at: u64,
 }
 
@@ -79,7 +84,8 @@ pub enum RepairRequest {
     /// Requests the hash tree leaves, unless they have this digest. The reply goes to
     /// [`Bucket::on_leaves`].
     Leaves([u8; 8]),
-    /// The keys below each of these nodes. Each reply goes to [`Bucket::on_keys`].
+    /// Requests the keys and their digests below each of these hash tree nodes. Each reply goes to
+    /// [`Bucket::on_keys`].
     Keys(Vec<u64>),
 }
 
@@ -151,7 +157,9 @@ impl<M: StateMachine> Bucket<M> {
         requests
     }
 
-    /// Handles the reply to [`RepairRequest::Leaves`]; `None` if the request failed.
+    /// Handles the reply to [`RepairRequest::Leaves`]: records the remote replica's address and
+    /// clock, and finds the hash tree nodes that differ. `None` means that the request failed,
+    /// which abandons the round.
     pub fn on_leaves(&mut self, id: RepairId, reply: Option<&[u8]>, now: Now) {
         let Some(mut round) = self.take_round(id, |round| round.receiver.is_none()) else { return };
         let Some(mut reply) = reply else { return };
@@ -172,7 +180,8 @@ impl<M: StateMachine> Bucket<M> {
         queue.round = Some(round);
     }
 
-    /// Handles the reply for one node of [`RepairRequest::Keys`]; `None` if the request failed.
+    /// Handles the reply for one node of [`RepairRequest::Keys`], and queues the local keys that
+    /// differ for repair. `None` means that the request failed, which abandons the round.
     pub fn on_keys(&mut self, id: RepairId, node: u64, reply: Option<&[u8]>, now: Now) {
         let Some(mut round) = self.take_round(id, |round| round.requested.contains(&node)) else {
             return;

@@ -37,14 +37,15 @@ const BACKOFF_MS_MAX: u64 = 600_000;
 /// The uninterrupted leadership after which earlier failures are forgotten, in ms.
 pub(super) const STABLE_MS: u64 = 600_000;
 
-/// One replica's record of its partition's preferred leader. Times are monotonic, in ms.
+/// One replica's record of the health and backoff of its partition's preferred leader. It decides
+/// when leadership may return to that node. Times are monotonic, in ms.
 #[derive(Debug)]
 pub(super) struct Failback {
     node: NodeId,
     incarnation: Incarnation,
     /// How long all probes must pass before a transfer.
     backoff_ms: u64,
-    /// When the node became leader, or when the transfer to it began.
+    /// When the preferred node became leader, or when the transfer to it began.
     leading_since: Option<u64>,
     /// The start of the current run of passed probes.
     healthy_since: Option<u64>,
@@ -52,7 +53,8 @@ pub(super) struct Failback {
     next_probe: u64,
 }
 
-/// An empty entry that the preferred node has not acknowledged yet.
+/// An empty log entry that tests the speed of the preferred node's disk, and that the node has not
+/// acknowledged yet.
 #[derive(Debug)]
 struct DiskProbe {
     position: Position,
@@ -125,7 +127,8 @@ impl Failback {
         self.probe.is_none() && self.healthy_since.is_some_and(is_long_enough)
     }
 
-    /// Records that a transfer to the preferred node began.
+    /// Records that a transfer to the preferred node began, so that an unsuccessful transfer counts
+    /// as a failure.
     pub(super) fn transfer_began(&mut self, now: u64) {
         self.leading_since = Some(now);
         self.stop_probing();

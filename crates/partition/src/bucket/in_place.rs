@@ -19,7 +19,8 @@ use quorate_batch::{Batch, Op, Replies};
 use quorate_store::key_state::HeldValue;
 use quorate_store::tables::{Access, KeyRef};
 
-/// Exclusive access to a Bucket while it runs a batch of scripts.
+/// Exclusive access to a Bucket while it runs a batch of scripts directly on its partitions,
+/// without locks or a Coordinator.
 #[derive(Debug)]
 pub struct InPlace<'a, M> {
     bucket: &'a mut Bucket<M>,
@@ -34,7 +35,8 @@ pub struct InPlace<'a, M> {
     /// in-memory partitions.
     logged: Option<PartitionId>,
     is_unlogged: bool,
-    /// Whether a script has read a value that is proposed but not yet applied.
+    /// Whether a script has read a value that is proposed but not yet applied. If so, even
+    /// read-only scripts must wait for a log entry.
     is_ahead: bool,
     /// The timestamp of the running script. A partition whose clock differs cannot be opened.
     stamp: Option<Millis>,
@@ -64,7 +66,9 @@ impl<M: StateMachine> InPlace<'_, M> {
         self.logged
     }
 
-    /// Returns whether a read-only script can be answered without a log entry.
+    /// Returns whether a read-only script can be answered without a log entry. In a logged
+    /// partition this needs a lease, no earlier script waiting for the log, and no read of a
+    /// pending or expired value.
     pub fn may_answer(&mut self) -> bool {
         let (now, is_plain) = (self.now, !self.is_ahead && self.holes == 0);
         let Some(partition) = self.logged.and_then(|id| self.bucket.partition_mut(id)) else {
@@ -101,7 +105,8 @@ impl<M: StateMachine> InPlace<'_, M> {
         }
     }
 
-    /// Records the value that the effects just proposed will leave in a key.
+    /// Records the value that the effects just proposed will leave in a key, so that later scripts
+    /// can read it before the entry is applied.
     pub fn record_pending_value(&mut self, key: KeyRef<'_>, held: Option<HeldValue>) {
         let partition = self.logged.and_then(|id| self.partition(id));
         if let Some(pipeline) = partition.and_then(Partition::pipeline_mut) {
@@ -109,8 +114,8 @@ impl<M: StateMachine> InPlace<'_, M> {
         }
     }
 
-    /// Returns whether the replies have reached the batch's size limit. The remaining scripts are
-    /// then skipped.
+    /// Returns whether the replies exceed the batch's size limit. The remaining scripts are then
+    /// left for the sender to resubmit.
     pub fn is_full(&self, replies: &Replies) -> bool {
         replies.bytes.len() > self.bucket.reply_bytes_max
     }

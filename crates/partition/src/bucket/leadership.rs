@@ -46,7 +46,7 @@ pub(crate) struct LeaderBalancer {
     /// Overrides of the placement's preferred leader, by partition.
     overrides: BTreeMap<PartitionId, NodeId>,
     /// The incarnation of each connected node, and the monotonic time in ms since which it has been
-    /// connected.
+    /// connected. Leadership returns to a node only after `FAILBACK_AFTER_MS` of connection.
     linked: BTreeMap<NodeId, (Incarnation, u64)>,
     /// Partitions whose leader is dead or suspected, each with that leader and the monotonic time
     /// in ms of the detection.
@@ -154,8 +154,8 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Updates the partition's [`Failback`]. Returns the preferred leader's replica if this node
-    /// leads the partition and a transfer is due.
+    /// Updates the partition's [`Failback`], which may append a probe entry. Returns the preferred
+    /// leader's replica if this node leads the partition and a transfer is due.
     fn failback_target(&mut self, id: PartitionId, mono: u64) -> Option<ReplicaId> {
         let partition = self.partitions.get_mut(id.index())?.as_mut()?;
         let preferred = self.balancer.preferred(id).filter(|node| *node != partition.node())?;

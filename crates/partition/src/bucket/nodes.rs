@@ -122,7 +122,9 @@ impl<M: StateMachine> Bucket<M> {
             .for_each(|partition| partition.bump_incarnation(incarnation));
     }
 
-    /// Records that this incarnation of a node is reachable.
+    /// Records that this incarnation of a node is reachable, and logs the incarnation in the
+    /// partitions led here. If the node has restarted, the unlogged locks of its transactions are
+    /// released.
     pub fn node_up(&mut self, node: NodeId, incarnation: Incarnation, out: &mut Outbox) {
         let known = self.liveness.incarnations.get(&node).copied();
         self.liveness.mark_alive(node, incarnation);
@@ -136,8 +138,8 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Records that a node is unreachable. `ended` is its incarnation if that is known to have
-    /// exited.
+    /// Records that a node is unreachable. Releases the unlogged locks of its transactions and
+    /// removes its blocked clients. `ended` is its incarnation if that is known to have exited.
     pub fn node_down(&mut self, node: NodeId, ended: Option<Incarnation>, out: &mut Outbox) {
         self.liveness.unreachable.insert(node);
         self.liveness.suspected.remove(&node);
@@ -169,7 +171,8 @@ impl<M: StateMachine> Bucket<M> {
         self.leader_suspected(node, now);
     }
 
-    /// Extends the timeouts for a node that has reported long-running work.
+    /// Handles a node's report of long-running work: briefly pauses the timeouts of all lock waits,
+    /// and gives that node more time in the raft groups.
     pub fn node_busy(&mut self, node: NodeId, now: Now) {
         self.timeout_clock.on_busy(now.mono);
         let journals = self.partitions.iter_mut().flatten().filter_map(Partition::pipeline_mut);

@@ -11,7 +11,8 @@ use quorate_batch::{Batch, Replies};
 use quorate_store::tables::Access;
 use quorate_txn::protocol::Ticket;
 
-/// A handle to a parked batch: a slot index and the generation of that slot.
+/// A handle to a batch that waits for the log or a lock: a slot index, and a generation that
+/// detects reuse of the slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Parked {
     /// The slot index. Indexes are small and are reused.
@@ -20,7 +21,7 @@ pub struct Parked {
 }
 
 impl Parked {
-    /// A handle that refers to no batch.
+    /// A handle that refers to no batch. A reply addressed to it is discarded.
     pub(super) const NONE: Parked = Parked { place: u32::MAX, generation: 0 };
 }
 

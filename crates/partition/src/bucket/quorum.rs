@@ -23,13 +23,13 @@ pub struct QuorumRequest {
     pub may_be_flushed: bool,
     /// The remote replicas, with their last known addresses.
     pub others: Vec<(PartitionId, ReplicaAddress)>,
-    /// The number of remote replicas that must reply.
+    /// The number of remote replicas that must reply: the quorum minus the local replica.
     pub needed: usize,
     /// The local replica's record of the key.
     pub held: HeldRecord,
 }
 
-/// One replica's record of a key.
+/// One replica's record of a key in an eventual table, as exchanged in a quorum read or write.
 #[derive(Clone, Debug)]
 pub struct HeldRecord {
     /// The table.

@@ -64,9 +64,11 @@ struct UnackedMessage {
 /// The hinted handoff queue and anti-entropy state for one remote replica.
 #[derive(Debug, Default)]
 pub(super) struct HandoffQueue {
-    /// The remote replica's last known address.
+    /// The remote replica's last known address: its writer ID and flush state. The receiver rejects
+    /// a message with an outdated address.
     address: Option<ReplicaAddress>,
-    /// The local replica's address when `deltas` was queued.
+    /// The local replica's address when `deltas` was queued. If it changes, as after a flush, the
+    /// queued writes are discarded.
     source: Option<ReplicaAddress>,
     /// Deltas of recent writes that have not been sent yet.
     deltas: Vec<Arc<ReplicationDelta>>,
@@ -78,20 +80,22 @@ pub(super) struct HandoffQueue {
     /// The monotonic time in ms since which the remote replica has continuously had unacknowledged
     /// writes.
     behind_since: Option<u64>,
-    /// The last summary that the remote replica acknowledged at `address`.
+    /// The last summary that the remote replica acknowledged at `address`. It avoids resending a
+    /// summary that has nothing new.
     acked: Option<RoundSummary>,
     pub(super) round: Option<RepairRound>,
     /// The monotonic time in ms of the first round. `compare_at` is the earliest time for the next
     /// round.
     pub(super) first_round_at: Option<u64>,
     pub(super) compare_at: u64,
-    /// The local replica's change counter. `changed_at` is the monotonic time in ms at which it
-    /// last changed.
+    /// The last observed value of the local replica's change counter. `changed_at` is the monotonic
+    /// time in ms at which it last changed. Anti-entropy rounds prefer to wait until writes pause.
     pub(super) changes: u64,
     pub(super) changed_at: u64,
     /// The monotonic time in ms at which the hash tree leaves were last compared.
     pub(super) compared: Option<u64>,
-    /// The remote replica's clock at the time of `compared`.
+    /// The remote replica's clock at the time of `compared`. Garbage collection extrapolates from
+    /// it to tell whether a record has expired everywhere.
     pub(super) stamp: Millis,
     /// The number of keys that anti-entropy has compared individually. `repairs` counts those that
     /// differed.
@@ -144,7 +148,8 @@ impl HandoffQueue {
         (!is_known).then_some(summary)
     }
 
-    /// Handles the failure of the unacknowledged message.
+    /// Handles the failure of the unacknowledged message: queues its keys again, abandons any
+    /// anti-entropy round that has begun repairs, and delays the next message until `retry_at`.
     fn fail(&mut self, retry_at: u64) {
         let Some(sent) = self.sent.take() else { return };
         sent.records.iter().for_each(|delta| self.queue_keys(delta));
@@ -228,7 +233,7 @@ impl EventualReplicas {
         own.get(requested.index() - first).copied().flatten().unwrap_or(requested)
     }
 
-    /// Returns the last known address of a remote replica.
+    /// Returns the last known address of a remote replica, or `ReplicaAddress::UNKNOWN`.
     pub(super) fn address(&self, between: ReplicaPair) -> ReplicaAddress {
         self.queues.get(&between).and_then(|queue| queue.address).unwrap_or(ReplicaAddress::UNKNOWN)
     }
@@ -276,7 +281,7 @@ pub struct ReplicaMessage {
     pub records: Vec<Arc<ReplicationDelta>>,
     /// The keys to remove if they are garbage, each with the expiry horizon as 8 bytes.
     pub collected: ReplicationDelta,
-    /// An encoded [`RoundSummary`] to adopt.
+    /// An encoded [`RoundSummary`], whose watermark and retired writers the receiver adopts.
     pub summary: Option<Vec<u8>>,
 }
 
@@ -389,7 +394,8 @@ impl<M: StateMachine> Bucket<M> {
         messages
     }
 
-    /// Handles the reply to the message with this `number`.
+    /// Handles the reply to the replication message with this `number`. After a failure or a wrong
+    /// address, the message's keys are queued for a retry. A stale reply is ignored.
     pub fn on_replication_reply(
         &mut self,
         between: ReplicaPair,
@@ -433,7 +439,8 @@ impl<M: StateMachine> Bucket<M> {
         true
     }
 
-    /// Returns whether a local replica has replayed its log and has no pending transaction.
+    /// Returns whether a local replica has replayed its log and has no pending transaction, so that
+    /// it cannot be about to apply a flush.
     pub(super) fn is_up_to_date(&self, id: PartitionId) -> bool {
         self.partition(id).is_some_and(|one| one.is_led_here() && one.replica.intents().is_empty())
     }

@@ -498,11 +498,11 @@ fn late_replies_have_the_same_limit_as_immediate_replies() {
         ("behind a copy", &[(COPY, &["b", "c"])], GET, "c"),
         ("behind a lock", &[], GET, "b"),
     ];
-    for (what, first, code, key) in cases {
+    for (case, first, code, key) in cases {
         let mut harness = SingleNodeBucket::new(1, true);
         harness.run(&[(SET, &["a", "0"]), (SET, &["b", &long])]);
         let txn = TxnId { node: NodeId(2), incarnation: Incarnation(1), sequence: 1, attempt: 0 };
-        if what == "behind a lock" {
+        if case == "behind a lock" {
             let lock_key = LockKey::Key(TableIndex::default(), b"b".to_vec());
             let claim = LockRequest { key: lock_key, access: Access::Write };
             let share = TxnPart { batch: Batch::new(), locks: vec![claim], watched: Vec::new() };
@@ -520,22 +520,22 @@ fn late_replies_have_the_same_limit_as_immediate_replies() {
         let mut batch = Batch::new();
         first.iter().for_each(|(code, words)| harness.op(&mut batch, *code, words));
         (0..READS).for_each(|_| harness.op(&mut batch, code, &[key]));
-        if what == "behind a lock" {
+        if case == "behind a lock" {
             harness.execute(batch.clone());
             harness.unlock(txn);
             harness.run_until_answered(1);
             let (_, replies) = harness.answered.remove(0);
             let bytes = replies.bytes.len();
-            assert!((BYTES..REPLY_BYTES_MAX + BYTES + 64).contains(&bytes), "{what}: {bytes}");
+            assert!((BYTES..REPLY_BYTES_MAX + BYTES + 64).contains(&bytes), "{case}: {bytes}");
             continue;
         }
         let parts = harness.answer_all(batch);
         let answered: usize = parts.iter().map(|part| part.len() - part.deferred.len()).sum();
-        assert_eq!(answered, first.len() + READS, "{what}");
+        assert_eq!(answered, first.len() + READS, "{case}");
         let longest = parts.iter().map(|part| part.bytes.len()).max().unwrap();
-        assert!(longest < REPLY_BYTES_MAX + BYTES + 64, "{what}: {longest}");
+        assert!(longest < REPLY_BYTES_MAX + BYTES + 64, "{case}: {longest}");
         let all: usize = parts.iter().map(|part| part.bytes.len()).sum();
-        assert!(all >= READS * BYTES, "{what}: {all} bytes of replies");
+        assert!(all >= READS * BYTES, "{case}: {all} bytes of replies");
     }
 }
 

@@ -29,7 +29,7 @@ const SWEEP_MORE: usize = 64;
 /// The interval in ms at which a replica advances its own watermark while it accepts writes.
 const ADVANCE_MS: u64 = 1_000;
 /// The time in ms that a replica under memory pressure waits for another replica's first clock
-/// reading.
+/// reading. After that, it removes expired records without regard to that clock.
 const FIRST_CLOCK_MS: u64 = 10_000;
 /// The memory pressure threshold: memory is short when the remaining budget is at most 1/n of the
 /// size of the local replicas.
@@ -52,18 +52,21 @@ pub(super) struct TombstoneCollector {
     /// The latest expiry time of a CRDT value whose removal waits for anti-entropy rounds from the
     /// other replicas.
     pub(super) awaited: Millis,
-    /// The monotonic time at which the copy last removed a tombstone.
+    /// The monotonic time in ms at which the replica last removed a tombstone. With a memory limit,
+    /// a recent removal makes anti-entropy rounds more frequent.
     pub(super) collected_at: Option<u64>,
 }
 
 impl TombstoneCollector {
-    /// Schedules the retirement of `writers`.
+    /// Schedules the retirement of `writers`, which have been replaced by successors. Messages from
+    /// a retired writer are rejected.
     pub(super) fn retire(&mut self, writers: impl Iterator<Item = ReplicaId>) {
         self.retiring.extend(writers);
     }
 
-    /// Notes the unknown writers in `seen` that precede one of the `current` writers on the same
-    /// node.
+    /// Notes the writers in `seen` that the watermark lacks and that precede one of the `current`
+    /// writers on the same node. They are later added to the watermark, so that their tombstones
+    /// can be collected.
     fn adopt_writers(&mut self, seen: &Context, watermark: &Context, current: &[ReplicaId]) {
         for writer in seen.writers().filter(|writer| watermark.last(*writer) == 0) {
             let is_earlier = current.iter().any(|one| one.node() == writer.node() && writer < *one);

@@ -13,8 +13,8 @@ use quorate_batch::machine::StateMachine;
 use quorate_txn::maps::TxnMap;
 use quorate_txn::protocol::{Decision, Participants, ToPartition};
 
-/// The maximum number of attempts whose votes are tracked. Attempts that hold locks here are
-/// exempt.
+/// The maximum number of attempts whose direct votes are tracked. At the limit, incoming votes are
+/// dropped unless their attempt holds locks here.
 const TALLIES_MAX: usize = 1 << 14;
 
 /// The votes received for one attempt.
@@ -26,7 +26,8 @@ struct VoteTally {
     /// Whether the Coordinator lacks this partition's vote and waits for the replies that the
     /// commit produces.
     owes_replies: bool,
-    /// Whether a tick has already found this tally without a matching prepare.
+    /// Whether a tick has already found this attempt neither holding nor waiting for locks here.
+    /// The next such tick discards the tally.
     is_stray: bool,
 }
 
@@ -65,8 +66,9 @@ impl VoteExchange {
 }
 
 impl<M: StateMachine> Partition<M> {
-    /// Queues this partition's vote for the other leaders, if the intent uses direct votes. May be
-    /// called again to resend the vote.
+    /// Counts this partition's own vote and queues it for the other leaders, if the intent uses
+    /// direct votes. `owes_replies` means that the Coordinator must be sent the replies at commit.
+    /// May be called again to resend the vote.
     pub(crate) fn cast_vote(&mut self, txn: TxnId, owes_replies: bool) {
         let intent = self.replica.intents().get(&txn).filter(|intent| intent.is_direct);
         let Some(intent) = intent.filter(|_| self.has_proposed_intent(txn)) else { return };

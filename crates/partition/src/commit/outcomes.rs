@@ -10,7 +10,8 @@ use quorate_base::ids::{Incarnation, Now, PartitionId, TxnId};
 use quorate_batch::machine::StateMachine;
 use quorate_txn::protocol::{Decide, Decision, ToCoordinator, ToPartition, TxnStatus};
 
-/// The maximum number of confirmations buffered for one partition.
+/// The number of commit confirmations buffered for one recipient at which all are sent without
+/// waiting for the next tick.
 const CONFIRMATIONS_MAX: usize = 4096;
 
 impl<M: StateMachine> Partition<M> {

@@ -87,7 +87,8 @@ impl<M: StateMachine> Partition<M> {
             && intent.is_some_and(|intent| intent.voters().contains(&self.id))
     }
 
-    /// Polls the voters that have not replied yet. Called on a primary that is in doubt.
+    /// Polls the voters that have not replied yet, or commits the attempt if none remain. Called on
+    /// a primary that is in doubt.
     pub(super) fn poll(&mut self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
         let Some(intent) = self.replica.intents().get(&txn) else { return };
         let waiting = self.polls.entry(txn).or_insert_with(|| intent.query_targets(self.id));

@@ -14,7 +14,8 @@ const BYTES_MAX: usize = 1 << 20;
 /// [`DECIDE_MAX_MS`].
 const RETENTION_MS: u64 = 2 * DECIDE_MAX_MS;
 
-/// The replies that Coordinators may still request.
+/// A cache of the replies of applied commits. They cannot be recomputed, so they are retained in
+/// case a Coordinator missed them and polls.
 #[derive(Debug, Default)]
 pub(crate) struct SentReplies {
     /// Each transaction's replies, with the monotonic time of the first tick that saw them.

@@ -52,8 +52,9 @@ impl<M: StateMachine> Partition<M> {
         }
     }
 
-    /// Runs periodic maintenance: queries the outcomes of old intents and resends unconfirmed
-    /// commits.
+    /// Runs periodic maintenance of the commit protocol. Sends buffered confirmations and expires
+    /// watches. A leader also resolves old intents, queries old unlogged locks, and resends direct
+    /// votes and unconfirmed commits.
     pub fn tick(&mut self, now: Now, liveness: &Liveness, effects: &mut Vec<PartitionEffect>) {
         self.serve_follower_reads(now, effects);
         if let Some(pipeline) = &mut self.pipeline {

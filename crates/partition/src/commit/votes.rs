@@ -219,7 +219,8 @@ impl<M: StateMachine> Partition<M> {
         self.prepare(prepare, now, effects);
     }
 
-    /// Returns whether a prepare would have to queue for its locks.
+    /// Returns whether a prepare would have to queue for its locks. A delayed prepare to a voter is
+    /// rejected in that case.
     pub(crate) fn would_queue(&self, prepare: &Prepare) -> bool {
         match (&prepare.work, prepare.term) {
             (Prepared::Share(part), None) => self.conflict(prepare.txn, &locks_for_part::<M>(part)),
@@ -227,7 +228,8 @@ impl<M: StateMachine> Partition<M> {
         }
     }
 
-    /// Logs the intent of a transaction that holds its locks.
+    /// Continues a prepare that holds its locks, by proposing its intent. It first waits for
+    /// earlier proposals if it must check watched keys or measure a group commit's values.
     pub(crate) fn prepare(
         &mut self,
         prepare: Box<Prepare>,
@@ -286,7 +288,7 @@ impl<M: StateMachine> Partition<M> {
     }
 
     /// Returns whether a part of a one-round commit depends on a key that may expire before the
-    /// other parts run.
+    /// other parts run. The attempt must then be retried with one timestamp for all parts.
     fn needs_timestamp(&mut self, prepare: &Prepare, now: Now) -> bool {
         let Prepared::Share(part) = &prepare.work else { return false };
         if prepare.checked.is_some() || prepare.participants.len() < 2 {
@@ -308,9 +310,11 @@ impl<M: StateMachine> Partition<M> {
             && (!part.watched.is_empty() || constant_replies::<M>(part.batch.iter()).is_none())
     }
 
-    /// Proposes a prepare, unless its replies may be too large and must be measured first. Returns
-    /// whether the transaction still needs its locks. A single-participant transaction does not,
-    /// because the log orders it like a single operation.
+    /// Proposes a prepare. If its replies may be too large, sends `LargeReplies` to the Coordinator
+    /// instead and returns false.
+    ///
+    /// Returns whether the transaction still needs its locks. A single-participant transaction does
+    /// not, because the log orders it like a single operation.
     fn propose_prepare(
         &mut self,
         mut prepare: Box<Prepare>,

@@ -72,7 +72,8 @@ impl FinishedTxns {
         if enabled(Rule::CommitsAreRemembered) { self.linger } else { 0 }
     }
 
-    /// Returns whether this attempt can no longer prepare.
+    /// Returns whether this attempt can no longer prepare: it has an outcome, is below its
+    /// Coordinator's low watermark, or belongs to an earlier incarnation.
     pub(super) fn is_finished(&self, txn: TxnId) -> bool {
         self.by_node.get(&txn.node).is_some_and(|finished| {
             txn.incarnation < finished.incarnation
@@ -93,7 +94,9 @@ impl FinishedTxns {
         finished.earlier.contains(&commit).then_some(Decision::Commit)
     }
 
-    /// Records that a Coordinator has finished all transactions below a sequence number.
+    /// Records that a Coordinator has finished all transactions below a sequence number, and
+    /// discards their outcomes except for the linger window. A newer incarnation also finishes all
+    /// attempts of the earlier ones.
     pub(super) fn done_below(&mut self, node: NodeId, incarnation: Incarnation, below: u64) {
         let linger = self.lingers();
         let finished = self.by_node.entry(node).or_default();
@@ -106,7 +109,7 @@ impl FinishedTxns {
         }
     }
 
-    /// Records the outcome of an attempt.
+    /// Records the outcome of an attempt, so that it can no longer prepare.
     pub(super) fn finish(&mut self, txn: TxnId, decision: Decision) {
         let linger = self.lingers();
         let finished = self.by_node.entry(txn.node).or_default();

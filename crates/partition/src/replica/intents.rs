@@ -31,12 +31,13 @@ pub struct Intent {
     pub participants: Participants,
     /// The number of participants that are voters.
     pub(super) voters: u16,
-    /// The incarnation of the primary's node in which the transaction prepared.
+    /// The incarnation of the primary's node in which the transaction prepared. If the primary has
+    /// no log and that incarnation has exited, the primary has lost the outcome.
     pub primary_incarnation: Incarnation,
     /// Whether this intent and its outcome must be synced, because some participant's writes must
     /// survive a power failure.
     pub synced: bool,
-    /// The timestamp of the prepare.
+    /// The timestamp of the prepare. The writes run at this timestamp, whenever they commit.
     pub since: Millis,
     /// The locked keys, including keys that are only read.
     pub(super) claims: PackedLockRequests,
@@ -52,7 +53,8 @@ pub(super) enum Writes {
     /// The encoded operations of a transaction part. They run at the timestamp of the prepare.
     /// Their keys are locked in between, so the result is the same as if they had run then.
     Share(#[serde(with = "serde_bytes")] Box<[u8]>),
-    /// The writes that a script has computed.
+    /// The writes that the Coordinator computed in a read-modify-write transaction: new key states,
+    /// and any whole-partition operations.
     Outcome(Vec<Write>),
     /// No writes remain: the intent is committed and already applied to the tables.
     Applied,
@@ -97,7 +99,9 @@ impl<M: StateMachine> Replica<M> {
         Some(intent)
     }
 
-    /// Turns a prepare into an intent, at the timestamp of the latest mutation.
+    /// Turns a prepare into an intent, or commits it at once if this partition is the only
+    /// participant and a voter. Returns `Refused` if the attempt has finished or another intent
+    /// conflicts.
     pub(super) fn prepare(&mut self, prepare: Prepare, claims: &[LockRequest]) -> Applied {
         let head = PrepareHead::from(&prepare);
         let claims = PackedLockRequests::of(claims);
@@ -126,8 +130,12 @@ impl<M: StateMachine> Replica<M> {
         Applied::Voted(Replies::default())
     }
 
-    /// Turns a transaction part made of operations into an intent. The operations are passed both
-    /// decoded and encoded. `replies` is true if a client is waiting for their replies.
+    /// Turns a transaction part made of operations into an intent, or commits it at once if this
+    /// partition is the only participant and a voter. Returns `Refused` if the attempt has finished
+    /// or another intent conflicts.
+    ///
+    /// The operations are passed both decoded and encoded. `replies` is true if a client is waiting
+    /// for their replies.
     pub(super) fn prepare_part(
         &mut self,
         head: PrepareHead,
@@ -167,7 +175,8 @@ impl<M: StateMachine> Replica<M> {
         applied
     }
 
-    /// Returns the timestamp at which a transaction part runs.
+    /// Returns the timestamp at which a transaction part runs: the one fixed in its prepare, capped
+    /// at the latest applied timestamp, or else that latest timestamp.
     fn prepare_timestamp(&self, head: PrepareHead) -> Millis {
         head.checked.map_or(self.stamp, |checked| checked.min(self.stamp))
     }
@@ -195,8 +204,8 @@ impl<M: StateMachine> Replica<M> {
         !enabled(Rule::LocksAreAuthoritative) || !claims.iter().any(|claim| self.locks(claim))
     }
 
-    /// Stores an intent. If this partition is the only participant, commits the writes immediately
-    /// instead.
+    /// Stores an intent. If this partition is the only participant and a voter, commits the writes
+    /// immediately instead.
     fn store_intent(
         &mut self,
         head: PrepareHead,
@@ -243,8 +252,11 @@ impl<M: StateMachine> Replica<M> {
         Applied::Decided(decision)
     }
 
-    /// Finishes an attempt whose outcome is certain. Returns false for an abort of an intent that
-    /// is already applied, which can happen only if a voter has lost logged data.
+    /// Finishes an attempt whose outcome is certain, and removes its intent. A commit applies the
+    /// writes and is retained for the participants that may query it.
+    ///
+    /// Returns false for an abort of an intent that is already applied, which can happen only if a
+    /// voter has lost logged data.
     pub(super) fn apply_outcome(&mut self, txn: TxnId, decision: Decision) -> bool {
         self.finished.finish(txn, decision);
         let Some(intent) = self.take_intent(txn) else { return true };
@@ -283,8 +295,9 @@ impl<M: StateMachine> Replica<M> {
         })
     }
 
-    /// Removes an intent's writes and returns them with the timestamp at which they must run. The
-    /// intent itself remains.
+    /// Takes an intent's writes and returns them with the timestamp at which they must run. The
+    /// intent remains and is marked as applied, so that logging its outcome does not apply the
+    /// writes again.
     fn take_writes(&mut self, txn: TxnId) -> Option<(Writes, Millis)> {
         let intent = self.intents.get_mut(&txn)?;
         let left = match &intent.writes {
@@ -357,7 +370,8 @@ impl<M: StateMachine> Replica<M> {
         replies
     }
 
-    /// Runs only the writes among `ops` and discards their replies, which were sent earlier.
+    /// Runs only the writes among `ops` and discards their replies, which were computed separately
+    /// or are not needed on this replica.
     fn run_writes(&mut self, ops: BatchRef<'_>, stamp: Millis) {
         self.prefetch(ops, 0);
         ops.iter().for_each(|op| self.run_write(&op, stamp));
@@ -395,7 +409,8 @@ impl<M: StateMachine> Replica<M> {
     }
 }
 
-/// Evaluates [`Prepare::is_single_partition`] for a prepare that was read from the log.
+/// Returns whether a logged prepare has a single participant that is also a voter, and so commits
+/// as soon as it is applied. See [`Prepare::is_single_partition`].
 fn is_sole(head: PrepareHead, participants: &[PartitionId]) -> bool {
     head.voters == 1 && participants.len() == 1
 }

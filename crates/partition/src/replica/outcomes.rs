@@ -22,13 +22,15 @@ pub(crate) struct Outcome {
 
 type CommitQueue = SortedQueue<TxnId, Millis>;
 
-/// The retained commits, queued by Coordinator node and unconfirmed participant. Empty queues are
-/// removed.
+/// The commits that are retained until the participants that may query them confirm that they have
+/// logged them. They are queued by Coordinator node and unconfirmed participant, and empty queues
+/// are removed.
 #[derive(Debug, Default)]
 pub struct Outcomes(BTreeMap<(NodeId, PartitionId), CommitQueue>);
 
 impl Outcomes {
-    /// Returns the number of missing confirmations.
+    /// Returns the number of missing confirmations. A commit counts once for each participant that
+    /// has not confirmed it.
     pub fn len(&self) -> usize {
         self.0.values().map(SortedQueue::len).sum()
     }

@@ -111,8 +111,8 @@ impl Nodes {
                     node.bucket.fetched(id, fetch, &read, &mut node.out);
                     persisted = true;
                 }
-                let said = node.out.raft.drain(..);
-                messages.extend(said.map(|(to, id, bytes)| (at, usize::from(to.0) - 1, id, bytes)));
+                let sent = node.out.raft.drain(..);
+                messages.extend(sent.map(|(to, id, bytes)| (at, usize::from(to.0) - 1, id, bytes)));
             }
             messages.retain(|(from, to, ..)| {
                 ![from, to].iter().any(|node| self.cut_off.contains(node))

@@ -29,7 +29,8 @@ impl Dot {
         Dot { replica, number }
     }
 
-    /// Returns a dot at or above all writes of `replica`.
+    /// Returns a dot at or above all writes of `replica`, past or future. Adding it to a watermark
+    /// makes that writer's entry final.
     pub fn last_possible(replica: ReplicaId) -> Dot {
         Dot { replica, number: NUMBER_MAX - 1 }
     }

@@ -19,7 +19,8 @@ use crate::varint::{put_bytes, take_bytes};
 use quorate_base::ids::{Millis, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The maximum number of pieces in a value. Every change rewrites all of them.
+/// The maximum number of pieces (members, fields or counter contributions) in one CRDT value. The
+/// limit exists because every change rewrites all of them.
 pub const PIECES_MAX: usize = 2_000;
 
 /// The type of a piece.
@@ -65,11 +66,14 @@ impl MergedValue {
 /// The intent of a command, where it cannot be inferred by comparing the values before and after.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MergeIntent {
-    /// Whether the command is an increment, which must be added to concurrent increments.
+    /// Whether the command is an increment, which is recorded as a difference so that it adds up
+    /// with concurrent increments.
     pub counts: bool,
-    /// Whether the command writes the string even if it is unchanged.
+    /// Whether the command writes the string even if it is unchanged, so that it counts as a new
+    /// write in conflicts.
     pub writes: bool,
-    /// The members and fields that the command writes even if they are unchanged.
+    /// The members and fields that the command writes even if they are unchanged, so that they
+    /// survive a concurrent removal.
     pub names: BTreeSet<Vec<u8>>,
 }
 
@@ -378,7 +382,8 @@ impl Record {
         self.write_all(at, values.into_iter().map(|value| (expires, value)));
     }
 
-    /// Returns the value's expiry time, or time 0 if there is no value.
+    /// Returns the CRDT value's expiry time, `None` if it never expires, or time 0 if there is no
+    /// value.
     pub fn merged_expiry(&self) -> Option<Millis> {
         self.merged(Millis(0)).map_or(Some(Millis(0)), |(_, expires)| expires)
     }

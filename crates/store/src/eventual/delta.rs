@@ -16,7 +16,8 @@ const BYTES_MAX: usize = 1 << 20;
 pub struct ReplicationDelta {
     entries: Vec<DeltaEntry>,
     bytes: Vec<u8>,
-    /// The written keys whose records are not buffered.
+    /// The written keys whose records were not buffered because of the size limits. Their records
+    /// are looked up at send time.
     pub names: Vec<(TableIndex, Vec<u8>)>,
 }
 
@@ -37,7 +38,7 @@ impl ReplicationDelta {
         }
     }
 
-    /// Adds a key and its record, ignoring the size limits.
+    /// Adds a key and its record, even if this exceeds `RECORD_BYTES_MAX` or `BYTES_MAX`.
     pub fn push(&mut self, key: KeyRef<'_>, record: &[u8]) {
         self.bytes.extend_from_slice(key.name);
         let key_end = self.bytes.len();

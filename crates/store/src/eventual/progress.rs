@@ -26,7 +26,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct ReplicaAddress {
     /// The id under which the replica writes.
     pub writer: ReplicaId,
-    /// The number of flushes that the replica has applied.
+    /// The number of times that all of the replica's tables have been cleared. It makes the replica
+    /// reject messages from before a flush.
     pub flushes: u64,
 }
 
@@ -129,13 +130,15 @@ pub struct ReplicationProgress {
     flushes: u64,
     /// The watermark, with an entry for every writer that this replica knows.
     watermark: Context,
-    /// Writers that have a successor on their node, because the node lost data.
+    /// Writers that have a successor on their node, because the node lost data. Their messages are
+    /// rejected.
     retired: BTreeSet<ReplicaId>,
     rounds: BTreeMap<NodeId, CompletedRound>,
 }
 
 impl ReplicationProgress {
-    /// Returns the watermark.
+    /// Returns the watermark. Every write at or below it is held by this replica, or was replaced
+    /// or deleted.
     pub fn watermark(&self) -> &Context {
         &self.watermark
     }
@@ -145,7 +148,8 @@ impl ReplicationProgress {
         ReplicaAddress { writer, flushes: self.flushes }
     }
 
-    /// Returns the summary for a round that begins now.
+    /// Returns the summary for an anti-entropy round that begins now, to be sent as the round's
+    /// last message.
     pub fn summary(&self, stamp: Millis) -> RoundSummary {
         RoundSummary { stamp, watermark: self.watermark.clone(), retired: self.retired.clone() }
     }
@@ -155,8 +159,8 @@ impl ReplicationProgress {
         self.retired.contains(&writer)
     }
 
-    /// Gives `writer` an entry in the watermark, so that it can be retired later. No write has
-    /// number 1.
+    /// Gives `writer` an entry in the watermark, so that it can be retired later. The entry has
+    /// number 1, which covers no write.
     pub fn add_writer(&mut self, writer: ReplicaId) {
         self.watermark.add(Dot { replica: writer, number: 1 });
     }
@@ -166,7 +170,8 @@ impl ReplicationProgress {
         self.watermark.add(Dot::before(own, now));
     }
 
-    /// Adopts the summary of a round that the replica on node `from` has completed.
+    /// Records that the replica on node `from` has completed an anti-entropy round to this one, and
+    /// merges the summary's watermark and retired writers into this replica's.
     pub fn complete_round(&mut self, from: NodeId, summary: RoundSummary) {
         let RoundSummary { stamp, watermark, retired } = summary;
         self.rounds.insert(from, CompletedRound { stamp, retired: retired.len() });
@@ -174,8 +179,9 @@ impl ReplicationProgress {
         self.retired.extend(retired);
     }
 
-    /// Returns the earliest start time among the last rounds of the `peers` other replicas. All of
-    /// their writes before that timestamp have arrived at node `own`.
+    /// Returns the earliest start time among the last rounds of the `peers` other replicas, or 0 if
+    /// one of them has not completed a round. All of their writes before that timestamp have
+    /// arrived at node `own`.
     pub fn synced_until(&self, own: NodeId, peers: usize) -> Millis {
         if self.rounds_of_peers(own).count() < peers {
             return Millis(0);
@@ -198,7 +204,8 @@ impl ReplicationProgress {
         self.rounds.iter().filter(move |(node, _)| **node != own).map(|(_, round)| round)
     }
 
-    /// Records a flush, which changes the address and deletes all writes of retired writers.
+    /// Records that all tables were cleared. This changes the address and makes the watermark cover
+    /// all writes of retired writers, so that late messages cannot restore the keys.
     pub(super) fn flush(&mut self) {
         self.flushes += u64::from(enabled(Rule::FlushesChangeTheAddress));
         self.retired.iter().for_each(|writer| self.watermark.add(Dot::last_possible(*writer)));

@@ -217,8 +217,8 @@ impl Record {
         !missing.is_empty()
     }
 
-    /// Adds the values that `other` holds as new writes of `replica`. Returns whether there were
-    /// any.
+    /// Adds the values that `other` holds as new writes of `replica`, so that this record's
+    /// tombstone does not suppress them during a restore. Returns whether there were any.
     pub fn revive(&mut self, other: &Record, replica: ReplicaId, stamp: Millis) -> bool {
         let at = self.at(replica, stamp);
         let held = || other.siblings.iter().filter(|one| one.holding == ValueHeld::Held);
@@ -287,8 +287,8 @@ impl Record {
         bytes
     }
 
-    /// Appends the record that results when `value` replaces all siblings of the encoded record
-    /// `held`.
+    /// Appends the record that results when `value`, without an expiry, replaces all siblings of
+    /// the encoded record `held`. This is the fast path for a plain `SET`.
     pub fn write_over(
         held: &[u8],
         value: &[u8],
@@ -307,7 +307,7 @@ impl Record {
     }
 
     /// Returns the value and expiry of an encoded record that has exactly one sibling and holds its
-    /// value. Otherwise returns `None`.
+    /// value. Otherwise returns `None`. This is the fast path for `GET`.
     pub fn only_value(record: &[u8]) -> Option<(&[u8], Option<Millis>)> {
         let mut siblings = SiblingRefs::of(record).filter(|siblings| siblings.left == 1)?;
         let only = siblings.next().filter(|one| one.holding == ValueHeld::Held)?;
@@ -352,7 +352,8 @@ impl Record {
     }
 
     /// Returns whether all version numbers and times of an encoded record are in the decodable
-    /// range.
+    /// range. A write that fails this check is rejected, because its record could not be read back
+    /// from a snapshot.
     pub fn is_in_range(bytes: &[u8]) -> bool {
         SiblingRefs::of(bytes).is_some_and(|all| {
             let expected = all.left;
@@ -467,7 +468,8 @@ fn take_value<'a>(bytes: &mut &'a [u8]) -> Option<(ValueHeld, &'a [u8])> {
     }
 }
 
-/// A summary of an encoded record, computed without decoding it into a [`Record`].
+/// A summary of an encoded record, computed without decoding it into a [`Record`]. Anti-entropy
+/// compares replicas by its hash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecordDigest {
     /// A hash of the record. It covers the dots instead of the values, so a freed value does not

@@ -26,7 +26,8 @@ pub struct EventualReplica {
     pub group: PartitionId,
     /// The watermark and other durable replication state.
     pub progress: ReplicationProgress,
-    /// An upper bound on the timestamp of the last local write, or `None` if there was none.
+    /// An upper bound on the timestamp of the last local write, or `None` if there was none. It
+    /// shows whether the replica's own watermark still has to advance.
     pub written_at: Option<Millis>,
     /// The replacement writer ids of this replica and the log terms in which they apply, oldest
     /// first.
@@ -35,9 +36,11 @@ pub struct EventualReplica {
     pub rules: [Option<SiblingRule>; TABLES],
     /// Scratch tables in which ordinary commands run against one of a key's values.
     pub scratch_tables: Box<Tables>,
-    /// The number of writes from other replicas that were concurrent with a local write.
+    /// The number of records from other replicas that were concurrent with a value held here. It is
+    /// reported as a statistic.
     pub conflicts: u64,
-    /// The number of key changes on this replica.
+    /// The number of key changes on this replica. Anti-entropy watches it to detect recent
+    /// activity.
     pub changes: u64,
     /// The local writes that have not been sent to the other replicas.
     pub delta: ReplicationDelta,
@@ -160,7 +163,8 @@ impl EventualReplica {
         self.progress.address(self.replica)
     }
 
-    /// Resets the state that describes the keys, after all tables were cleared.
+    /// Resets the Merkle leaves, tombstone counts and unsent delta after all tables were cleared,
+    /// and changes the replica's address.
     pub(crate) fn flush(&mut self) {
         self.leaves.fill(0);
         (self.deleted, self.delta) = ([0; TABLES], ReplicationDelta::default());
@@ -221,8 +225,8 @@ impl Tables {
 }
 
 impl Record {
-    /// Applies a write at `stamp` from a client whose context is `read`. A `value` of `None`
-    /// deletes.
+    /// Applies a write at `stamp` that replaces the siblings covered by the client's context
+    /// `read`. A `value` of `None` only deletes those siblings.
     pub fn replace(
         &mut self,
         read: &Context,

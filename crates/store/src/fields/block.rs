@@ -29,7 +29,8 @@ use crate::tables::KeyHasher;
 use quorate_base::ids::Millis;
 use std::sync::Arc;
 
-/// The number of headers in a group.
+/// The number of element headers in a group. One column of a group fills a `u64`, so its eight
+/// bytes are processed at once.
 const LANES: usize = 8;
 /// The maximum length in bytes of a name or value that is stored inline in a body.
 pub(super) const INLINE_MAX: usize = 254;
@@ -51,7 +52,8 @@ fn arc_bytes(len: usize) -> usize {
 #[derive(Clone, Copy)]
 pub(super) struct BlockPart<'a> {
     pub(super) bytes: &'a [u8],
-    /// The existing allocation, if the part is already stored out of line in a block.
+    /// The existing allocation, if the part is already stored out of line in a block. Moving the
+    /// element to another block reuses it instead of copying the bytes.
     shared: Option<&'a Arc<[u8]>>,
 }
 
@@ -172,7 +174,7 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
         self.len as usize
     }
 
-    /// Returns the earliest expiry time of any element.
+    /// Returns the earliest expiry time of any element, or `NEVER` if none expires.
     #[inline]
     pub(super) fn earliest_expiry(&self) -> Millis {
         self.earliest_expiry
@@ -201,7 +203,8 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
         arc_bytes(self.bytes.len()) + out_of_line
     }
 
-    /// Returns the number of allocations: the block plus its out-of-line parts.
+    /// Returns the number of allocations: the block plus its out-of-line parts. Lazy freeing uses
+    /// it to bound each step.
     pub(super) fn allocations(&self) -> usize {
         1 + self.out_of_line.as_deref().map_or(0, |out_of_line| out_of_line.parts.len())
     }
@@ -539,7 +542,7 @@ fn zeros_of(word: u64) -> u64 {
     !(((word & LOW) + LOW) | word | LOW)
 }
 
-/// Returns the sum of all bytes in a few words.
+/// Returns the sum of all bytes in a few words. It is used to add up eight body lengths at once.
 #[inline(always)]
 fn sum(words: impl Iterator<Item = u64>) -> usize {
     const EVEN: u64 = 0x00ff_00ff_00ff_00ff;

@@ -266,8 +266,9 @@ impl<const COLUMNS: usize> Region<COLUMNS> {
         self.earliest_expiry = self.earliest_expiry.min(next.earliest_expiry);
     }
 
-    /// Frees blocks from the end, including their out-of-line parts, until about `most` allocations
-    /// are released. Returns whether any blocks remain.
+    /// Performs one step of lazily freeing a deleted collection: frees blocks from the end,
+    /// including their out-of-line parts, until about `most` allocations are released. Returns
+    /// whether any blocks remain.
     pub(super) fn shrink(&mut self, mut most: usize) -> bool {
         while most > 0
             && let Some(last) = self.blocks.pop()

@@ -159,8 +159,8 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
         self.regions.insert(at, Arc::new(region));
     }
 
-    /// Removes a region from the tree and returns it. The caller must merge or discard its
-    /// elements.
+    /// Removes a region from the tree, updates the cached totals and returns the region. The caller
+    /// must merge or discard its elements.
     fn remove_region(&mut self, at: usize) -> Arc<Region<COLUMNS>> {
         self.starts.remove(at);
         let gone = self.summaries.remove(at);
@@ -313,7 +313,8 @@ impl<const COLUMNS: usize> HashTree<COLUMNS> {
         first.into_iter().map(|(_, name)| name.to_vec()).collect()
     }
 
-    /// Frees a batch of elements from the end. Returns whether any regions remain.
+    /// Performs one step of lazily freeing a deleted collection, starting from the last region.
+    /// Returns whether any regions remain.
     pub(super) fn shrink(&mut self) -> bool {
         let Some(at) = self.regions.len().checked_sub(1) else { return false };
         // A shared region only needs its reference dropped. The clone frees the contents later.

@@ -76,13 +76,15 @@ impl ListBlock {
         self.bytes.heap()
     }
 
-    /// Returns whether an entry of `bytes` bytes may be prepended.
+    /// Returns whether an entry of `bytes` bytes may be prepended within the block size limit. If
+    /// that would shift the existing entries, `SPARE` bytes must also remain free.
     #[inline]
     pub(super) fn fits_front(&self, bytes: usize) -> bool {
         self.fits_bytes(if self.start as usize >= bytes { bytes } else { bytes + SPARE })
     }
 
-    /// Returns whether an entry of `bytes` bytes may be appended.
+    /// Returns whether an entry of `bytes` bytes may be appended within the block size limit. If
+    /// that would shift the existing entries, `SPARE` bytes must also remain free.
     #[inline]
     pub(super) fn fits_back(&self, bytes: usize) -> bool {
         let room = self.bytes.len() - self.end as usize;

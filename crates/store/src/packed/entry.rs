@@ -12,23 +12,27 @@ pub(crate) const ELEMENT_BYTES_MAX: usize = 512 << 20;
 /// The maximum length of an `i64` in decimal, including the sign.
 pub const DIGITS_MAX: usize = 20;
 
-/// The maximum length of a string whose marker is its length.
+/// The maximum length in bytes of a string whose marker byte holds its length. Longer strings have
+/// a separate length field.
 const SHORT_MAX: usize = 0x7f;
-/// The marker for the integer 0.
+/// The marker for the integer 0. The integers up to `SMALL_MAX` use the following markers and need
+/// no other bytes.
 const SMALL: u8 = 0x80;
 /// The largest integer that is encoded in the marker itself.
 const SMALL_MAX: i64 = 99;
-/// The marker for `SMALL_MAX`.
+/// The marker for `SMALL_MAX`, the largest integer that is encoded in the marker itself.
 const SMALL_LAST: u8 = SMALL + SMALL_MAX as u8;
-/// The marker for a string with a one-byte length field.
+/// The marker for a string with a one-byte length field. The markers up to `LONG_LAST` stand for
+/// wider length fields.
 const LONG: u8 = 0xf0;
 /// The marker for a string with a four-byte length field.
 const LONG_LAST: u8 = 0xf3;
-/// The marker for a one-byte integer.
+/// The marker for a one-byte integer. The markers up to `INTEGER_LAST` stand for wider integers.
 const INTEGER: u8 = 0xf4;
 /// The marker for an eight-byte integer.
 const INTEGER_LAST: u8 = 0xfb;
-/// The marker for a non-integer score.
+/// The marker for a score that cannot be stored as an integer, and is stored as the eight bytes of
+/// its `f64`.
 const FLOAT: u8 = 0xfc;
 
 /// The largest magnitude of a score that is stored as an integer. An `f64` represents every integer
@@ -90,7 +94,7 @@ impl<'a> Element<'a> {
         }
     }
 
-    /// Returns the element as a score, or `None` if it is a string.
+    /// Returns the element as a score, or `None` if it is stored as a string.
     #[inline]
     pub fn score(self) -> Option<f64> {
         match self.0 {

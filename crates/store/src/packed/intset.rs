@@ -20,10 +20,10 @@ use std::ops::Range;
 
 /// The size of the header in bytes.
 const HEADER: usize = 1;
-/// The width of an empty set.
+/// The smallest size in bytes of each stored integer. A new set starts at this width.
 const WIDTH_MIN: usize = size_of::<i16>();
 
-/// Returns the smallest width in bytes that can store `integer`.
+/// Returns the smallest supported width (2, 4 or 8 bytes) that can store `integer`.
 fn width_of(integer: i64) -> usize {
     if i16::try_from(integer).is_ok() {
         size_of::<i16>()

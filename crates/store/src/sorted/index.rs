@@ -77,7 +77,8 @@ pub(super) struct Index {
     directory: SharedSlice<u32>,
     depth: u32,
     segments: Rows<IndexSegment, SEGMENTS_PER_CHUNK>,
-    /// The number of segments at each local depth.
+    /// The number of segments at each local depth. The directory is halved when no segment has the
+    /// full depth.
     depths: [u32; PREFIX_BITS as usize + 1],
     /// The total allocation size of all segments' cells in bytes.
     heap: usize,
@@ -310,7 +311,7 @@ impl Index {
         }
     }
 
-    /// Points all directory entries for `prefix` at `segment`.
+    /// Points all directory entries whose first `depth` bits match `prefix` at `segment`.
     fn point(&mut self, prefix: u32, depth: u32, segment: usize) {
         let first = self.entry(hash_from(prefix.into()));
         let run = first..first + (1 << (self.depth - depth));
@@ -590,7 +591,7 @@ impl IndexSegment {
     }
 
     /// Returns the fingerprint of a cell's member, and a mask of the fingerprint bits that the cell
-    /// stores.
+    /// stores. Only those bits can be compared when searching the leaf.
     fn fingerprint(&self, cell: u32) -> (u8, u8) {
         let known = !(u16::MAX >> self.tag_bits);
         (fingerprint(self.tag(cell).into()), fingerprint(known.into()))

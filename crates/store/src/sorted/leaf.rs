@@ -27,11 +27,14 @@ pub(super) const NONE: u32 = u32::MAX;
 pub(super) const INLINE_MAX: usize = 254;
 /// The length byte that marks an out-of-line member.
 const LONG: u8 = u8::MAX;
-/// The number of bytes that an out-of-line member counts towards its leaf's size.
+/// The number of bytes that an out-of-line member counts towards its leaf's size, which is the size
+/// of its pointer.
 const LONG_BYTES: usize = size_of::<SharedSlice<u8>>();
-/// The number of consecutive adjacent inserts after which a leaf treats its inserts as sequential.
+/// The number of consecutive adjacent inserts after which a leaf treats its inserts as sequential,
+/// and splits at the insertion point instead of in the middle.
 const SEQUENTIAL_RUN_MIN: u16 = 4;
-/// The size of an entry in bytes, excluding its member.
+/// The size of an entry in bytes, excluding its member: an eight-byte score, a fingerprint and a
+/// length byte.
 const COLUMNS: usize = 10;
 
 const _: () = assert!(INLINE_MAX < LONG as usize);
@@ -95,8 +98,8 @@ pub(super) struct Leaf {
     /// The number of bytes in use in `columns`.
     used: u16,
     len: u16,
-    /// The index of the most recent insert. `run` counts how many consecutive inserts were adjacent
-    /// to the previous one.
+    /// The index of the most recent insert, which is used to detect sequential inserts. `run`
+    /// counts how many consecutive inserts were adjacent to the previous one.
     latest: u16,
     run: u16,
     pub(super) prev: u32,

@@ -146,8 +146,8 @@ impl Tree {
         self.leaves[spot.leaf].entry(spot.at)
     }
 
-    /// Updates an entry's score in place if its position would not change. Returns whether the
-    /// score was updated.
+    /// Updates an entry's score in place if its position would not change. Returns `false` if it
+    /// might, in which case the caller must remove and reinsert the entry.
     pub(super) fn set_score(&mut self, spot: LeafPosition, entry: ScoredMember<'_>) -> bool {
         let leaf = &self.leaves[spot.leaf];
         let stays =

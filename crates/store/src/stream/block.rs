@@ -96,8 +96,8 @@ impl EntryBlock {
         block
     }
 
-    /// Appends an entry unless the block has reached the size `full`. Returns whether it was
-    /// appended.
+    /// Appends an entry unless the block has reached the entry limit of `full`, or the entry would
+    /// bring it to the byte limit. Returns whether it was appended.
     pub(super) fn append<'a>(
         &mut self,
         id: EntryId,
@@ -171,7 +171,8 @@ impl EntryBlock {
         }
     }
 
-    /// Returns whether `names` equals the block's shared names.
+    /// Returns whether `names` equals the block's shared names, in which case an entry can omit its
+    /// own.
     fn has_names<'a>(&self, mut names: impl Iterator<Item = &'a [u8]>) -> bool {
         let mut own = &self.bytes[..usize::from(self.names)];
         let number = take_varint(&mut own).unwrap_or(0);

@@ -32,7 +32,8 @@ impl StreamMut<'_> {
         }
     }
 
-    /// Returns the stream for modification, if it exists, and marks the key as changed.
+    /// Returns the stream for modification, if it exists, and marks the key as changed, which
+    /// invalidates watches and wakes blocked clients.
     pub fn get_mut(&mut self) -> Option<&mut Stream> {
         self.0.changed = true;
         self.get_mut_untracked()

@@ -82,7 +82,8 @@ pub(super) struct Groups {
     pub(super) numbers: SharedMap<(u64, Name), u64>,
     pub(super) pending: SharedMap<(u64, EntryId), Delivery>,
     owned: SharedMap<(u64, EntryId), ()>,
-    /// The number of the newest group. It is not persisted: decoding renumbers the groups.
+    /// The internal number of the most recently created group, from which the next is assigned. It
+    /// is not persisted: decoding renumbers the groups.
     last_group: u64,
     /// The total allocation size of the group and consumer names in bytes.
     names: usize,
@@ -171,7 +172,8 @@ impl Groups {
         self.consumers.insert(number, consumer);
     }
 
-    /// Records a delivery in both pending indexes. Returns the delivery that it replaces, if any.
+    /// Records a delivery in the pending indexes of the group and of the consumer, and takes the
+    /// entry from any previous owner. Returns the delivery that it replaces, if any.
     pub(super) fn record_delivery(
         &mut self,
         group: u64,

@@ -61,7 +61,7 @@ impl EntryLog {
         self.added
     }
 
-    /// Returns the number of blocks.
+    /// Returns the number of blocks that hold the entries, which `XINFO STREAM` reports.
     #[inline]
     pub fn blocks(&self) -> usize {
         self.blocks_len
@@ -153,8 +153,8 @@ impl EntryLog {
     /// Removes the oldest entries until only those selected by `keep` remain. Returns the number
     /// removed.
     ///
-    /// Unless `exact` is set, only whole blocks are removed. A non-zero `limit` stops the trim
-    /// before any block whose removal would exceed `limit` entries in total.
+    /// Unless `exact` is set, only whole blocks are removed, so more entries may remain. A non-zero
+    /// `limit` stops the trim before any block whose removal would exceed `limit` entries in total.
     pub fn trim(&mut self, keep: Trim, exact: bool, limit: u64) -> u64 {
         let before = self.len;
         while let Some(block) = self.blocks.first() {
@@ -190,7 +190,8 @@ impl EntryLog {
     }
 
     /// Returns the number of entries ever added up to and including `id`, or `None` if the log's
-    /// metadata does not determine it.
+    /// metadata does not determine it. It is used to recompute a group's entries-read counter and
+    /// lag.
     pub fn count_up_to(&self, id: EntryId) -> Option<u64> {
         if self.added == 0 {
             return Some(0);
@@ -215,7 +216,8 @@ impl EntryLog {
         }
     }
 
-    /// Returns whether `XDEL` may have removed an entry with this id or a greater one.
+    /// Returns whether `XDEL` may have removed an entry with this id or a greater one. If so, the
+    /// entries-read counter of a group at `id` is unreliable.
     pub(super) fn has_gap_from(&self, id: EntryId) -> bool {
         !self.is_empty() && self.removed != EntryId::MIN && id <= self.removed
     }

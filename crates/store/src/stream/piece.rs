@@ -150,7 +150,7 @@ impl Stream {
     }
 
     /// Returns a progress counter for a stream that is being rebuilt from pieces. Each piece
-    /// increases it.
+    /// increases it, so that repeated or out-of-order pieces can be detected.
     pub fn progress(&self) -> u64 {
         let begun = self.log.last_id() > EntryId::MIN || self.groups.is_some();
         let rows =

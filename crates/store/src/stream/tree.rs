@@ -81,7 +81,7 @@ struct Child<B: TreeBlock> {
 
 /// The effect of an edit on a node, which its parent must handle.
 enum EditOutcome<B: TreeBlock> {
-    /// The parent needs no update.
+    /// The parent's list of children needs no update.
     Contained,
     /// The node became smaller and may be mergeable with a sibling.
     Shrunk,

@@ -60,7 +60,8 @@ impl CopyPurpose {
 /// The state of a copy in progress.
 pub(super) struct TableCopy {
     purpose: CopyPurpose,
-    /// The table's index when the copy began. Tables may be swapped afterwards.
+    /// The table's index when the copy began, which is written into every block. Tables may be
+    /// swapped afterwards.
     label: TableIndex,
     /// The index of the next segment to copy. All earlier segments have been copied.
     next: usize,
@@ -203,8 +204,8 @@ impl Table {
         place.map(|place| self.at(place))
     }
 
-    /// Copies a segment, and optionally one of its items, for every copy in progress before a write
-    /// changes them.
+    /// Copies a segment, and optionally one of its large items, into the buffer of every copy in
+    /// progress that still needs them. Called before a write changes them.
     #[cold]
     pub(super) fn copy_before_write(&mut self, segment: usize, cell: Option<usize>) {
         let mut copies = std::mem::take(&mut self.copies);
@@ -236,7 +237,8 @@ impl Table {
         self.copies = copies;
     }
 
-    /// Copies a segment unless it has already been copied.
+    /// Appends a segment's small items to `out` and records its large items for later, unless this
+    /// copy has already covered the segment.
     fn copy_segment(&mut self, index: usize, copying: &mut TableCopy, out: &mut Vec<u8>) {
         let segment = &mut self.segments[index];
         let bit = copying.purpose.bit();

@@ -25,7 +25,8 @@ pub(super) struct Segment {
     cells: Box<[Cell]>,
     /// The number of occupied cells.
     len: u32,
-    /// 32 minus the number of bits in a cell index.
+    /// The right shift that maps a tag, aligned to the top of 32 bits, to its home cell. It is 32
+    /// minus the number of bits in a cell index.
     shift: u8,
     /// The number of top hash bits that all items in the segment share.
     pub(super) depth: u8,

@@ -31,7 +31,8 @@ pub(super) struct Backups {
 /// partitions may not have finished.
 #[derive(Debug)]
 struct Backup {
-    /// The name that the requester gave the backup.
+    /// The name that the requester gave the backup. It distinguishes a retry of this backup from a
+    /// different one.
     name: u64,
     token: u64,
     /// The total number of items in the copy.
@@ -43,7 +44,8 @@ struct Backup {
     position: u64,
     /// Whether the end of the stream has been written to `bytes`.
     is_copied: bool,
-    /// Whether a piece was requested since the last call to [`Tables::backup_was_pulled`].
+    /// Whether a piece was requested since the last call to [`Tables::backup_was_pulled`]. It is
+    /// used to detect an idle client.
     is_pulled: bool,
 }
 
@@ -64,7 +66,8 @@ impl Tables {
         self.backups.token = incarnation.0 << 20;
     }
 
-    /// Starts a copy of all tables. Returns `None` if a backup with another name is in progress.
+    /// Starts a backup copy of all tables except the catalog. Returns `None` if a backup with
+    /// another name is in progress.
     ///
     /// An existing copy with the same name is replaced, because it came from an attempt that was
     /// not consistent across the cluster.
@@ -155,7 +158,7 @@ impl Tables {
     }
 
     /// Returns whether a piece was requested since the last call, or `None` if no backup is in
-    /// progress.
+    /// progress. The partition polls this to abandon a backup whose client is idle.
     pub fn backup_was_pulled(&mut self) -> Option<bool> {
         let backup = self.backups.current.as_mut()?;
         Some(std::mem::take(&mut backup.is_pulled))

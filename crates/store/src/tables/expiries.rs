@@ -5,7 +5,8 @@ use crate::value::ValueType;
 use quorate_base::ids::{Millis, TableIndex};
 use serde::{Deserialize, Serialize};
 
-/// A summary of the expiry of some keys, as of one timestamp.
+/// A summary of the expiry of some keys, as of one timestamp. A transaction uses it to judge
+/// whether expiry could affect its reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expiries {
     /// The earliest later timestamp at which one of the keys, or a hash field in one, may expire.
@@ -27,7 +28,8 @@ impl Expiries {
 }
 
 impl Tables {
-    /// Returns the summary of one key as of `now`. Does not count as an access to the key.
+    /// Returns when one key may next expire after `now`, and whether the key or one of its fields
+    /// may have expired already. Does not count as an access to the key.
     pub fn expiries(&self, table: TableIndex, key: &[u8], now: Millis) -> Expiries {
         let item = self.table(table).and_then(|items| {
             let place = items.find(self.hasher.hash(key), key)?;

@@ -98,14 +98,14 @@ impl Tables {
         (value, result)
     }
 
-    /// Adds a piece to the key's large collection, creating the collection if the key is absent.
-    /// Repeating a piece has no effect.
+    /// Adds a piece to the key's large collection or existing string. A collection is created if
+    /// the key is absent. Repeating a piece has no effect.
     ///
     /// `progress` is the collection's [progress](Large::progress) before this piece. For a string,
     /// it is the byte offset of the piece.
     ///
     /// # Errors
-    /// Fails if the piece is corrupt or out of order.
+    /// Fails if the piece is corrupt or out of order, or does not match the key's value.
     pub fn take_piece(
         &mut self,
         key: KeyRef<'_>,

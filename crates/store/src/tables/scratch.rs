@@ -10,13 +10,15 @@ use quorate_base::ids::TableIndex;
 use std::collections::BTreeMap;
 
 impl Tables {
-    /// Inserts a copy of a key. The key must be absent.
+    /// Inserts a copy of a key into scratch tables, without notifying watchers or recording events.
+    /// The key must be absent.
     pub fn adopt(&mut self, key: KeyRef<'_>, held: HeldValue) {
         let item = Item::of(key.name, held.value.unpacked(self.hasher), held.expires);
         self.insert(key.table, key.hash, item);
     }
 
-    /// Removes and returns a key's value, even if it has expired.
+    /// Removes a key from scratch tables and returns its value, even if it has expired. Does not
+    /// notify watchers or record events.
     pub fn take(&mut self, key: KeyRef<'_>) -> Option<HeldValue> {
         let mut item = self.take_item(key)?;
         let expires = item.as_ref().expires();
@@ -24,8 +26,8 @@ impl Tables {
         Some(HeldValue { value, expires })
     }
 
-    /// Drops the copies of `keys` and all deleted data. This is fast, because the originals still
-    /// own the shared blocks.
+    /// Resets scratch tables for reuse: drops the copies of `keys` and all deleted data at once.
+    /// This is fast, because the originals still own the shared blocks.
     pub fn drop_copies<'k>(&mut self, keys: impl Iterator<Item = KeyRef<'k>>) {
         keys.for_each(|key| drop(self.take_item(key)));
         self.garbage.clear();

@@ -21,7 +21,8 @@ pub(super) struct Verification {
     digest: u64,
 }
 
-/// A completed digest.
+/// The completed digest of a partition's contents. Replicas that report different digests for the
+/// same token have diverged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ContentDigest {
     /// The token of the request that started the digest. It is the same on all replicas.

@@ -67,8 +67,9 @@ impl Job<'_> {
         words
     }
 
-    /// Waits until all needed partitions are available. An earlier attempt would lock the available
-    /// partitions, and block their writers, until it timed out.
+    /// Waits until all partitions of the tables to back up are available, or the client's timeout
+    /// expires. Starting the backup sooner would lock the available partitions, and block their
+    /// writers, until the attempt timed out.
     fn wait_for_partitions(&self, client: &mut RetryingClient<'_>) -> Result<(), String> {
         let mut nodes = self.cluster.nodes.clone();
         loop {

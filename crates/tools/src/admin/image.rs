@@ -23,7 +23,7 @@ pub(super) struct ImageFile {
     path: PathBuf,
     file: BufReader<File>,
     image: ImageReader,
-    /// The number of unread bytes.
+    /// The number of bytes of the file that are still unread.
     left: u64,
     bytes: u64,
     checksum: crc32fast::Hasher,
@@ -51,7 +51,7 @@ impl ImageFile {
     }
 
     /// Returns the watermark in the first block of a backup file. Only files of eventual tables
-    /// have one.
+    /// have one. A restore uses it to group and merge the replicas of a partition.
     pub(super) fn watermark(path: &Path) -> Result<Option<ImageWatermark>, String> {
         let mut reader = ImageFile::open(path)?;
         reader.next(&mut |_| {})?;

@@ -28,9 +28,10 @@ const IMAGE: &str = ".image";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Manifest {
-    /// The cluster's name.
+    /// The name of the cluster that was backed up.
     pub cluster: String,
-    /// The time of the backup, in milliseconds since the Unix epoch.
+    /// The time at which the download finished, in milliseconds since the Unix epoch. The backup's
+    /// point in time is earlier.
     pub taken_at_ms: u64,
     /// The total number of keys in the backup files.
     pub keys: u64,
@@ -91,7 +92,8 @@ impl Manifest {
         }
     }
 
-    /// Returns a phrase such as ` without tables 1, 2`, or nothing for a complete backup.
+    /// Returns a phrase such as ` without tables 1, 2` for the result message of a backup or
+    /// restore. It is empty if no table was skipped.
     pub(super) fn describe_skipped(&self) -> String {
         if self.skipped_tables.is_empty() {
             return String::new();
@@ -159,7 +161,8 @@ impl Manifest {
         Ok(crc32fast::hash(&text))
     }
 
-    /// Checks that the manifest is internally consistent.
+    /// Checks that the manifest lists at least one file, that the file names are the generated ones
+    /// in order, and that the totals match the entries.
     fn check(&self) -> Result<(), String> {
         if self.images.is_empty() {
             return Err("no backup files listed".into());

@@ -19,7 +19,8 @@ type Records = BTreeMap<(TableIndex, Vec<u8>), (Encoding, Record)>;
 #[derive(Default)]
 pub(super) struct MergedReplicas {
     records: Records,
-    /// The join of the watermarks of the merged files.
+    /// The join of the watermarks of the files merged so far. A write that it covers but `records`
+    /// lacks was replaced or deleted, so a later file must not bring it back.
     watermark: Context,
     /// The total number of items read from the files.
     items: u64,
@@ -72,7 +73,9 @@ impl MergedReplicas {
         }
     }
 
-    /// Returns the number of items that were duplicates or deleted.
+    /// Returns the number of items read that need no write, because they were duplicates or
+    /// deleted. The restore counts them as done, so that its progress matches the manifest's key
+    /// count.
     pub(super) fn redundant(&self) -> u64 {
         self.items - self.records.len() as u64
     }

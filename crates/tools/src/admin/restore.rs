@@ -53,7 +53,8 @@ pub(super) struct Verified<'a> {
     dir: &'a Path,
     manifest: Manifest,
     needed: TablesNeeded,
-    /// The files that contain records of eventual tables.
+    /// The files that contain records of eventual tables. They are merged across replicas before
+    /// the restore, even if they come from an older backup without watermarks.
     eventual: BTreeSet<PathBuf>,
 }
 
@@ -251,7 +252,8 @@ struct Writer<'a> {
     piece_bytes: usize,
     /// The number of items still to skip because an earlier restore wrote them.
     skipped: u64,
-    /// The number of items, from the start of the backup, that are known to be restored.
+    /// The number of items, from the start of the backup, that are known to be restored. A failed
+    /// restore reports it as the value for `--from`.
     done: u64,
     keys: u64,
     last_report: Instant,
@@ -306,7 +308,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Counts `items` items that need no write as restored.
+    /// Counts `items` items that need no write, such as duplicates from other replicas, as
+    /// restored. Flushes the pending writes first, so that `done` stays a valid resume position.
     fn pass(&mut self, items: u64) {
         let skipped = items.min(self.skipped);
         self.skipped -= skipped;
@@ -349,7 +352,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Sends the pending writes once. Writes that were not acknowledged stay pending.
+    /// Sends the pending writes once. Writes that were not acknowledged stay pending, and the call
+    /// then backs off. Fails on a permanent error or when the timeout has expired.
     fn write(&mut self) -> Result<(), String> {
         let mut requests = Vec::with_capacity(1 + self.pending.len());
         // Select the table every time, because the connection may be new.

@@ -44,7 +44,8 @@ pub(super) struct RetryingClient<'a> {
     /// The time of the last progress.
     last_progress: Instant,
     backoff: Duration,
-    /// The most recently printed reason for retrying.
+    /// The most recently printed reason for retrying, kept so that the same reason is not printed
+    /// twice in a row.
     reported: String,
 }
 
@@ -153,7 +154,8 @@ impl RetryingClient<'_> {
     }
 }
 
-/// Returns whether `error` is transient.
+/// Returns whether an error reply starts with one of `TRANSIENT_ERRORS`, so that a retry may
+/// succeed. After `UNKNOWN`, the request may already have been executed.
 pub(super) fn is_transient(error: &str) -> bool {
     TRANSIENT_ERRORS.contains(&error.split(' ').next().unwrap_or_default())
 }

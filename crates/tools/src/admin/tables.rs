@@ -51,7 +51,8 @@ impl TableKind {
 pub(super) struct TablesNeeded([Option<(TableKind, Vec<u8>)>; TABLES]);
 
 impl TablesNeeded {
-    /// Records the table kind that `item` requires.
+    /// Records the table kind that `item` requires, unless an earlier item has already set a
+    /// requirement for its table.
     pub(super) fn note(&mut self, item: &PagedItem<'_>) {
         let Some(needed) = self.0.get_mut(item.table.index()) else { return };
         if needed.is_none() {

@@ -19,7 +19,8 @@ const IDLE_POLLS_MAX: u32 = 150;
 /// The digests of a partition, by node.
 type Digests = BTreeMap<u16, String>;
 
-/// Makes all replicas compute their digests, and compares them.
+/// Makes all replicas compute their digests, and compares them. Fails if digests differ, a voter
+/// reports none, or a partition is unavailable.
 pub(super) fn compare(mut cluster: Cluster) -> Result<(), String> {
     // A partition whose nodes are all down would be missing from the comparison.
     let missing = availability::unavailable(&cluster.nodes);
@@ -56,7 +57,8 @@ fn replicas(node: &Node) -> impl Iterator<Item = &Json> {
     status.and_then(|status| status["replicas"].as_array()).into_iter().flatten()
 }
 
-/// Returns the voters of each partition, as the union of all nodes' reports.
+/// Returns the voters of each partition, as the union of all nodes' reports. A digest is expected
+/// from each of them.
 fn voters(cluster: &Cluster) -> BTreeMap<u64, BTreeSet<u16>> {
     let mut wanted: BTreeMap<u64, BTreeSet<u16>> = BTreeMap::new();
     for one in cluster.nodes.iter().flat_map(replicas) {

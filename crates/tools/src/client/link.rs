@@ -10,7 +10,7 @@ use std::time::Duration;
 /// The timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The reason that no reply was received.
+/// The reason that connecting, sending a command or receiving a reply failed.
 #[derive(Debug)]
 pub(crate) enum LinkError {
     /// Connecting or logging in to this address failed.
@@ -68,7 +68,8 @@ impl Link {
         Link { host, port, dialler, stream: None, timeout: None, input, reader }
     }
 
-    /// Sets the read and write timeout.
+    /// Sets the read and write timeout of later connections. It does not apply to connecting or
+    /// logging in.
     pub(crate) fn with_timeout(self, timeout: Duration) -> Link {
         Link { timeout: Some(timeout), ..self }
     }

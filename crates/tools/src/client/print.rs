@@ -27,7 +27,8 @@ pub(super) fn print(value: &Value, command: &[Vec<u8>], style: Style) -> Vec<u8>
     out
 }
 
-/// Returns whether the reply to `command` is preformatted text, as for `INFO`.
+/// Returns whether the reply to `command` is preformatted text, as for `INFO`. Such a reply is
+/// printed raw, even on a terminal.
 fn is_text(command: &[Vec<u8>]) -> bool {
     let word = |at: usize| command.get(at).map(|word| word.to_ascii_lowercase());
     let second = word(1).unwrap_or_default();

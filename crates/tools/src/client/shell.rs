@@ -11,7 +11,8 @@ use std::io::{self, Write};
 pub(super) enum Next {
     /// The client can read the next line.
     More,
-    /// The connection was lost.
+    /// The connection was lost or could not be established. Piped input then stops, while an
+    /// interactive session reconnects on the next command.
     Lost,
     /// The user entered `quit` or `exit`.
     Quit,
@@ -32,7 +33,8 @@ pub(super) struct Shell {
     style: Style,
     resp3: bool,
     table: u32,
-    /// The table that was selected before `MULTI`. `None` outside a transaction.
+    /// The table that was selected before `MULTI`. It is restored if the transaction does not run,
+    /// which undoes a queued `SELECT`. `None` outside a transaction.
     queuing: Option<u32>,
     replies: Replies,
     failed: bool,
@@ -45,7 +47,8 @@ impl Shell {
         Shell { link, style, resp3, table, queuing, replies, failed: false }
     }
 
-    /// Returns whether any command returned an error or could not be completed.
+    /// Returns whether any command returned an error or could not be completed. If so, the client
+    /// exits with status 1.
     pub(super) fn failed(&self) -> bool {
         self.failed
     }
@@ -60,7 +63,8 @@ impl Shell {
         self.failed = false;
     }
 
-    /// Returns the prompt.
+    /// Returns the prompt: the server's address, the table unless it is 0, and `(TX)` in a
+    /// transaction. Without a connection, it is `not connected> `.
     pub(super) fn prompt(&mut self) -> String {
         if !self.link.is_alive() {
             return "not connected> ".into();
@@ -108,7 +112,8 @@ impl Shell {
         Ok(())
     }
 
-    /// Runs one command and prints its reply.
+    /// Runs one command and prints its reply, reconnecting first if necessary. For `MONITOR` and
+    /// the subscribe commands, keeps printing messages until an error or a disconnect.
     pub(super) fn command(&mut self, args: &[Vec<u8>]) -> io::Result<Next> {
         if !self.connect()? {
             return Ok(Next::Lost);

@@ -37,7 +37,8 @@ pub(super) const SLOW_MS: u64 = 100;
 /// A client's transaction request.
 pub type ClientTxn = (ClientId, TxnRequest);
 
-/// The sorted ids of the replica sets in which a transaction needs a quorum.
+/// The sorted ids of the replica sets in which a transaction needs a quorum. Only transactions with
+/// equal lists are grouped, so that an outage affects all members alike.
 type ReplicaSets = SmallVec<[u16; 4]>;
 
 /// The state that decides which transactions are grouped.
@@ -51,8 +52,8 @@ pub(super) struct GroupCommit {
     /// The current limit on the group size. A failed group sets it to at most half of that group's
     /// size. It shrinks by one per wound, and grows by one per tick and per committed group.
     members_max: usize,
-    /// Whether the last tick found a slow group. A partition may be hung, and would block the next
-    /// group too.
+    /// Whether the last tick found a slow group. If so, no groups are formed, because a hung
+    /// partition would block them too.
     pub(super) is_stalled: bool,
 }
 

@@ -30,7 +30,8 @@ pub struct LockedRead {
     pub timestamp: Millis,
     /// The time at which the Coordinator received the grant, on its monotonic clock.
     pub received_at: u64,
-    /// False if a key from an earlier read may have expired since.
+    /// False if a key from an earlier read may have expired since, so that all keys must be read
+    /// again.
     pub is_consistent: bool,
     /// Snapshots of the keys.
     pub snapshots: Vec<KeyState>,

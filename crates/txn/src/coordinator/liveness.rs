@@ -29,8 +29,10 @@ impl<M: StateMachine> Transactions<M> {
         }
     }
 
-    /// Updates one transaction after a partition lost its leader. The leader's unlogged locks are
-    /// gone, and messages in flight to it may be lost.
+    /// Updates one transaction after a partition lost its leader, whose unlogged locks are gone and
+    /// whose messages may be lost. A voting attempt polls its voters, and a deciding one resends
+    /// its request if the partition is the primary. An attempt in an earlier phase aborts and waits
+    /// for a new leader.
     pub(super) fn on_leader_lost(
         &mut self,
         sequence: u64,
@@ -56,7 +58,8 @@ impl<M: StateMachine> Transactions<M> {
         }
     }
 
-    /// Records that a node is reachable, with the given incarnation.
+    /// Records that a node is reachable, with the given incarnation. A changed incarnation means
+    /// that the node restarted, so it is first handled as down.
     pub fn node_up(
         &mut self,
         node: NodeId,
@@ -161,8 +164,8 @@ impl<M: StateMachine> Transactions<M> {
         ids.find(|id| self.leader(*id).is_some_and(|leader| self.suspected.contains(&leader)))
     }
 
-    /// Returns the reason to fail fast, if any: the Coordinator would have to fetch too many keys,
-    /// or a partition without a log is unreachable.
+    /// Returns the reason to reject a request without waiting, if any: the Coordinator would have
+    /// to fetch too many keys, or a partition without a log is unreachable.
     pub(super) fn fail_fast_reason(&self, work: &TxnRequest) -> Option<Refusal> {
         let gathered: usize = work.parts.iter().map(|(_, part)| part.locks.len()).sum();
         if work.mode == Mode::ReadModifyWrite && gathered > GATHERED_KEYS_MAX {

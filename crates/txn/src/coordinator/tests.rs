@@ -89,8 +89,8 @@ fn describe(effect: &TxnEffect) -> String {
             )
         }
         TxnEffect::Partition(to, ToPartition::Decide(decide)) => {
-            let what = if decide.deciding { "decide" } else { "outcome" };
-            format!("p{to} {what} {:?} attempt={}", decide.decision, decide.txn.attempt)
+            let kind = if decide.deciding { "decide" } else { "outcome" };
+            format!("p{to} {kind} {:?} attempt={}", decide.decision, decide.txn.attempt)
         }
         TxnEffect::Partition(to, ToPartition::Confirm { txn, .. }) => {
             format!("p{to} confirm attempt={}", txn.attempt)

@@ -24,8 +24,8 @@ use std::collections::BTreeMap;
 /// Partitions whose clocks differ by at most this many milliseconds share a timestamp.
 pub const SKEW_MAX_MS: u64 = 50;
 
-/// The maximum duration of a usable round, in ms. A slower round measures the clocks too
-/// imprecisely, or yields stale timestamps.
+/// The duration in ms above which a lock round is repeated, if the transaction depends on the time.
+/// A slower round measures the clocks too imprecisely, or yields stale timestamps.
 const ROUND_MAX_MS: u64 = 50;
 
 /// With skewed clocks, the longest wait for a key that is about to expire, in ms.
@@ -37,7 +37,7 @@ const REPEATS_MAX: u8 = 3;
 /// The current round of lock requests or prepares of an attempt. Times are monotonic.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Round {
-    /// When the requests were sent.
+    /// When the round's requests were sent, in monotonic ms.
     pub(super) sent: u64,
     /// Whether the round adds keys to an interactive transaction and does not read the others
     /// again.
@@ -48,7 +48,8 @@ pub(super) struct Round {
     repeat_at: Option<u64>,
 }
 
-/// Bounds on a partition's clock minus the Coordinator's monotonic clock, in milliseconds.
+/// Bounds on a partition's clock minus the Coordinator's monotonic clock, in milliseconds. They
+/// come from a grant's round trip, and are used to estimate the skew between partitions.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ClockOffset {
     min: i128,
@@ -69,12 +70,13 @@ impl Round {
         Round { sent: now.mono, ..Round::default() }
     }
 
-    /// Returns whether the wait for an expiring key is over.
+    /// Returns whether the round was postponed until a key expires, and must now be repeated.
     pub(super) fn is_due(&self, now: Now) -> bool {
         self.repeat_at.is_some_and(|at| at <= now.mono)
     }
 
-    /// Stores a grant of this round, in place of the partition's earlier grant.
+    /// Stores a grant of this round in place of the partition's earlier grant, and estimates the
+    /// partition's clock offset from it.
     pub(super) fn record(&self, grants: &mut Grants, partition: PartitionId, mut grant: Grant) {
         let offset = |mono: u64| i128::from(grant.timestamp.0) - i128::from(mono);
         grant.offset = ClockOffset { min: offset(grant.received), max: offset(self.sent) };
@@ -162,7 +164,8 @@ fn near_expiry(grants: &Grants, now: Now) -> Option<u64> {
     left.min()
 }
 
-/// Returns whether the request has several participants, and sets an expiry or reads a TTL.
+/// Returns whether the request has several participants, and sets an expiry or reads a TTL. Its
+/// parts must then share one timestamp.
 pub(super) fn uses_clock<M: StateMachine>(work: &TxnRequest) -> bool {
     let batches = work.parts.iter().map(|(_, part)| &part.batch).chain([&work.coordinator_ops]);
     work.parts.len() > 1 && batches.flat_map(|batch| batch.iter()).any(|op| M::uses_clock(&op))
@@ -188,7 +191,8 @@ impl<M: StateMachine> Transactions<M> {
         true
     }
 
-    /// Reads all keys again under the locks that the attempt holds.
+    /// Reads all keys again under the locks that the attempt holds: at `pinned` if it is set, and
+    /// otherwise at each partition's current time.
     pub(super) fn repeat_round(
         &mut self,
         id: TxnId,

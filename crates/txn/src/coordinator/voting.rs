@@ -56,7 +56,8 @@ pub(super) enum PollReason {
 struct OpenPoll {
     reason: PollReason,
     sent_ms: u64,
-    /// The voters to which the prepare may still be in flight.
+    /// The voters to which the prepare may still be in flight. The poll does not time out while one
+    /// of them has a responsive leader.
     unreached: Awaiting,
     /// The time at which the outcome is reported as unknown.
     until: u64,
@@ -210,7 +211,8 @@ impl<M: StateMachine> Transactions<M> {
         }
     }
 
-    /// Polls the voters that have not responded.
+    /// Polls the voters that have not responded, which forces each to vote or to refuse. If a poll
+    /// is already open, it is resent only after the loss of a leader.
     pub(super) fn poll_voters(
         &mut self,
         id: TxnId,
