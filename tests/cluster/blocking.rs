@@ -393,6 +393,22 @@ fn a_client_that_leaves_after_its_timeout_pops_nothing() {
     leave_while_earlier_key_is_locked(2, std::time::Duration::from_millis(4_500));
 }
 
+#[test]
+fn a_client_that_is_killed_while_an_earlier_key_is_locked_pops_nothing() {
+    let cluster = Cluster::start_with("limits: { script_time: 600s, lock_wait: 60s }\n");
+    cluster.connect(1).call("CONFIG SET lua-time-limit 600000");
+    let (high, low) = (cluster.key_on(1, "high"), cluster.key_on(2, "low"));
+    let _victim = start_blocked(&cluster, 3, &format!("BLPOP {high} {low} 0"));
+    let _holder = hold(&cluster, 1, &high);
+    let mut client = cluster.connect(3);
+    client.call(&format!("RPUSH {low} job"));
+    std::thread::sleep(GRACE_PERIOD);
+    client.call("CLIENT KILL TYPE normal SKIPME yes");
+    eventually("the client is gone", TIMEOUT, || (blocked(&cluster, 3) == 0).then_some(()));
+    assert_eq!(client.call("FUNCTION KILL"), "OK");
+    assert_eq!(client.call(&format!("LLEN {low}")), "1");
+}
+
 fn leave_while_earlier_key_is_locked(timeout_s: u64, delay: std::time::Duration) {
     let cluster = Cluster::start_with("limits: { script_time: 600s, lock_wait: 60s }\n");
     cluster.connect(1).call("CONFIG SET lua-time-limit 0");

@@ -364,7 +364,7 @@ impl Waiters {
         let Some(queue) = self.queue_of_notified(waiter, target) else {
             return self.leave(waiter, target);
         };
-        let until = Millis(now.0.saturating_add(NOTIFY_TIMEOUT_MS));
+        let until = Millis(now.0.saturating_add(CLAIM_TIMEOUT_MS));
         queue.yields = (queue.recent_yields(now) + 1, until);
         // A waiting client does not end the series of yields when it leaves.
         queue.set((target.place, waiter), WaiterState::Waiting);
@@ -520,7 +520,11 @@ impl Waiters {
 
     /// Ends the grace period when it is due, and drops the clients that missed their deadline. Call
     /// this periodically.
-    pub fn tick(&mut self, now: Millis) {
+    ///
+    /// A notified client keeps its turn while `is_locked` is true for the key, for up to 10 s more.
+    /// Its own transaction probably holds the lock. The next client's pop would wait behind that
+    /// lock, and would still run if that client disconnected meanwhile.
+    pub fn tick(&mut self, now: Millis, is_locked: impl Fn(TableIndex, &[u8]) -> bool) {
         if !self.in_grace_period(now) {
             self.grace_until = None;
             self.dirty.append(&mut self.dirty_during_grace);
@@ -531,10 +535,16 @@ impl Waiters {
             .pop_front_if(is_due)
             .or_else(|| self.claim_deadlines.pop_front_if(is_due))
         {
-            let known = self.keys.get(&at).and_then(|awaited| awaited.queues.get(&queue));
-            let state = known.and_then(|known| known.order.get(&one));
-            if state.is_some_and(|state| state.ends(until)) {
-                self.remove(at, &queue, one);
+            let known = self.keys.get_mut(&at).and_then(|awaited| awaited.queues.get_mut(&queue));
+            let Some(known) = known else { continue };
+            match known.order.get(&one).filter(|state| state.ends(until)) {
+                Some(WaiterState::Notified(_)) if is_locked(at.0, &queue[..known.key]) => {
+                    let until = Millis(now.0.saturating_add(CLAIM_TIMEOUT_MS));
+                    known.set(one, WaiterState::Claiming(u32::MAX, until));
+                    self.claim_deadlines.push_back(Deadline { until, at, queue, one });
+                }
+                Some(_) => self.remove(at, &queue, one),
+                None => {}
             }
         }
     }

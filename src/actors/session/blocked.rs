@@ -30,11 +30,12 @@ use tokio_util::io::poll_read_buf;
 /// The delay before a client retries after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The pause between two probes of a move's unavailable destination.
+/// The pause between two probes of the destination of a blocking move, such as `BLMOVE`, while that
+/// destination is unavailable.
 const PROBE_PAUSE: Duration = Duration::from_millis(250);
 
-/// The number of unsuccessful attempts after which a client pauses, because other clients keep
-/// taking the data first.
+/// The number of unsuccessful attempts after which a blocked client waits for `RETRY_DELAY` before
+/// it tries again, because other clients keep taking the data first.
 const MISSES_MAX: u32 = 8;
 
 /// How long after its timeout a client still waits for its turn on a non-empty key. This is longer
@@ -46,7 +47,7 @@ const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";
 /// A leader that has not answered for this long counts as unavailable: see [`BlockedCall::stall`].
 const STALL: Duration = Duration::from_millis(250);
 
-/// A leader's answer to a request to join its queues.
+/// A leader's pending answer to a blocked client's request to join the wait queues of its keys.
 type PendingJoin = Pin<Box<dyn Future<Output = io::Result<(PartitionId, Replies)>>>>;
 
 /// An event that a blocked Session reacts to.
@@ -68,15 +69,16 @@ enum Event {
 struct Wait {
     late: Option<Pin<Box<Sleep>>>,
     joins: FuturesUnordered<PendingJoin>,
-    /// Runs while a call with several keys waits for a leader's answer.
+    /// The timer after which a leader that has not answered a join request counts as unavailable.
+    /// It runs only for a command with several keys.
     stall: Option<Pin<Box<Sleep>>>,
     /// The retry delay. No request is sent to a leader until it has elapsed.
     pause: Option<Pin<Box<Sleep>>>,
     /// Whether a `CLIENT PAUSE` is delaying the command.
     is_paused: bool,
-    /// Whether leaders may have changed.
+    /// Whether leaders may have changed, so that the client may have to rejoin their queues.
     leaders_changed: bool,
-    /// The number of attempts that found no data.
+    /// The number of unsuccessful attempts since the last retry delay.
     misses: u32,
     /// The leader of each partition at the time when the client joined its queues.
     leaders: Vec<(PartitionId, LeaderTenure)>,
@@ -195,7 +197,8 @@ impl Session {
         reply
     }
 
-    /// Runs the command, unless it is paused. Returns the reply if the command has finished.
+    /// Makes one attempt of the blocking command, and returns the reply if the command has
+    /// finished. During a `CLIENT PAUSE`, the client leaves its queues instead.
     async fn take_turn(
         &mut self,
         call: &mut BlockedCall,
@@ -269,8 +272,8 @@ impl Session {
         let start = Some(Start { work, ended });
         self.local.router.coordinator.do_send(BlockingAttempt { connection, start });
         let is_gone = poll_fn(|context| match self.poll_input(context) {
-            Ok(false) => Poll::Pending,
-            Ok(true) | Err(_) => Poll::Ready(()),
+            Ok(false) if !self.entry.signal.poll(context) => Poll::Pending,
+            _ => Poll::Ready(()),
         });
         tokio::select! {
             biased;

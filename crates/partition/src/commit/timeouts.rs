@@ -11,6 +11,7 @@ use quorate_base::ids::{Incarnation, Millis, NodeId, Now, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
+use quorate_store::tables::Access;
 use quorate_txn::coordinator::DECIDE_MAX_MS;
 use quorate_txn::lock_requests::locks_for_part;
 use quorate_txn::protocol::{Decision, LockKey, LockRequest, ToCoordinator, ToPartition};
@@ -73,7 +74,10 @@ impl<M: StateMachine> Partition<M> {
         }
         let stamp = self.timestamp(now);
         self.replica.expire_watches(stamp);
-        self.replica.waiters_mut().tick(stamp);
+        let locks = &self.locks;
+        self.replica
+            .waiters_mut()
+            .tick(stamp, |table, key| locks.blocks(table, key, Access::Write));
         if self.held.is_empty() && self.replica.outcomes().is_empty() {
             return;
         }

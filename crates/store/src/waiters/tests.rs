@@ -98,10 +98,10 @@ fn unresponsive_notified_client_is_dropped() {
     let first = queue.wait(1, 0);
     queue.wait(2, 0);
     assert_eq!(queue.push(1), [1]);
-    queue.waiters.tick(Millis(NOTIFY_TIMEOUT_MS - 1));
+    queue.waiters.tick(Millis(NOTIFY_TIMEOUT_MS - 1), |_, _| false);
     assert_eq!(queue.notified(), NONE);
     queue.now = NOTIFY_TIMEOUT_MS;
-    queue.waiters.tick(Millis(queue.now));
+    queue.waiters.tick(Millis(queue.now), |_, _| false);
     assert_eq!(queue.notified(), [2]);
     // The dropped client is still alive and registers again.
     queue.wait(1, first);
@@ -134,12 +134,12 @@ fn deadline_applies_only_to_its_own_turn() {
     queue.now = NOTIFY_TIMEOUT_MS - 1;
     queue.wait(1, first);
     assert_eq!(queue.notified(), [1], "it is woken again");
-    queue.waiters.tick(Millis(NOTIFY_TIMEOUT_MS));
+    queue.waiters.tick(Millis(NOTIFY_TIMEOUT_MS), |_, _| false);
     assert_eq!(queue.waiters.len(), 1);
     queue.waiters.take(waiter(1, 1), stand(LIST, first), 1, Millis(queue.now));
-    queue.waiters.tick(Millis(queue.now + NOTIFY_TIMEOUT_MS));
+    queue.waiters.tick(Millis(queue.now + NOTIFY_TIMEOUT_MS), |_, _| false);
     assert_eq!(queue.waiters.len(), 1);
-    queue.waiters.tick(Millis(queue.now + CLAIM_TIMEOUT_MS));
+    queue.waiters.tick(Millis(queue.now + CLAIM_TIMEOUT_MS), |_, _| false);
     assert!(queue.waiters.is_empty());
 }
 
@@ -215,11 +215,11 @@ fn new_leader_waits_for_clients_to_register_again() {
     assert_eq!(queue.notified(), NONE);
     queue.now += GRACE_PERIOD_MS - 1;
     queue.wait(1, old + 1);
-    queue.waiters.tick(Millis(queue.now));
+    queue.waiters.tick(Millis(queue.now), |_, _| false);
     assert_eq!(queue.notified(), NONE);
     assert!(!queue.waiters.has_work(), "blocked waiters request no turn");
     queue.now += 1;
-    queue.waiters.tick(Millis(queue.now));
+    queue.waiters.tick(Millis(queue.now), |_, _| false);
     assert!(queue.waiters.has_work());
     assert_eq!(queue.notified(), [1]);
     assert_eq!(queue.pop(1, old + 1), (vec![], vec![]));
@@ -275,9 +275,9 @@ fn yielding_clients_are_skipped_in_doubling_rounds() {
     }
     assert_eq!(sizes, [1, 1, 1, 2, 4, 8, 16, 32, 64]);
 
-    // A second without yields restores the order.
-    queue.now += NOTIFY_TIMEOUT_MS;
-    queue.waiters.tick(Millis(queue.now));
+    // A long time without yields restores the order.
+    queue.now += CLAIM_TIMEOUT_MS;
+    queue.waiters.tick(Millis(queue.now), |_, _| false);
     assert_eq!(queue.notified().len(), 1);
 }
 
@@ -291,4 +291,19 @@ fn a_pop_ends_the_series_of_yields() {
         assert_eq!(queue.notified(), [stuck + 1]);
         queue.pop(stuck + 1, places[stuck as usize + 1]);
     }
+}
+
+#[test]
+fn notified_client_keeps_its_turn_for_a_limited_time_while_the_key_is_locked() {
+    let mut queue = Queue::default();
+    queue.wait(1, 0);
+    queue.wait(2, 0);
+    assert_eq!(queue.push(2), [1]);
+    let mut after = |ms| {
+        queue.now += ms;
+        queue.waiters.tick(Millis(queue.now), |_, key| key == b"jobs");
+        queue.push(1)
+    };
+    assert_eq!(after(NOTIFY_TIMEOUT_MS), NONE);
+    assert_eq!(after(CLAIM_TIMEOUT_MS), [2]);
 }
