@@ -267,12 +267,12 @@ mod tests {
     use quorate_testkit::golden::Args;
     use std::fmt::Write;
 
-    fn hello(node: u16, life: u64, formed: bool) -> Hello {
+    fn hello(node: u16, incarnation: u64, formed: bool) -> Hello {
         Hello {
             version: PROTOCOL_VERSION,
             cluster: "quorate".into(),
             node: NodeId(node),
-            incarnation: Incarnation(life),
+            incarnation: Incarnation(incarnation),
             digest: 0xabc,
             formed,
             unverified: Vec::new(),

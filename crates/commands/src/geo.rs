@@ -41,7 +41,7 @@ const NEAR: &str =
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "geoadd", arity: -5, flags: WRITE | DENYOOM, keys: KEY, run: data(330, fallible!(geoadd), Split::Single),
-        doc: doc("3.2.0", "O(log(N)) for each member,, where N is the number of members", "Sets the coordinates of members in a geospatial index.",
+        doc: doc("3.2.0", "O(log(N)) for each member, where N is the number of members", "Sets the coordinates of members in a geospatial index.",
             "key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]") },
     Spec { name: "geodist", arity: -4, flags: READONLY, keys: KEY, run: data(331, fallible!(geodist), Split::Single),
         doc: doc("3.2.0", "O(1)", "Returns the distance between two members of a geospatial index.", "key member1 member2 [M | KM | FT | MI]") },

@@ -57,7 +57,7 @@ const STORE_OPTIONS: &str =
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "zadd", arity: -4, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(230, fallible!(zadd), Split::Single),
-        doc: doc("1.2.0", "O(log(N)) for each member,, where N is the number of members", "Adds members to a sorted set or updates their scores.",
+        doc: doc("1.2.0", "O(log(N)) for each member, where N is the number of members", "Adds members to a sorted set or updates their scores.",
             "key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]") },
     Spec { name: "zscore", arity: 3, flags: READS, keys: KEY, run: data(231, fallible!(zscore), Split::Single),
         doc: doc("1.2.0", "O(1)", "Returns the score of a member.", "key member") },

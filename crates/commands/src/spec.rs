@@ -802,7 +802,7 @@ const NAME_SLOTS: usize = 1024;
 /// The name index, an open-addressing hash table. A slot holds an index into `ROWS` plus one, or 0
 /// if it is empty.
 static BY_NAME: [u16; NAME_SLOTS] = {
-    assert!(ROWS_LEN * 4 <= NAME_SLOTS, "the command name index is too full: increase PLACES");
+    assert!(ROWS_LEN * 4 <= NAME_SLOTS, "the command name index is too full: increase NAME_SLOTS");
     let mut index = [0; NAME_SLOTS];
     let mut row = 0;
     while row < ROWS_LEN {

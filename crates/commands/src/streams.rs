@@ -86,7 +86,7 @@ const XGROUP: &[Spec] = &[
     Spec { name: "delconsumer", arity: 5, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(300, fallible!(groups::delete_consumer), Split::Single),
         doc: doc("5.0.0", "O(N), where N is the number of the consumer's pending entries", "Removes a consumer from a group.", "key group consumer") },
     Spec { name: "destroy", arity: 4, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(301, fallible!(groups::destroy), Split::Single),
-        doc: doc("5.0.0", "O(N), where N is the number of the consumer's pending entries", "Deletes a consumer group.", "key group") },
+        doc: doc("5.0.0", "O(N), where N is the number of the group's pending entries", "Deletes a consumer group.", "key group") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(groups::help),
         doc: doc("5.0.0", "O(1)", "Lists the subcommands.", "") },
     Spec { name: "setid", arity: -5, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(302, fallible!(groups::set_id), Split::Single),

@@ -102,7 +102,7 @@ impl Group {
     pub fn rename(&mut self, setup: &GroupConfig) -> Result<(), String> {
         assert!(
             self.held.is_empty() && self.released.is_empty(),
-            "a restarted replica honours its follower lease"
+            "a replica is renamed only while no writes or messages are pending"
         );
         let log = self.raw.store().clone();
         self.raw = RawNode::new(&setup.config(self.applied_index()), log, &bridge::logger())

@@ -3,7 +3,7 @@
 //! A script runs on the leader before its effects are logged, so it must see all earlier proposals.
 //! The values that an earlier script writes are known. The result of any other operation is unknown
 //! until it is applied, and a script that touches such a key falls back to a transaction. A
-//! partition tracks this only while it runs scripts or measures transaction batches.
+//! partition tracks this only while it runs scripts or measures group commits.
 
 use hashbrown::HashMap;
 use quorate_base::ids::TableIndex;

@@ -2,10 +2,10 @@
 //! and emits effects.
 //!
 //! ```text
-//!  Read    Lock ─ all Granted ─▶ Confirm ─ all held ─▶ reply
-//!  Write   Prepare ─ all Voted ─▶ reply, and send Decide unless votes are direct
-//!  Gather  Lock ─ all Granted ─▶ evaluate the operations here ─▶ Prepare, as Write
-//!  Ask     Lock ─ all Granted ─▶ derive writes from the answers ─▶ Prepare, as Write
+//!  Read             Lock ─ all Granted ─▶ Confirm ─ all held ─▶ reply
+//!  Write            Prepare ─ all Voted ─▶ reply, and send Decide unless votes are direct
+//!  ReadModifyWrite  Lock ─ all Granted ─▶ evaluate the operations here ─▶ Prepare, as Write
+//!  Conditional      Lock ─ all Granted ─▶ derive writes from the answers ─▶ Prepare, as Write
 //! ```
 //!
 //! Timeouts use this node's monotonic clock. Key expiry uses the clock of each partition's leader,

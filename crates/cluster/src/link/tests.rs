@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const SUSPECT_MS: u64 = 600;
 
-pub(super) fn hello(node: u16, life: u64) -> Hello {
+pub(super) fn hello(node: u16, incarnation: u64) -> Hello {
     Hello {
         version: PROTOCOL_VERSION,
         cluster: "quorate".into(),
         node: NodeId(node),
-        incarnation: Incarnation(life),
+        incarnation: Incarnation(incarnation),
         digest: 0xabc,
         formed: true,
         unverified: Vec::new(),

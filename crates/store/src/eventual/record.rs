@@ -699,7 +699,7 @@ mod tests {
         /// - `write CLIENT REPLICA VALUE` replaces the values that the client has read.
         /// - `delete CLIENT REPLICA` deletes the values that the client has read.
         /// - `read CLIENT REPLICA` gives the client the replica's context.
-        /// - `hear REPLICA OTHER` merges the record of `OTHER` into `REPLICA`.
+        /// - `merge REPLICA OTHER` merges the record of `OTHER` into `REPLICA`.
         /// - `lose REPLICA` restarts the replica with no data.
         /// - `show REPLICA..` prints the siblings of each replica.
         fn run(
