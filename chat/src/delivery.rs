@@ -50,7 +50,8 @@ pub(crate) struct Item<F> {
 pub(crate) struct RoomRead<F> {
     /// The messages in order, followed by the changes in order.
     pub items: Vec<Item<F>>,
-    /// The users that left the room in the range of changes that was read.
+    /// The users that left the room in the changes that were read. They may have rejoined, so their
+    /// membership is checked again before delivery.
     pub left: BTreeSet<String>,
     /// The room's members, fetched after the messages. Present only if the read of the changes was
     /// truncated, because `left` may then be incomplete.

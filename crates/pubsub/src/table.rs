@@ -43,7 +43,7 @@ type Topics<L> = HashMap<Box<[u8]>, Subscribers<L>, NameHasher>;
 /// The hasher for topic names. It is seeded, so that clients cannot choose colliding names.
 pub(super) type NameHasher = foldhash::fast::SeedableRandomState;
 
-/// The subscribers of one topic.
+/// The subscribers of one topic: this thread's clients, and counts for the other worker threads.
 #[derive(Debug)]
 pub(super) struct Subscribers<L> {
     /// The clients of this worker thread, by id.

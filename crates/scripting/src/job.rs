@@ -22,8 +22,8 @@ use quorate_txn::protocol::{LockKey, LockRequest, TxnPart, Watched};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The maximum number of times that one call may request more keys in one attempt. Each request
-/// restarts the call. At the limit, the call fails with an error.
+/// The maximum number of restarts for missing keys, per call and attempt. Keys that a Runner
+/// fetches without a restart do not count. At the limit, the call fails with an error.
 const ROUNDS_MAX: u32 = 4096;
 
 /// The number of rounds after which speculation is abandoned. The call then moves to a thread that

@@ -554,7 +554,8 @@ fn operation_waits_for_next_holder_of_partition_lock() {
     run.finish_and_check().unwrap();
 }
 
-/// The Coordinator has aborted the attempt, but sent the abort to the hung leader.
+/// A leader hangs while it holds an intent. Its successor must resolve the intent without the usual
+/// delay.
 #[test]
 fn new_leader_resolves_inherited_intents_promptly() {
     let id = PartitionId(1);

@@ -402,16 +402,25 @@ fn scripts() {
     }
 }
 
+/// Returns a Coordinator with a timeout of 5 s. Partition 0 never responds. Partition 1 is
+/// replicated, and its leader is unreachable.
+fn without_second_leader() -> Transactions<Lists> {
+    let homes = Topology::of_leaders([NodeId(1), NodeId(2)]).view();
+    let mut transactions =
+        Transactions::new(NodeId(1), Incarnation(1), homes, KeyHasher::new(0), 5000);
+    let level = DurabilityLevel { replicas: 3, survives: Persistence::Power };
+    transactions.set_durability_level(PartitionId(1), level);
+    transactions
+}
+
+/// Describes the replies to clients among the effects.
+fn replies(effects: &[TxnEffect]) -> Vec<String> {
+    effects.iter().map(describe).filter(|line| line.starts_with("client")).collect()
+}
+
 #[test]
 fn fail_fast_transaction_waits_only_briefly_for_locks_and_leaders() {
-    let homes = Topology::of_leaders([NodeId(1), NodeId(2)]).view();
-    let mut transactions: Transactions<Lists> =
-        Transactions::new(NodeId(1), Incarnation(1), homes, KeyHasher::new(0), 5000);
-    // Partition 0 never grants its lock. Partition 1 is replicated, and its leader is unreachable.
-    transactions.set_durability_level(
-        PartitionId(1),
-        DurabilityLevel { replicas: 3, survives: Persistence::Power },
-    );
+    let mut transactions = without_second_leader();
     let (now, mut effects) = (Now::default(), Vec::new());
     for id in 0..2 {
         let work = work(Mode::Interactive { allows_follower_reads: true }, &[PartitionId(id)]);
@@ -421,7 +430,7 @@ fn fail_fast_transaction_waits_only_briefly_for_locks_and_leaders() {
     let mut replies_at = |ms| {
         let mut effects = Vec::new();
         transactions.tick(Now { wall: Millis(ms), mono: ms }, &mut effects);
-        effects.iter().map(describe).filter(|line| line.starts_with("client")).collect::<Vec<_>>()
+        replies(&effects)
     };
     assert!(replies_at(249).is_empty());
     let refused = ["client 0 Refused(Locked)", "client 1 Refused(NoLeader(PartitionId(1)))"];
@@ -431,37 +440,21 @@ fn fail_fast_transaction_waits_only_briefly_for_locks_and_leaders() {
 
 #[test]
 fn a_busy_node_does_not_prolong_the_wait_for_a_missing_leader() {
-    let homes = Topology::of_leaders([NodeId(1), NodeId(2)]).view();
-    let mut transactions: Transactions<Lists> =
-        Transactions::new(NodeId(1), Incarnation(1), homes, KeyHasher::new(0), 5000);
-    transactions.set_durability_level(
-        PartitionId(1),
-        DurabilityLevel { replicas: 3, survives: Persistence::Power },
-    );
+    let mut transactions = without_second_leader();
     let (work, mut effects) = (work(Mode::Write, &[PartitionId(0), PartitionId(1)]), Vec::new());
     transactions.begin(ClientId(1), work, Now::default(), &mut effects);
     let refused_at = (0..60_000).step_by(100).find(|ms| {
         let now = Now { wall: Millis(*ms), mono: *ms };
         transactions.node_busy(now);
         transactions.tick(now, &mut effects);
-        effects
-            .iter()
-            .map(describe)
-            .any(|line| line == "client 1 Refused(NoLeader(PartitionId(1)))")
+        replies(&effects) == ["client 1 Refused(NoLeader(PartitionId(1)))"]
     });
     assert_eq!(refused_at, Some(5000));
 }
 
 #[test]
 fn blocking_attempt_waits_for_locks_until_it_is_cancelled() {
-    let homes = Topology::of_leaders([NodeId(1), NodeId(2)]).view();
-    let mut transactions: Transactions<Lists> =
-        Transactions::new(NodeId(1), Incarnation(1), homes, KeyHasher::new(0), 5000);
-    // Partition 0 never grants its lock. Partition 1 is replicated, and its leader is unreachable.
-    transactions.set_durability_level(
-        PartitionId(1),
-        DurabilityLevel { replicas: 3, survives: Persistence::Power },
-    );
+    let mut transactions = without_second_leader();
     let mut effects = Vec::new();
     for id in 0..2 {
         let work = work(Mode::Read, &[PartitionId(id)]);
@@ -470,9 +463,6 @@ fn blocking_attempt_waits_for_locks_until_it_is_cancelled() {
     for ms in (0..1_000).step_by(100) {
         transactions.tick(Now { wall: Millis(ms), mono: ms }, &mut effects);
     }
-    let replies = |effects: &[TxnEffect]| {
-        effects.iter().map(describe).filter(|line| line.starts_with("client")).collect::<Vec<_>>()
-    };
     assert_eq!(replies(&effects), ["client 1 Refused(NoLeader(PartitionId(1)))"]);
     transactions.cancel(ClientId(0), &mut effects);
     assert_eq!(replies(&effects)[1..], ["client 0 Refused(Locked)"]);
