@@ -422,7 +422,7 @@ fn standard_anomalies_are_detected() {
     );
     assert!(
         anomaly(check_with_final_read(concurrent(&[&[A(0, 1)]]), &[&[1, 2]]))
-            .contains("never asked")
+            .contains("never sent")
     );
 
     // // A transaction must read its own appends.
