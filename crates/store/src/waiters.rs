@@ -521,9 +521,9 @@ impl Waiters {
     /// Ends the grace period when it is due, and drops the clients that missed their deadline. Call
     /// this periodically.
     ///
-    /// A notified client keeps its turn while `is_locked` is true for the key, for up to 10 s more.
-    /// Its own transaction probably holds the lock. The next client's pop would wait behind that
-    /// lock, and would still run if that client disconnected meanwhile.
+    /// A notified client keeps its turn while `is_locked` is true for the key, because its own
+    /// transaction probably holds the lock. The next client's pop would wait behind that lock, and
+    /// would still run if that client disconnected meanwhile.
     pub fn tick(&mut self, now: Millis, is_locked: impl Fn(TableIndex, &[u8]) -> bool) {
         if !self.in_grace_period(now) {
             self.grace_until = None;
@@ -539,9 +539,9 @@ impl Waiters {
             let Some(known) = known else { continue };
             match known.order.get(&one).filter(|state| state.ends(until)) {
                 Some(WaiterState::Notified(_)) if is_locked(at.0, &queue[..known.key]) => {
-                    let until = Millis(now.0.saturating_add(CLAIM_TIMEOUT_MS));
-                    known.set(one, WaiterState::Claiming(u32::MAX, until));
-                    self.claim_deadlines.push_back(Deadline { until, at, queue, one });
+                    let until = Millis(now.0.saturating_add(NOTIFY_TIMEOUT_MS));
+                    known.set(one, WaiterState::Notified(until));
+                    self.notify_deadlines.push_back(Deadline { until, at, queue, one });
                 }
                 Some(_) => self.remove(at, &queue, one),
                 None => {}

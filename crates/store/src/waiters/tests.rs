@@ -294,16 +294,16 @@ fn a_pop_ends_the_series_of_yields() {
 }
 
 #[test]
-fn notified_client_keeps_its_turn_for_a_limited_time_while_the_key_is_locked() {
+fn notified_client_keeps_its_turn_while_the_key_is_locked() {
     let mut queue = Queue::default();
     queue.wait(1, 0);
     queue.wait(2, 0);
     assert_eq!(queue.push(2), [1]);
-    let mut after = |ms| {
-        queue.now += ms;
-        queue.waiters.tick(Millis(queue.now), |_, key| key == b"jobs");
+    let mut after_timeout = |is_locked: bool| {
+        queue.now += CLAIM_TIMEOUT_MS;
+        queue.waiters.tick(Millis(queue.now), |_, key| is_locked && key == b"jobs");
         queue.push(1)
     };
-    assert_eq!(after(NOTIFY_TIMEOUT_MS), NONE);
-    assert_eq!(after(CLAIM_TIMEOUT_MS), [2]);
+    assert_eq!([true, true].map(&mut after_timeout), [NONE, NONE]);
+    assert_eq!(after_timeout(false), [2]);
 }
