@@ -65,7 +65,7 @@ pub struct Job {
     locked: LockedKeys,
     done: DoneCalls,
     /// The error replies of calls that were stopped for exceeding a limit, by call index. They
-    /// persist across attempts, so those calls do not run again.
+    /// persist across attempts, so a stopped call does not run again.
     stopped: BTreeMap<usize, String>,
 }
 

@@ -1,6 +1,6 @@
 //! Atomic execution of Lua scripts over keys on any node.
 //!
-//! A Redis script is atomic, and may use keys that it does not declare. In a cluster, those keys
+//! A Redis script is atomic, and may use keys that it does not declare. In a cluster, the keys
 //! can be on several nodes and only become known while the script runs.
 //!
 //! This crate solves that by never letting a script modify a table directly. The script runs on
