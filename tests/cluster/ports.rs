@@ -29,9 +29,10 @@ pub fn free_port() -> u16 {
     unused.next().expect("a block is not empty")
 }
 
-/// Returns a base for `--role local --port`. Node n listens on base + n, + 100 + n and + 200 + n.
+/// Returns a base for `--role local --port`. Node n listens on base + n, and at
+/// each multiple of 100 above that up to 300.
 pub fn free_base() -> u16 {
-    reserve(&[0, 100, 200])
+    reserve(&[0, 100, 200, 300])
 }
 
 /// Returns true if nothing listens on this loopback port.

@@ -70,6 +70,8 @@ use std::path::{Path, PathBuf};
 
 /// The default data directory.
 pub(crate) const DATA: &str = "./data";
+/// The default master name, which is also the one in Redis's sample `sentinel.conf`.
+pub(crate) const SENTINEL_MASTER: &str = "mymaster";
 /// The default number of partitions per storage class.
 pub(crate) const PARTITIONS: u16 = 12;
 /// The maximum number of partitions per storage class.
@@ -100,6 +102,8 @@ pub struct Config {
     classes: Classes,
     /// The table used by the HTTP endpoints `/get` and `/put`.
     pub http_table: TableIndex,
+    /// The master name that clients ask the Sentinel ports for.
+    pub sentinel_master: String,
     /// The parent of the nodes' data directories ([`Config::data_dir`]). A relative path is
     /// resolved against the process's working directory.
     pub data: PathBuf,
@@ -127,7 +131,7 @@ pub struct Config {
 pub struct Node {
     /// The node's ID.
     pub id: NodeId,
-    /// The host name or IP address at which clients and peers reach the node.
+    /// The host name or IP address at which peers, and by default clients, reach the node.
     pub host: String,
     /// The port for Redis clients.
     pub client: u16,
@@ -137,6 +141,20 @@ pub struct Node {
     pub peer: u16,
     /// The HTTP port.
     pub http: u16,
+    /// The port on which the node emulates Redis Sentinel.
+    pub sentinel: Option<u16>,
+    /// The addresses that clients are given instead of `host` and the ports above.
+    pub advertise: Advertise,
+}
+
+/// The addresses at which clients reach a node through NAT or a container's published ports. Peers
+/// never use them. [`Node::advertised`] applies the mapping.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Advertise {
+    /// The host that replaces the node's `host`.
+    pub host: Option<String>,
+    /// Pairs of a port that the node listens on and the port that replaces it.
+    pub ports: Vec<(u16, u16)>,
 }
 
 /// One of a node's listeners.
@@ -174,9 +192,32 @@ impl Node {
         }
     }
 
-    /// Returns the advertised address of one of the node's listeners, as `host:port`.
+    /// Returns the address of one of the node's listeners within the cluster, as `host:port`.
     pub fn address(&self, service: Service) -> String {
         host_and_port(&self.host, self.port(service))
+    }
+
+    /// Returns the host and port at which clients reach the node's listener on `port`. Every reply
+    /// that directs a client to a node must use this address.
+    pub fn advertised(&self, port: u16) -> (&str, u16) {
+        let mapped = self.advertise.ports.iter().find(|(own, _)| *own == port);
+        let host = self.advertise.host.as_deref().unwrap_or(&self.host);
+        (host, mapped.map_or(port, |(_, public)| *public))
+    }
+
+    /// Returns the ports that speak the Redis protocol, by their names in `cluster.yaml`. Each can
+    /// be mapped in `advertise`.
+    fn client_ports(&self) -> Vec<(&'static str, Option<u16>)> {
+        vec![
+            ("client", Some(self.client)),
+            ("tls_client", self.tls_client),
+            ("sentinel", self.sentinel),
+        ]
+    }
+
+    /// Returns all ports that the node listens on.
+    fn ports(&self) -> impl Iterator<Item = u16> {
+        self.client_ports().into_iter().filter_map(|(_, port)| port).chain([self.peer, self.http])
     }
 }
 
@@ -199,20 +240,20 @@ impl Config {
 
     /// Returns a loopback cluster of nodes 1 to `nodes`, each with one worker thread.
     ///
-    /// Node `i` uses port `base + i` for clients, `base + 100 + i` for peers and `base + 200 + i`
-    /// for HTTP. All tables have the default class.
+    /// Node `i` uses port `base + i` for clients, `base + 100 + i` for peers, `base + 200 + i` for
+    /// HTTP and `base + 300 + i` for Sentinel. All tables have the default class.
     pub fn local(nodes: u16, base: u16) -> Result<Config> {
         if nodes == 0 || usize::from(nodes) > NODES_MAX {
             return Err(Error::Arguments(format!(
                 "--nodes {nodes} is out of range; expected 1 to {NODES_MAX}"
             )));
         }
-        let highest = u32::from(base) + 200 + u32::from(nodes);
+        let highest = u32::from(base) + 300 + u32::from(nodes);
         if highest > u32::from(u16::MAX) {
             return Err(Error::Arguments(format!(
                 "--port {base} is too high: {nodes} nodes use ports up to {highest}; the maximum \
                  is {}",
-                u16::MAX - 200 - nodes
+                u16::MAX - 300 - nodes
             )));
         }
         let node = |i| Node {
@@ -222,6 +263,8 @@ impl Config {
             tls_client: None,
             peer: base + 100 + i,
             http: base + 200 + i,
+            sentinel: Some(base + 300 + i),
+            advertise: Advertise::default(),
         };
         let tables = tables_of(Class::default_for(usize::from(nodes)));
         Ok(Config {
@@ -231,6 +274,7 @@ impl Config {
             classes: Classes::of(&tables),
             tables,
             http_table: TableIndex::default(),
+            sentinel_master: SENTINEL_MASTER.to_owned(),
             data: PathBuf::from(DATA),
             replication: Replication::default(),
             bind: None,

@@ -3,9 +3,9 @@
 use super::placement::Classes;
 use super::yaml::{Field, Section, Tree, YamlError};
 use super::{
-    Class, Config, Conflict, DATA, Durability, EVENTUAL_REPLICAS_MAX, HEARTBEATS_PER_ELECTION,
-    Limits, Mode, NODES_MAX, Node, PARTITIONS, PARTITIONS_MAX, Replication, Service, Table,
-    WORKER_THREADS_MAX, tables_of,
+    Advertise, Class, Config, Conflict, DATA, Durability, EVENTUAL_REPLICAS_MAX,
+    HEARTBEATS_PER_ELECTION, Limits, Mode, NODES_MAX, Node, PARTITIONS, PARTITIONS_MAX,
+    Replication, SENTINEL_MASTER, Service, Table, WORKER_THREADS_MAX, tables_of,
 };
 use log::LevelFilter;
 use quorate_base::ids::{NodeId, TABLES, TableIndex};
@@ -41,6 +41,7 @@ pub(super) fn config(text: &str) -> Result<Config, YamlError> {
             "defaults",
             "tables",
             "http_table",
+            "sentinel_master",
             "replication",
             "limits",
             "threads",
@@ -75,6 +76,10 @@ pub(super) fn config(text: &str) -> Result<Config, YamlError> {
     let http_table = match root.get("http_table") {
         Some(field) => table_reference(&field, &tables)?,
         None => TableIndex::default(),
+    };
+    let sentinel_master = match root.get("sentinel_master") {
+        Some(field) => name(&field)?,
+        None => SENTINEL_MASTER.to_owned(),
     };
     let replication = match root.get("replication") {
         Some(field) => replication(field)?,
@@ -125,6 +130,7 @@ pub(super) fn config(text: &str) -> Result<Config, YamlError> {
         classes,
         tables,
         http_table,
+        sentinel_master,
         data,
         replication,
         bind,
@@ -149,7 +155,16 @@ fn nodes(list: &Field<'_>) -> Result<Vec<Node>, YamlError> {
     }
     let mut nodes: Vec<Node> = Vec::with_capacity(entries.len());
     for entry in entries {
-        let section = entry.section(&["id", "host", "client", "peer", "http", "tls_client"])?;
+        let section = entry.section(&[
+            "id",
+            "host",
+            "client",
+            "peer",
+            "http",
+            "tls_client",
+            "sentinel",
+            "advertise",
+        ])?;
         let node = node(&section, &nodes)?;
         nodes.push(node);
     }
@@ -164,15 +179,13 @@ fn node(section: &Section<'_>, earlier: &[Node]) -> Result<Node, YamlError> {
     if earlier.iter().any(|node| node.id == id) {
         return Err(field.error(format!("id {id} is already used; node ids must be unique")));
     }
-    let host = host(&section.require("host", "set the node's host name or IP address")?)?;
+    let host_field = section.require("host", "set the node's host name or IP address")?;
+    let host = host(&host_field)?;
     let mut ports = Vec::new();
     let mut port = |field: Field<'_>| {
         let port = field.number(1..=u16::MAX)?;
         let here = earlier.iter().filter(|node| node.host == host);
-        let all = |node: &Node| {
-            Service::ALL.map(|other| node.port(other)).into_iter().chain(node.tls_client)
-        };
-        let mut used = here.flat_map(|node| all(node).map(|port| (node.id, port)));
+        let mut used = here.flat_map(|node| node.ports().map(|port| (node.id, port)));
         if let Some((user, _)) = used.find(|(_, used)| *used == port) {
             return Err(field.error(format!(
                 "port {port} is already used by node {user}; nodes on one host need different \
@@ -190,8 +203,52 @@ fn node(section: &Section<'_>, earlier: &[Node]) -> Result<Node, YamlError> {
     let mut needed = |service: Service| port(section.require(service.name(), "set a port number")?);
     let (client, peer, http) =
         (needed(Service::Client)?, needed(Service::Peer)?, needed(Service::Http)?);
-    let tls_client = section.get("tls_client").map(port).transpose()?;
-    Ok(Node { id, host, client, tls_client, peer, http })
+    let mut optional = |name| section.get(name).map(&mut port).transpose();
+    let tls_client = optional("tls_client")?;
+    let sentinel = optional("sentinel")?;
+    let advertise = Advertise::default();
+    let mut node = Node { id, host, client, tls_client, peer, http, sentinel, advertise };
+    let field = section.get("advertise");
+    if let Some(field) = &field {
+        node.advertise = self::advertise(field.clone(), &node)?;
+    }
+    check_advertised(&node, earlier)
+        .map_err(|problem| field.unwrap_or(host_field).error(problem))?;
+    Ok(node)
+}
+
+/// Reads the public host of `node`, and the public numbers of its client ports.
+fn advertise(field: Field<'_>, node: &Node) -> Result<Advertise, YamlError> {
+    let own = node.client_ports();
+    let known: Vec<&str> = ["host"].into_iter().chain(own.iter().map(|(name, _)| *name)).collect();
+    let section = field.section(&known)?;
+    let mut ports = Vec::new();
+    for (name, port) in own {
+        let Some(field) = section.get(name) else { continue };
+        let port = port.ok_or_else(|| {
+            field.error(format!("node {} has no `{name}` port; add one, or remove this", node.id))
+        })?;
+        ports.push((port, field.number(1..=u16::MAX)?));
+    }
+    Ok(Advertise { host: section.get("host").as_ref().map(host).transpose()?, ports })
+}
+
+/// Checks that no two listeners advertise the same address, since it can lead to only one of them.
+fn check_advertised(node: &Node, earlier: &[Node]) -> Result<(), String> {
+    let mut seen = Vec::new();
+    for one in earlier.iter().chain([node]) {
+        for port in one.client_ports().into_iter().filter_map(|(_, port)| port) {
+            let address = one.advertised(port);
+            if let Some((user, _)) = seen.iter().find(|(_, used)| *used == address) {
+                return Err(format!(
+                    "{} is already advertised by node {user}; each port needs its own address",
+                    super::host_and_port(address.0, address.1)
+                ));
+            }
+            seen.push((one.id, address));
+        }
+    }
+    Ok(())
 }
 
 /// Reads a host name or IP address that other machines can connect to.

@@ -41,6 +41,27 @@ fn former_field_names_are_accepted() {
 }
 
 #[test]
+fn advertised_addresses_replace_the_host_and_the_listed_ports() {
+    let node = |more| second(&format!("{{ id: 2, host: b, client: 1, peer: 2, http: 3, {more} }}"));
+    let text = node("sentinel: 4, advertise: { host: Public.example, sentinel: 40 }");
+    let config = Config::parse("c.yaml", &text).expect("valid");
+    let [plain, mapped] = config.nodes() else { panic!("two nodes") };
+    assert_eq!(plain.advertised(7001), ("a.example", 7001));
+    assert_eq!([1, 4].map(|port| mapped.advertised(port).1), [1, 40]);
+    assert_eq!((mapped.advertised(1).0, mapped.host.as_str()), ("public.example", "b"));
+    for (more, expected) in [
+        ("advertise: { sentinel: 40 }", "node 2 has no `sentinel` port"),
+        ("advertise: { peer: 20 }", "advertise.peer: unknown field"),
+        ("advertise: { host: 0.0.0.0 }", "is not a reachable address"),
+        ("advertise: { host: a.example, client: 7001 }", "a.example:7001 is already advertised"),
+        ("sentinel: 3", "port 3 is already used by node 2"),
+    ] {
+        let problem = problem(&node(more));
+        assert!(problem.contains(expected), "{problem}");
+    }
+}
+
+#[test]
 fn errors_give_location_and_remedy() {
     let ways = (1..=3).flat_map(|replicas| ["none", "interval", "sync"].map(|way| (replicas, way)));
     let eventual: String = ways
@@ -74,7 +95,7 @@ fn errors_give_location_and_remedy() {
         ),
         (
             with("zzz: 12"),
-            "c.yaml:5:1: zzz: unknown field; expected one of: cluster, nodes, data, partitions, defaults, tables, http_table, replication, limits, threads, bind, log, users, requirepass, acl_file, tls, secret, http_token, insecure",
+            "c.yaml:5:1: zzz: unknown field; expected one of: cluster, nodes, data, partitions, defaults, tables, http_table, sentinel_master, replication, limits, threads, bind, log, users, requirepass, acl_file, tls, secret, http_token, insecure",
         ),
         (
             with("limits: { zzz: 1GiB }"),
