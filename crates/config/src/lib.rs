@@ -49,6 +49,7 @@ mod placement;
 mod read;
 mod replication;
 mod security;
+mod size;
 mod table;
 mod yaml;
 
@@ -56,6 +57,7 @@ pub use limits::Limits;
 pub(crate) use replication::HEARTBEATS_PER_ELECTION;
 pub use replication::Replication;
 pub use security::{Encryption, Secret, Security, Tls};
+pub use size::Size;
 pub use table::{Class, Conflict, Durability, Mode, Table};
 pub(crate) use table::{EVENTUAL_REPLICAS_MAX, REPLICAS};
 

@@ -5,6 +5,7 @@
 //! `Deserialize` for the settings would produce the YAML crate's wording, and locations only where
 //! that crate preserves them.
 
+use crate::Size;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{MessageFormatter, Spanned, UserMessageFormatter};
 use std::fmt;
@@ -330,14 +331,24 @@ impl<'a> Field<'a> {
         }
     }
 
+    /// Reads the value as a size that may be a percentage, such as `100mb`, `2Gi` or `80%`.
+    pub(super) fn size(&self) -> Result<Size, YamlError> {
+        let size = match &self.tree.value {
+            Value::Number(number) => u64::try_from(*number).ok().map(Size::Bytes),
+            Value::Text(text) => Size::parse(text),
+            _ => None,
+        };
+        size.ok_or_else(|| self.expected("a size such as 100mb, 2Gi or 80%"))
+    }
+
     /// Reads the value as a size in bytes, such as `65536` or `64KiB`.
     pub(super) fn bytes<T>(&self, range: RangeInclusive<T>) -> Result<T, YamlError>
     where
         T: TryFrom<u64> + PartialOrd + fmt::Display,
     {
-        const UNITS: [(&str, u64); 4] =
-            [("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)];
-        let bytes = self.quantity(&UNITS, "a size such as 65536, 64KiB or 512MiB")?;
+        let Ok(Size::Bytes(bytes)) = self.size() else {
+            return Err(self.expected("a size such as 65536, 64KiB or 512MiB"));
+        };
         match T::try_from(bytes) {
             Ok(bytes) if range.contains(&bytes) => Ok(bytes),
             _ => Err(self.error(format!(

@@ -149,8 +149,8 @@ fn errors_give_location_and_remedy() {
         ),
         (with("partitions: 1.5"), "c.yaml:5:13: partitions: expected a whole number, found 1.5"),
         (
-            with("limits: { key: 64KB }"),
-            "c.yaml:5:16: limits.key: expected a size such as 65536, 64KiB or 512MiB, found \"64KB\"",
+            with("limits: { key: 64KX }"),
+            "c.yaml:5:16: limits.key: expected a size such as 65536, 64KiB or 512MiB, found \"64KX\"",
         ),
         (
             with("limits: { key: -1 }"),
@@ -343,8 +343,8 @@ fn errors_give_location_and_remedy() {
             "c.yaml:5:27: replication.heartbeat: an election timeout of 600 ms is too short for heartbeats every 151 ms; make it 604 ms or more",
         ),
         (
-            with("replication: { segment: 64mb }"),
-            "c.yaml:5:25: replication.segment: expected a size such as 65536, 64KiB or 512MiB, found \"64mb\"",
+            with("replication: { segment: 50% }"),
+            "c.yaml:5:25: replication.segment: expected a size such as 65536, 64KiB or 512MiB, found \"50%\"",
         ),
         (
             with("replication: { segment: 1KiB }"),
