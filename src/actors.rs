@@ -56,6 +56,7 @@
 //! | [`wal_writer`] | The WAL writer, with group commit. |
 //! | [`snapshot_store`] | Writing and transferring snapshots. |
 //! | [`users`] | The node's copy of the ACL users. |
+//! | [`sentinel`] | The nodes that Sentinel clients may be sent to. |
 //! | [`runner`] | The thread pool for long-running scripts. |
 //! | [`metrics`] | Statistics, health and status. |
 //! | [`watchdog`] | Detection of stalled threads. |
@@ -73,6 +74,7 @@ pub mod peer;
 pub mod recovery;
 pub mod router;
 pub mod runner;
+pub mod sentinel;
 pub mod session;
 pub mod snapshot_store;
 pub mod submission;

@@ -17,7 +17,7 @@ pub use self::messages::{
     AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, Connect,
     DeliverMessages, DiskBusy, Drain, Execute, Failure, FlushPubSub, ForPartitions, Granted,
     HandOver, Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp, Observe, Outcome, PubSubAck,
-    Raft, Rejoin, ReplicaGenerations, ReplyTo, ResolveReplicas, RunHttpCommand, Serve,
+    QuorumLost, Raft, Rejoin, ReplicaGenerations, ReplyTo, ResolveReplicas, RunHttpCommand, Serve,
     ServingLease, SetMetrics, SetReadiness, SetStats, SetUsers, ShowDenials, Snapshot,
     SnapshotEvent, Wake, Wire, not_executed,
 };
@@ -692,6 +692,7 @@ impl Handler<Connect> for Bucket {
                 actix_rt::spawn(session::serve(
                     stream,
                     connect.encryption,
+                    connect.is_sentinel,
                     connect.client,
                     local.clone(),
                 ));
@@ -852,6 +853,16 @@ impl Handler<SetMetrics> for Bucket {
     fn handle(&mut self, SetMetrics(metrics): SetMetrics, _: &mut Context<Self>) {
         if let Some(local) = &self.local {
             local.metrics.replace(Some(metrics));
+        }
+    }
+}
+
+impl Handler<QuorumLost> for Bucket {
+    type Result = ();
+
+    fn handle(&mut self, _: QuorumLost, _: &mut Context<Self>) {
+        if let Some(local) = &self.local {
+            local.close_quorum_clients();
         }
     }
 }

@@ -16,12 +16,17 @@ use actix::Addr;
 use actix_rt::ArbiterHandle;
 use quorate_acl::users::UserMap;
 use quorate_base::ids::{Millis, Now};
+use quorate_cluster::availability::AvailabilityEvent;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
+
+/// How long a stopping node keeps serving after it has withdrawn from the Sentinels. That covers
+/// the delay of their events, and clients that have just been given this node's address.
+const REDIRECT_TIME: Duration = Duration::from_millis(500);
 
 /// How long a stopping node waits for clients to read their last replies.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -124,13 +129,18 @@ impl Node {
         self.formed.take()
     }
 
-    /// Shuts the node down: stops accepting clients, transfers leaderships if other nodes keep
-    /// running, lets each Session reply to the requests it has read, and closes the log.
+    /// Shuts the node down: redirects Sentinel clients, stops accepting clients, transfers
+    /// leaderships, lets each Session reply to the requests it has read, and closes the log. The
+    /// redirection and the transfers are skipped unless other nodes keep running.
     ///
     /// The peer port stays open until the process exits, because peers treat a refused connection
     /// as evidence that the process is gone.
     pub async fn stop(self, cluster_stays_up: bool) {
         self.metrics.do_send(metrics::Stopping);
+        self.router.notify_sentinel(AvailabilityEvent::Stopping);
+        if cluster_stays_up && self.router.sentinel.is_some() {
+            sleep(REDIRECT_TIME).await;
+        }
         self.clients.abort();
         if cluster_stays_up {
             self.hand_over().await;

@@ -34,6 +34,7 @@ use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, SpawnHandle};
 use handshake::{dial_and_handshake, nonce};
 use quorate_base::ids::{Elapsed, Incarnation, LastSeen, NodeId, Now, PartitionId};
 use quorate_batch::Batch;
+use quorate_cluster::availability::AvailabilityEvent;
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::link::{self, DialFailure, Link, LinkEffect, LinkMessage, StreamId};
 use quorate_txn::protocol::ToPartition;
@@ -327,6 +328,7 @@ impl Peer {
                         bucket.do_send(bucket::NodeUp(hello.clone()));
                     }
                     router.users.do_send(users::Linked(other));
+                    router.notify_sentinel(AvailabilityEvent::Linked(other));
                     router.coordinator.do_send(coordinator::NodeUp(hello));
                 }
             }
@@ -386,6 +388,7 @@ impl Peer {
             }
             let event = coordinator::NodeSuspected { node: self.other, suspected };
             router.coordinator.do_send(event);
+            router.notify_sentinel(AvailabilityEvent::Suspected(self.other, suspected));
         }
     }
 
@@ -395,6 +398,7 @@ impl Peer {
                 bucket.do_send(bucket::NodeDown { node: self.other, ended, dead });
             }
             router.coordinator.do_send(coordinator::NodeDown(self.other));
+            router.notify_sentinel(AvailabilityEvent::Unlinked(self.other));
         }
     }
 

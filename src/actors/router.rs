@@ -10,12 +10,14 @@ use crate::actors::coordinator::{self, Coordinator};
 use crate::actors::dispatch::Dispatch;
 use crate::actors::lock_manager::{self, LockManager};
 use crate::actors::peer::Peer;
+use crate::actors::sentinel::{Observed, Sentinel};
 use crate::actors::snapshot_store::{self, SnapshotStore};
 use crate::actors::users::UserStore;
 use actix::{Addr, Recipient};
 use bytes::Bytes;
 use quorate_base::ids::Term;
 use quorate_base::ids::{NodeId, PartitionId};
+use quorate_cluster::availability::AvailabilityEvent;
 use quorate_cluster::topology::Topology;
 use quorate_partition::PartitionEffect;
 use quorate_partition::snapshots::ToSnapshotStore;
@@ -51,6 +53,8 @@ pub struct Router {
     pub users: Addr<UserStore>,
     /// This node's snapshot store, if the node has a log.
     pub snapshot_store: Option<Addr<SnapshotStore>>,
+    /// This node's Sentinel actor, if any node has a Sentinel port.
+    pub sentinel: Option<Addr<Sentinel>>,
     /// The index into `destinations` of each other node's Peer, by node id.
     of_node: Vec<usize>,
     destinations: Vec<Recipient<Execute>>,
@@ -98,6 +102,7 @@ impl Router {
         locks: Addr<LockManager>,
         users: Addr<UserStore>,
         snapshot_store: Option<Addr<SnapshotStore>>,
+        sentinel: Option<Addr<Sentinel>>,
     ) -> Arc<Router> {
         let mut destinations: Vec<Recipient<Execute>> =
             buckets.iter().map(|bucket| bucket.clone().recipient()).collect();
@@ -131,6 +136,7 @@ impl Router {
             locks,
             users,
             snapshot_store,
+            sentinel,
             of_node,
             destinations,
         })
@@ -214,6 +220,13 @@ impl Router {
     pub fn record_leader(&self, partition: PartitionId, node: NodeId, term: Term) {
         if self.topology.learn(partition, node, term) {
             self.coordinator.do_send(coordinator::LeaderElected(partition, node, term));
+        }
+    }
+
+    /// Sends an event to the Sentinel actor, if there is one.
+    pub fn notify_sentinel(&self, event: AvailabilityEvent) {
+        if let Some(sentinel) = &self.sentinel {
+            sentinel.do_send(Observed(event));
         }
     }
 

@@ -19,6 +19,7 @@ mod pubsub;
 mod redirect;
 mod script_batch;
 mod scripts;
+mod sentinel;
 mod transaction;
 
 pub use self::http::{admit, run};
@@ -93,7 +94,13 @@ const STALL: Duration = Duration::from_millis(50);
 const OUTPUT_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a client until it disconnects.
-pub async fn serve(stream: TcpStream, encryption: Encryption, id: u64, local: Rc<WorkerState>) {
+pub async fn serve(
+    stream: TcpStream,
+    encryption: Encryption,
+    is_sentinel: bool,
+    id: u64,
+    local: Rc<WorkerState>,
+) {
     local.counters.borrow_mut().connections_opened += 1;
     let address = |address: io::Result<SocketAddr>| {
         address.map(|address| address.to_string()).unwrap_or_default()
@@ -104,12 +111,16 @@ pub async fn serve(stream: TcpStream, encryption: Encryption, id: u64, local: Rc
     let received =
         Box::pin(guard::receive(stream, encryption, &client, &place.entry, &local)).await;
     let Some((stream, half)) = received.map(Stream::split) else { return };
-    let client = Client { is_encrypted: stream.is_encrypted(), ..client };
+    let client = Client { is_encrypted: stream.is_encrypted(), is_sentinel, ..client };
     let output = Rc::new(OutputBuffer::new(half, place.entry.clone(), local.clone()));
     *place.entry.output.borrow_mut() = Rc::downgrade(&output);
     let mut session =
         Session::new(stream, output.clone(), client, local.clone(), place.entry.clone());
-    if let Err(error) = output.flush_during(session.run()).await {
+    let served = match is_sentinel {
+        true => Box::pin(output.flush_during(session.run_sentinel())).await,
+        false => output.flush_during(session.run()).await,
+    };
+    if let Err(error) = served {
         log::debug!(target: "session", "client {id}: {error}");
     }
     forget_watched(&mut session.state, &session.local);

@@ -47,6 +47,7 @@ use crate::net::credentials::LatestCredentials;
 use actix::Addr;
 use quorate_acl::users::Users;
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
+use quorate_cluster::availability::AvailabilityEvent;
 use quorate_cluster::barrier::Readiness;
 use quorate_cluster::slots::SlotMap;
 use quorate_commands::argv::{Argv, ArgvBuf};
@@ -288,6 +289,13 @@ impl WorkerState {
         }
     }
 
+    /// Returns whether a table is strong and replicated.
+    pub fn needs_quorum(&self, table: TableIndex) -> bool {
+        let slot_map = &self.setup.slot_map;
+        !slot_map.is_eventual(table)
+            && self.router.is_replicated(slot_map.partition_of_key(table, b""))
+    }
+
     /// Returns whether the node is serving.
     #[inline]
     pub fn serves(&self) -> bool {
@@ -303,6 +311,7 @@ impl WorkerState {
     pub fn set_readiness(&self, readiness: Readiness) {
         if readiness == Readiness::Formed {
             self.router.users.do_send(users::Formed);
+            self.router.notify_sentinel(AvailabilityEvent::Formed);
         }
         self.readiness.replace(readiness);
     }

@@ -25,7 +25,8 @@ struct LocalOptions {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=NODES_MAX as i64))]
     nodes: u16,
-    /// Base port: node n serves clients on BASE+n, peers on BASE+100+n and HTTP on BASE+200+n
+    /// Base port: node n serves clients on BASE+n, peers on BASE+100+n, HTTP on BASE+200+n and
+    /// Sentinel on BASE+300+n
     #[arg(long, default_value_t = 7000, value_name = "BASE")]
     port: u16,
     /// Store node n's data in DIR/node-n, reusing any existing data; by default, a temporary
@@ -189,6 +190,12 @@ fn banner(config: &Config, took: u64, is_persistent: bool) -> String {
             at(node.http)
         );
     }
+    let sentinels = nodes.iter().filter_map(|node| node.sentinel).map(|port| port.to_string());
+    let sentinels: Vec<String> = sentinels.collect();
+    if !sentinels.is_empty() {
+        let (ports, name) = (sentinels.join(", "), &config.sentinel_master);
+        let _ = writeln!(text, "\nSentinel ports: {ports} (master name {name})");
+    }
     let port = |index: usize| nodes[index % nodes.len()].client;
     let _ = write!(
         text,
@@ -253,7 +260,7 @@ mod tests {
     fn the_banner_names_every_port_and_fits_a_terminal() {
         let config = Config::local(3, 7000).unwrap();
         let text = banner(&config, 12, false);
-        for port in [7001, 7002, 7003, 7101, 7102, 7103, 7201, 7202, 7203] {
+        for port in [7001, 7002, 7003, 7101, 7102, 7103, 7201, 7202, 7203, 7301, 7302, 7303] {
             assert!(text.contains(&port.to_string()), "{text}");
         }
         assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");

@@ -122,12 +122,13 @@ fn log_startup(config: &Config, node: &quorate_config::Node) {
     let [client, peer, http] =
         [Service::Client, Service::Peer, Service::Http].map(|service| node.address(service));
     let tls = node.tls_client.map(|port| format!(" (TLS port {port})")).unwrap_or_default();
+    let sentinel = node.sentinel.map(|port| format!(", Sentinel port {port}")).unwrap_or_default();
     let bind = config.bind.as_ref().map(|host| format!(", bound to {host}")).unwrap_or_default();
     let dir = config.data_dir(node.id);
     let dir = std::path::absolute(&dir).unwrap_or(dir);
     let (id, cluster) = (node.id, config.cluster());
     log::info!(target: "node", "starting Quorate {VERSION} as node {id} of cluster '{cluster}'");
-    log::info!(target: "node", "addresses: client {client}{tls}, peer {peer}, http {http}{bind}");
+    log::info!(target: "node", "addresses: client {client}{tls}, peer {peer}, http {http}{sentinel}{bind}");
     log::info!(target: "node", "data directory: {}", dir.display());
 }
 

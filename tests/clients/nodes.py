@@ -87,14 +87,16 @@ def free_ports(count):
 class Cluster:
     """Three nodes, addressed by id."""
 
-    def __init__(self, directory, replicas, durability):
+    def __init__(self, directory, replicas, durability, sentinel=False):
         ports = free_ports(3 * NODES)
         client, peer, web = ports[:NODES], ports[NODES : 2 * NODES], ports[2 * NODES :]
+        self.sentinel_ports = free_ports(NODES * sentinel)
         lines = ["cluster: clients", "nodes:"]
         for n in range(NODES):
+            more = f", sentinel: {self.sentinel_ports[n]}" if sentinel else ""
             lines.append(
                 f"  - {{ id: {n + 1}, host: 127.0.0.1, "
-                f"client: {client[n]}, peer: {peer[n]}, http: {web[n]} }}"
+                f"client: {client[n]}, peer: {peer[n]}, http: {web[n]}{more} }}"
             )
         lines.append(f"partitions: {PARTITIONS}")
         kept = f"replicas: {replicas}, durability: {durability}"
@@ -174,10 +176,10 @@ def wait_ready(process, port):
 
 
 @contextlib.contextmanager
-def running(replicas, durability):
+def running(replicas, durability, sentinel=False):
     """Yields a ready cluster, and checks that its nodes exit cleanly afterwards."""
     with tempfile.TemporaryDirectory() as name:
-        cluster = Cluster(pathlib.Path(name), replicas, durability)
+        cluster = Cluster(pathlib.Path(name), replicas, durability, sentinel)
         try:
             for node in range(1, NODES + 1):
                 cluster.start(node)

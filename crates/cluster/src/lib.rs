@@ -45,11 +45,13 @@
 //! | [`challenge`] | Authenticates peers with the cluster's shared secret. |
 //! | [`link`] | Manages the connections to one peer: handshake, failure detection and the serving lease. |
 //! | [`barrier`] | Delays the first start until all nodes are ready. |
+//! | [`availability`] | Tracks the nodes that clients may be sent to. |
 //! | [`unverified`] | Decides whether an unverified replica is replaced or trusted. |
 //! | [`watchdog`] | Distinguishes a busy node from a hung one. |
 
 #![forbid(unsafe_code)]
 
+pub mod availability;
 pub mod barrier;
 pub mod challenge;
 pub mod link;

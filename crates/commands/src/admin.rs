@@ -29,6 +29,8 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("4.0.0", "Groups the subcommands for memory usage.", "") },
     Spec { name: "monitor", arity: 1, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(monitor),
         doc: doc("1.0.0", "Streams the commands that this node receives from clients.", "") },
+    Spec { name: "role", arity: 1, flags: NOSCRIPT | LOADING | STALE | FAST | ADMINISTRATION, keys: NO_KEYS, run: Run::Session(role),
+        doc: doc("2.8.12", "Reports a master without replicas, because every node accepts writes.", "") },
     Spec { name: "time", arity: 1, flags: LOADING | STALE | FAST, keys: NO_KEYS, run: Run::Session(time),
         doc: doc("2.6.0", "Returns the node's current time.", "") },
     Spec { name: "wait", arity: 3, flags: NOSCRIPT | CONNECTION, keys: NO_KEYS, run: Run::Session(wait),
@@ -60,6 +62,14 @@ fn lastsave(
     reply: &mut Reply<'_>,
 ) -> SessionAction {
     reply.int((stats.started_at.0 / 1000) as i64);
+    SessionAction::Continue
+}
+
+fn role(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
+    reply.array(3);
+    reply.bulk(b"master");
+    reply.int(0);
+    reply.array(0);
     SessionAction::Continue
 }
 

@@ -45,6 +45,8 @@ pub struct Client {
     pub local_address: Arc<str>,
     /// Whether the connection uses TLS.
     pub is_encrypted: bool,
+    /// Whether the client is connected to the Sentinel port.
+    pub is_sentinel: bool,
     /// Whether the client is blocked in a command such as `BLPOP`.
     pub blocked: bool,
     /// The time at which the client connected.
@@ -101,6 +103,7 @@ impl Client {
             address: address.into(),
             local_address: local_address.into(),
             is_encrypted: false,
+            is_sentinel: false,
             blocked: false,
             connected_at: now,
             active_at: now,

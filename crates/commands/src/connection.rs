@@ -207,9 +207,9 @@ pub fn hello(client: &mut Client, options: HelloOptions<'_>, reply: &mut Reply<'
     reply.bulk(b"id");
     reply.int(client.id as i64);
     reply.bulk(b"mode");
-    reply.bulk(b"standalone");
+    reply.bulk(if client.is_sentinel { b"sentinel" } else { b"standalone" });
     reply.bulk(b"role");
-    reply.bulk(b"master");
+    reply.bulk(if client.is_sentinel { b"sentinel" } else { b"master" });
     reply.bulk(b"modules");
     reply.array(0);
 }

@@ -49,7 +49,7 @@
 //! | Scripts | [`scripts`], [`workspace`], [`effects`], [`ttl`], [`catalog`] |
 //! | Notifications | [`pubsub`], [`tracking`], `events` |
 //! | Eventually consistent tables | [`eventual`] |
-//! | Connection and server | [`connection`], [`acl`], [`settings`], [`latency`], [`node_query`], `server`, `cluster` |
+//! | Connection and server | [`connection`], [`acl`], [`settings`], [`latency`], [`node_query`], [`sentinel`], `server`, `cluster` |
 
 #![forbid(unsafe_code)]
 
@@ -88,6 +88,7 @@ mod rename;
 pub mod reply;
 pub mod scan;
 pub mod scripts;
+pub mod sentinel;
 mod server;
 mod sets;
 pub mod settings;

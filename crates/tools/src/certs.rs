@@ -72,6 +72,7 @@ impl Certs {
         let authority = self.authority(config.cluster())?;
         for node in config.nodes() {
             let mut hosts = [std::slice::from_ref(&node.host), &self.name].concat();
+            hosts.extend(node.advertise.host.clone());
             if node.host.parse().is_ok_and(|address: IpAddr| address.is_loopback()) {
                 hosts.push("localhost".into());
             }

@@ -144,6 +144,9 @@ pub enum Packet {
     /// Traffic for the data connection, sent with each ping, so that a stall of that connection
     /// alone is detected.
     Keepalive,
+    /// Whether clients may be sent to the sender. Sent on each new link and after every change, if
+    /// the cluster has a Sentinel port.
+    Available(bool),
 }
 
 /// The data from which a receiver decides whether a prepare's Coordinator still waits for the vote.
@@ -409,6 +412,7 @@ impl Packet {
             | Packet::Pong(_)
             | Packet::Users(_)
             | Packet::Keepalive
+            | Packet::Available(_)
             | Packet::Busy(_) => Ok(()),
         }
     }

@@ -265,6 +265,8 @@ pub struct Connect {
     pub stream: LooseStream,
     /// The TLS mode of the port.
     pub encryption: Encryption,
+    /// Whether the port is the Sentinel port.
+    pub is_sentinel: bool,
     /// The client id, unique on this node.
     pub client: u64,
 }
@@ -383,6 +385,11 @@ pub struct SetStats(pub Arc<NodeStats>);
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Drain;
+
+/// Closes the Sessions whose tables need a quorum, so that their clients move to another node.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct QuorumLost;
 
 /// Requests the Bucket's counters and partition states.
 #[derive(Message)]

@@ -22,22 +22,34 @@ const TOO_MANY_CLIENTS: &[u8] = b"-ERR max number of clients reached\r\n";
 /// The capacity of the queue of HTTP requests.
 pub(super) const HTTP_QUEUE: usize = 64;
 
+/// A listener for Redis clients.
+pub(super) struct ClientPort {
+    listener: TcpListener,
+    encryption: Encryption,
+    is_sentinel: bool,
+}
+
 /// A node's listeners.
 pub(super) struct Ports {
-    /// One or two client listeners, each with its TLS mode.
-    pub(super) clients: Vec<(TcpListener, Encryption)>,
+    pub(super) clients: Vec<ClientPort>,
     pub(super) peers: TcpListener,
     pub(super) http: TcpListener,
 }
 
 /// Opens the client, peer and HTTP ports.
 pub(super) async fn open_all(config: &Config, node: &quorate_config::Node) -> Result<Ports> {
-    let mut clients = vec![(
-        open(config, node, Service::Client, node.client).await?,
-        config.security.encryption(node),
-    )];
-    if let Some(port) = node.tls_client {
-        clients.push((open(config, node, Service::Client, port).await?, Encryption::Required));
+    let usual = config.security.encryption(node);
+    // With separate data ports for TLS and plaintext, one Sentinel port serves the clients of both.
+    let either = if node.tls_client.is_some() { Encryption::Optional } else { usual };
+    let mut clients = Vec::new();
+    for (port, encryption, is_sentinel) in [
+        (Some(node.client), usual, false),
+        (node.tls_client, Encryption::Required, false),
+        (node.sentinel, either, true),
+    ] {
+        let Some(port) = port else { continue };
+        let listener = open(config, node, Service::Client, port).await?;
+        clients.push(ClientPort { listener, encryption, is_sentinel });
     }
     let peers = open(config, node, Service::Peer, node.peer).await?;
     Ok(Ports { clients, peers, http: open(config, node, Service::Http, node.http).await? })
@@ -70,7 +82,7 @@ pub(super) struct ConnectionLimiter {
 
 /// Accepts clients and assigns them to the Buckets round-robin.
 pub(super) async fn accept_clients(
-    ports: Vec<(TcpListener, Encryption)>,
+    ports: Vec<ClientPort>,
     router: Arc<Router>,
     limiter: ConnectionLimiter,
 ) {
@@ -80,7 +92,7 @@ pub(super) async fn accept_clients(
 
 /// Accepts clients on one port. `last` is the most recent client id, shared by all ports.
 async fn accept_at(
-    (listener, encryption): (TcpListener, Encryption),
+    ClientPort { listener, encryption, is_sentinel }: ClientPort,
     router: &Router,
     limiter: &ConnectionLimiter,
     last: &Cell<u64>,
@@ -112,7 +124,8 @@ async fn accept_at(
             Ok(stream) => {
                 let bucket = &router.buckets[last.get() as usize % router.buckets.len()];
                 last.set(last.get() + 1);
-                bucket.do_send(bucket::Connect { stream, encryption, client: last.get() });
+                let client = last.get();
+                bucket.do_send(bucket::Connect { stream, encryption, is_sentinel, client });
             }
             Err(error) => {
                 limiter.connected.fetch_sub(1, Ordering::Relaxed);

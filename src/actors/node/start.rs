@@ -11,6 +11,7 @@ use crate::actors::peer::{self, Peer};
 use crate::actors::recovery::{self, RecoveredState, is_logged};
 use crate::actors::router::Router;
 use crate::actors::runner::RunnerPool;
+use crate::actors::sentinel::Sentinel;
 use crate::actors::snapshot_store::{self, SnapshotStore};
 use crate::actors::users::{self, UserStore};
 use crate::actors::wal_writer::{self as disk, Stop, WalWriter};
@@ -126,6 +127,7 @@ pub async fn start(
     let (incarnation, placed) = (persisted.incarnation, cores.placed.clone());
     let actors = plan.start(persisted, cores, hello, &topology, log_counts.clone(), formed_sender);
 
+    let sentinel = Sentinel::new(&plan.config, id, actors.peers.clone(), actors.buckets.clone());
     let router = Router::new(
         id,
         topology,
@@ -137,6 +139,7 @@ pub async fn start(
         actors.locks.clone(),
         users.start(),
         actors.disk.as_ref().map(|(_, snapshot_store)| snapshot_store.clone()),
+        sentinel.map(Actor::start),
     );
     plan.start_watchdog(router.clone(), log_counts.clone());
     let connected = plan.setup.connected.clone();

@@ -13,6 +13,7 @@ use crate::actors::users;
 use actix::{AsyncContext, Context, Handler, Message};
 use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now, PartitionId};
+use quorate_cluster::availability::AvailabilityEvent;
 use quorate_cluster::link::{LinkMessage, StreamId};
 use quorate_commands::Redis;
 use quorate_partition::PREPARE_LATE_MS;
@@ -152,6 +153,9 @@ impl Peer {
                 None => self.close(stream, "peer requested a relay to an invalid destination", ctx),
             },
             Packet::Users(gossip) => router.users.do_send(users::UsersMessage(self.other, *gossip)),
+            Packet::Available(is_available) => {
+                router.notify_sentinel(AvailabilityEvent::Reported(self.other, is_available));
+            }
             Packet::Ready => {
                 if let Some(incarnation) = self.link.incarnation() {
                     router.coordinator.do_send(coordinator::NodeReady(self.other, incarnation));

@@ -254,11 +254,6 @@ pub(super) fn check(
 /// the users are unconfirmed: stale rules could allow it, and it would run once the node
 /// reconnects.
 pub(super) fn needs_majority(spec: &Spec, table: TableIndex, local: &WorkerState) -> bool {
-    let is_replicated = |table| {
-        let slot_map = &local.setup.slot_map;
-        !slot_map.is_eventual(table)
-            && local.router.is_replicated(slot_map.partition_of_key(table, b""))
-    };
     let reaches_other_tables = match spec.run {
         Run::Data(_) => {
             spec.scope() == Scope::Partition
@@ -272,6 +267,6 @@ pub(super) fn needs_majority(spec: &Spec, table: TableIndex, local: &WorkerState
         _ => spec.is_exec(),
     };
     local.serves()
-        && (spec.data().is_some() && is_replicated(table)
+        && (spec.data().is_some() && local.needs_quorum(table)
             || reaches_other_tables && local.router.is_replicated(local.setup.catalog))
 }

@@ -153,6 +153,16 @@ impl WorkerState {
         self.clients.draining.get()
     }
 
+    /// Closes the Sessions whose selected table needs a quorum, after they have replied to the
+    /// requests that they have read.
+    pub fn close_quorum_clients(&self) {
+        for entry in self.clients.entries.borrow().values() {
+            if self.needs_quorum(entry.info.borrow().table) {
+                entry.signal.raise();
+            }
+        }
+    }
+
     /// Makes every Session close after it has replied to the requests that it has read.
     pub fn drain(&self) {
         self.clients.draining.set(true);

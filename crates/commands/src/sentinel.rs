@@ -1,0 +1,380 @@
+//! The commands of the Sentinel port, which emulates
+//! [Redis Sentinel](https://redis.io/docs/latest/develop/reference/sentinel-clients/).
+//!
+//! A Sentinel client asks for the address of the master, connects to it, and asks again when that
+//! connection fails. Every node accepts every command, so any available node can act as the master
+//! and the Sentinels need no agreement.
+//!
+//! # Choosing the master
+//!
+//! Clients should be spread over the nodes, but some close their connections whenever an answer
+//! differs from the previous one, even from another Sentinel. The master is therefore a function of
+//! the client's IP address and the available nodes: each address ranks the nodes by a hash, and
+//! gets the first available one (rendezvous hashing; Thaler and Ravishankar, 1998).
+//!
+//! ```text
+//!  client     ranking    all available    node 2 has failed
+//!  10.0.0.5   2, 3, 1    node 2           node 3
+//!  10.0.0.6   1, 2, 3    node 1           node 1
+//! ```
+//!
+//! # Events
+//!
+//! When a node becomes unavailable, all subscribers receive `+sdown`. Only those that may be using
+//! the node receive `+switch-master`, because it makes a client reconnect. The return of a node is
+//! not published: `-sdown` would make some clients abandon a working connection.
+
+use super::acl::AclCommand;
+use super::argv::Argv;
+use super::client::{Client, SessionAction};
+use super::pubsub::{self, PubSubCall};
+use super::reply::Reply;
+use super::spec::Run;
+use super::stats::{NodeStats, REDIS_VERSION};
+use quorate_base::ids::NodeId;
+use quorate_pubsub::{Subscriptions, TopicKind};
+use quorate_store::glob;
+use std::collections::BTreeSet;
+
+/// The commands that the Sentinel port shares with the data port.
+const SHARED: &[&str] = &[
+    "auth",
+    "client",
+    "hello",
+    "info",
+    "ping",
+    "psubscribe",
+    "punsubscribe",
+    "quit",
+    "role",
+    "subscribe",
+    "unsubscribe",
+];
+
+/// The subcommands of `CLIENT` on the Sentinel port. They affect only the caller's connection.
+const CLIENT: &[&str] = &["getname", "id", "info", "setinfo", "setname"];
+
+const NO_QUORUM: &str = "NOQUORUM this node knows no node that can serve: ask another Sentinel";
+
+/// The cluster as one Sentinel sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SentinelView {
+    /// The master name that clients ask for.
+    pub name: String,
+    /// The node that runs this Sentinel.
+    pub own: NodeId,
+    /// The number of nodes that an available node reaches, including itself.
+    pub quorum: usize,
+    /// All nodes of the cluster.
+    pub nodes: Vec<SentinelNode>,
+}
+
+/// A node's advertised addresses and its availability.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SentinelNode {
+    /// The node's id.
+    pub id: NodeId,
+    /// The host of all ports.
+    pub host: String,
+    /// The data port for clients that ask in plaintext.
+    pub port: u16,
+    /// The data port for clients that ask over TLS.
+    pub tls_port: u16,
+    /// The Sentinel port, if the node has one.
+    pub sentinel_port: Option<u16>,
+    /// Whether clients may be sent to the node.
+    pub is_available: bool,
+}
+
+/// The state of a connection to the Sentinel port.
+#[derive(Debug, Default)]
+pub struct SentinelConnection {
+    topics: Subscriptions,
+    /// The nodes that were available at the last [`SentinelConnection::publish_changes`].
+    available: BTreeSet<NodeId>,
+    /// The nodes that the client may be using: each of its masters that has not failed since. A
+    /// client stays on its second choice after its first choice has returned, until it asks again.
+    masters: BTreeSet<NodeId>,
+}
+
+/// The action that a session takes after a request to the Sentinel port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SentinelAction {
+    /// Sends the reply and continues.
+    Continue,
+    /// Sends the reply and closes the connection.
+    Close,
+    /// Executes `AUTH` or `HELLO` as on the data port. No reply has been written.
+    LogIn(AclCommand),
+}
+
+/// The description of a master, replica or Sentinel, as pairs of field and value.
+type InstanceFields = Vec<(&'static str, String)>;
+
+impl SentinelConnection {
+    /// Executes a request. Every authenticated user may run every command, because the port has no
+    /// keys and changes nothing.
+    pub fn execute(
+        &mut self,
+        view: &SentinelView,
+        client: &mut Client,
+        stats: &NodeStats,
+        argv: Argv<'_>,
+        reply: &mut Reply<'_>,
+    ) -> SentinelAction {
+        let is = |name: &&str| argv.name().eq_ignore_ascii_case(name.as_bytes());
+        client.last = None;
+        if client.user.is_none() && !["auth", "hello", "quit"].iter().any(is) {
+            reply.error("NOAUTH Authentication required.");
+        } else if is(&"sentinel") {
+            view.answer(client, argv, reply);
+        } else if !SHARED.iter().any(is) {
+            super::unknown_command(argv, reply);
+        } else if let Some(spec) = super::resolve(argv, reply) {
+            client.last = Some(spec);
+            match spec.run {
+                _ if is(&"client") && !CLIENT.contains(&spec.name) => {
+                    super::unknown_subcommand("client", argv.get(1), reply);
+                }
+                _ if is(&"info") => reply.verbatim("txt", view.info(client).as_bytes()),
+                _ if is(&"role") => {
+                    reply.array(2);
+                    reply.bulk(b"sentinel");
+                    reply.array(1);
+                    reply.bulk(view.name.as_bytes());
+                }
+                Run::Acl(command) => return SentinelAction::LogIn(command),
+                Run::PubSub(call) => {
+                    self.change_topics(call, argv, reply);
+                    client.topics = self.topics.counts();
+                }
+                Run::Session(run) => {
+                    let then = run(client, stats, argv, reply);
+                    if then == SessionAction::Close {
+                        return SentinelAction::Close;
+                    }
+                }
+                _ => super::unknown_command(argv, reply),
+            }
+        }
+        SentinelAction::Continue
+    }
+
+    /// Writes the events for the nodes that have become unavailable since the previous call. The
+    /// first call only records the view.
+    pub fn publish_changes(&mut self, view: &SentinelView, client: &Client, reply: &mut Reply<'_>) {
+        let (name, master) = (&view.name, view.master(client));
+        let words = |node: &SentinelNode| format!("{} {}", node.host, node.port_for(client));
+        for node in &view.nodes {
+            if node.is_available {
+                self.available.insert(node.id);
+            } else if self.masters.remove(&node.id) {
+                self.available.remove(&node.id);
+                self.publish("+sdown", &format!("master {name} {}", words(node)), reply);
+                if let Some(new) = master.filter(|master| master.is_available) {
+                    let switch = format!("{name} {} {}", words(node), words(new));
+                    self.publish("+switch-master", &switch, reply);
+                }
+            } else if self.available.remove(&node.id) {
+                let replica = address(&node.host, node.port_for(client));
+                let master = master.map(words).unwrap_or_default();
+                let event = format!("slave {replica} {} @ {name} {master}", words(node));
+                self.publish("+sdown", &event, reply);
+            }
+        }
+        self.masters.extend(master.filter(|master| master.is_available).map(|master| master.id));
+    }
+
+    fn publish(&self, channel: &str, event: &str, reply: &mut Reply<'_>) {
+        let (channel, event) = (channel.as_bytes(), event.as_bytes());
+        if self.topics.names(TopicKind::Channel).iter().any(|name| **name == *channel) {
+            pubsub::message(TopicKind::Channel, None, channel, event, reply);
+        }
+        for pattern in self.topics.names(TopicKind::Pattern) {
+            if glob::matches(&pattern, channel, false) {
+                pubsub::message(TopicKind::Pattern, Some(&pattern), channel, event, reply);
+            }
+        }
+    }
+
+    /// Subscribes or unsubscribes. The topics are separate from those of the data port.
+    fn change_topics(&mut self, call: PubSubCall, argv: Argv<'_>, reply: &mut Reply<'_>) {
+        let (PubSubCall::Subscribe(kind) | PubSubCall::Unsubscribe(kind)) = call else { return };
+        let subscribes = call == PubSubCall::Subscribe(kind);
+        if subscribes && let Err(error) = self.topics.admit(kind, argv.from(1), 0) {
+            return reply.error(&error);
+        }
+        let named: Vec<Box<[u8]>> = argv.from(1).map(Box::from).collect();
+        let names = if named.is_empty() { self.topics.names(kind) } else { named };
+        for name in &names {
+            match subscribes {
+                true => self.topics.add(kind, name),
+                false => self.topics.remove(kind, name),
+            };
+            pubsub::confirm(call, Some(name), self.topics.counts().reply_count(kind), reply);
+        }
+        if names.is_empty() {
+            pubsub::confirm(call, None, self.topics.counts().reply_count(kind), reply);
+        }
+    }
+}
+
+impl SentinelView {
+    /// Returns the client's master: the available node with the highest rank. If no node is
+    /// available, returns an unavailable one, which replies must flag as down.
+    fn master(&self, client: &Client) -> Option<&SentinelNode> {
+        let host = client.address.rsplit_once(':').map_or("", |(host, _)| host);
+        self.nodes.iter().max_by_key(|node| (node.is_available, rank(host, node.id)))
+    }
+
+    /// Returns the other Sentinels' nodes and ports.
+    fn sentinels(&self) -> impl Iterator<Item = (&SentinelNode, u16)> {
+        let others = self.nodes.iter().filter(|node| node.id != self.own);
+        others.filter_map(|node| Some((node, node.sentinel_port?)))
+    }
+
+    /// Executes `SENTINEL`.
+    fn answer(&self, client: &Client, argv: Argv<'_>, reply: &mut Reply<'_>) {
+        let Some(master) = self.master(client) else { return reply.error(NO_QUORUM) };
+        let subcommand = super::clip(argv.get(1), super::ECHOED_BYTES_MAX).to_ascii_lowercase();
+        let subcommand = String::from_utf8_lossy(&subcommand);
+        let arity = match &*subcommand {
+            "" => return super::wrong_arity("sentinel", reply),
+            "masters" => 2,
+            "ckquorum" | "get-master-addr-by-name" | "master" => 3,
+            "replicas" | "sentinels" | "slaves" => 3,
+            _ => {
+                return reply.error(&format!(
+                    "ERR unsupported subcommand '{subcommand}': Quorate fails over by itself; use \
+                     GET-MASTER-ADDR-BY-NAME, MASTERS, MASTER, REPLICAS, SENTINELS or CKQUORUM"
+                ));
+            }
+        };
+        let is_known = argv.get(2) == self.name.as_bytes();
+        match &*subcommand {
+            _ if argv.len() != arity => {
+                super::wrong_arity(&format!("sentinel|{subcommand}"), reply)
+            }
+            "masters" => write_instances(&[self.describe_master(master, client)], reply),
+            "get-master-addr-by-name" if is_known && master.is_available => {
+                reply.array(2);
+                reply.bulk(master.host.as_bytes());
+                reply.bulk(master.port_for(client).to_string().as_bytes());
+            }
+            // Clients try the next Sentinel after a null reply, but not all do after an error.
+            "get-master-addr-by-name" => reply.nil_array(),
+            _ if !is_known => reply.error("ERR No such master with that name"),
+            "master" => write_instance(&self.describe_master(master, client), reply),
+            "replicas" | "slaves" => {
+                let others = self.nodes.iter().filter(|node| node.id != master.id);
+                let replicas = others.map(|node| describe_replica(node, master, client));
+                write_instances(&replicas.collect::<Vec<_>>(), reply);
+            }
+            // node-redis ignores the other Sentinels for as long as the first one answers all of
+            // its questions, even if the master is flagged as down.
+            _ if !master.is_available => reply.error(NO_QUORUM),
+            "sentinels" => {
+                let sentinels = self
+                    .sentinels()
+                    .map(|(node, port)| node.describe(address(&node.host, port), port, "sentinel"));
+                write_instances(&sentinels.collect::<Vec<_>>(), reply);
+            }
+            _ => {
+                let available = self.nodes.iter().filter(|node| node.is_available).count();
+                reply.simple(&format!("OK {available} of {} nodes can serve", self.nodes.len()));
+            }
+        }
+    }
+
+    fn describe_master(&self, master: &SentinelNode, client: &Client) -> InstanceFields {
+        let mut fields = master.describe(self.name.clone(), master.port_for(client), "master");
+        fields.extend([
+            ("role-reported", "master".to_owned()),
+            ("config-epoch", "0".to_owned()),
+            ("num-slaves", (self.nodes.len() - 1).to_string()),
+            ("num-other-sentinels", self.sentinels().count().to_string()),
+            ("quorum", self.quorum.to_string()),
+        ]);
+        fields
+    }
+
+    /// Returns the text of `INFO`, which clients use to recognise a Sentinel.
+    fn info(&self, client: &Client) -> String {
+        let Some(master) = self.master(client) else { return String::new() };
+        format!(
+            "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:sentinel\r\n\r\n\
+             # Sentinel\r\nsentinel_masters:1\r\n\
+             master0:name={},status={},address={},slaves={},sentinels={}\r\n",
+            self.name,
+            if master.is_available { "ok" } else { "sdown" },
+            address(&master.host, master.port_for(client)),
+            self.nodes.len() - 1,
+            self.sentinels().count() + 1,
+        )
+    }
+}
+
+impl SentinelNode {
+    fn port_for(&self, client: &Client) -> u16 {
+        if client.is_encrypted { self.tls_port } else { self.port }
+    }
+
+    /// Returns the fields that masters, replicas and Sentinels share.
+    fn describe(&self, name: String, port: u16, role: &str) -> InstanceFields {
+        let down = if self.is_available { "" } else { "s_down," };
+        vec![
+            ("name", name),
+            ("ip", self.host.clone()),
+            ("port", port.to_string()),
+            ("runid", format!("{:040x}", self.id.0)),
+            ("flags", format!("{down}{role}")),
+        ]
+    }
+}
+
+fn describe_replica(node: &SentinelNode, master: &SentinelNode, client: &Client) -> InstanceFields {
+    let port = node.port_for(client);
+    let mut fields = node.describe(address(&node.host, port), port, "slave");
+    fields.extend([
+        ("role-reported", "slave".to_owned()),
+        ("master-link-status", if node.is_available { "ok" } else { "err" }.to_owned()),
+        ("master-host", master.host.clone()),
+        ("master-port", master.port_for(client).to_string()),
+        ("slave-priority", "100".to_owned()),
+        ("slave-repl-offset", "0".to_owned()),
+    ]);
+    fields
+}
+
+fn write_instances(instances: &[InstanceFields], reply: &mut Reply<'_>) {
+    reply.array(instances.len());
+    instances.iter().for_each(|fields| write_instance(fields, reply));
+}
+
+fn write_instance(fields: &InstanceFields, reply: &mut Reply<'_>) {
+    reply.map(fields.len());
+    for (field, value) in fields {
+        reply.bulk(field.as_bytes());
+        reply.bulk(value.as_bytes());
+    }
+}
+
+/// Formats `host:port`, with brackets around an IPv6 host. Older clients dial an instance's name.
+fn address(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// Returns the rank of a node for the clients on `host`. All builds must compute the same value, or
+/// Sentinels would disagree during an upgrade.
+fn rank(host: &str, node: NodeId) -> u64 {
+    // The finaliser of SplitMix64 (Steele et al., 2014).
+    let mix = |mut bits: u64| {
+        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        bits ^ (bits >> 31)
+    };
+    host.bytes().fold(mix(node.0.into()), |hash, byte| mix(hash ^ u64::from(byte)))
+}
+
+#[cfg(test)]
+mod tests;

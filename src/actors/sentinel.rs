@@ -1,0 +1,137 @@
+//! The Sentinel actor: tracks which nodes are available, for the Sessions of the Sentinel port.
+//!
+//! [`quorate_cluster::availability`] decides. The actor exchanges reports with the other nodes, and
+//! publishes the result in a watch channel. It runs on all nodes if any node has a Sentinel port.
+
+use crate::actors::bucket::{self, Bucket};
+use crate::actors::peer::{Peer, SendPacket};
+use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult, SpawnHandle};
+use quorate_base::ids::NodeId;
+use quorate_cluster::availability::{Availability, AvailabilityEvent};
+use quorate_commands::sentinel::{SentinelNode, SentinelView};
+use quorate_config::{Config, Node};
+use quorate_wire::Packet;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// The number of election timeouts without a quorum after which a node disconnects its clients.
+const ISOLATED_ELECTIONS: u32 = 3;
+
+/// The actor that tracks the availability of all nodes.
+#[derive(Debug)]
+pub struct Sentinel {
+    own: NodeId,
+    availability: Availability,
+    view: watch::Sender<Arc<SentinelView>>,
+    peers: BTreeMap<NodeId, Addr<Peer>>,
+    buckets: Vec<Addr<Bucket>>,
+    /// The time without a quorum after which the clients are disconnected, and its running timer.
+    isolated_max: Duration,
+    isolation: Option<SpawnHandle>,
+}
+
+/// A notification of an event that can change the availability of a node.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Observed(pub AvailabilityEvent);
+
+/// Requests a channel with the current view and its changes.
+#[derive(Message)]
+#[rtype(result = "watch::Receiver<Arc<SentinelView>>")]
+pub struct WatchView;
+
+impl Sentinel {
+    /// Creates the actor of node `own`, or returns `None` if no node has a Sentinel port.
+    pub fn new(
+        config: &Config,
+        own: NodeId,
+        peers: BTreeMap<NodeId, Addr<Peer>>,
+        buckets: Vec<Addr<Bucket>>,
+    ) -> Option<Sentinel> {
+        if config.nodes().iter().all(|node| node.sentinel.is_none()) {
+            return None;
+        }
+        // Without replicated strong tables, a node is useful on its own.
+        let needs_majority =
+            config.classes().iter().any(|class| !class.is_eventual() && class.replicas > 1);
+        let quorum = if needs_majority { config.nodes().len() / 2 + 1 } else { 1 };
+        let nodes = config.nodes().iter().map(advertised).collect();
+        let view = SentinelView { name: config.sentinel_master.clone(), own, quorum, nodes };
+        Some(Sentinel {
+            own,
+            availability: Availability::new(own, quorum),
+            view: watch::Sender::new(Arc::new(view)),
+            peers,
+            buckets,
+            isolated_max: config.replication.election_timeout * ISOLATED_ELECTIONS,
+            isolation: None,
+        })
+    }
+
+    fn update_view(&self) {
+        self.view.send_if_modified(|view| {
+            let mut new = SentinelView::clone(view);
+            for node in &mut new.nodes {
+                node.is_available = self.availability.is_available(node.id);
+            }
+            *std::mem::replace(view, Arc::new(new.clone())) != new
+        });
+    }
+
+    /// Disconnects the clients once, if the node stays without a quorum. Most Sentinel clients ask
+    /// for another node only when their connection breaks, however many errors it returns.
+    fn start_isolation_timer(&mut self, ctx: &mut Context<Self>) {
+        self.isolation = Some(ctx.run_later(self.isolated_max, |sentinel, _| {
+            log::warn!(target: "node", "no quorum: disconnecting clients, so that they fail over");
+            sentinel.isolation = None;
+            sentinel.buckets.iter().for_each(|bucket| bucket.do_send(bucket::QuorumLost));
+        }));
+    }
+}
+
+fn advertised(node: &Node) -> SentinelNode {
+    let (host, port) = node.advertised(node.client);
+    SentinelNode {
+        id: node.id,
+        host: host.to_owned(),
+        port,
+        tls_port: node.tls_client.map_or(port, |port| node.advertised(port).1),
+        sentinel_port: node.sentinel.map(|port| node.advertised(port).1),
+        is_available: false,
+    }
+}
+
+impl Actor for Sentinel {
+    type Context = Context<Self>;
+}
+
+impl Handler<Observed> for Sentinel {
+    type Result = ();
+
+    fn handle(&mut self, Observed(event): Observed, ctx: &mut Context<Self>) {
+        let had_quorum = self.availability.has_quorum();
+        let recipients = self.availability.apply(event);
+        let is_available = self.availability.is_available(self.own);
+        for peer in recipients.iter().filter_map(|node| self.peers.get(node)) {
+            peer.do_send(SendPacket(Packet::Available(is_available)));
+        }
+        self.update_view();
+        if !self.availability.has_quorum() {
+            if had_quorum {
+                self.start_isolation_timer(ctx);
+            }
+        } else if let Some(timer) = self.isolation.take() {
+            ctx.cancel_future(timer);
+        }
+    }
+}
+
+impl Handler<WatchView> for Sentinel {
+    type Result = MessageResult<WatchView>;
+
+    fn handle(&mut self, _: WatchView, _: &mut Context<Self>) -> Self::Result {
+        MessageResult(self.view.subscribe())
+    }
+}

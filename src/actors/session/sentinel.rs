@@ -1,0 +1,95 @@
+//! The request loop of a connection to the Sentinel port.
+//!
+//! TLS, logins and limits work as on the data port. The commands are in
+//! [`quorate_commands::sentinel`].
+
+use super::Session;
+use crate::actors::sentinel::WatchView;
+use quorate_commands::argv::ArgvBuf;
+use quorate_commands::reply::Reply;
+use quorate_commands::sentinel::{SentinelAction, SentinelConnection, SentinelView};
+use std::io;
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+
+/// The delay between a change of the view and its events. A node that is cut off loses its peers
+/// one at a time, and must not meanwhile switch subscribers from one healthy peer to another.
+const EVENT_DELAY: Duration = Duration::from_millis(250);
+
+impl Session {
+    /// Answers requests and publishes events until the connection closes.
+    pub(super) async fn run_sentinel(&mut self) -> io::Result<()> {
+        let Some(sentinel) = &self.local.router.sentinel else { return Ok(()) };
+        let mut views = sentinel.send(WatchView).await.map_err(io::Error::other)?;
+        let mut connection = SentinelConnection::default();
+        let view = views.borrow_and_update().clone();
+        self.publish_changes(&mut connection, &view).await?;
+        let mut events_due = None;
+        loop {
+            tokio::select! {
+                biased;
+                () = sleep_until(events_due.unwrap_or_else(Instant::now)), if events_due.is_some() => {
+                    events_due = None;
+                    let view = views.borrow_and_update().clone();
+                    self.publish_changes(&mut connection, &view).await?;
+                }
+                Ok(()) = views.changed(), if events_due.is_none() => {
+                    events_due = Some(Instant::now() + EVENT_DELAY);
+                }
+                is_open = self.fill() => {
+                    let view = views.borrow().clone();
+                    if !is_open? || !self.answer_requests(&mut connection, &view).await? {
+                        return self.finish().await;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn publish_changes(
+        &mut self,
+        connection: &mut SentinelConnection,
+        view: &SentinelView,
+    ) -> io::Result<()> {
+        let client = &self.state.client;
+        connection.publish_changes(view, client, &mut Reply::new(&mut self.out, client.resp3));
+        self.write_out().await
+    }
+
+    /// Answers the complete requests in the input. Returns false if the connection must close.
+    async fn answer_requests(
+        &mut self,
+        connection: &mut SentinelConnection,
+        view: &SentinelView,
+    ) -> io::Result<bool> {
+        loop {
+            if !self.is_login_current() {
+                self.review_login().await?;
+            }
+            let request: ArgvBuf = match self.requests.next(&self.input, &self.limits) {
+                Ok(Some(argv)) => argv.from(0).collect(),
+                Ok(None) => break,
+                Err(error) => {
+                    Reply::new(&mut self.out, false).error_bytes(&error.reply_text());
+                    return self.write_out().await.map(|()| false);
+                }
+            };
+            let (client, argv) = (&mut self.state.client, request.argv());
+            let mut out = std::mem::take(&mut self.out);
+            let mut reply = Reply::new(&mut out, client.resp3);
+            let action = connection.execute(view, client, &self.local.stats(), argv, &mut reply);
+            if let SentinelAction::LogIn(command) = action {
+                self.serve_acl(command, argv, &mut out).await;
+            }
+            (self.out, self.state.info_changed) = (out, true);
+            self.write_out().await?;
+            if action == SentinelAction::Close || self.entry.signal.is_killed() {
+                return Ok(false);
+            }
+        }
+        let done = self.requests.consumed();
+        self.input.drain(..done);
+        self.requests.discard(done);
+        Ok(true)
+    }
+}

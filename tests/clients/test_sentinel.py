@@ -1,0 +1,108 @@
+"""Tests the Sentinel port. tests/frameworks/test_failover.py tests failover with real clients."""
+
+import contextlib
+import signal
+import socket
+
+import redis
+from nodes import TIMEOUT, free_ports, running
+from protected import PASSWORD, TLS, Wire, eventually, rest_of
+
+NODES = (1, 2, 3)
+MASTER = "SENTINEL get-master-addr-by-name mymaster"
+
+
+def test_sentinels_send_clients_to_available_nodes():
+    with running(3, "sync", sentinel=True) as cluster, contextlib.ExitStack() as closing:
+
+        def dial(port, source="127.0.0.1"):
+            stream = socket.create_connection(("127.0.0.1", port), TIMEOUT, (source, 0))
+            return Wire(closing.enter_context(stream))
+
+        def master(wire):
+            address = wire.call(MASTER)
+            return cluster.client_ports.index(int(address[1])) + 1 if address else None
+
+        def address(node):
+            return f"127.0.0.1 {cluster.client_ports[node - 1]}"
+
+        def subscriber(node, source):
+            wire = dial(cluster.sentinel_ports[node - 1], source)
+            assert wire.call("PSUBSCRIBE +*") == ["psubscribe", "+*", ":1"]
+            return wire
+
+        # All Sentinels give a host the same node, and different hosts get different nodes.
+        sources = {}
+        for source in (f"127.0.0.{host}" for host in range(1, 13)):
+            [node] = {master(dial(port, source)) for port in cluster.sentinel_ports}
+            sources.setdefault(node, source)
+        assert set(sources) == set(NODES)
+
+        # redis-py closes its idle connections if an answer differs from the previous one.
+        addresses = [("127.0.0.1", port) for port in cluster.sentinel_ports]
+        sentinel = redis.Sentinel(addresses, min_other_sentinels=2)
+        with sentinel.master_for("mymaster") as client:
+            assert client.role()[0] == b"master"
+            first = client.client_id()
+            for _ in NODES:
+                sentinel.sentinels.append(sentinel.sentinels.pop(0))
+                client.connection_pool.get_master_address()
+                assert client.client_id() == first
+        assert len(sentinel.discover_slaves("mymaster")) == 2
+        with redis.Redis(*addresses[0], protocol=3) as client:
+            assert client.execute_command("SENTINEL", "MASTER", "mymaster")[b"flags"] == b"master"
+        hello = dial(cluster.sentinel_ports[0]).call("HELLO 2")
+        assert hello[hello.index("mode") + 1] == "sentinel"
+
+        # Node 1 redirects its own clients, through all Sentinels, before it stops.
+        moved = [subscriber(node, sources[1]) for node in NODES]
+        unmoved = subscriber(3, sources[2])
+        assert dial(cluster.client_ports[1]).call("PUBLISH +switch-master forged") == ":0"
+        asker = dial(cluster.sentinel_ports[1], sources[1])
+        cluster.processes[1].terminate()
+        for wire in moved:
+            assert wire.reply()[2:] == ["+sdown", f"master mymaster {address(1)}"]
+            assert wire.reply()[2:] == ["+switch-master", f"mymaster {address(1)} {address(master(asker))}"]
+        assert unmoved.reply()[2] == "+sdown"
+        assert unmoved.call("PING") == ["pong", ""]
+        assert cluster.processes.pop(1).wait(TIMEOUT) == 0
+
+        # Without a quorum, node 2 offers no master and disconnects its clients.
+        client = dial(cluster.client_ports[1])
+        assert client.call("SET a 1") == "+OK"
+        cluster.processes[3].send_signal(signal.SIGSTOP)
+        try:
+            assert rest_of(client.stream) == b""
+            asker = dial(cluster.sentinel_ports[1], sources[2])
+            assert master(asker) is None
+            assert "s_down,master" in asker.call("SENTINEL masters")[0]
+        finally:
+            cluster.processes[3].send_signal(signal.SIGCONT)
+        eventually("node 2 is offered again", lambda: master(asker) == 2)
+        cluster.start(1)
+        asker = dial(cluster.sentinel_ports[1], sources[1])
+        eventually("node 1 is offered again", lambda: master(asker) == 1)
+
+
+def test_logins_tls_and_advertised_addresses(protected):
+    cluster = protected("")
+    ports = free_ports(3)
+    for node, port in zip(NODES, ports):
+        fields = f"sentinel: {port}, advertise: {{ host: localhost, sentinel: {node} }}"
+        cluster.head = cluster.head.replace(f"id: {node},", f"id: {node}, {fields},")
+    user = '{ name: app, password: { file: admin.pass }, rules: "~* +@read +@write +@connection" }'
+    cluster.configure(f"users: [ {user} ]\nsentinel_master: shop\n{TLS}")
+    cluster.start_all()
+    assert Wire(cluster.dial(ports[0])).call("PING") == "-ERR this port requires TLS"
+    wire = Wire(cluster.dial(ports[0], cluster.context()))
+    for request in ("SENTINEL masters", "INFO", "SUBSCRIBE +sdown", "HELLO 3"):
+        assert wire.call(request).startswith("-NOAUTH")
+    assert wire.call("AUTH app wrong").startswith("-WRONGPASS")
+    assert wire.call(f"AUTH app {PASSWORD}") == "+OK"
+    assert [fields[1] for fields in wire.call("SENTINEL sentinels shop")] == ["localhost:2", "localhost:3"]
+
+    login = {"username": "app", "password": PASSWORD, "ssl": True, "ssl_ca_certs": cluster.ca}
+    sentinel = redis.Sentinel([("127.0.0.1", port) for port in ports], sentinel_kwargs=login, **login)
+    assert sentinel.discover_master("shop")[0] == "localhost"
+    with sentinel.master_for("shop") as client:
+        assert client.set("a", 1)
