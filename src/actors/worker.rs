@@ -94,6 +94,8 @@ pub struct WorkerSetup {
     pub logged: Arc<[bool]>,
     /// The partition that stores scripts, functions and ACL users.
     pub catalog: PartitionId,
+    /// The number of times that the leases of this node's script caches were revoked.
+    pub revocations: Arc<AtomicU64>,
     /// The resource limits of scripts.
     pub scripts: ScriptLimits,
     /// The random key of Lua's hash.

@@ -62,6 +62,8 @@ pub const CALL: OpCode = OpCode(472);
 pub const READ_ONLY_CALL: OpCode = OpCode(473);
 /// The opcode that stops a long-running script on a node.
 pub const KILL: OpCode = OpCode(474);
+/// The opcode that revokes the leases of all script caches on a node.
+pub const REVOKE: OpCode = OpCode(477);
 
 pub(super) const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
     let complexity = "Depends on the script";
@@ -143,6 +145,8 @@ pub(super) const OPERATIONS: &[Spec] = &[
         doc: doc("7.0.0", "Runs a read-only script on the leader of its keys' partition.", "") },
     Spec { name: "(kill)", arity: 2, flags: SCRIPTING, keys: NO_KEYS, run: data(KILL.0, misplaced, Split::Partition),
         doc: doc("7.0.0", "Stops the long-running script on a node.", "") },
+    Spec { name: "(revoke)", arity: 1, flags: SCRIPTING, keys: NO_KEYS, run: data(REVOKE.0, misplaced, Split::Partition),
+        doc: doc("7.0.0", "Revokes the leases of the script caches on a node.", "") },
 ];
 
 fn misplaced(call: &mut Call<'_>) {

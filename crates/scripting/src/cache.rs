@@ -1,9 +1,13 @@
 //! A worker thread's leased cache of the script catalog.
 //!
-//! A catalog response is valid for [`LEASE_MS`] from the time of the request. `SCRIPT FLUSH` and
-//! library changes wait longer than that before they are acknowledged, so afterwards no node uses a
-//! removed script or function. Adding a script needs no wait, because a cache miss queries the
-//! catalog.
+//! A catalog response is valid for [`LEASE_MS`] from the time of the request. After `SCRIPT FLUSH`
+//! or a library change has committed, its node asks all nodes to *revoke* their leases. The change
+//! is acknowledged when all nodes have done so, or else when every lease has expired. Either way, no
+//! node then uses a removed script or function. Adding a script needs no wait, because a cache miss
+//! queries the catalog.
+//!
+//! A request that was sent before a revocation may have read the catalog before the change, so its
+//! response grants no lease.
 
 use super::libraries::Libraries;
 use quorate_base::ids::Now;
@@ -18,7 +22,7 @@ use std::sync::Arc;
 pub const LEASE_MS: u64 = 200;
 
 /// The time after which every cache lease has expired, allowing for clock rates that differ by 10%.
-/// `SCRIPT FLUSH` and library changes wait this long before they are acknowledged.
+/// `SCRIPT FLUSH` and library changes wait this long if a node does not respond.
 pub const LEASE_EXPIRY_WAIT_MS: u64 = LEASE_MS + LEASE_MS / 4;
 
 /// The maximum number and total size of cached scripts. The cache is cleared when either is
@@ -50,10 +54,15 @@ pub struct CatalogCache {
     /// reported. Functions are served only while the two are equal.
     compiled: Sha,
     reported: Sha,
-    /// The most recently sent request that has received a response. The lease counts from its send
-    /// time.
-    latest: Option<CatalogTicket>,
+    /// The number of the most recently sent request that has received a response.
+    answered: u64,
+    /// The send time of that request, unless the lease was revoked since then.
+    leased_at: Option<Now>,
     requests: u64,
+    /// The node's count of revocations, as last observed.
+    revocations: u64,
+    /// The number of the last request that was sent before that observation.
+    revoked: u64,
 }
 
 /// The sequence number and send time of a catalog request. The number detects responses that arrive
@@ -73,8 +82,11 @@ impl Default for CatalogCache {
             libraries: Arc::default(),
             compiled: NO_LIBRARIES,
             reported: NO_LIBRARIES,
-            latest: None,
+            answered: 0,
+            leased_at: None,
             requests: 0,
+            revocations: 0,
+            revoked: 0,
         }
     }
 }
@@ -89,20 +101,30 @@ impl CatalogCache {
     /// Applies a catalog response and renews the lease. Drops the cached scripts if the response
     /// reports a `SCRIPT FLUSH`. Ignores the response if a newer request has already completed.
     pub fn on_response(&mut self, ticket: CatalogTicket, answer: &CatalogReply) {
-        if self.latest.is_some_and(|latest| latest.number > ticket.number) {
+        if self.answered > ticket.number {
             return;
         }
         if answer.flushes != self.flushes {
             (self.scripts, self.bytes) = (BTreeMap::new(), 0);
         }
-        (self.latest, self.flushes, self.reported) = (Some(ticket), answer.flushes, answer.version);
+        (self.answered, self.flushes, self.reported) =
+            (ticket.number, answer.flushes, answer.version);
+        self.leased_at = (ticket.number > self.revoked).then_some(ticket.at);
     }
 
-    /// Returns the age of the lease in milliseconds, or `u64::MAX` before the first response. Uses
+    /// Ends the lease if the node's count of revocations has changed since the last call.
+    #[inline]
+    pub fn observe(&mut self, revocations: u64) {
+        if revocations != self.revocations {
+            (self.revocations, self.revoked, self.leased_at) = (revocations, self.requests, None);
+        }
+    }
+
+    /// Returns the age of the lease in milliseconds, or `u64::MAX` if there is no lease. Uses
     /// whichever of the monotonic and wall clocks has advanced more, because a virtual machine's
     /// monotonic clock may stop.
     pub fn age(&self, now: Now) -> u64 {
-        self.latest.map_or(u64::MAX, |CatalogTicket { at, .. }| {
+        self.leased_at.map_or(u64::MAX, |at| {
             now.mono.saturating_sub(at.mono).max(now.wall.0.saturating_sub(at.wall.0))
         })
     }
@@ -150,5 +172,35 @@ impl CatalogCache {
     /// Stores the compiled libraries of `version`.
     pub fn set_libraries(&mut self, libraries: Arc<Libraries>, version: Sha) {
         (self.libraries, self.compiled) = (libraries, version);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_request_sent_after_a_revocation_grants_a_lease() {
+        let (mut cache, now) = (CatalogCache::default(), Now::default());
+        let reply = |flushes| CatalogReply { flushes, version: NO_LIBRARIES, content: None };
+        let tickets = [(); 3].map(|()| cache.begin_request(now));
+        cache.on_response(tickets[0], &reply(0));
+        let (sha, flags) = (Sha::of(b""), ScriptFlags::default());
+        cache.insert_script(Program { sha, text: [].into(), function: None, flags }, None);
+        cache.observe(0);
+        assert_eq!(cache.age(now), 0);
+
+        cache.observe(1);
+        assert_eq!(cache.age(now), u64::MAX);
+        cache.on_response(tickets[1], &reply(0));
+        assert_eq!(cache.age(now), u64::MAX, "this response may precede the flush");
+        // The caller that waited for this response must still see the flush that it reports.
+        cache.on_response(tickets[2], &reply(1));
+        assert!(cache.script(sha).is_none());
+
+        let later = cache.begin_request(now);
+        cache.on_response(later, &reply(1));
+        cache.observe(1);
+        assert_eq!(cache.age(now), 0);
     }
 }

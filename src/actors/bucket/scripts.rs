@@ -3,16 +3,16 @@
 use super::Bucket;
 use quorate_base::ids::Now;
 use quorate_batch::{Batch, Replies};
-use quorate_commands::scripts::{CALL, KILL, READ_ONLY_CALL};
+use quorate_commands::scripts::{CALL, KILL, READ_ONLY_CALL, REVOKE};
 use quorate_partition::bucket::Executed;
 use tokio::time::Instant;
 
 impl Bucket {
     /// Executes a batch. Its first operation selects the path: script calls run in this thread's
-    /// Lua evaluator, a kill request stops this node's long-running scripts, and anything else goes
-    /// to the core.
+    /// Lua evaluator, a kill request stops this node's long-running scripts, a revocation ends the
+    /// leases of its script caches, and anything else goes to the core.
     #[inline]
-    pub(super) fn run(&mut self, batch: Batch, mut replies: Replies, now: Now) -> Executed {
+    pub(super) fn run(&mut self, batch: Batch, replies: Replies, now: Now) -> Executed {
         let first = batch.heads().next().map(|head| head.code);
         match (first, &self.local) {
             (Some(CALL | READ_ONLY_CALL), Some(local)) => {
@@ -20,14 +20,23 @@ impl Bucket {
                 let turn = &mut local.time_slice(Instant::now());
                 evaluator.run_in_place(&mut self.core, (batch, replies), now, turn)
             }
-            (Some(KILL), local) => {
-                let [function, only_busy] = [0, 1].map(|at| batch.op(0).args.get(at) == [1]);
-                let is_killed =
-                    local.as_ref().is_some_and(|local| local.kill_scripts(function, only_busy));
-                replies.push(&[u8::from(is_killed)]);
-                Executed::Done(batch, replies)
-            }
+            (Some(KILL | REVOKE), _) => self.control_scripts(batch, replies),
             _ => self.core.execute(batch, replies, now, &mut self.out),
         }
+    }
+
+    /// Executes a kill request or a revocation. The reply is 1 if it had an effect.
+    #[cold]
+    fn control_scripts(&self, batch: Batch, mut replies: Replies) -> Executed {
+        let op = batch.op(0);
+        let is_done = self.local.as_ref().is_some_and(|local| match op.head.code {
+            REVOKE => {
+                local.revoke_script_leases();
+                true
+            }
+            _ => local.kill_scripts(op.args.get(0) == [1], op.args.get(1) == [1]),
+        });
+        replies.push(&[u8::from(is_done)]);
+        Executed::Done(batch, replies)
     }
 }

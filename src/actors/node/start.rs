@@ -293,6 +293,7 @@ fn setup(
         clients_max: Arc::new(AtomicUsize::new(config.limits.connections)),
         slow: Arc::default(),
         table_bytes: Arc::default(),
+        revocations: Arc::default(),
     }
 }
 

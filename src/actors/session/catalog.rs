@@ -6,12 +6,12 @@ use crate::actors::bucket::{Execute, ReplyTo};
 use crate::actors::worker::WorkerState;
 use futures::future::join_all;
 use quorate_base::ids::Now;
-use quorate_batch::{Batch, OpHead, OpResult, Replies};
+use quorate_batch::{Batch, OpCode, OpHead, OpResult, Replies};
 use quorate_commands::argv::Argv;
 use quorate_commands::catalog::{CatalogQuery, CatalogReply};
 use quorate_commands::dump::read_libraries;
 use quorate_commands::reply::Reply;
-use quorate_commands::scripts::{Callee, KILL, ScriptCommand};
+use quorate_commands::scripts::{Callee, KILL, REVOKE, ScriptCommand};
 use quorate_lua::Sha;
 use quorate_scripting::cache::{LEASE_EXPIRY_WAIT_MS, LEASE_MS, Program};
 use quorate_scripting::libraries::{LIBRARIES_BYTES_MAX, Libraries, Library, LibraryChange};
@@ -19,7 +19,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 /// The maximum number of attempts of a catalog request during a leader change.
 const TRIES_MAX: usize = 4;
@@ -70,6 +70,7 @@ async fn query_catalog(
 /// [`renew`]. Returns false if the catalog is not responding. Also starts a background renewal once
 /// half of the lease has elapsed.
 pub(super) fn has_lapsed(local: &Rc<WorkerState>, now: Now) -> bool {
+    local.observe_revocations();
     let age = local.scripts.cache.borrow().age(now);
     if age >= LEASE_MS / 2 && local.scripts.renewal.get().is_none() {
         local.scripts.renewal.set(Some(now.mono));
@@ -135,6 +136,7 @@ pub(super) async fn find(
 /// Returns whether a call names a script or function with the flag `no-writes`.
 pub(super) async fn is_read_only(local: &Rc<WorkerState>, callee: Callee, argv: Argv<'_>) -> bool {
     let (name, now) = (argv.get(1), (local.setup.clock)());
+    local.observe_revocations();
     let known = local.scripts.cache.borrow().program(callee, name, now).map(|known| known.flags);
     let flags = match known {
         Some(flags) => Some(flags),
@@ -223,7 +225,7 @@ async fn execute(
         }
         ScriptCommand::Flush => {
             query_catalog(local, CatalogQuery::Flush).await?;
-            sleep(Duration::from_millis(LEASE_EXPIRY_WAIT_MS)).await;
+            end_leases(local).await;
             reply.ok();
         }
         ScriptCommand::Kill { function } if kill(local, function).await => reply.ok(),
@@ -268,13 +270,23 @@ async fn swap(
         if query_catalog(local, CatalogQuery::Swap(version, &payload)).await?.version
             == Sha::of(&payload)
         {
-            // Wait until all caches have expired. They may also hold a library that another client
-            // has just removed.
-            sleep(Duration::from_millis(LEASE_EXPIRY_WAIT_MS)).await;
+            // This is needed even if nothing has changed: a cache may hold a library that another
+            // client has just removed.
+            end_leases(local).await;
             return Ok(());
         }
     }
     Err("TRYAGAIN the function libraries are being changed concurrently".into())
+}
+
+/// Waits until no script cache in the cluster has a lease from before this call: all nodes have
+/// revoked their leases, or the leases have expired.
+async fn end_leases(local: &WorkerState) {
+    let expired = Instant::now() + Duration::from_millis(LEASE_EXPIRY_WAIT_MS);
+    local.revoke_script_leases();
+    if ask_peers(local, REVOKE, &[], expired).await.contains(&false) {
+        sleep_until(expired).await;
+    }
 }
 
 /// Stops the long-running scripts on all nodes, or the functions if `function` is set. Returns
@@ -288,22 +300,27 @@ async fn kill(local: &WorkerState, function: bool) -> bool {
 
 async fn kill_everywhere(local: &WorkerState, function: bool, only_busy: bool) -> bool {
     let flags = [u8::from(function), u8::from(only_busy)];
+    let here = local.kill_scripts(function, only_busy);
+    let elsewhere = ask_peers(local, KILL, &flags, Instant::now() + REQUEST_TIMEOUT).await;
+    here || elsewhere.contains(&true)
+}
+
+/// Sends an operation to every other node, with one argument per flag. Returns for each node
+/// whether it has confirmed the operation before the deadline.
+async fn ask_peers(local: &WorkerState, code: OpCode, flags: &[u8], until: Instant) -> Vec<bool> {
     let pending = local.router.peers.values().map(|peer| {
         let mut batch = Batch::new();
-        batch.push(OpHead::without_keys(KILL, local.setup.catalog), flags.chunks(1));
+        batch.push(OpHead::without_keys(code, local.setup.catalog), flags.chunks(1));
         let (answer, outcome) = oneshot::channel();
         peer.do_send(Execute {
             batch,
             replies: Replies::default(),
             answer: ReplyTo::Session(answer),
         });
-        timeout(REQUEST_TIMEOUT, outcome)
+        timeout_at(until, outcome)
     });
-    let here = local.kill_scripts(function, only_busy);
-    let response = join_all(pending).await;
-    here || response
-        .iter()
-        .any(|response| matches!(response, Ok(Ok(Ok((_, replies)))) if replies.bytes == [1]))
+    let responses = join_all(pending).await.into_iter();
+    responses.map(|one| matches!(one, Ok(Ok(Ok((_, replies)))) if replies.bytes == [1])).collect()
 }
 
 fn stats(local: &WorkerState, libraries: &Libraries, reply: &mut Reply<'_>) {

@@ -16,6 +16,7 @@ use quorate_scripting::job::CallResults;
 use quorate_scripting::{Evaluator, RunContext};
 use quorate_txn::protocol::TxnResult;
 use std::cell::{Cell, RefCell};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -116,6 +117,18 @@ impl WorkerState {
     pub fn kill_scripts(&self, function: bool, only_busy: bool) -> bool {
         let age = if only_busy { self.busy_threshold() } else { Duration::ZERO };
         self.setup.runners.kill(function, age)
+    }
+
+    /// Revokes the leases of the script caches of all threads of this node. No message is needed,
+    /// because a thread calls [`WorkerState::observe_revocations`] before it relies on its lease.
+    pub fn revoke_script_leases(&self) {
+        self.setup.revocations.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Ends the lease of this thread's script cache if it was revoked.
+    #[inline]
+    pub fn observe_revocations(&self) {
+        self.scripts.cache.borrow_mut().observe(self.setup.revocations.load(Ordering::SeqCst));
     }
 
     /// Returns a unique random seed for a script call.
