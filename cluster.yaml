@@ -3,6 +3,9 @@
 #   quorate --role node --id 2 --config cluster.yaml             runs node 2 in the foreground
 #   quorate --role node --id 2 --config cluster.yaml --check     only validates the configuration
 #
+# SIGHUP reloads this file, and logs whether each changed field was applied or needs a restart.
+# Values stored by CONFIG SET override it until CONFIG RESET (docs/operating/settings.md).
+#
 # Only `cluster` and `nodes` are required. Commented-out settings show the defaults, except for the
 # examples of `bind`, security, `tables` and `threads`.
 

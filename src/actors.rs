@@ -55,7 +55,7 @@
 //! | [`router`], [`dispatch`] | Routing, and batching by recipient. |
 //! | [`wal_writer`] | The WAL writer, with group commit. |
 //! | [`snapshot_store`] | Writing and transferring snapshots. |
-//! | [`users`] | The node's copy of the ACL users. |
+//! | [`users`] | The node's copy of the ACL users and the stored settings. |
 //! | [`sentinel`] | The nodes that Sentinel clients may be sent to. |
 //! | [`runner`] | The thread pool for long-running scripts. |
 //! | [`metrics`] | Statistics, health and status. |

@@ -10,6 +10,7 @@ mod local;
 mod node;
 mod protection;
 mod recover;
+mod reload;
 mod run;
 mod supervisor;
 

@@ -18,7 +18,7 @@ pub use self::messages::{
     DeliverMessages, DiskBusy, Drain, Execute, Failure, FlushPubSub, ForPartitions, Granted,
     HandOver, Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp, Observe, Outcome, PubSubAck,
     QuorumLost, Raft, Rejoin, ReplicaGenerations, ReplyTo, ResolveReplicas, RunHttpCommand, Serve,
-    ServingLease, SetMetrics, SetReadiness, SetStats, SetUsers, ShowDenials, Snapshot,
+    ServingLease, SetMetrics, SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, Snapshot,
     SnapshotEvent, Wake, Wire, not_executed,
 };
 pub use self::report::{PartitionReport, Report};
@@ -585,6 +585,20 @@ impl Handler<Wire> for Bucket {
         self.own = replication::own(self.core.has_eventual_replicas(), ctx);
         self.local = Some(WorkerState::new(wire.0, ctx.address(), self.setup.clone()));
         self.log = wire.1;
+        self.handle(SetSettings(self.setup.settings.clone(), self.setup.limits), ctx);
+    }
+}
+
+impl Handler<SetSettings> for Bucket {
+    type Result = ();
+
+    fn handle(&mut self, SetSettings(settings, limits): SetSettings, _: &mut Context<Self>) {
+        self.core.set_thresholds(settings.collections());
+        if let Some(local) = &self.local {
+            local.configure(settings, limits);
+        }
+        self.update_table_bytes();
+        self.update_keyspace_events();
     }
 }
 
@@ -744,15 +758,9 @@ impl Handler<BucketQuery> for Bucket {
             }
             _ => {}
         }
-        let request =
-            self.local.as_ref().map_or(WorkerResponse::Done, |local| local.query(question));
-        // A limit may have changed.
-        self.update_table_bytes();
-        if let Some(local) = &self.local {
-            self.core.set_thresholds(local.stats().settings.collections());
-        }
-        self.update_keyspace_events();
-        MessageResult(request)
+        MessageResult(
+            self.local.as_ref().map_or(WorkerResponse::Done, |local| local.query(question)),
+        )
     }
 }
 

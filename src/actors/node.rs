@@ -9,6 +9,7 @@ use crate::actors::bucket;
 use crate::actors::failpoint::Failpoint;
 use crate::actors::metrics::{self, Metrics};
 use crate::actors::router::Router;
+use crate::actors::users::UserStore;
 use crate::actors::wal_writer::{self as disk, Stop, WalWriter};
 use crate::metrics::Usage;
 use crate::net::credentials::LatestCredentials;
@@ -127,6 +128,11 @@ impl Node {
     /// Returns a channel that is signalled when the node starts serving. Later calls return `None`.
     pub fn take_formed(&mut self) -> Option<oneshot::Receiver<()>> {
         self.formed.take()
+    }
+
+    /// Returns the actor that holds the node's settings.
+    pub fn user_store(&self) -> Addr<UserStore> {
+        self.router.users.clone()
     }
 
     /// Shuts the node down: redirects Sentinel clients, stops accepting clients, transfers

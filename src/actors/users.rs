@@ -1,12 +1,15 @@
-//! The UserStore: a node's copy of the cluster's users.
+//! The UserStore: a node's copy of the cluster's users, and of the settings stored with them.
 //!
 //! It compares revisions with the other nodes, sends new revisions to the worker threads, and saves
 //! them to a file, so that a node that starts without a majority still has users.
-//! [`quorate_acl::lease`] decides how long the copy is valid; [`changes`] creates new revisions.
+//! [`quorate_acl::lease`] decides how long the copy is valid; [`changes`] creates new revisions;
+//! [`settings`] combines a revision with the node's configuration.
 
 mod changes;
+mod settings;
 
 pub use self::changes::{Change, Reload, Save};
+pub use self::settings::Reconfigure;
 
 use self::changes::{Changes, query_catalog};
 use crate::actors::bucket::SetUsers;
@@ -21,6 +24,7 @@ use quorate_acl::users::{UserMap, Users};
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{NodeId, Now};
 use quorate_commands::catalog::CatalogQuery;
+use quorate_commands::settings::Settings;
 use quorate_config::Config;
 use quorate_wal::private;
 use quorate_wire::Packet;
@@ -47,6 +51,8 @@ pub struct UserStore {
     declared: Option<Arc<UserMap>>,
     /// The users in force: `known` with `declared` applied.
     effective: Arc<Users>,
+    /// The settings in force: the node's configuration with the overrides in `known` applied.
+    settings: Settings,
     lease: UsersLease,
     changes: Changes,
     is_formed: bool,
@@ -98,11 +104,13 @@ impl UserStore {
             known: Arc::default(),
             declared: Some(Arc::new(declared)),
             effective: Arc::default(),
+            settings: Settings::default(),
             changes: Changes::default(),
             is_formed: false,
             is_installing: false,
             is_querying_catalog: false,
         };
+        store.update_settings();
         store.set_known(known);
         Ok(store)
     }
@@ -122,7 +130,10 @@ impl UserStore {
     }
 
     fn set_known(&mut self, mut users: Users) {
-        self.known = Arc::new(users.clone());
+        let earlier = std::mem::replace(&mut self.known, Arc::new(users.clone()));
+        if earlier.overrides() != users.overrides() {
+            self.update_settings();
+        }
         self.declared.iter().for_each(|declared| users.declare(self.node, declared));
         self.declared.take_if(|_| users == *self.known);
         self.effective = Arc::new(users);
@@ -133,7 +144,7 @@ impl UserStore {
         let Some(users) = users.filter(|users| users.revision() > self.known.revision()) else {
             return;
         };
-        log::info!(target: "access", "users are at revision {}", users.revision().number);
+        log::info!(target: "access", "users and settings are at revision {}", users.revision().number);
         self.set_known(users);
         self.install(ctx);
         self.broadcast(Some((self.clock)()));

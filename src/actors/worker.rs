@@ -45,6 +45,7 @@ use crate::actors::users;
 use crate::metrics::Counters;
 use crate::net::credentials::LatestCredentials;
 use actix::Addr;
+use log::LevelFilter;
 use quorate_acl::users::Users;
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
 use quorate_cluster::availability::AvailabilityEvent;
@@ -74,7 +75,7 @@ pub struct WorkerSetup {
     pub slot_map: SlotMap,
     /// The hash function for keys.
     pub hasher: KeyHasher,
-    /// The configured limits.
+    /// The limits at startup. [`WorkerState::limits`] has the ones that SIGHUP can change.
     pub limits: Limits,
     /// The values that `CONFIG GET` returns at startup.
     pub settings: Settings,
@@ -164,6 +165,7 @@ pub struct WorkerState {
     trackers: Trackers,
     slow: SlowCommands,
     thresholds: Cell<Thresholds>,
+    limits: Cell<Limits>,
     /// The number of changes to the settings. Sessions use it as a version, to detect that they
     /// must reload their limits.
     changes: Cell<u64>,
@@ -192,25 +194,23 @@ struct Thresholds {
 }
 
 impl WorkerState {
-    /// Creates the state of a worker thread. The node starts out waiting for its peers.
+    /// Creates the state of a worker thread. The node starts out waiting for its peers. The caller
+    /// must then call [`WorkerState::configure`].
     pub fn new(router: Arc<Router>, bucket: Addr<Bucket>, setup: WorkerSetup) -> Rc<WorkerState> {
         let own = router.buckets.iter().position(|one| *one == bucket).unwrap_or(usize::MAX);
         let wall = (setup.clock)().wall;
         let now = Cell::new(setup.steady());
         let anchor = Cell::new((Instant::now(), wall.0.saturating_mul(1000)));
         let missing = router.peers.keys().copied().collect();
-        let settings = setup.settings.clone();
-        let thresholds = Thresholds::of(&settings, &setup.limits);
+        let thresholds = Thresholds::of(&setup.settings, &setup.limits);
         let pubsub = PubSubState::new(&router, own, &setup);
-        pubsub.unread.set(unread_limit(&settings));
-        pubsub.events.set(settings.events());
         let trackers = Trackers::new(setup.hasher.hash(b"tracked"), router.peers.keys().copied());
-        trackers.keys_max.set(settings.size("tracking-table-max-keys"));
         let routes = Routes { epoch: router.topology.epoch(), of: router.routes().collect() };
         Rc::new(WorkerState {
             router,
             scripts: Scripts::new(&setup),
             logins: Logins::new(setup.users.clone()),
+            limits: Cell::new(setup.limits),
             setup,
             submissions: SubmissionQueue::default(),
             bucket,
@@ -219,7 +219,7 @@ impl WorkerState {
             counters: RefCell::default(),
             metrics: RefCell::default(),
             readiness: RefCell::new(Readiness::Waiting(missing)),
-            stats: RefCell::new(Arc::new(NodeStats { settings, ..NodeStats::default() })),
+            stats: RefCell::default(),
             clients: Clients::default(),
             blocked: BlockedClients::default(),
             command_stats: RequestStats::default(),
@@ -359,10 +359,6 @@ impl WorkerState {
             WorkerRequest::ResetSpikes(events) => {
                 WorkerResponse::Count(self.slow.events.borrow_mut().reset(&events))
             }
-            WorkerRequest::Configure(approved) => {
-                self.configure(&approved);
-                WorkerResponse::Done
-            }
             WorkerRequest::ResetCounters => {
                 self.command_stats.reset(*self.counters.borrow());
                 WorkerResponse::Done
@@ -374,11 +370,12 @@ impl WorkerState {
         }
     }
 
-    fn configure(&self, approved: &[(&'static str, String)]) {
-        let mut stats = NodeStats::clone(&self.stats.borrow());
-        stats.settings.apply(approved);
+    /// Puts settings and limits into force on this thread.
+    pub fn configure(&self, settings: Settings, limits: Limits) {
+        let stats = NodeStats { settings, ..NodeStats::clone(&self.stats.borrow()) };
         let settings = &stats.settings;
-        let thresholds = Thresholds::of(settings, &self.setup.limits);
+        let thresholds = Thresholds::of(settings, &limits);
+        self.limits.set(limits);
         self.thresholds.set(thresholds);
         self.scripts.evaluator.borrow_mut().set_thresholds(settings.collections());
         self.pubsub.unread.set(unread_limit(settings));
@@ -390,6 +387,12 @@ impl WorkerState {
         }
         self.stats.replace(Arc::new(stats));
         self.changes.set(self.changes.get() + 1);
+    }
+
+    /// Returns the limits of the node's configuration, as of the last SIGHUP.
+    #[inline]
+    pub fn limits(&self) -> Limits {
+        self.limits.get()
     }
 
     /// Returns the number of changes to the settings. Sessions use it as a version, to detect that
@@ -452,7 +455,7 @@ impl WorkerState {
         self.check_leaders();
         self.expire_logins();
         let idle = self.thresholds.get().idle.as_millis() as u64;
-        let unread = self.setup.limits.output_timeout.as_millis() as u64;
+        let unread = self.limits().output_timeout.as_millis() as u64;
         self.clients.close_timed_out(now, idle, unread);
     }
 }
@@ -486,7 +489,7 @@ fn unread_limit(settings: &Settings) -> OutputLimit {
     OutputLimit { hard, soft, soft_ms: seconds as u64 * 1000 }
 }
 
-/// Returns the node's initial `CONFIG` settings.
+/// Returns the node's configured `CONFIG` settings, without overrides.
 pub(super) fn settings(config: &Config, node: &Node) -> Settings {
     let (mut settings, limits) = (Settings::default(), &config.limits);
     // Like INFO, these describe table 0.
@@ -500,6 +503,13 @@ pub(super) fn settings(config: &Config, node: &Node) -> Settings {
     settings.init("bind", config.bind(node, Service::Client).0);
     settings.init("port", node.client.to_string());
     settings.init("dir", config.data_dir(node.id).display().to_string());
+    let level = match log::max_level() {
+        LevelFilter::Off => "nothing",
+        LevelFilter::Error | LevelFilter::Warn => "warning",
+        LevelFilter::Info => "notice",
+        LevelFilter::Debug | LevelFilter::Trace => "debug",
+    };
+    settings.init("loglevel", level.to_owned());
     settings.init("maxclients", limits.connections.to_string());
     settings.limit_clients(limits.connections_max);
     settings.init("maxmemory", limits.memory.to_string());

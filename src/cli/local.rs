@@ -138,7 +138,7 @@ fn serve(options: &LocalOptions) -> Result<()> {
         .transpose()
         .map_err(|problem| Error::Io("cannot start".into(), std::io::Error::other(problem)))?;
     let nodes: Vec<_> = config.nodes().iter().map(|node| node.id).collect();
-    run_nodes(config, &nodes, |config, took| {
+    run_nodes(config, &nodes, None, |config, took| {
         let mut banner = banner(config, took, options.data.is_some());
         if let Some(listener) = listener {
             banner += &format!("\n\nChat is at {}", start_chat_server(config, listener));

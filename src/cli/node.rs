@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 /// Run one node of the cluster described by cluster.yaml, in the foreground
-#[derive(Debug, Parser)]
+#[derive(Clone, Debug, Parser)]
 #[command(name = "quorate --role node", disable_version_flag = true)]
 struct NodeOptions {
     /// ID of this node in the configuration file
@@ -64,7 +64,8 @@ pub(crate) fn run(matches: &ArgMatches) -> ExitCode {
     }
 }
 
-fn serve(options: &NodeOptions) -> Result<()> {
+/// Reads the configuration file, and applies the options that override it.
+fn load(options: &NodeOptions) -> Result<Config> {
     let mut config = Config::load(&options.config)?;
     if let Some(id) = options.id
         && config.node(NodeId(id)).is_none()
@@ -79,7 +80,13 @@ fn serve(options: &NodeOptions) -> Result<()> {
     if let Some(data) = &options.data {
         config.data = data.clone();
     }
+    config.log_level = options.log_level.unwrap_or(config.log_level);
     config.skip_unreadable_keys = options.skip_unreadable_keys;
+    Ok(config)
+}
+
+fn serve(options: &NodeOptions) -> Result<()> {
+    let config = load(options)?;
     if options.check {
         return check(options, config);
     }
@@ -88,9 +95,9 @@ fn serve(options: &NodeOptions) -> Result<()> {
             "--id is missing: pass the ID of a node in the configuration file".into(),
         ));
     };
-    let level = options.log_level.unwrap_or(config.log_level);
-    quorate_logging::init(level, wall_clock).map_err(Error::Arguments)?;
-    run_nodes(config, &[id], |_, took| {
+    quorate_logging::init(config.log_level, wall_clock).map_err(Error::Arguments)?;
+    let options = options.clone();
+    run_nodes(config, &[id], Some(Box::new(move || load(&options))), |_, took| {
         // The cluster has formed, but a quorum is only certain once the partitions have leaders.
         log::info!(target: "node", "node {id} is ready after {took} ms");
     })

@@ -1,10 +1,12 @@
 //! Runs nodes until the process receives a stop signal. All node threads (actix arbiters) are
 //! created here.
 
-use super::protection::{self, Reloader};
-use super::{VERSION, descriptors, failpoint, supervisor};
+use super::reload::{Reloads, Reread};
+use super::{VERSION, descriptors, failpoint, protection, supervisor};
 use crate::actors::node::{Node, NodeEnv, NodeSecurity, ThreadLayout, start};
+use crate::actors::users::UserStore;
 use crate::metrics::Usage;
+use actix::Addr;
 use actix_rt::{Arbiter, System};
 use futures::future::join_all;
 use quorate_base::error::{Error, Result};
@@ -43,16 +45,25 @@ fn usage() -> Option<Usage> {
 
 /// Runs the given nodes in this process until SIGINT or SIGTERM. Calls `ready` with the startup
 /// time in milliseconds once all of them are serving.
+///
+/// SIGHUP calls `reread`. Without it, SIGHUP keeps its default meaning: the terminal has closed.
 pub(crate) fn run(
     mut config: Config,
     nodes: &[NodeId],
+    reread: Option<Reread>,
     ready: impl FnOnce(&Config, u64),
 ) -> Result<()> {
     let own = nodes.iter().filter_map(|id| config.node(*id));
     own.clone().for_each(|node| log_startup(&config, node));
-    let (protections, reloaders): (Vec<_>, Vec<_>) =
+    let (protections, credentials): (Vec<_>, Vec<_>) =
         own.map(|node| protection::read(&config, node)).collect::<Result<_>>()?;
     config.security.warnings().iter().for_each(|warning| log::warn!(target: "node", "{warning}"));
+    let reloads = reread.map(|reread| Reloads {
+        reread,
+        config: config.clone(),
+        credentials,
+        stores: Vec::new(),
+    });
     // Raise the limit before starting any thread, because each thread's runtime needs descriptors.
     descriptors::fit_limits(&mut config, nodes.len())?;
     let config = Arc::new(config);
@@ -61,11 +72,7 @@ pub(crate) fn run(
         // Install the signal handlers first, so that signals are caught while the nodes recover
         // from disk.
         let mut stopping = std::pin::pin!(stop_signal()?);
-        // Without a configuration file there is nothing to reload, and SIGHUP keeps its default
-        // meaning: the terminal has closed.
-        if config.file.is_some() {
-            actix_rt::spawn(reload(listen(SignalKind::hangup())?, config.clone(), reloaders));
-        }
+        let hangups = reloads.as_ref().map(|_| listen(SignalKind::hangup())).transpose()?;
         let mut arbiters = Vec::new();
         let mut running = Vec::new();
         let others_keep_running = nodes.len() < config.nodes().len();
@@ -91,6 +98,10 @@ pub(crate) fn run(
                 stop(running, others_keep_running).await;
                 return Ok(());
             }
+        }
+        if let Some((reloads, hangups)) = reloads.zip(hangups) {
+            let stores = running.iter().map(|node| node.user_store.clone()).collect();
+            actix_rt::spawn(Reloads { stores, ..reloads }.run(hangups));
         }
         // Report readiness before the cluster forms, because its nodes may be started one at a
         // time.
@@ -136,6 +147,7 @@ fn log_startup(config: &Config, node: &quorate_config::Node) {
 struct Running {
     id: NodeId,
     formed: Option<oneshot::Receiver<()>>,
+    user_store: Addr<UserStore>,
     /// Stops the node. The value is whether other nodes of the cluster keep running; if so, the
     /// node first transfers its leaderships to them.
     stop: oneshot::Sender<bool>,
@@ -190,7 +202,7 @@ async fn launch(
             }
         };
         let formed = node.take_formed();
-        let _ = started_sender.send(Ok(formed));
+        let _ = started_sender.send(Ok((formed, node.user_store())));
         // Dropping the sender also stops the node.
         let others_keep_running = stop_signal.await.unwrap_or_default();
         node.stop(others_keep_running).await;
@@ -198,8 +210,8 @@ async fn launch(
     });
     arbiters.extend(own);
     arbiters.extend(apart);
-    let formed = begun.await.map_err(|_| lost())??;
-    Ok(Running { id, formed, stop, stopped })
+    let (formed, user_store) = begun.await.map_err(|_| lost())??;
+    Ok(Running { id, formed, user_store, stop, stopped })
 }
 
 /// Returns the machine's boot ID. If the ID has changed since the last run, unsynced writes may
@@ -236,42 +248,6 @@ async fn stop(running: Vec<Running>, others_keep_running: bool) {
             "a long command or a hung disk has delayed the shutdown for {} s",
             STOP_MAX.as_secs()
         ));
-    }
-}
-
-/// Reloads certificates and secrets on each SIGHUP, and applies the log level if it has changed in
-/// the configuration file. Also checks certificate expiry once a day.
-async fn reload(mut hangups: Signal, config: Arc<Config>, reloaders: Vec<Reloader>) {
-    let mut level = config.log_level;
-    while let Some(file) = &config.file {
-        reloaders.iter().for_each(Reloader::warn_of_expiry);
-        match tokio::time::timeout(std::time::Duration::from_hours(24), hangups.recv()).await {
-            Ok(Some(())) => {}
-            Ok(None) => return,
-            Err(_) => continue,
-        }
-        match Config::load(file) {
-            Ok(new) => {
-                if std::mem::replace(&mut level, new.log_level) != level {
-                    log::set_max_level(level);
-                }
-                if new.security != config.security {
-                    log::warn!(target: "node", "security settings changed: run ACL LOAD to apply users, \
-                     and restart to apply the rest");
-                }
-            }
-            Err(error) => {
-                log::error!(target: "node", "cannot reload the configuration, log level unchanged: {error}")
-            }
-        }
-        match reloaders.iter().try_for_each(|node| node.reload(&config)) {
-            Ok(()) => {
-                log::info!(target: "node", "reloaded certificates and secrets, log level {}", log::max_level())
-            }
-            Err(error) => {
-                log::error!(target: "node", "cannot reload certificates and secrets, keeping the old ones: {error}")
-            }
-        }
     }
 }
 

@@ -543,9 +543,7 @@ tables: [ { index: 1, mode: strong } ]";
     for_all(&mut client, &long[1_000..], "SET {} 1", "OK");
     for_all(&mut client, &long[1_000..], "DEL {}", "1");
     assert_eq!(strong.call("SELECT 1"), "OK");
-    for id in [1, 2] {
-        assert_eq!(cluster.connect(id).call("CONFIG SET maxmemory 1000000"), "OK");
-    }
+    assert_eq!(strong.call("CONFIG SET maxmemory 1000000"), "OK");
     eventually("the tombstones are collected", TIMEOUT, || {
         [1, 2].iter().all(|id| records(&cluster, *id) == Some(0)).then_some(())
     });

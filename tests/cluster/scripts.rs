@@ -364,10 +364,11 @@ fn runaway_scripts_do_not_fail_long_scripts_on_other_keys() {
 fn kill_spares_scripts_below_the_time_limit_while_another_exceeds_it() {
     let cluster = Cluster::start_in_memory_with("limits: { script_time: 600s }\n");
     let mut client = cluster.connect(1);
-    client.call("CONFIG SET lua-time-limit 50");
-    cluster.connect(2).call("CONFIG SET lua-time-limit 600000");
-    let (mut overdue, mut recent) = (hold(&cluster, 1, "overdue"), hold(&cluster, 2, "recent"));
+    // The second script must stay below this limit until the first `FUNCTION KILL`.
+    client.call("CONFIG SET lua-time-limit 4000");
+    let mut overdue = hold(&cluster, 1, "overdue");
     cluster.wait_log(1, &["its keys now return BUSY"]);
+    let mut recent = hold(&cluster, 2, "recent");
     assert_eq!(client.call("FUNCTION KILL"), "OK");
     assert!(overdue.next(TIMEOUT).is_some_and(|reply| reply.contains("killed")));
     assert!(cluster.connect(2).call("FUNCTION STATS").contains("duration_ms"));
@@ -437,9 +438,7 @@ fn without_memory_a_script_may_delete_and_not_add() {
     let (mut client, keys) = (cluster.connect(1), cluster.keys_everywhere("k", 1));
     client.mset_all(&keys, "1").unwrap();
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-    cluster
-        .ids()
-        .for_each(|id| assert_eq!(cluster.connect(id).call("CONFIG SET maxmemory 1"), "OK"));
+    assert_eq!(client.call("CONFIG SET maxmemory 1"), "OK");
     let add = "for _, key in ipairs(KEYS) do redis.call('append', key, 'x') end return 1";
     for keys in [&keys[..1], &keys[..]] {
         assert!(eval(&mut client, add, keys, &[]).starts_with("-OOM"));

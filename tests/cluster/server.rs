@@ -204,7 +204,7 @@ fn monitor_sees_the_commands_of_all_clients() {
 }
 
 #[test]
-fn config_set_applies_to_all_threads_of_one_node() {
+fn config_set_applies_to_all_threads() {
     let cluster = Cluster::start_with(TWO_THREADS);
     let mut all: Vec<Client> = (0..4).map(|_| cluster.connect(1)).collect();
     assert_eq!(all[0].call("CONFIG GET maxclients"), r#"["maxclients" "10000"]"#);
@@ -212,7 +212,7 @@ fn config_set_applies_to_all_threads_of_one_node() {
     for client in &mut all {
         assert_eq!(client.call("CONFIG GET maxclients"), r#"["maxclients" "5"]"#);
     }
-    assert_eq!(cluster.connect(2).call("CONFIG GET maxclients"), r#"["maxclients" "10000"]"#);
+    assert_eq!(cluster.connect(2).call("CONFIG GET maxclients"), r#"["maxclients" "5"]"#);
     all.push(cluster.connect(1));
     let mut late = dial(cluster.ports(1).client);
     assert_eq!(read_to_end(&mut late), "-ERR max number of clients reached\r\n");

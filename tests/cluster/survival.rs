@@ -151,11 +151,10 @@ fn a_backup_with_elements_at_the_size_limit_is_restored() {
 }
 
 #[test]
-fn all_replicas_use_the_stream_node_size_of_the_receiving_node() {
+fn all_replicas_use_the_configured_stream_node_size() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);
     assert_eq!(client.call("CONFIG SET stream-node-max-entries 10"), "OK");
-    assert_eq!(cluster.connect(2).call("CONFIG SET stream-node-max-entries 3"), "OK");
     let add = |key: &str| vec![format!("XADD {key} * f v"); 30];
     let trim = |client: &mut Client, key: &str| client.call(&format!("XTRIM {key} MAXLEN ~ 5"));
 

@@ -276,12 +276,12 @@ fn dbsize_and_node_commands_in_exec_see_earlier_commands() {
     let mut stream = dial(cluster.ports(2).client);
     let lines = format!(
         "MULTI\r\nDBSIZE\r\nMSET {a} 1 {b} 2\r\nDBSIZE\r\nFLUSHDB\r\nDBSIZE\r\n\
-         SET {c} 3\r\nDBSIZE\r\nCONFIG SET hz 11\r\nCONFIG GET hz\r\nKEYS *\r\nEXEC\r\n"
+         SET {c} 3\r\nDBSIZE\r\nCONFIG SET timeout 99\r\nCONFIG GET timeout\r\nKEYS *\r\nEXEC\r\n"
     );
     std::io::Write::write_all(&mut stream, lines.as_bytes()).unwrap();
     let queued = "+QUEUED\r\n".repeat(10);
     let counts = ":1\r\n+OK\r\n:2\r\n+OK\r\n:0\r\n+OK\r\n:1\r\n";
-    let rest = "+OK\r\n*2\r\n$2\r\nhz\r\n$2\r\n11\r\n";
+    let rest = "+OK\r\n*2\r\n$7\r\ntimeout\r\n$2\r\n99\r\n";
     let all = format!("*1\r\n${}\r\n{c}\r\n", c.len());
     expect(&mut stream, &format!("+OK\r\n{queued}*10\r\n{counts}{rest}{all}"));
 

@@ -356,6 +356,7 @@ const SERVER: &[Row] = &[
         &[
             "GET c",
             "GET c c",
+            "GET DATABASES|IO-THREADS",
             "GET nonsense",
             "SET nonsense v",
             "SET c nonsense",

@@ -1,12 +1,13 @@
-//! Changes to the cluster's users. An edit is applied to the latest revision, and reapplied if a
-//! concurrent change commits first.
+//! Changes to the cluster's users and settings. An edit is applied to the latest revision, and
+//! reapplied if a concurrent change commits first.
 
 use super::user::{DEFAULT, User};
 use super::users::{USERS_BYTES_MAX, UserMap, Users};
 use quorate_base::ids::NodeId;
 use quorate_commands::argv::ArgvBuf;
+use quorate_commands::settings::SettingsChange;
 
-/// A requested change to the users.
+/// A requested change to the users or settings.
 pub enum UsersEdit {
     /// `ACL SETUSER`: a user name followed by rules.
     Set(ArgvBuf),
@@ -18,16 +19,11 @@ pub enum UsersEdit {
     Saved(UserMap),
     /// Apply only the users that the node's configuration declared at startup.
     Declare,
+    /// `CONFIG SET` and `CONFIG RESET`.
+    Configure(SettingsChange),
 }
 
 impl UsersEdit {
-    /// Returns the edit for `CONFIG SET requirepass`. An empty password means that none is
-    /// required.
-    pub fn requirepass(password: &[u8]) -> UsersEdit {
-        let rule = if password.is_empty() { b"nopass".to_vec() } else { [b">", password].concat() };
-        UsersEdit::Set([DEFAULT, b"resetpass", &rule].into_iter().collect())
-    }
-
     /// Applies the edit for `node`, after first applying `declared`, the users from the node's
     /// configuration that are still pending. Returns the new users and the number that
     /// `ACL DELUSER` deleted. The revision advances only if something changed.
@@ -44,12 +40,7 @@ impl UsersEdit {
         declared.into_iter().for_each(|declared| users.declare(node, declared));
         match self {
             UsersEdit::Set(words) => {
-                let (name, rules) = (words.argv().name(), words.argv().from(1));
-                let user = match users.get(name) {
-                    Some(user) => user.with(rules),
-                    None => User::new(name).and_then(|user| user.with(rules)),
-                };
-                users.put(user.map_err(|error| error.reply())?);
+                set_user(&mut users, words.argv().name(), words.argv().from(1))?
             }
             UsersEdit::Delete(names) if names.argv().from(0).any(|name| name == DEFAULT) => {
                 return Err("ERR The 'default' user cannot be removed".into());
@@ -63,17 +54,40 @@ impl UsersEdit {
             }
             UsersEdit::Saved(all) => users.record_saved(node, all),
             UsersEdit::Declare => {}
-        }
-        // Only `ACL SETUSER` needs this check. Declared users were checked for size when they were
-        // read.
-        if matches!(self, UsersEdit::Set(_)) && users.acl_file().len() > USERS_BYTES_MAX {
-            return Err(format!(
-                "ERR the ACL rules of all users exceed the limit of {USERS_BYTES_MAX} bytes"
-            ));
+            UsersEdit::Configure(SettingsChange { overrides, password }) => {
+                for (name, value) in overrides {
+                    users.set_override(name, value.as_deref())?;
+                }
+                if let Some(password) = password {
+                    let rule =
+                        if password.is_empty() { "nopass".into() } else { format!(">{password}") };
+                    set_user(&mut users, DEFAULT, [&b"resetpass"[..], rule.as_bytes()])?;
+                }
+            }
         }
         if users != *before {
             users.advance();
         }
         Ok((users, deleted))
     }
+}
+
+/// Applies rules to a user, who is created if necessary.
+fn set_user<'a>(
+    users: &mut Users,
+    name: &[u8],
+    rules: impl IntoIterator<Item = &'a [u8]>,
+) -> Result<(), String> {
+    let user = match users.get(name) {
+        Some(user) => user.with(rules),
+        None => User::new(name).and_then(|user| user.with(rules)),
+    };
+    users.put(user.map_err(|error| error.reply())?);
+    // No other edit needs this check. Declared users were checked for size when they were read.
+    if users.acl_file().len() > USERS_BYTES_MAX {
+        return Err(format!(
+            "ERR the ACL rules of all users exceed the limit of {USERS_BYTES_MAX} bytes"
+        ));
+    }
+    Ok(())
 }

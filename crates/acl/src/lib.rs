@@ -31,6 +31,8 @@
 //! A node with a valid lease therefore enforces every acknowledged change. A node that cannot reach
 //! a majority continues with its last copy, for operations that need no majority.
 //!
+//! The values of `CONFIG SET` are part of each revision, so they take the same path.
+//!
 //! # Modules
 //!
 //! | Module | Purpose |

@@ -9,6 +9,7 @@ use super::users::{Revision, UserMap, Users};
 use proptest::prelude::*;
 use quorate_base::ids::{NodeId, Now};
 use quorate_commands::argv::ArgvBuf;
+use quorate_commands::settings::SettingsChange;
 use quorate_commands::spec;
 use quorate_store::glob;
 use rand_core::{Rng, SeedableRng};
@@ -91,6 +92,26 @@ proptest! {
         let (pattern, key) = ((begin + &pattern).into_bytes(), key.as_bytes());
         prop_assert_eq!(AclPattern::new(&pattern).matches(Candidate::new(key)), glob::matches(&pattern, key, false));
     }
+}
+
+#[test]
+fn overrides_are_versioned_and_serialised_with_the_users() {
+    let configure = |users: &Users, name, value: Option<&str>, password: Option<&str>| {
+        let (overrides, password) = (vec![(name, value.map(Into::into))], password.map(Into::into));
+        let edit = UsersEdit::Configure(SettingsChange { overrides, password });
+        edit.apply(users, NodeId(1), None).map(|(users, _)| users)
+    };
+    let first = configure(&Users::default(), "empty", Some(""), None).unwrap();
+    let second = configure(&first, "words", Some(" a  b "), Some("pw")).unwrap();
+    assert_eq!((second.revision().number, second.overrides().len()), (2, 2));
+    assert!(first.are_open() && !second.are_open());
+    assert_eq!(Users::parse(&second.text().0).as_ref(), Some(&second));
+    assert_eq!(configure(&second, "empty", Some(""), None).as_ref(), Ok(&second));
+    assert_eq!(configure(&second, "words", None, None).unwrap().overrides(), first.overrides());
+    assert!(configure(&second, "words", Some("a\nuser thief on nopass"), None).is_err());
+
+    let (loaded, _) = UsersEdit::Load(UserMap::new()).apply(&second, NodeId(1), None).unwrap();
+    assert_eq!(loaded.overrides(), second.overrides(), "ACL LOAD changes only users");
 }
 
 #[test]

@@ -1,9 +1,12 @@
-//! All users of a cluster at one revision.
+//! All users of a cluster at one revision, and the settings that `CONFIG SET` has overridden.
 //!
 //! Users have two sources: a node's configuration *declares* some, and `ACL SETUSER` changes them
 //! at run time. The most recent change wins. To detect configuration changes, the state records a
 //! fingerprint of each node's declarations. A node that restarts with the same declarations changes
 //! nothing. If one user's declaration was edited, only that user changes.
+//!
+//! The overrides need the same guarantees as the users, so they share the users' revision, lease
+//! and file. This module treats their names and values as opaque text.
 //!
 //! The serialised form is:
 //!
@@ -13,6 +16,7 @@
 //! declared 2 app 5c1f…   node 2's declaration of app; node 0 means the latest applied
 //! overtaken 2 77b0…      another node's full declarations, which node 2 has not loaded yet
 //! created app 3          the revision that created this user
+//! setting maxmemory 512  an override, whose value is the rest of the line
 //! ```
 
 use super::password::{PasswordHash, fingerprint};
@@ -62,7 +66,7 @@ impl fmt::Debug for UsersText {
     }
 }
 
-/// The cluster's users, which always include `default`.
+/// The cluster's users, which always include `default`, and its overridden settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Users {
     revision: Revision,
@@ -72,6 +76,8 @@ pub struct Users {
     /// node, oldest first. Loading one of them later changes no user.
     already_applied: BTreeMap<NodeId, Vec<u64>>,
     created: BTreeMap<Arc<[u8]>, u64>,
+    /// The values of the overridden settings, by name. No value contains a line break.
+    overrides: BTreeMap<String, String>,
 }
 
 impl Default for Users {
@@ -83,6 +89,7 @@ impl Default for Users {
             declared: BTreeMap::new(),
             already_applied: BTreeMap::new(),
             created: BTreeMap::new(),
+            overrides: BTreeMap::new(),
         };
         users.replace(&UserMap::new());
         users
@@ -99,6 +106,11 @@ impl Users {
         let revision = Revision { number: count, fingerprint: fingerprint(text) };
         let mut users = Users { revision, by_name: UserMap::new(), ..Users::default() };
         for line in lines {
+            if let Some(setting) = line.strip_prefix(b"setting ") {
+                let (name, value) = str::from_utf8(setting).ok()?.split_once(' ')?;
+                users.overrides.insert(name.into(), value.into());
+                continue;
+            }
             match words(line).collect::<Vec<_>>()[..] {
                 [b"user", name, ref rules @ ..] => {
                     users.put(User::new(name).ok()?.with(rules.to_vec()).ok()?)
@@ -144,7 +156,30 @@ impl Users {
         for (name, at) in &self.created {
             text.extend([&b"created "[..], name, format!(" {at}\n").as_bytes()].concat());
         }
+        for (name, value) in &self.overrides {
+            text.extend(format!("setting {name} {value}\n").into_bytes());
+        }
         UsersText(text)
+    }
+
+    /// Returns the values of the overridden settings, by name.
+    pub fn overrides(&self) -> &BTreeMap<String, String> {
+        &self.overrides
+    }
+
+    /// Sets or removes a setting's override.
+    ///
+    /// # Errors
+    /// Returns the error reply if the value cannot be serialised.
+    pub(super) fn set_override(&mut self, name: &str, value: Option<&str>) -> Result<(), String> {
+        match value {
+            Some(value) if value.contains('\n') => {
+                return Err(format!("ERR the value of {name} cannot contain a line break"));
+            }
+            Some(value) => self.overrides.insert(name.into(), value.into()),
+            None => self.overrides.remove(name),
+        };
+        Ok(())
     }
 
     /// Serialises only the users, in the format of a Redis ACL file.

@@ -102,6 +102,7 @@ mod tests;
 pub mod tracking;
 pub mod transaction;
 pub mod ttl;
+mod unsupported;
 mod waits;
 pub mod workspace;
 pub mod written;
@@ -636,6 +637,9 @@ const ECHOED_BYTES_MAX: usize = 128;
 fn unknown_command(argv: Argv<'_>, reply: &mut Reply<'_>) {
     let mut text = b"ERR unknown command '".to_vec();
     text.extend_from_slice(clip(argv.name(), ECHOED_BYTES_MAX));
+    if let Some(advice) = unsupported::command(argv.name()) {
+        return not_supported(text, advice, reply);
+    }
     text.extend_from_slice(b"', with args beginning with: ");
     let start = text.len();
     for word in argv.from(1) {
@@ -653,8 +657,18 @@ fn unknown_command(argv: Argv<'_>, reply: &mut Reply<'_>) {
 fn unknown_subcommand(container: &str, name: &[u8], reply: &mut Reply<'_>) {
     let mut text = b"ERR unknown subcommand '".to_vec();
     text.extend_from_slice(clip(name, ECHOED_BYTES_MAX));
+    if let Some(advice) = unsupported::command(&[container.as_bytes(), b"|", name].concat()) {
+        return not_supported(text, advice, reply);
+    }
     let container = container.to_ascii_uppercase();
     text.extend_from_slice(format!("'. Try {container} HELP.").as_bytes());
+    reply.error_bytes(&text);
+}
+
+/// Completes the error for a Redis command that Quorate lacks. The error starts like Redis's for an
+/// unknown command, because client libraries detect missing features by that text.
+fn not_supported(mut text: Vec<u8>, advice: &str, reply: &mut Reply<'_>) {
+    text.extend_from_slice(format!("', not supported: {advice}").as_bytes());
     reply.error_bytes(&text);
 }
 

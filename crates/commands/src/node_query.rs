@@ -1,7 +1,7 @@
 //! Queries that a session sends to all worker threads of its node.
 //!
 //! Each worker thread knows only its own clients. A node-wide command such as `CLIENT LIST`,
-//! `SLOWLOG GET` or `CONFIG SET` therefore returns a [`NodeQuery`]. The session sends the
+//! `SLOWLOG GET` or `CLIENT PAUSE` therefore returns a [`NodeQuery`]. The session sends the
 //! [`WorkerRequest`] to every worker, and [`NodeReplyFormat`] merges the responses into one reply.
 //! Workers share no state and never wait for each other.
 
@@ -9,6 +9,7 @@ use super::argv::{Argv, ArgvBuf};
 use super::client::ClientInfo;
 use super::latency::{self, SlowLogEntry, Spike};
 use super::reply::Reply;
+use super::settings::SettingsChange;
 use super::stats::NodeStats;
 use quorate_base::ids::{Millis, NodeId, PartitionId};
 
@@ -20,6 +21,8 @@ pub enum NodeQuery {
     /// Collects fresh node statistics, then passes them with the command's arguments to the
     /// function, which writes the reply.
     Collect(StatsFn, ArgvBuf),
+    /// Changes the settings of the whole cluster, and replies `OK` once the change is in force.
+    Configure(SettingsChange),
     /// Starts streaming every command of the node's clients to this connection.
     Monitor,
     /// Sleeps for this many milliseconds, to simulate a slow command.
@@ -60,9 +63,6 @@ pub enum WorkerRequest {
     Spikes,
     /// Clears the latency samples of these events, or of all events if the list is empty.
     ResetSpikes(Vec<Vec<u8>>),
-    /// Applies these validated name-value pairs of a `CONFIG SET` to the worker's copy of the
-    /// settings.
-    Configure(Vec<(&'static str, String)>),
     /// Resets the statistics counters.
     ResetCounters,
     /// Enables or disables active expiry. Without it, an expired key is removed only on access.

@@ -5,6 +5,7 @@ use super::client::{Client, SessionAction};
 use super::describe::{describe, getkeys, getkeysandflags};
 use super::node_query::{NodeQuery, NodeReplyFormat, WorkerRequest};
 use super::reply::Reply;
+use super::settings::SettingsChange;
 use super::spec::{
     self, ADMIN, CONNECTION, CommandGroup, DANGEROUS, Doc, FAST, KEYSPACE, LOADING, Merge, NO_KEYS,
     NOSCRIPT, READONLY, Run, STALE, Spec, Split, TableScope, WRITE, data,
@@ -70,12 +71,16 @@ const CONFIG: &[Spec] = &[
         doc: doc("2.0.0", "O(N), where N is the number of settings", "Returns settings whose names match patterns.", "parameter [parameter ...]") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(config_help),
         doc: doc("5.0.0", "O(1)", "Lists the subcommands.", "") },
+    Spec { name: "overrides", arity: 2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Session(config_overrides),
+        doc: doc("7.0.0", "O(N), where N is the number of settings", "Lists the values stored by CONFIG SET, each with this node's configured value.", "") },
+    Spec { name: "reset", arity: -3, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(config_reset),
+        doc: doc("7.0.0", "O(N), where N is the number of settings", "Returns settings to their configured values on all nodes.", "parameter [parameter ...]") },
     Spec { name: "resetstat", arity: 2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(config_resetstat),
         doc: doc("2.0.0", "O(1)", "Resets the counters reported by INFO.", "") },
     Spec { name: "rewrite", arity: 2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Session(config_rewrite),
-        doc: doc("2.8.0", "O(1)", "Always fails, because all nodes share one configuration file.", "") },
+        doc: doc("2.8.0", "O(1)", "Succeeds without writing the file, because CONFIG SET is already durable.", "") },
     Spec { name: "set", arity: -4, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(config_set),
-        doc: doc("2.0.0", "O(N), where N is the number of settings", "Changes settings on this node until it restarts.", "parameter value [parameter value ...]") },
+        doc: doc("2.0.0", "O(N), where N is the number of settings", "Changes settings durably on all nodes.", "parameter value [parameter value ...]") },
 ];
 
 fn dbsize(call: &mut Call<'_>) {
@@ -124,8 +129,23 @@ fn show_info(stats: &NodeStats, sections: Argv<'_>, reply: &mut Reply<'_>) {
     reply.verbatim("txt", info::report(stats, sections).as_bytes());
 }
 
-/// The maximum number of names or patterns in one `CONFIG GET`.
+/// The maximum number of names or patterns in one `CONFIG GET` or `CONFIG RESET`.
 const CONFIG_PATTERNS_MAX: usize = 512;
+
+/// Returns the arguments of a subcommand of `CONFIG`, or writes an error if they exceed the limits.
+fn config_patterns<'a>(name: &str, argv: Argv<'a>, reply: &mut Reply<'_>) -> Option<Vec<&'a [u8]>> {
+    let patterns: Vec<&[u8]> = argv.from(2).collect();
+    // Bound the work, because every pattern is matched against every setting.
+    if patterns.len() > CONFIG_PATTERNS_MAX {
+        reply.error(&format!("ERR CONFIG {name} takes at most {CONFIG_PATTERNS_MAX} patterns"));
+        return None;
+    }
+    if patterns.iter().any(|pattern| pattern.len() > glob::PATTERN_BYTES_MAX) {
+        reply.error(glob::LONG_PATTERN);
+        return None;
+    }
+    Some(patterns)
+}
 
 fn config_get(
     _: &mut Client,
@@ -133,16 +153,9 @@ fn config_get(
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> SessionAction {
-    let patterns: Vec<&[u8]> = argv.from(2).collect();
-    // Bound the work, because every pattern is matched against every setting.
-    if patterns.len() > CONFIG_PATTERNS_MAX {
-        reply.error(&format!("ERR CONFIG GET takes at most {CONFIG_PATTERNS_MAX} patterns"));
+    let Some(patterns) = config_patterns("GET", argv, reply) else {
         return SessionAction::Continue;
-    }
-    if patterns.iter().any(|pattern| pattern.len() > glob::PATTERN_BYTES_MAX) {
-        reply.error(glob::LONG_PATTERN);
-        return SessionAction::Continue;
-    }
+    };
     let settings = stats.settings.matching(patterns.into_iter());
     reply.map(settings.len());
     for (name, value) in settings {
@@ -164,15 +177,42 @@ fn config_set(
     }
     let pairs: Vec<(&[u8], &[u8])> =
         (2..argv.len()).step_by(2).map(|at| (argv.get(at), argv.get(at + 1))).collect();
-    match stats.settings.validate(&pairs) {
-        Ok(approved) => {
-            Some(NodeQuery::Broadcast(WorkerRequest::Configure(approved), NodeReplyFormat::Ok))
-        }
-        Err(error) => {
-            reply.error_bytes(&error);
-            None
-        }
+    configure(stats.settings.validate(&pairs).map(SettingsChange::set), reply)
+}
+
+fn config_reset(
+    _: &Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> Option<NodeQuery> {
+    let patterns = config_patterns("RESET", argv, reply)?;
+    configure(SettingsChange::reset(&patterns), reply)
+}
+
+/// Returns the query that makes a change. An invalid or empty change is answered at once, so it
+/// needs no quorum.
+fn configure(change: Result<SettingsChange, Vec<u8>>, reply: &mut Reply<'_>) -> Option<NodeQuery> {
+    match change {
+        Ok(change) if change == SettingsChange::default() => reply.ok(),
+        Ok(change) => return Some(NodeQuery::Configure(change)),
+        Err(error) => reply.error_bytes(&error),
     }
+    None
+}
+
+fn config_overrides(
+    _: &mut Client,
+    stats: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
+    reply.array(stats.settings.overrides().count());
+    for row in stats.settings.overrides() {
+        reply.array(row.len());
+        row.iter().for_each(|text| reply.bulk(text.as_bytes()));
+    }
+    SessionAction::Continue
 }
 
 fn config_resetstat(
@@ -190,7 +230,8 @@ fn config_rewrite(
     _: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> SessionAction {
-    reply.error("ERR Rewriting config file: cluster.yaml is the same on all nodes; edit it there");
+    // Clients send this to make their changes survive a restart, which they already do.
+    reply.ok();
     SessionAction::Continue
 }
 

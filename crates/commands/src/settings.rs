@@ -1,13 +1,16 @@
 //! The settings that `CONFIG GET` and `CONFIG SET` access.
 //!
-//! Each node has its own settings, which are initialised from `cluster.yaml` and lost on exit. The
-//! file is identical on all nodes, so no node rewrites it.
+//! A setting takes the first of these values that exists:
 //!
-//! `CONFIG SET` accepts the settings that take effect in Quorate: limits, the slow log, the latency
-//! monitor and the size thresholds of collections. It also accepts harmless settings that Quorate
-//! ignores. A setting that would promise a missing feature, such as RDB files or eviction, can only
-//! be set to its current value.
+//! 1. Its *override*, which `CONFIG SET` stores for the whole cluster and `CONFIG RESET` removes.
+//!    The overrides are replicated and persisted together with the users (`quorate_acl::users`).
+//! 2. Its *configured* value, which a node derives from its own configuration ([`Settings::init`]).
+//! 3. Its default in the table `SETTINGS`.
+//!
+//! No setting is accepted and ignored. A Redis setting that has no effect in Quorate is `Fixed`: it
+//! accepts only the value that describes Quorate's behaviour, and that value is never stored.
 
+use super::unsupported::{self, DURABILITY, NO_RDB, NO_REPLICAS};
 use quorate_store::collection::Thresholds;
 use quorate_store::events::EventClasses;
 use quorate_store::glob;
@@ -49,12 +52,9 @@ use SettingKind::{
 };
 
 const INT: i64 = i32::MAX as i64;
-const DURABILITY: &str = "persistence is set per table by `durability` in cluster.yaml";
-const NO_RDB: &str =
-    "there are no RDB files: set `durability` in cluster.yaml, or run admin backup";
-const NO_REPLICAS: &str = "Redis-style replication is not supported";
 const NO_EVICTION: &str = "keys are not evicted";
-const IN_FILE: &str = "this setting can only be changed in cluster.yaml";
+const NO_HZ: &str = "background tasks have fixed timers: leave this setting unchanged";
+const LAZY_FREE: &str = "large values are always freed in the background: use yes";
 
 /// Redis's eviction policies.
 const POLICIES: &[&str] = &[
@@ -79,8 +79,8 @@ const SETTINGS: &[(&str, &str, SettingKind)] = &[
         ),
     ),
     ("acllog-max-len", "128", UpTo(&Number(0, i64::MAX), 10_000)),
-    ("activedefrag", "no", Fixed("defragmentation is not supported", &Switch)),
-    ("activerehashing", "yes", Switch),
+    ("activedefrag", "no", Fixed(unsupported::NO_DEFRAG, &Switch)),
+    ("activerehashing", "yes", Fixed("tables always grow incrementally: use yes", &Switch)),
     ("appendfsync", "everysec", Fixed(DURABILITY, &Choice(&["everysec", "always", "no"]))),
     ("appendonly", "no", Fixed(DURABILITY, &Switch)),
     ("bind", "", Immutable),
@@ -94,28 +94,39 @@ const SETTINGS: &[(&str, &str, SettingKind)] = &[
     ("cluster-enabled", "no", Immutable),
     ("databases", "16", Immutable),
     ("dbfilename", "dump.rdb", Fixed(NO_RDB, &Text)),
-    ("dir", "", Fixed(IN_FILE, &Text)),
-    ("dynamic-hz", "yes", Switch),
+    ("dir", "", Fixed("set `data` in cluster.yaml, and restart", &Text)),
+    ("dynamic-hz", "yes", Fixed(NO_HZ, &Switch)),
     ("hash-max-listpack-entries", "512", Number(0, i64::MAX)),
     ("hash-max-listpack-value", "64", Bytes(0, i64::MAX)),
     ("hash-max-ziplist-entries", "512", Number(0, i64::MAX)),
     ("hash-max-ziplist-value", "64", Bytes(0, i64::MAX)),
-    ("hll-sparse-max-bytes", "3000", Bytes(0, i64::MAX)),
-    ("hz", "10", Number(0, INT)),
+    (
+        "hll-sparse-max-bytes",
+        "3000",
+        Fixed("all replicas must use one limit: use 3000", &Bytes(0, i64::MAX)),
+    ),
+    ("hz", "10", Fixed(NO_HZ, &Number(0, INT))),
     ("io-threads", "1", Immutable),
     ("latency-monitor-threshold", "0", Number(0, i64::MAX)),
     ("latency-tracking", "no", Fixed("latency percentiles are not tracked", &Switch)),
-    ("lazyfree-lazy-eviction", "no", Switch),
-    ("lazyfree-lazy-expire", "no", Switch),
-    ("lazyfree-lazy-server-del", "no", Switch),
-    ("lazyfree-lazy-user-del", "no", Switch),
-    ("lazyfree-lazy-user-flush", "no", Switch),
+    ("lazyfree-lazy-eviction", "yes", Fixed(LAZY_FREE, &Switch)),
+    ("lazyfree-lazy-expire", "yes", Fixed(LAZY_FREE, &Switch)),
+    ("lazyfree-lazy-server-del", "yes", Fixed(LAZY_FREE, &Switch)),
+    ("lazyfree-lazy-user-del", "yes", Fixed(LAZY_FREE, &Switch)),
+    ("lazyfree-lazy-user-flush", "yes", Fixed(LAZY_FREE, &Switch)),
     ("lfu-decay-time", "1", Number(0, INT)),
     ("lfu-log-factor", "10", Number(0, INT)),
-    ("list-compress-depth", "0", Number(0, INT)),
+    ("list-compress-depth", "0", Fixed("lists are never compressed: use 0", &Number(0, INT))),
     ("list-max-listpack-size", "-2", Number(i32::MIN as i64, INT)),
     ("list-max-ziplist-size", "-2", Number(i32::MIN as i64, INT)),
-    ("loglevel", "notice", Fixed(IN_FILE, &Choice(&["debug", "verbose", "notice", "warning"]))),
+    (
+        "loglevel",
+        "notice",
+        Fixed(
+            "set `log.level` in cluster.yaml, and send SIGHUP",
+            &Choice(&["debug", "verbose", "notice", "warning", "nothing"]),
+        ),
+    ),
     ("lua-time-limit", "5000", Number(0, i64::MAX)),
     ("masterauth", "", Fixed(NO_REPLICAS, &Text)),
     ("maxclients", "10000", UpTo(&Number(1, u32::MAX as i64), 1_000_000)),
@@ -137,7 +148,14 @@ const SETTINGS: &[(&str, &str, SettingKind)] = &[
     ("stop-writes-on-bgsave-error", "no", Fixed(NO_RDB, &Switch)),
     ("stream-node-max-bytes", "4096", Bytes(0, i64::MAX)),
     ("stream-node-max-entries", "100", Number(0, i64::MAX)),
-    ("tcp-keepalive", "0", Fixed("TCP keepalive probes are not supported", &Number(0, INT))),
+    (
+        "tcp-keepalive",
+        "0",
+        Fixed(
+            "TCP keepalive is not supported: use `timeout` to close idle clients",
+            &Number(0, INT),
+        ),
+    ),
     ("timeout", "0", Number(0, INT)),
     ("tracking-table-max-keys", "1000000", Number(0, i64::MAX)),
     ("zset-max-listpack-entries", "128", Number(0, i64::MAX)),
@@ -148,11 +166,7 @@ const SETTINGS: &[(&str, &str, SettingKind)] = &[
 
 /// The setting that changes the password of the user `default`. Its value is not stored here, so
 /// `CONFIG GET` never reveals it.
-pub const REQUIREPASS: &str = "requirepass";
-
-/// The settings whose value is the same on all nodes. A `CONFIG SET` of one of them is propagated
-/// to the whole cluster.
-const SHARED: &[&str] = &["notify-keyspace-events"];
+const REQUIREPASS: &str = "requirepass";
 
 /// Pairs of a setting's legacy name and current name. Both names refer to the same value.
 const ALIASES: &[(&str, &str)] = &[
@@ -169,14 +183,70 @@ fn canonical_name(name: &'static str) -> &'static str {
     ALIASES.iter().find(|(old, _)| *old == name).map_or(name, |(_, present)| present)
 }
 
+/// Returns whether a row of `SETTINGS` can have an override.
+fn can_override((name, _, kind): &(&str, &str, SettingKind)) -> bool {
+    !matches!(kind, Fixed(..) | Immutable) && *name != REQUIREPASS
+}
+
+/// The change that one `CONFIG SET` or `CONFIG RESET` makes to the cluster, atomically.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SettingsChange {
+    /// The new overrides, by canonical name. `None` removes the setting's override.
+    pub overrides: Vec<(&'static str, Option<String>)>,
+    /// The new password of the user `default`. An empty password means that none is required.
+    pub password: Option<String>,
+}
+
+impl SettingsChange {
+    /// Returns the change for the pairs that [`Settings::validate`] has approved. It omits fixed
+    /// settings, because they already have the requested value.
+    pub(crate) fn set(approved: Vec<(&'static str, String)>) -> SettingsChange {
+        let mut change = SettingsChange::default();
+        for (name, value) in approved {
+            if name == REQUIREPASS {
+                change.password = Some(value);
+            } else if SETTINGS.iter().any(|row| row.0 == name && can_override(row)) {
+                change.overrides.push((canonical_name(name), Some(value)));
+            }
+        }
+        change
+    }
+
+    /// Returns the change that removes the overrides of all settings that match a name or pattern.
+    ///
+    /// # Errors
+    /// Returns the error reply if a name is unknown, or is `requirepass`.
+    pub(crate) fn reset(patterns: &[&[u8]]) -> Result<SettingsChange, Vec<u8>> {
+        let matches = |pattern: &[u8], name: &str| glob::matches(pattern, name.as_bytes(), true);
+        for name in patterns.iter().filter(|pattern| !is_pattern(pattern)) {
+            if matches(name, REQUIREPASS) {
+                return Err(
+                    "ERR requirepass changes the user 'default': run ACL LOAD to return to \
+                            the configured users"
+                        .into(),
+                );
+            }
+            if !SETTINGS.iter().any(|row| matches(name, row.0)) {
+                let begin = b"ERR Unknown option for CONFIG RESET - '";
+                return Err([begin.as_slice(), super::clip(name, usize::MAX), b"'"].concat());
+            }
+        }
+        let rows = SETTINGS.iter().filter(|row| patterns.iter().any(|one| matches(one, row.0)));
+        let overrides = rows.map(|row| (canonical_name(row.0), None)).collect();
+        Ok(SettingsChange { overrides, password: None })
+    }
+}
+
 /// The upper bound for `slowlog-max-len`, which limits the slow log's memory use.
 const SLOW_LEN_MAX: i64 = 100_000;
 
 /// A node's settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// The values that override the defaults.
-    changed: BTreeMap<&'static str, String>,
+    /// The values from the node's configuration, which replace the defaults.
+    configured: BTreeMap<&'static str, String>,
+    /// The values from `CONFIG SET`, which replace the configured ones.
+    overrides: BTreeMap<&'static str, String>,
     /// The number of clients that the operating system's limits allow, if known. `CONFIG SET`
     /// rejects a higher `maxclients`.
     clients_max: Option<i64>,
@@ -191,7 +261,16 @@ impl Settings {
 
     /// Returns a setting's current value, or its default `first` if it has not been changed.
     fn value(&self, name: &'static str, first: &'static str) -> &str {
-        self.changed.get(canonical_name(name)).map_or(first, String::as_str)
+        let name = canonical_name(name);
+        self.overrides.get(name).or_else(|| self.configured.get(name)).map_or(first, String::as_str)
+    }
+
+    /// Returns the name, the override and the configured value of each overridden setting.
+    pub fn overrides(&self) -> impl Iterator<Item = [&str; 3]> {
+        SETTINGS.iter().filter_map(|(name, default, _)| {
+            let configured = self.configured.get(name).map_or(*default, String::as_str);
+            Some([*name, self.overrides.get(name)?.as_str(), configured])
+        })
     }
 
     /// Returns the size limits for the compact encodings of collections.
@@ -212,12 +291,6 @@ impl Settings {
     pub fn events(&self) -> EventClasses {
         let classes = self.get("notify-keyspace-events").unwrap_or_default();
         EventClasses::read(classes.as_bytes()).unwrap_or_default()
-    }
-
-    /// Returns the setting's static name if a `CONFIG SET` of it is propagated to all nodes, and
-    /// `None` for a per-node setting.
-    pub fn shared(name: &str) -> Option<&'static str> {
-        SHARED.iter().copied().find(|shared| *shared == name)
     }
 
     /// Returns the output buffer limits for subscribers: the hard limit in bytes, the soft limit in
@@ -266,7 +339,7 @@ impl Settings {
         let row = SETTINGS.iter().find(|(row, ..)| *row == name);
         assert!(row.is_some(), "{name} is a setting");
         if let Some((name, ..)) = row {
-            self.changed.insert(name, value);
+            self.configured.insert(canonical_name(name), value);
         }
     }
 
@@ -275,11 +348,27 @@ impl Settings {
         self.clients_max = i64::try_from(most).ok();
     }
 
-    /// Applies settings that [`Settings::validate`] has validated.
-    pub fn apply(&mut self, approved: &[(&'static str, String)]) {
-        for (name, value) in approved {
-            self.changed.insert(canonical_name(name), value.clone());
+    /// Applies an override that the cluster has stored. A `maxclients` that is too high for this
+    /// node is lowered to the node's limit.
+    ///
+    /// # Errors
+    /// Returns the reason if this version cannot apply the override, which another version may have
+    /// stored. The setting is then unchanged.
+    pub fn apply(&mut self, name: &str, value: &str) -> Result<(), String> {
+        let row = SETTINGS.iter().find(|row| row.0 == name && can_override(row));
+        let (name, default, kind) = row.ok_or("this version cannot change the setting")?;
+        let mut value = validate(*kind, value.as_bytes(), self.value(name, default))?;
+        if let Some(most) = self.exceeded_clients_max(name, &value) {
+            value = most.to_string();
         }
+        self.overrides.insert(canonical_name(name), value);
+        Ok(())
+    }
+
+    /// Returns the node's limit on clients, if the setting is `maxclients` and `value` exceeds it.
+    fn exceeded_clients_max(&self, name: &str, value: &str) -> Option<i64> {
+        let exceeds = |most: &i64| parse_int(value.as_bytes()).is_some_and(|number| number > *most);
+        self.clients_max.filter(|most| name == "maxclients" && exceeds(most))
     }
 
     /// Validates the name-value pairs of a `CONFIG SET`, and returns them in normalised form.
@@ -299,11 +388,15 @@ impl Settings {
             let is =
                 |(row, ..): &&(&str, &str, SettingKind)| row.as_bytes().eq_ignore_ascii_case(name);
             let Some(row) = SETTINGS.iter().find(is) else {
+                if let Some(advice) = unsupported::setting(name) {
+                    return Err(refused(&text(name), &format!("not supported: {advice}")));
+                }
                 let begin = b"ERR Unknown option or number of arguments for CONFIG SET - '";
                 return Err([begin.as_slice(), super::clip(name, usize::MAX), b"'"].concat());
             };
             if matches!(row.2, Immutable) {
-                return Err(refused(&text(name), "can't set immutable config"));
+                let advice = unsupported::setting(name).unwrap_or(unsupported::IN_FILE);
+                return Err(refused(&text(name), &format!("can't set immutable config: {advice}")));
             }
             if rows.iter().any(|earlier| earlier.0 == row.0) {
                 return Err(refused(&text(name), "duplicate parameter"));
@@ -313,18 +406,13 @@ impl Settings {
         // Check the values only after all names have been validated.
         let validated = rows.iter().zip(pairs).map(|((row, _, kind), (_, value))| {
             let value = validate(*kind, value, self.get(row).unwrap_or_default());
-            let value = value.and_then(|value| match self.clients_max {
-                Some(most)
-                    if *row == "maxclients"
-                        && parse_int(value.as_bytes()).is_some_and(|number| number > most) =>
-                {
-                    // This is Redis's wording.
-                    Err(format!(
-                        "The operating system is not able to handle the specified number of \
-                         clients, try with {most}"
-                    ))
-                }
-                _ => Ok(value),
+            let value = value.and_then(|value| match self.exceeded_clients_max(row, &value) {
+                // This is Redis's wording.
+                Some(most) => Err(format!(
+                    "The operating system is not able to handle the specified number of clients, \
+                     try with {most}"
+                )),
+                None => Ok(value),
             });
             value.map(|value| (*row, value)).map_err(|why| refused(row, &why))
         });
@@ -361,7 +449,8 @@ fn update_output_limits(value: &[u8], now: &str) -> Result<String, String> {
             let number = number.filter(|number| *number >= 0).ok_or_else(wrong)?.to_string();
             if class != "pubsub" && limits[place] != number {
                 return Err(format!(
-                    "the output buffer limit for {class} clients is set in cluster.yaml"
+                    "the limit for {class} clients cannot change: set `limits.output_buffer` in \
+                     cluster.yaml"
                 ));
             }
             limits[place] = number;
@@ -464,23 +553,62 @@ mod tests {
         validated.map_err(|error| String::from_utf8(error).unwrap())
     }
 
+    /// Runs `CONFIG SET` as a node does: validates the value, and applies what would be stored.
+    fn store(settings: &mut Settings, name: &str, value: &str) {
+        for (name, value) in SettingsChange::set(set(name, value).unwrap()).overrides {
+            settings.apply(name, &value.unwrap()).unwrap();
+        }
+    }
+
     #[test]
-    fn effective_and_harmless_settings_are_accepted() {
+    fn accepted_values_are_normalised() {
         for (name, value, taken) in [
             ("maxclients", "77", "77"),
             ("MaxMemory", "2mb", "2097152"),
             ("slowlog-log-slower-than", "-1", "-1"),
             ("hash-max-listpack-entries", "9", "9"),
+            ("notify-keyspace-events", "", ""),
             ("lazyfree-lazy-expire", "YES", "yes"),
             ("appendonly", "no", "no"),
             ("save", "", ""),
         ] {
-            let approved = set(name, value).unwrap();
-            assert_eq!(approved[0].1, taken, "{name}");
             let mut settings = Settings::default();
-            settings.apply(&approved);
-            assert_eq!(settings.get(approved[0].0), Some(taken));
+            store(&mut settings, name, value);
+            assert_eq!(settings.get(&name.to_lowercase()), Some(taken), "{name}");
         }
+    }
+
+    #[test]
+    fn override_precedes_configured_value_and_default() {
+        let mut settings = Settings::default();
+        store(&mut settings, "timeout", "7");
+        store(&mut settings, "maxmemory", "9");
+        settings.init("maxmemory", "8".into());
+        assert_eq!([settings.size("maxmemory"), settings.size("timeout")], [9, 7]);
+        let overrides: Vec<_> = settings.overrides().collect();
+        assert_eq!(overrides, [["maxmemory", "9", "8"], ["timeout", "7", "0"]]);
+    }
+
+    #[test]
+    fn fixed_settings_and_the_password_are_never_overrides() {
+        assert_eq!(SettingsChange::set(set("hz", "10").unwrap()), SettingsChange::default());
+        let change = SettingsChange::set(set("requirepass", "pw").unwrap());
+        assert_eq!(change, SettingsChange { overrides: vec![], password: Some("pw".into()) });
+        let mut settings = Settings::default();
+        for (name, value) in [("hz", "10"), ("requirepass", "pw"), ("new", "1"), ("timeout", "x")] {
+            assert!(settings.apply(name, value).is_err(), "{name}");
+        }
+        assert_eq!(settings, Settings::default());
+    }
+
+    #[test]
+    fn reset_accepts_names_aliases_and_patterns() {
+        let reset = |pattern: &str| SettingsChange::reset(&[pattern.as_bytes()]);
+        assert_eq!(reset("LUA-time-limit").unwrap().overrides, [("busy-reply-threshold", None)]);
+        assert_eq!(reset("slowlog-max-*").unwrap().overrides, [("slowlog-max-len", None)]);
+        assert_eq!(reset("nosuch*"), Ok(SettingsChange::default()));
+        assert_eq!(reset("*").unwrap().password, None);
+        assert!(reset("nosuch").is_err() && reset("requirepass").is_err());
     }
 
     #[test]
@@ -488,9 +616,9 @@ mod tests {
         let mut settings = Settings::default();
         assert_eq!(settings.collections(), Thresholds::default());
         for (old, present) in ALIASES {
-            settings.apply(&set(old, "7").unwrap());
+            store(&mut settings, old, "7");
             assert_eq!([settings.get(old), settings.get(present)], [Some("7"); 2]);
-            settings.apply(&set(present, "9").unwrap());
+            store(&mut settings, present, "9");
             assert_eq!([settings.get(old), settings.get(present)], [Some("9"); 2]);
         }
         let shown = settings.matching([b"hash-max-*-value".as_slice()].into_iter());
@@ -504,13 +632,16 @@ mod tests {
             ("appendonly", "yes", DURABILITY),
             ("save", "900 1", NO_RDB),
             ("maxmemory-policy", "allkeys-lru", "keys are not evicted"),
-            ("port", "1", "can't set immutable config"),
+            ("port", "1", "can't set immutable config: change cluster.yaml, and restart"),
+            ("hz", "100", NO_HZ),
+            ("lazyfree-lazy-user-del", "no", LAZY_FREE),
+            ("TLS-port", "1", "not supported: set `tls` in cluster.yaml"),
             ("maxclients", "many", "argument couldn't be parsed into an integer"),
             ("maxclients", "0", "argument must be between 1 and 4294967295 inclusive"),
             ("maxclients", "1000001", "argument must be between 1 and 1000000 inclusive"),
             ("appendonly", "maybe", "argument must be 'yes' or 'no'"),
             ("save", "900", "Invalid save parameters"),
-            ("databases", "16", "can't set immutable config"),
+            ("databases", "16", "can't set immutable config: there are always 16 tables"),
             ("maxmemory", "1tb", "argument must be a memory value"),
             ("activerehashing", "maybe", "argument must be 'yes' or 'no'"),
         ] {
@@ -529,6 +660,9 @@ mod tests {
         assert!(settings.validate(&[(b"maxclients", b"500")]).is_ok());
         let refused = settings.validate(&[(b"maxclients", b"501")]).unwrap_err();
         assert!(refused.ends_with(b"number of clients, try with 500"), "{refused:?}");
+        // A node with a higher limit may have stored the value.
+        settings.apply("maxclients", "501").unwrap();
+        assert_eq!(settings.size("maxclients"), 500);
     }
 
     #[test]

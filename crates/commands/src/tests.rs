@@ -101,10 +101,6 @@ impl Cluster {
                             WorkerRequest::Clients => {
                                 WorkerResponse::Clients(vec![self.client.info()])
                             }
-                            WorkerRequest::Configure(approved) => {
-                                self.stats.settings.apply(&approved);
-                                WorkerResponse::Done
-                            }
                             _ => WorkerResponse::Done,
                         };
                         show.reply(vec![actual], self.now, 128, &mut reply);

@@ -40,13 +40,14 @@
 //! ```
 //!
 //! `table`, `replication`, `limits` and `security` define the groups of settings. `placement`
-//! assigns partitions to nodes.
+//! assigns partitions to nodes. `reload` decides which changes a running node can apply.
 
 #![forbid(unsafe_code)]
 
 mod limits;
 mod placement;
 mod read;
+mod reload;
 mod replication;
 mod security;
 mod size;
@@ -54,6 +55,7 @@ mod table;
 mod yaml;
 
 pub use limits::Limits;
+pub use reload::ReloadEffect;
 pub(crate) use replication::HEARTBEATS_PER_ELECTION;
 pub use replication::Replication;
 pub use security::{Encryption, Secret, Security, Tls};

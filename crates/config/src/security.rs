@@ -24,7 +24,7 @@ const KEY_BYTES_MIN: usize = 16;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Security {
     /// The declared users, each with the passwords that have yet to be read from their sources.
-    users: Vec<(User, Vec<Secret>)>,
+    pub(super) users: Vec<(User, Vec<Secret>)>,
     /// A Redis ACL file, as an alternative to declaring users inline.
     pub acl_file: Option<PathBuf>,
     /// The TLS settings.
@@ -36,7 +36,7 @@ pub struct Security {
     /// Whether a node may expose unauthenticated ports beyond loopback.
     pub insecure: bool,
     /// The paths of the fields that contain a plaintext secret. Each causes a warning at startup.
-    plaintext_fields: Vec<String>,
+    pub(super) plaintext_fields: Vec<String>,
 }
 
 /// The source of a secret.

@@ -88,7 +88,6 @@ impl World {
                     ends,
                     flushes_invalidations: false,
                     audiences,
-                    settings: None,
                 };
                 NodeMessage::Announced(update)
             });

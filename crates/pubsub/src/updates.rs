@@ -24,26 +24,6 @@ pub struct SubscriptionUpdate {
     pub flushes_invalidations: bool,
     /// The topics and their new subscriber counts.
     pub audiences: Vec<SubscriberCount>,
-    /// The cluster-wide settings, if any were ever changed.
-    pub settings: Option<SharedSettings>,
-}
-
-/// Settings that are equal on all nodes. The highest version wins.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SharedSettings {
-    /// The version, which increases with each change.
-    pub version: u64,
-    /// The node and the worker thread that made this version. Breaks ties between equal versions.
-    pub by: (u16, u16),
-    /// The names and values of the settings.
-    pub values: Vec<(String, String)>,
-}
-
-impl SharedSettings {
-    /// Returns whether these settings are newer than `other`.
-    pub fn replaces(&self, other: &SharedSettings) -> bool {
-        (self.version, self.by) > (other.version, other.by)
-    }
 }
 
 /// The number of subscribers to one topic.

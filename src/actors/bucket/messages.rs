@@ -19,8 +19,10 @@ use quorate_batch::{Batch, Replies};
 use quorate_cluster::barrier::{Hello, Readiness};
 use quorate_commands::Redis;
 use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
+use quorate_commands::settings::Settings;
 use quorate_commands::stats::NodeStats;
 use quorate_config::Encryption;
+use quorate_config::Limits;
 use quorate_consensus as consensus;
 use quorate_partition::Partition;
 use quorate_partition::snapshots::FromSnapshotStore;
@@ -270,6 +272,11 @@ pub struct Connect {
     /// The client id, unique on this node.
     pub client: u64,
 }
+
+/// Installs the node's settings and limits.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct SetSettings(pub Settings, pub Limits);
 
 /// Installs a set of users with its lease. `None` is a barrier: its reply proves that all earlier
 /// updates are installed.

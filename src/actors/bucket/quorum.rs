@@ -114,7 +114,7 @@ impl Bucket {
         let number = self.quorum_reads.last;
         self.quorum_reads.batches.insert(number, (batch, replies, requester));
         let (own, router, hasher) = (own.clone(), local.router.clone(), self.setup.hasher);
-        let until = Instant::now() + self.setup.limits.failover_wait;
+        let until = Instant::now() + local.limits().failover_wait;
         actix_rt::spawn(async move {
             let (mut merges, mut refused) = (Batch::new(), Refused::new());
             let answers = consulted.iter().map(|one| read(one, &router, hasher, until));
@@ -166,7 +166,7 @@ impl Bucket {
             return requester.reply(batch, replies);
         }
         let (own, router, hasher) = (own.clone(), local.router.clone(), self.setup.hasher);
-        let until = Instant::now() + self.setup.limits.failover_wait;
+        let until = Instant::now() + local.limits().failover_wait;
         actix_rt::spawn(async move {
             let acks = consulted.iter().map(|one| write(one, &own, &router, hasher, until));
             let acks = futures::future::join_all(acks).await;

@@ -16,7 +16,7 @@ use crate::actors::snapshot_store::{self, SnapshotStore};
 use crate::actors::users::{self, UserStore};
 use crate::actors::wal_writer::{self as disk, Stop, WalWriter};
 use crate::actors::watchdog;
-use crate::actors::worker::{self, WorkerSetup};
+use crate::actors::worker::WorkerSetup;
 use crate::metrics::LogCounts;
 use crate::net::credentials::{LatestCredentials, random};
 use actix::{Actor, Addr, Context};
@@ -286,11 +286,11 @@ fn setup(
         credentials,
         is_protected: config.security.is_on(),
         limits: config.limits,
-        settings: worker::settings(config, own),
+        settings: users.settings(),
         clock: env.clock,
         begun: (env.clock)(),
         connected: Arc::new(AtomicUsize::new(0)),
-        clients_max: Arc::new(AtomicUsize::new(config.limits.connections)),
+        clients_max: Arc::new(AtomicUsize::new(users.settings().size("maxclients"))),
         slow: Arc::default(),
         table_bytes: Arc::default(),
         revocations: Arc::default(),

@@ -1,4 +1,4 @@
-//! `AUTH`, `HELLO` and `ACL`.
+//! `AUTH`, `HELLO` and `ACL`, and changes to the settings, which are stored with the users.
 
 use super::Session;
 use super::guard::UNCONFIRMED;
@@ -17,7 +17,7 @@ use quorate_commands::argv::Argv;
 use quorate_commands::connection::{HelloOptions, hello};
 use quorate_commands::node_query::{ClientFilter, WorkerRequest};
 use quorate_commands::reply::Reply;
-use quorate_commands::settings::REQUIREPASS;
+use quorate_commands::settings::SettingsChange;
 use quorate_store::number::parse_int;
 use tokio::sync::oneshot;
 
@@ -166,27 +166,24 @@ impl Session {
             .map_err(|_| "UNKNOWN the node stopped during the change: it may have been applied")?
     }
 
-    /// Handles the part of a node-wide query that involves users: `CLIENT KILL USER` and
-    /// `CONFIG SET requirepass`.
+    /// Changes the cluster's settings, and waits until the change is in force.
     ///
     /// # Errors
     /// The error text for the client.
-    pub(super) async fn apply_user_query(
-        &self,
-        question: &mut WorkerRequest,
-    ) -> Result<(), String> {
+    pub(super) async fn configure(&self, change: SettingsChange) -> Result<(), String> {
+        self.change(|client| Change(UsersEdit::Configure(change), client)).await.map(drop)
+    }
+
+    /// Checks that the user in a `CLIENT KILL USER` exists.
+    ///
+    /// # Errors
+    /// The error text for the client.
+    pub(super) fn check_user_filter(&self, question: &WorkerRequest) -> Result<(), String> {
         match question {
             WorkerRequest::Kill(ClientFilter { user: Some(name), .. })
                 if self.local.users().get(name).is_none() =>
             {
                 Err(format!("ERR No such user '{}'", String::from_utf8_lossy(name)))
-            }
-            WorkerRequest::Configure(settings) => {
-                let Some(place) = settings.iter().position(|(name, _)| *name == REQUIREPASS) else {
-                    return Ok(());
-                };
-                let edit = UsersEdit::requirepass(settings.remove(place).1.as_bytes());
-                self.change(|client| Change(edit, client)).await.map(drop)
             }
             _ => Ok(()),
         }

@@ -157,7 +157,7 @@ impl Session {
                 }
                 Event::TimedOut if call.is_expired() => {
                     call.skip_queues();
-                    let left = self.local.setup.limits.failover_wait.saturating_sub(OVERTIME);
+                    let left = self.local.limits().failover_wait.saturating_sub(OVERTIME);
                     wait.late = Some(Box::pin(sleep(left)));
                 }
                 Event::TimedOut => {

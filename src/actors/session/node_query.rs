@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout};
 
 /// Returns the request size limits under the current settings.
 pub(super) fn limits(local: &WorkerState) -> Limits {
-    let (limits, stats) = (&local.setup.limits, local.stats());
+    let (limits, stats) = (local.limits(), local.stats());
     Limits {
         arg_bytes: stats.settings.size("proto-max-bulk-len"),
         argv: limits.arguments,
@@ -153,12 +153,14 @@ impl Session {
     ) -> io::Result<()> {
         self.update_info();
         match query {
-            NodeQuery::Broadcast(mut question, show) => {
-                match self.apply_user_query(&mut question).await {
-                    Ok(()) => self.query_buckets(question, &show, out).await?,
-                    Err(error) => Reply::new(out, false).error(&error),
-                }
-            }
+            NodeQuery::Broadcast(question, show) => match self.check_user_filter(&question) {
+                Ok(()) => self.query_buckets(question, &show, out).await?,
+                Err(error) => Reply::new(out, false).error(&error),
+            },
+            NodeQuery::Configure(change) => match self.configure(change).await {
+                Ok(()) => Reply::new(out, false).ok(),
+                Err(error) => Reply::new(out, false).error(&error),
+            },
             NodeQuery::Collect(show, argv) => self.reply_with_stats(show, &argv, out).await?,
             // `MONITOR` produces a stream of replies, so it cannot run in a transaction.
             NodeQuery::Monitor => {
@@ -195,10 +197,6 @@ impl Session {
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
         let forgets = matches!(question, WorkerRequest::ResetCounters);
-        let approved = match &question {
-            WorkerRequest::Configure(approved) => approved.clone(),
-            _ => Vec::new(),
-        };
         let mut answers = Vec::new();
         for bucket in &self.local.router.buckets {
             answers.push(bucket.send(BucketQuery(question.clone())).await.map_err(stopping)?);
@@ -206,9 +204,6 @@ impl Session {
         let metrics = self.local.metrics.borrow().clone().filter(|_| forgets);
         if let Some(metrics) = metrics {
             metrics.send(ResetStats).await.map_err(stopping)?;
-        }
-        if let Some(announced) = self.local.share_settings(&approved) {
-            self.await_ack(announced).await?;
         }
         let now = self.local.setup.steady();
         let slow_max = self.local.stats().settings.size("slowlog-max-len");

@@ -40,7 +40,7 @@ pub(super) async fn retry_on_leader(
     let mut redirect = Redirect::of(&mut replies);
     let mut pause = Duration::ZERO;
     while !redirect.is_done() {
-        if waited >= local.setup.limits.failover_wait {
+        if waited >= local.limits().failover_wait {
             redirect.give_up(&batch, |partition, reply| {
                 Redis::refuse(&Refusal::NoLeader(partition), reply);
             });

@@ -244,7 +244,7 @@ impl BatchDriver<'_> {
     /// Adds the time since `begun` to the current call, and stops the call if it has reached its
     /// time limit.
     fn spend(&mut self, begun: Instant, needs: JobStep) -> JobStep {
-        let (place, max) = (self.job.next_index(), self.local.setup.limits.script_time);
+        let (place, max) = (self.job.next_index(), self.local.limits().script_time);
         self.spent_by_all += begun.elapsed();
         self.spent = match self.spent {
             _ if matches!(needs, JobStep::Refresh) => (0, Duration::ZERO),
@@ -297,7 +297,7 @@ impl BatchDriver<'_> {
     /// A transaction event that arrived before the run finished. The run is then abandoned.
     async fn run_on_runner(&mut self) -> Result<JobStep, Option<TxnEvent>> {
         let (local, requested_at) = (self.local, Instant::now());
-        let script_time = local.setup.limits.script_time;
+        let script_time = local.limits().script_time;
         // Every script that runs now ends within `script_time`.
         let wait_max = if self.job.may_split() { SPLIT_AFTER } else { script_time + QUEUE_GRACE };
         let runner = tokio::select! {

@@ -1,6 +1,6 @@
-//! Changes to the users. A node runs one change at a time: it reads the catalog, applies the edit,
-//! and writes the result with a compare-and-swap. The client receives its reply once the change is
-//! in force on all nodes.
+//! Changes to the users and settings. A node runs one change at a time: it reads the catalog,
+//! applies the edit, and writes the result with a compare-and-swap. The client receives its reply
+//! once the change is in force on all nodes.
 
 use super::UserStore;
 use crate::actors::bucket::{Execute, Failure, ReplyTo};
@@ -29,10 +29,10 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(6);
 const RETRY_DELAY: Duration = Duration::from_millis(25);
 
 const NOT_CHANGED: &str =
-    "CLUSTERDOWN the partition that stores the users is unavailable: nothing was changed";
-const IN_DOUBT: &str = "UNKNOWN a node was lost during the ACL change: it may have been applied";
+    "CLUSTERDOWN the partition that stores users and settings is unavailable: nothing was changed";
+const IN_DOUBT: &str = "UNKNOWN a node was lost during the change: it may have been applied";
 const NOT_CONFIRMED: &str =
-    "UNKNOWN the ACL change is stored, but a majority of the nodes has not confirmed it";
+    "UNKNOWN the change is stored, but a majority of the nodes has not confirmed it";
 
 /// The number of users that a change has deleted, or the error text for the client.
 type Outcome = Result<usize, String>;

@@ -139,8 +139,7 @@ impl WorkerState {
     /// Waits until the users are confirmed, for at most the failover timeout. Returns whether they
     /// are.
     pub async fn await_confirmed_users(&self) -> bool {
-        self.await_freshness(self.setup.limits.failover_wait, |now| now == Freshness::Confirmed)
-            .await
+        self.await_freshness(self.limits().failover_wait, |now| now == Freshness::Confirmed).await
     }
 
     async fn await_freshness(&self, max_wait: Duration, is_enough: fn(Freshness) -> bool) -> bool {
@@ -295,8 +294,7 @@ impl WorkerState {
     }
 
     pub(super) fn expire_logins(&self) {
-        let (now, max_wait) =
-            ((self.setup.clock)().mono, self.setup.limits.login.as_millis() as u64);
+        let (now, max_wait) = ((self.setup.clock)().mono, self.limits().login.as_millis() as u64);
         self.logins.throttle.borrow_mut().expire(now);
         let unauthenticated = self.logins.unauthenticated.borrow();
         unauthenticated

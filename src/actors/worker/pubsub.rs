@@ -18,10 +18,7 @@ use bytes::Bytes;
 use quorate_base::ids::{Incarnation, NodeId};
 use quorate_commands::pubsub::message;
 use quorate_commands::reply::Reply;
-use quorate_commands::settings::Settings;
-use quorate_pubsub::updates::{
-    SharedSettings, SubscriberCount, SubscriptionUpdate, UpdateAcks, UpdateRecipient,
-};
+use quorate_pubsub::updates::{SubscriberCount, SubscriptionUpdate, UpdateAcks, UpdateRecipient};
 use quorate_pubsub::{
     MessageCounts, PublishBatch, PublishedMessage, Recipients, SendWindow, SubscriptionTable,
     TopicKind, WorkerId, worker_bit,
@@ -69,10 +66,6 @@ pub(super) struct PubSubState {
     counts: Cell<MessageCounts>,
     pub(super) unread: Cell<OutputLimit>,
     pub(super) events: Cell<EventClasses>,
-    /// This thread's copy of the cluster-wide settings.
-    settings: RefCell<Option<SharedSettings>>,
-    /// Whether the settings were changed on this thread and must be broadcast.
-    has_settings: Cell<bool>,
     /// Whether the next subscription update must ask all threads in the cluster to flush their
     /// pending key changes and subscriptions, because a client needs them.
     needs_sync: Cell<bool>,
@@ -114,8 +107,6 @@ impl PubSubState {
             counts: Cell::default(),
             unread: Cell::default(),
             events: Cell::default(),
-            settings: RefCell::default(),
-            has_settings: Cell::default(),
             needs_sync: Cell::default(),
         }
     }
@@ -228,13 +219,12 @@ impl WorkerState {
     pub fn flush_pubsub(self: &Rc<WorkerState>) {
         self.pubsub.flush_scheduled.set(false);
         if self.has_announcement() {
-            let (has_settings, flushes_invalidations) =
-                (self.pubsub.has_settings.take(), self.pubsub.needs_sync.take());
+            let flushes_invalidations = self.pubsub.needs_sync.take();
             loop {
                 let mut exchange = self.pubsub.exchange.borrow_mut();
                 let (audiences, is_last) = (exchange.take_changes(), !exchange.has_changed());
                 drop(exchange);
-                self.announce(audiences, has_settings, flushes_invalidations, is_last);
+                self.announce(audiences, flushes_invalidations, is_last);
                 if is_last {
                     break;
                 }
@@ -308,7 +298,6 @@ impl WorkerState {
     fn announce(
         self: &Rc<WorkerState>,
         audiences: Vec<SubscriberCount>,
-        has_settings: bool,
         flushes_invalidations: bool,
         is_last: bool,
     ) {
@@ -318,7 +307,6 @@ impl WorkerState {
             false => 0,
         };
         let worker = self.pubsub.own.worker;
-        let settings = self.pubsub.settings.borrow().clone().filter(|_| has_settings);
         let update = SubscriptionUpdate {
             worker,
             number,
@@ -326,7 +314,6 @@ impl WorkerState {
             ends: false,
             flushes_invalidations,
             audiences,
-            settings,
         };
         let learnt = self.router.broadcast_subscriptions(self.router.node, update.clone());
         let bucket = self.bucket.clone();
@@ -363,42 +350,7 @@ impl WorkerState {
     }
 
     fn has_announcement(&self) -> bool {
-        self.pubsub.needs_sync.get()
-            || self.pubsub.has_settings.get()
-            || self.pubsub.exchange.borrow().has_changed()
-    }
-
-    /// Broadcasts the cluster-wide settings among `approved` to all nodes. Returns the number of
-    /// the update that carries them, or `None` if there are none.
-    pub fn share_settings(&self, approved: &[(&'static str, String)]) -> Option<u64> {
-        let shared = approved.iter().filter(|(name, _)| Settings::shared(name).is_some());
-        let new: Vec<(String, String)> =
-            shared.map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
-        if new.is_empty() {
-            return None;
-        }
-        let WorkerId { node, worker } = self.pubsub.own;
-        let mut settings = self.pubsub.settings.borrow_mut();
-        let known = settings.get_or_insert_default();
-        known.values.retain(|(name, _)| new.iter().all(|(other, _)| other != name));
-        known.values.extend(new);
-        (known.version, known.by) = (known.version + 1, (node.0, worker));
-        drop(settings);
-        self.pubsub.has_settings.set(true);
-        self.schedule_flush();
-        Some(self.next_announcement())
-    }
-
-    /// Applies cluster-wide settings from another thread, if they are newer.
-    fn apply_settings(&self, settings: &SharedSettings) {
-        let mut known = self.pubsub.settings.borrow_mut();
-        if known.as_ref().is_some_and(|known| !settings.replaces(known)) {
-            return;
-        }
-        *known = Some(settings.clone());
-        drop(known);
-        let of = |(name, value): &(String, String)| Some((Settings::shared(name)?, value.clone()));
-        self.configure(&settings.values.iter().filter_map(of).collect::<Vec<_>>());
+        self.pubsub.needs_sync.get() || self.pubsub.exchange.borrow().has_changed()
     }
 
     /// Returns whether any client in the cluster needs keyspace events or tracking invalidations.
@@ -552,7 +504,6 @@ impl WorkerState {
     /// Applies a subscription update from another thread or node.
     pub fn apply_update(&self, node: NodeId, update: &SubscriptionUpdate) {
         self.pubsub.exchange.borrow_mut().apply_update(node, update);
-        update.settings.iter().for_each(|settings| self.apply_settings(settings));
     }
 
     /// Handles a new link to a node, and sends it all of this thread's subscriptions.
@@ -577,7 +528,6 @@ impl WorkerState {
             let (begins, ends) = (part == 0, part == last);
             // Only the last part is numbered, so its acknowledgement covers all parts.
             let number = if ends { announcements.last() } else { 0 };
-            let settings = self.pubsub.settings.borrow().clone().filter(|_| ends);
             let update = SubscriptionUpdate {
                 worker,
                 number,
@@ -585,7 +535,6 @@ impl WorkerState {
                 ends,
                 flushes_invalidations: false,
                 audiences,
-                settings,
             };
             peer.do_send(SendPacket(Packet::SubscriptionUpdate(update)));
         }

@@ -1,0 +1,78 @@
+//! The settings in force on a node: its own configuration, overridden by the values that
+//! `CONFIG SET` has stored with the users.
+//!
+//! A worker thread receives new settings before the lease that covers their revision, and before
+//! the barrier that acknowledges it. The guarantees of [`quorate_acl::lease`] therefore hold for
+//! the settings too.
+
+use super::UserStore;
+use crate::actors::bucket::SetSettings;
+use crate::actors::worker;
+use actix::{Context, Handler, Message, ResponseFuture};
+use futures::future::join_all;
+use quorate_commands::settings::Settings;
+use quorate_config::Config;
+use std::sync::Arc;
+
+/// Replaces the node's configuration after a SIGHUP. The reply has the settings in force, and is
+/// sent once all worker threads use them.
+#[derive(Message)]
+#[rtype(result = "Settings")]
+pub struct Reconfigure(pub Arc<Config>);
+
+impl UserStore {
+    /// Returns the settings in force.
+    pub fn settings(&self) -> Settings {
+        self.settings.clone()
+    }
+
+    /// Recomputes the settings, logs the overrides that have changed, and updates the worker
+    /// threads.
+    pub(super) fn update_settings(&mut self) {
+        let Some(own) = self.config.node(self.node) else { return };
+        let mut settings = worker::settings(&self.config, own);
+        for (name, value) in self.known.overrides() {
+            if let Err(why) = settings.apply(name, value) {
+                log::warn!(target: "node", "ignoring the stored setting {name} '{value}': {why}");
+            }
+        }
+        log_changes(&self.settings, &settings);
+        self.settings = settings;
+        for bucket in self.router.iter().flat_map(|router| &router.buckets) {
+            bucket.do_send(SetSettings(self.settings(), self.config.limits));
+        }
+    }
+}
+
+fn log_changes(before: &Settings, after: &Settings) {
+    for row @ [name, value, configured] in after.overrides() {
+        if !before.overrides().any(|earlier| earlier == row) {
+            log::info!(
+                target: "node",
+                "{name} is '{value}' from CONFIG SET, which overrides the configured '{configured}'"
+            );
+        }
+    }
+    for [name, ..] in before.overrides() {
+        if !after.overrides().any(|[other, ..]| other == name) {
+            let value = after.get(name).unwrap_or_default();
+            log::info!(target: "node", "{name} is the configured '{value}' again");
+        }
+    }
+}
+
+impl Handler<Reconfigure> for UserStore {
+    type Result = ResponseFuture<Settings>;
+
+    fn handle(&mut self, Reconfigure(config): Reconfigure, _: &mut Context<Self>) -> Self::Result {
+        self.config = config;
+        self.update_settings();
+        let buckets = self.router.iter().flat_map(|router| &router.buckets);
+        let installed = join_all(buckets.map(|bucket| bucket.send(super::SetUsers(None))));
+        let settings = self.settings();
+        Box::pin(async move {
+            installed.await;
+            settings
+        })
+    }
+}
