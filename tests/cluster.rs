@@ -84,6 +84,8 @@ mod scan;
 mod scripts;
 #[path = "cluster/server.rs"]
 mod server;
+#[path = "cluster/settings.rs"]
+mod settings;
 #[path = "cluster/stalls.rs"]
 mod stalls;
 #[path = "cluster/survival.rs"]

@@ -13,6 +13,7 @@ mod manifest;
 mod replicas;
 mod restore;
 mod retry;
+mod settings;
 mod show;
 mod tables;
 mod verify;
@@ -122,6 +123,9 @@ enum AdminCommand {
         /// Delete all existing keys in the cluster first, after the backup has been verified
         #[arg(long)]
         force: bool,
+        /// Also restore the values that CONFIG SET had stored
+        #[arg(long)]
+        settings: bool,
         /// Resume an interrupted restore, skipping this many keys
         #[arg(long, value_name = "KEYS", conflicts_with = "force")]
         from: Option<u64>,
@@ -177,14 +181,14 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         AdminCommand::Backup { dir, skip_tables, timeout } => {
             backup::take(&cluster, dir, skip_tables, seconds(timeout))
         }
-        AdminCommand::Restore { force, from, timeout, .. } => {
+        AdminCommand::Restore { force, settings, from, timeout, .. } => {
             let held = match (from, force) {
                 (Some(keys), _) => ExistingKeys::Resume(*keys),
                 (None, true) => ExistingKeys::Delete,
                 (None, false) => ExistingKeys::Reject,
             };
             let Some(verified) = verified else { return Ok(()) };
-            verified.restore(&cluster, held, seconds(timeout))
+            verified.restore(&cluster, held, *settings, seconds(timeout))
         }
     }
 }

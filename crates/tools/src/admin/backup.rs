@@ -11,7 +11,7 @@
 use super::image::{BackupFileSummary, inspect};
 use super::manifest::{Image, MANIFEST, Manifest, image_name};
 use super::retry::{Request, RetryingClient, is_transient};
-use super::{Cluster, Node, availability, functions, show, unexpected_reply};
+use super::{Cluster, Node, availability, functions, settings, show, unexpected_reply};
 use crate::output;
 use quorate_base::ids::TABLES;
 use quorate_resp::Value;
@@ -118,10 +118,12 @@ pub(super) fn take(
         }
     };
     release(&mut client, &job);
-    let (images, functions) = copied.inspect_err(|_| clear(dir))?;
+    let copied = copied.and_then(|copied| Ok((copied, settings::dump(&mut client)?)));
+    let ((images, functions), settings) = copied.inspect_err(|_| clear(dir))?;
     let skipped_tables = skipped.to_vec();
     let manifest = Manifest {
         functions,
+        settings,
         skipped_tables,
         ..Manifest::new(&cluster.name, wall_clock().0, images)
     };

@@ -52,6 +52,10 @@ fn serve(stream: TcpStream, connection: usize, answer: FakeHandler<'_>) -> io::R
             output.write_all(&reply)?;
             continue;
         }
+        if words == [&b"CONFIG"[..], b"OVERRIDES"] {
+            output.write_all(b"*0\r\n")?;
+            continue;
+        }
         let Some(reply) = answer(connection, &words) else { return Ok(false) };
         output.write_all(&reply)?;
     }

@@ -3,6 +3,7 @@
 //! The manifest lists every backup file with its size, key count and checksum. It also has a
 //! checksum of its own, so that a missing or altered entry is detected.
 
+use super::settings::Overrides;
 use quorate_commands::stats::runs;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -42,6 +43,9 @@ pub(super) struct Manifest {
     /// The function libraries, as a Base64-encoded `FUNCTION DUMP` payload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub functions: Option<String>,
+    /// The values that `CONFIG SET` had stored.
+    #[serde(default, skip_serializing_if = "Overrides::is_empty")]
+    pub settings: Overrides,
     /// The tables that `--skip-tables` left out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped_tables: Vec<u8>,
@@ -88,6 +92,7 @@ impl Manifest {
             bytes,
             images,
             functions: None,
+            settings: Overrides::new(),
             skipped_tables: Vec::new(),
         }
     }

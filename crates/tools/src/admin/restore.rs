@@ -10,7 +10,7 @@ use super::manifest::{Image, Manifest};
 use super::replicas::MergedReplicas;
 use super::retry::{Request, RetryingClient, is_transient};
 use super::tables::{ClusterTables, TablesNeeded};
-use super::{Cluster, functions, show, show_key, unexpected_reply};
+use super::{Cluster, functions, settings, show, show_key, unexpected_reply};
 use crate::output;
 use quorate_base::ids::{TABLES, TableIndex};
 use quorate_commands::dump::backup::{Commands, commands};
@@ -81,11 +81,13 @@ pub(super) fn verify(dir: &Path) -> Result<Verified<'_>, String> {
 }
 
 impl Verified<'_> {
-    /// Writes the backup's keys and functions to the cluster.
+    /// Writes the backup's keys and functions to the cluster, and its settings if `with_settings`
+    /// is set.
     pub(super) fn restore(
         &self,
         cluster: &Cluster,
         held: ExistingKeys,
+        with_settings: bool,
         timeout: Duration,
     ) -> Result<(), String> {
         let Manifest { keys, cluster: name, images, .. } = &self.manifest;
@@ -113,8 +115,9 @@ impl Verified<'_> {
             }
         }
         let mut client = RetryingClient::new(cluster, timeout);
-        let piece_bytes = piece_bytes(&mut client)?;
         handle_existing_keys(&mut client, held, &self.manifest.skipped_tables)?;
+        settings::restore(&mut client, &self.manifest.settings, with_settings)?;
+        let piece_bytes = piece_bytes(&mut client)?;
         if let Some(functions) = &self.manifest.functions {
             functions::restore(&mut client, functions, piece_bytes)?;
         }
@@ -517,7 +520,7 @@ mod tests {
             Some((reply + "\r\n").into_bytes())
         };
         fake::cluster(&mut answer, |cluster| {
-            verify(dir).and_then(|backup| backup.restore(cluster, held, timeout))
+            verify(dir).and_then(|backup| backup.restore(cluster, held, false, timeout))
         })
     }
 
@@ -565,7 +568,7 @@ mod tests {
             Some(reply.into())
         };
         let restored = fake::cluster(&mut answer, |cluster| {
-            verify(dir.path())?.restore(cluster, ExistingKeys::Reject, TIMEOUT)
+            verify(dir.path())?.restore(cluster, ExistingKeys::Reject, false, TIMEOUT)
         });
         assert_eq!((restored, merged), (Ok(()), vec![record.to_bytes()]));
     }
