@@ -389,11 +389,12 @@ fn time_is_monotonic_with_microsecond_resolution() {
 fn slowlog_covers_all_worker_threads() {
     let cluster = Cluster::start_with(TWO_THREADS);
     let mut all: Vec<Client> = (0..4).map(|_| cluster.connect(1)).collect();
-    assert_eq!(all[0].call("SLOWLOG RESET"), "OK");
     assert_eq!(
         all[0].call("CONFIG SET slowlog-log-slower-than 20000 latency-monitor-threshold 20"),
         "OK"
     );
+    // The change waits for the disks, so it may be in the log itself.
+    assert_eq!(all[0].call("SLOWLOG RESET"), "OK");
     all[1].call("CLIENT SETNAME sleeper");
     for client in &mut all[1..3] {
         assert_eq!(client.call("DEBUG SLEEP 0.05"), "OK");
