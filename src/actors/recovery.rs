@@ -18,8 +18,8 @@ use quorate_store::tables::KeyHasher;
 use quorate_wal::directory::PLACEMENT;
 use quorate_wal::reserve;
 use quorate_wal::{
-    Directory, GroupLog, Identity, Options, RealDisk, Records, SegmentLog, Snapshot,
-    SnapshotReader, Snapshots, Torn,
+    Directory, Disk, GroupLog, Identity, Options, ReadOnlyDisk, RealDisk, Records, SegmentLog,
+    Snapshot, SnapshotReader, Snapshots, Torn,
 };
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -97,7 +97,8 @@ fn try_open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<
         ..Options::new(owner)
     };
     let (mut log, found) = SegmentLog::open(RealDisk, &directory.log_dir(), options)?;
-    reconcile_snapshots(&latest, &found.groups, &mut log, &directory.snapshots_dir())?;
+    check_snapshots(&latest, &found.groups, &directory.snapshots_dir())?;
+    record_snapshots(&latest, &found.groups, &mut log)?;
     latest.iter().for_each(|(id, snapshot)| log.set_snapshot_size(*id, snapshot.bytes));
     directory.mark_segment(log.newest())?;
     if directory.was_interrupted() {
@@ -147,61 +148,96 @@ pub struct ForcedReplica {
     pub recovery: UnsafeRecovery,
 }
 
-/// Runs unsafe recovery on a stopped node. Returns the partitions that have no majority without the
-/// `lost` nodes. If `accepted`, also makes the local replicas the only voters of these partitions;
-/// otherwise this is a dry run.
+/// Returns the partitions of a stopped node that have no majority without the `lost` nodes. Changes
+/// nothing in the data directory.
 ///
 /// # Errors
 /// When the data directory is in use or cannot be read, or when the cluster was never formed.
+pub fn plan_new_cluster(
+    config: &Config,
+    node: NodeId,
+    lost: &[NodeId],
+) -> Result<Vec<ForcedReplica>> {
+    let (disk, owner) = (ReadOnlyDisk, owner(config, node));
+    let directory = Directory::open(disk, &config.data_dir(node), owner.clone(), &layout(config))?;
+    let snapshots = Snapshots::open(disk, &directory.snapshots_dir())?;
+    let latest = choose_snapshots(config, &snapshots)?;
+    let options = Options {
+        newest: directory.segment(),
+        synced: Some(directory.synced_file()),
+        ..Options::new(owner)
+    };
+    let groups = SegmentLog::read_contents(&disk, &directory.log_dir(), &options)?.groups;
+    check_snapshots(&latest, &groups, &directory.snapshots_dir())?;
+    plan_forced_replicas(config, node, lost, &directory, (&snapshots, &latest), groups)
+}
+
+/// Runs unsafe recovery on a stopped node: makes its replicas the only voters of the partitions
+/// that have no majority without the `lost` nodes. Returns these partitions.
+///
+/// # Errors
+/// As [`plan_new_cluster`], or when the data directory is not writable.
 pub fn force_new_cluster(
     config: &Config,
     node: NodeId,
     lost: &[NodeId],
     boot: &str,
     clock: Millis,
-    accepted: bool,
 ) -> Result<Vec<ForcedReplica>> {
-    let mut found = open(config, node, boot, clock)?;
-    if !found.directory.is_formed() {
+    let RecoveredState { mut directory, mut log, snapshots, latest, groups, .. } =
+        open(config, node, boot, clock)?;
+    let all = plan_forced_replicas(config, node, lost, &directory, (&snapshots, &latest), groups)?;
+    let mut records = Records::default();
+    for ForcedReplica { id, recovery } in &all {
+        records.state(*id, &recovery.state);
+        for entry in &recovery.entries {
+            records.entry(*id, entry.index, &[&entry.head, &entry.data]);
+        }
+    }
+    log.write(&records)?;
+    log.sync()?;
+    // No node is left that could verify these replicas.
+    let trusted: Vec<PartitionId> = all.iter().map(|one| one.id).collect();
+    directory.resolve_unverified(&[], &trusted, 0)?;
+    // Everything is synced, so a reboot before the next start must not count as a power loss.
+    directory.mark_clean()?;
+    Ok(all)
+}
+
+/// Computes the records that unsafe recovery must append to each partition's log.
+fn plan_forced_replicas<D: Disk + Clone>(
+    config: &Config,
+    node: NodeId,
+    lost: &[NodeId],
+    directory: &Directory<D>,
+    (snapshots, latest): (&Snapshots<D>, &BTreeMap<PartitionId, Snapshot>),
+    mut groups: BTreeMap<PartitionId, GroupLog>,
+) -> Result<Vec<ForcedReplica>> {
+    if !directory.is_formed() {
         let problem = format!("node {node} was never part of a formed cluster");
         return Err(Error::Directory(problem));
     }
+    let placement = stored_placement(config, node, directory.placement())?;
     let logged = (0..config.groups()).map(PartitionId).filter(|id| {
-        let replicas = found.placement.replicas(*id);
+        let replicas = placement.replicas(*id);
         is_logged(config.class_of(*id).durability) && replicas.contains(&node) && replicas.len() > 1
     });
     let mut all = Vec::new();
-    let mut records = Records::default();
     for id in logged {
-        let log = found.groups.remove(&id).unwrap_or_default();
-        let snapshot = match found.latest.get(&id) {
-            Some(snapshot) => Some(meta_of(&found.snapshots.read(snapshot)?)?),
+        let log = groups.remove(&id).unwrap_or_default();
+        let snapshot = match latest.get(&id) {
+            Some(snapshot) => Some(meta_of(&snapshots.read(snapshot)?)?),
             None => None,
         };
-        let generation = found.directory.replica_of(id);
-        let placement = &found.placement;
+        let generation = directory.replica_of(id);
         let setup =
-            setup(config, placement, id, node, generation, Incarnation(0), KeyHasher::new(0));
+            setup(config, &placement, id, node, generation, Incarnation(0), KeyHasher::new(0));
         let recovered =
             RecoveredGroup { state: log.state.map(Into::into), snapshot, entries: log.entries };
         let recovery = plan_unsafe_recovery(&setup, recovered, lost).map_err(|why| {
             Error::Config(format!("cannot force recovery of partition {id} on this node: {why}"))
         })?;
-        let Some(recovery) = recovery else { continue };
-        records.state(id, &recovery.state);
-        for entry in &recovery.entries {
-            records.entry(id, entry.index, &[&entry.head, &entry.data]);
-        }
-        all.push(ForcedReplica { id, recovery });
-    }
-    if accepted && !all.is_empty() {
-        found.log.write(&records)?;
-        found.log.sync()?;
-        // No node is left that could verify these replicas.
-        let suspects = found.directory.unverified();
-        let trusted = all.iter().map(|one| one.id).filter(|id| suspects.contains(id));
-        let trusted: Vec<PartitionId> = trusted.collect();
-        found.directory.resolve_unverified(&[], &trusted, 0)?;
+        all.extend(recovery.map(|recovery| ForcedReplica { id, recovery }));
     }
     Ok(all)
 }
@@ -277,9 +313,9 @@ fn owner(config: &Config, node: NodeId) -> Identity {
 ///
 /// If an older snapshot still exists, the newest may have come from another node and never been
 /// restored. It is then test-restored, and deleted if it is corrupt.
-fn choose_snapshots(
+fn choose_snapshots<D: Disk + Clone>(
     config: &Config,
-    snapshots: &Snapshots,
+    snapshots: &Snapshots<D>,
 ) -> Result<BTreeMap<PartitionId, Snapshot>> {
     let hasher = KeyHasher::new(config.hash_seed());
     let mut all: BTreeMap<PartitionId, Vec<Snapshot>> = BTreeMap::new();
@@ -313,17 +349,10 @@ fn choose_snapshots(
     Ok(latest)
 }
 
-/// Checks that the log and the snapshots are consistent, and adds missing snapshot records to the
-/// log.
-///
-/// A log that was truncated at a snapshot needs that snapshot or a later one; otherwise this
-/// returns `Error::Corrupt`. Conversely, the node may have crashed after writing a snapshot but
-/// before recording it in the log. The missing record is written now, so that the next entry does
-/// not follow a gap.
-fn reconcile_snapshots(
+/// Checks that each log that was truncated at a snapshot still has that snapshot or a later one.
+fn check_snapshots(
     latest: &BTreeMap<PartitionId, Snapshot>,
     groups: &BTreeMap<PartitionId, GroupLog>,
-    log: &mut SegmentLog,
     dir: &Path,
 ) -> Result<()> {
     let index = |id: &PartitionId| latest.get(id).map_or(0, |snapshot| snapshot.index);
@@ -332,6 +361,18 @@ fn reconcile_snapshots(
         let problem = format!("the snapshot of partition {id} at entry {covered} is missing");
         return Err(Error::Corrupt(Corrupt { file: dir.to_owned(), offset: 0, problem }));
     }
+    Ok(())
+}
+
+/// Adds missing snapshot records to the log.
+///
+/// The node may have crashed after writing a snapshot but before recording it in the log. The
+/// missing record is written now, so that the next entry does not follow a gap.
+fn record_snapshots(
+    latest: &BTreeMap<PartitionId, Snapshot>,
+    groups: &BTreeMap<PartitionId, GroupLog>,
+    log: &mut SegmentLog,
+) -> Result<()> {
     let mut records = Records::default();
     for (id, snapshot) in latest {
         if groups.get(id).is_none_or(|group| group.covered < snapshot.index) {
@@ -341,7 +382,7 @@ fn reconcile_snapshots(
     log.write(&records).and_then(|()| log.sync())
 }
 
-fn meta_of(reader: &SnapshotReader) -> Result<SnapshotMeta> {
+fn meta_of<D: Disk>(reader: &SnapshotReader<D>) -> Result<SnapshotMeta> {
     let meta = SnapshotMeta::from_bytes(reader.meta());
     meta.ok_or_else(|| reader.damaged("invalid snapshot metadata"))
 }
@@ -350,9 +391,9 @@ fn meta_of(reader: &SnapshotReader) -> Result<SnapshotMeta> {
 ///
 /// # Errors
 /// [`Error::Corrupt`], with the file and offset.
-pub fn restore(
+pub fn restore<D: Disk>(
     config: &Config,
-    mut reader: SnapshotReader,
+    mut reader: SnapshotReader<D>,
     id: PartitionId,
     hasher: KeyHasher,
 ) -> Result<(SnapshotMeta, Replica<Redis>)> {

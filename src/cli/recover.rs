@@ -43,9 +43,12 @@ pub(crate) fn force_recovery(
     if !path.join("identity").is_file() {
         return Err(format!("{} holds no data of node {node}", path.display()));
     }
-    let alone =
-        recovery::force_new_cluster(&config, node, &lost, &boot_id(), wall_clock(), accepted)
+    let mut alone =
+        recovery::plan_new_cluster(&config, node, &lost).map_err(|error| error.to_string())?;
+    if accepted && !alone.is_empty() {
+        alone = recovery::force_new_cluster(&config, node, &lost, &boot_id(), wall_clock())
             .map_err(|error| error.to_string())?;
+    }
     let text = format_report(node, &lost, &alone, accepted);
     // The work is already done, so a failure to print is not an error.
     let _ = std::io::stdout().write_all(text.as_bytes());

@@ -2,8 +2,9 @@
 
 use crate::audit::{CountingWriters, audit, run_audited};
 use crate::harness::{Cluster, PARTITIONS, TIMEOUT, eventually, run};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// A timeout long enough to copy twelve partitions on a busy machine.
@@ -14,6 +15,21 @@ fn generations(cluster: &Cluster, id: u16) -> Vec<u64> {
     let log = cluster.log(id);
     let rejoined = log.lines().filter(|line| line.contains("rejoining with replicas"));
     rejoined.filter_map(|line| line.rsplit(' ').next()?.trim().parse().ok()).collect()
+}
+
+/// Returns the modification time and the contents of every file below `dir`.
+fn read_tree(dir: &Path) -> BTreeMap<PathBuf, (SystemTime, Vec<u8>)> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(dir).expect("a directory") {
+        let path = entry.expect("an entry").path();
+        if path.is_dir() {
+            files.extend(read_tree(&path));
+        } else {
+            let modified = path.metadata().and_then(|file| file.modified()).expect("a time");
+            files.insert(path.clone(), (modified, fs::read(path).expect("a file")));
+        }
+    }
+    files
 }
 
 /// Kills a node, deletes its data directory and restarts it. Waits until the node has detected the
@@ -117,12 +133,16 @@ fn lost_majority_is_recovered_from_one_replica() {
     cluster.ids().for_each(|id| cluster.kill(id));
     [2, 3].iter().for_each(|id| fs::remove_dir_all(cluster.data(*id)).expect("a lost disk"));
 
-    let (code, stdout, _) = recover(&["--lost", "2"]);
+    // A normal start would remove this unfinished snapshot.
+    fs::write(cluster.data(1).join("snapshots/unfinished.part"), "x").expect("a file");
+    let before = read_tree(&cluster.data(1));
+    let (code, stdout, _) = recover(&["--lost", "2", "--accept-loss"]);
     assert!(code == Some(0) && stdout.contains("nothing to do"), "{code:?} {stdout}");
     let (code, stdout, error) = recover(&["--lost", "2,3"]);
     assert!(code == Some(1) && error.contains("--accept-loss"), "{code:?} {error}");
     assert_eq!(stdout.matches("removed as voters").count(), usize::from(PARTITIONS), "{stdout}");
     assert!(stdout.contains("lost permanently"), "{stdout}");
+    assert!(read_tree(&cluster.data(1)) == before, "a dry run changed the data directory");
     let (code, stdout, error) = recover(&["--lost", "2,3", "--accept-loss"]);
     assert!(
         code == Some(0) && stdout.contains("continues without nodes"),

@@ -61,6 +61,10 @@ pub trait Disk {
     /// # Errors
     /// [`io::ErrorKind::WouldBlock`] if another process holds the lock.
     fn lock(&self, path: &Path) -> io::Result<Self::Lock>;
+    /// Returns whether writes fail. Recovery then reads the log without repairing it.
+    fn is_read_only(&self) -> bool {
+        false
+    }
 }
 
 /// An open file. It has no cursor: every read and write takes an offset.
@@ -190,12 +194,67 @@ impl Disk for RealDisk {
     fn lock(&self, path: &Path) -> io::Result<fs::File> {
         let mut options = fs::File::options();
         options.write(true).create(true).truncate(false);
-        let file = retry_open(|| options.open(path))?;
-        match file.try_lock() {
-            Ok(()) => Ok(file),
-            Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
-            Err(TryLockError::Error(error)) => Err(error),
+        try_lock(retry_open(|| options.open(path))?)
+    }
+}
+
+fn try_lock(file: fs::File) -> io::Result<fs::File> {
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+/// A view of the operating system's file system that changes nothing, for dry runs.
+///
+/// Writing data fails. The housekeeping of a normal start, which removes obsolete files and creates
+/// missing directories, is skipped without an error.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReadOnlyDisk;
+
+impl Disk for ReadOnlyDisk {
+    type File = fs::File;
+    /// `None` if there is no lock file, in which case no process holds the lock.
+    type Lock = Option<fs::File>;
+
+    fn create(&self, _: &Path) -> io::Result<fs::File> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn open(&self, path: &Path) -> io::Result<fs::File> {
+        retry_open(|| fs::File::open(path))
+    }
+
+    fn rename(&self, _: &Path, _: &Path) -> io::Result<()> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn remove(&self, _: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn make_dir(&self, _: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        RealDisk.list(dir)
+    }
+
+    fn sync_dir(&self, _: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<Option<fs::File>> {
+        match self.open(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            opened => try_lock(opened?).map(Some),
         }
+    }
+
+    fn is_read_only(&self) -> bool {
+        true
     }
 }
 

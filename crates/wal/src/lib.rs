@@ -71,7 +71,7 @@ mod synced;
 mod tests;
 
 pub use directory::{Directory, Identity, Inspection};
-pub use disk::{Disk, RealDisk};
+pub use disk::{Disk, ReadOnlyDisk, RealDisk};
 pub use log::{Options, SegmentLog};
 pub use record::Records;
 pub use recovery::{GroupLog, Recovered, Torn};

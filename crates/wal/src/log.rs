@@ -239,6 +239,16 @@ impl<D: Disk> SegmentLog<D> {
         Ok((log, reading.recovered))
     }
 
+    /// Returns the contents of the log in `dir` without opening it for appends. With a read-only
+    /// `disk`, no file is changed.
+    ///
+    /// # Errors
+    /// As [`SegmentLog::open`].
+    pub fn read_contents(disk: &D, dir: &Path, options: &Options) -> Result<Recovered> {
+        let synced = options.synced.as_ref().map(|path| SyncedTo::read(disk, path)).transpose()?;
+        Ok(recovery::read(disk, dir, options, synced.flatten())?.recovered)
+    }
+
     /// Appends the records as one batch, or as several if they exceed 16 MiB. Each batch is
     /// recovered entirely or not at all. The records are durable after the next
     /// [`SegmentLog::sync`].

@@ -161,8 +161,10 @@ pub(super) fn read<D: Disk>(
             }
             reading.recovered.torn = classify_tail(&bytes, number, at, &path)?;
             segment.end = at;
-            rewrite_unproven(&file, &bytes[..at as usize], proven_synced.min(at))
-                .map_err(failed("write", &path))?;
+            if !disk.is_read_only() {
+                rewrite_unproven(&file, &bytes[..at as usize], proven_synced.min(at))
+                    .map_err(failed("write", &path))?;
+            }
         } else if at != segment.end {
             return Err(corrupt(&path, at, "incomplete batch in synced data"));
         }

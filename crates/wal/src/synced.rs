@@ -40,6 +40,12 @@ impl SyncedTo {
         bytes
     }
 
+    /// Reads the position from the marker file at `path`, without creating the file.
+    pub(super) fn read<D: Disk>(disk: &D, path: &Path) -> Result<Option<SyncedTo>> {
+        let Ok(file) = disk.open(path) else { return Ok(None) };
+        Ok(SyncedTo::decode(&file.read_range(0, BYTES as u64).map_err(failed("read", path))?))
+    }
+
     /// Decodes a position. Returns `None` if the bytes are torn or were never written.
     fn decode(bytes: &[u8]) -> Option<SyncedTo> {
         let whole = bytes.len() == BYTES
