@@ -181,9 +181,9 @@ impl ChatHttpState {
     ) -> Result<Json<ChatResponse>, ChatError> {
         let (reply, answer) = oneshot::channel();
         let stopping = |_| ChatError::busy("the server is shutting down");
-        self.arrivals
-            .try_send(ClientInput::Call(requester, call, reply))
-            .map_err(|_| ChatError::busy("too many requests in progress: was not executed"))?;
+        self.arrivals.try_send(ClientInput::Call(requester, call, reply)).map_err(|_| {
+            ChatError::busy("too many requests in progress: the request was not executed")
+        })?;
         answer.await.map_err(stopping)?.map(Json)
     }
 }

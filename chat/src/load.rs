@@ -205,7 +205,10 @@ async fn send_direct(
     for number in 0..load.clients {
         accounts.cmd("HSET").arg(keys::user(&name(number))).arg("password").arg("none").ignore();
     }
-    links.query::<()>(ChatTable::Durable, &accounts).await.map_err(refused)?;
+    let nodes = settings.nodes.join(", ");
+    log::info!(target: "chat", "connecting to {nodes}");
+    let created = links.query::<()>(ChatTable::Durable, &accounts).await;
+    created.map_err(|problem| format!("cannot create the users at {nodes}: {}", problem.text))?;
     for number in (0..load.clients).step_by(load.members) {
         links.create(&name(number), room(number)).await.map_err(refused)?;
         let others = number + 1..load.clients.min(number + load.members);

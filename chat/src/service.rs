@@ -231,7 +231,9 @@ impl ChatServer {
         }
         let user = &session.user;
         if self.rates.check_key(user).is_err() {
-            return Err(ChatError::limited("too many calls per second: was not executed".into()));
+            return Err(ChatError::limited(
+                "too many calls per second: the request was not executed".into(),
+            ));
         }
         let links = &self.links;
         match call {

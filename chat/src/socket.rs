@@ -233,9 +233,9 @@ async fn execute(
         SocketAuth::User(session) if !call.is_login() => {
             site.call(session, (Some(id), from), call).await.map(Done::Answer)
         }
-        SocketAuth::User(_) | SocketAuth::DuplicateLogin => {
-            Err(ChatError::invalid("this connection is already logged in: was not executed".into()))
-        }
+        SocketAuth::User(_) | SocketAuth::DuplicateLogin => Err(ChatError::invalid(
+            "this connection is already logged in: the request was not executed".into(),
+        )),
     };
     (ask, matches!(auth, SocketAuth::Anonymous) && begins, done)
 }

@@ -446,7 +446,7 @@ impl Coordinator {
             if !trusted.is_empty() {
                 log::error!(
                     target: "barrier",
-                    "{} had a majority of replicas on machines that went down: writes \
+                    "{} had a majority of replicas on machines that crashed or lost power: writes \
                      acknowledged in the last second before the failure may be lost",
                     stats::format_partition_count(trusted.len())
                 );

@@ -19,7 +19,7 @@ use quorate_cluster::slots::SlotRanges;
 use quorate_commands::spec;
 use quorate_commands::stats::{
     CommandStats, NodeInfo, NodeStats, PartitionInfo, StorageClassInfo, TableStats, WalStats,
-    WriteGuarantee,
+    WriteGuarantee, runs,
 };
 use quorate_config::{Class, Config, Conflict, Durability, Mode, Node, Table};
 use quorate_pubsub::MessageCounts;
@@ -61,6 +61,8 @@ pub struct Metrics {
     /// When the node last had a quorum, in ms of the monotonic clock. The health check reports a
     /// lost quorum only after a grace period from then.
     quorum_seen_at: Option<u64>,
+    /// The number of consecutive samples in which a node was down and a partition was unavailable.
+    outage_samples: u64,
     is_stopping: bool,
 }
 
@@ -184,6 +186,7 @@ impl Metrics {
             rates,
             series,
             quorum_seen_at: None,
+            outage_samples: 0,
             is_stopping: false,
         }
     }
@@ -203,6 +206,7 @@ impl Metrics {
         };
         self.latest = snapshot;
         self.observe_quorum(&details);
+        self.log_outage(&details);
         self.details = details;
         let stats = Arc::new(self.stats(&self.latest, &self.details));
         self.router.buckets.iter().for_each(|bucket| bucket.do_send(SetStats(stats.clone())));
@@ -358,12 +362,13 @@ impl Metrics {
     /// keys.
     fn unavailable(&self, details: &NodeDetails) -> Vec<Unserved> {
         let describe = |id: PartitionId| {
-            let reason = unserved_reason(id, &self.router, details)?;
-            Some(Unserved {
-                partition: id.0,
-                tables: self.tables_of(self.config.class_of(id)),
-                reason,
-            })
+            let class = self.config.class_of(id);
+            let mut reason = unserved_reason(id, &self.router, details)?;
+            if class.is_eventual() {
+                // Internally, each replica of an eventual table leads a partition of its own.
+                reason = format!("its replica on node {} is unavailable", self.router.leader(id));
+            }
+            Some(Unserved { partition: id.0, tables: self.tables_of(class), reason })
         };
         (0..self.config.groups()).map(PartitionId).filter_map(describe).collect()
     }
@@ -388,6 +393,23 @@ impl Metrics {
         let mut all = (0..self.config.groups()).map(PartitionId);
         if all.any(|id| level(id) == strongest && self.is_served(id, details)) {
             self.quorum_seen_at = Some((self.env.clock)().mono);
+        }
+    }
+
+    /// Logs one warning per outage, when partitions have been unavailable for longer than a
+    /// failover takes.
+    fn log_outage(&mut self, details: &NodeDetails) {
+        let has_lost_nodes = !details.unreachable.is_empty() || !details.suspected.is_empty();
+        let all = (0..self.config.groups()).filter(|_| has_lost_nodes && !self.is_stopping);
+        let unavailable = runs(all.filter(|id| !self.is_served(PartitionId(*id), details)));
+        self.outage_samples = if unavailable.is_empty() { 0 } else { self.outage_samples + 1 };
+        let grace = self.config.replication.election_timeout * GRACE_ELECTIONS;
+        if self.outage_samples == 2 + grace.as_secs() / PERIOD.as_secs() {
+            log::warn!(
+                target: "node",
+                "no quorum for partitions {unavailable}: restart or reconnect the missing nodes; \
+                 /health has the details"
+            );
         }
     }
 

@@ -474,9 +474,9 @@ impl RecoveredState {
         if suspects > 0 {
             log::warn!(
                 target: "log",
-                "the machine went down while this node was running: {suspects} partitions may \
-                 have lost unsynced writes, and stay offline here until enough other nodes are \
-                 reachable"
+                "the machine crashed or lost power while this node was running: {suspects} \
+                 partitions may have lost unsynced writes, and stay offline here until enough \
+                 other nodes are reachable"
             );
         }
         let torn = self.torn.as_ref().map(|torn| format!(", {torn}")).unwrap_or_default();

@@ -175,8 +175,9 @@ fn temporary_dir() -> Result<TempDir> {
 /// Returns the startup banner: node addresses, example commands and the durability guarantee.
 fn banner(config: &Config, took: u64, is_persistent: bool) -> String {
     let nodes = config.nodes();
-    let mut text =
-        format!("Quorate {}: {} nodes ready after {took} ms\n\n", super::VERSION, nodes.len());
+    let (version, count) = (super::VERSION, nodes.len());
+    let plural = if count == 1 { "" } else { "s" };
+    let mut text = format!("Quorate {version}: {count} node{plural} ready after {took} ms\n\n");
     text += "  node  clients          peers            http\n";
     for node in nodes {
         let at = |port: u16| format!("{}:{port}", node.host);

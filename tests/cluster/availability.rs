@@ -47,12 +47,12 @@ fn backup_names_unavailable_partitions_and_can_skip_their_tables() {
         let (_, out, _) = admin(&cluster, &["status"]);
         (out.lines().filter(|line| line.ends_with("  none")).count() == 16).then_some(out)
     });
-    let tables: Vec<&str> = out.lines().filter(|line| line.starts_with("tables ")).collect();
+    let tables: Vec<&str> = out.lines().filter(|line| line.starts_with("table")).collect();
     let expected = [
         "tables 0, 4-15: strong, 3 replicas, sync",
-        "tables 1: strong, 1 replica, none",
-        "tables 2: eventual, 3 replicas, none",
-        "tables 3: strong, 3 replicas, interval",
+        "table 1: strong, 1 replica, none",
+        "table 2: eventual, 3 replicas, none",
+        "table 3: strong, 3 replicas, interval",
     ];
     assert_eq!(tables, expected);
 
@@ -60,7 +60,7 @@ fn backup_names_unavailable_partitions_and_can_skip_their_tables() {
     let dir = temp_dir.path().to_str().unwrap();
     let (code, _, err) = admin(&cluster, &["backup", dir, "--timeout", "2"]);
     assert_eq!(code, Some(1), "{err}");
-    for words in ["partitions 20-23 of tables 1", "node 3", "--skip-tables 1,2 ", "retrying"] {
+    for words in ["partitions 20-23 of table 1", "node 3", "--skip-tables 1,2 ", "retrying"] {
         assert!(err.contains(words), "{words}: {err}");
     }
     // Table 4 shares its partitions with table 0.

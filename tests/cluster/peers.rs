@@ -76,7 +76,7 @@ fn failed_handshakes_are_logged_with_their_reason() {
         ("too much", giant.clone(), &["refused", "handshake is too long"]),
         ("no introduction", framed(&Packet::Ready), &["refused", "sent no handshake"]),
         ("an unknown node", unknown_node, &["refused", "node 9 is not in the cluster file"]),
-        ("another version", newer, &["refused node 2 at 127.0.0.1", "speaks protocol version"]),
+        ("another version", newer, &["refused node 2 at 127.0.0.1", "uses protocol version"]),
         (
             "garbage later",
             [&good[..], b"\x03\0\0\0xyz"].concat(),

@@ -91,7 +91,8 @@ fn writes_lost_in_a_machine_crash_are_replicated_again() {
 
     cluster.spawn(1);
     cluster.spawn(3);
-    cluster.wait_log(1, &["the machine went down", &format!("{PARTITIONS} partitions")]);
+    cluster
+        .wait_log(1, &["the machine crashed or lost power", &format!("{PARTITIONS} partitions")]);
     // Nodes 1 and 3 are a majority for the synced table, but not for table 2, where node 1 may have
     // lost writes.
     wait_for_leaders(&cluster, 3, 0);
@@ -135,7 +136,7 @@ fn cluster_recovers_after_all_machines_crash() {
     cluster.start_all();
     cluster.ids().for_each(|id| wait_for_leaders(&cluster, id, 2));
     cluster.ids().for_each(|id| check(&mut on_table(&cluster, id, 2), "old"));
-    cluster.wait_log(1, &["a majority of replicas on machines that went down"]);
+    cluster.wait_log(1, &["a majority of replicas on machines that crashed or lost power"]);
     // That recovery is complete, so a later crash of a single machine counts as a minority failure.
     cluster.kill(2);
     reboot(&cluster, 2);
@@ -246,7 +247,7 @@ fn changed_layout_with_existing_data_is_rejected() {
         cluster.spawn_with(id, &other);
         let status = cluster.process(id).wait();
         assert_eq!(status.code(), Some(2), "{status}");
-        cluster.wait_log(id, &["partitions was 12, but the configuration says 6"]);
+        cluster.wait_log(id, &["partitions was 12, but is now 6"]);
         cluster.kill(id);
     }
     cluster.start_all();

@@ -561,8 +561,14 @@ fn request_limits_are_enforced_and_reported() {
     let port = cluster.ports(1).client;
     let mut client = cluster.connect(1);
     let key = "k".repeat(17);
-    assert_eq!(client.call(&format!("SET {key} 1")), "-ERR key is longer than 16 bytes");
-    assert_eq!(client.call(&format!("MSET a 1 {key} 1")), "-ERR key is longer than 16 bytes");
+    assert_eq!(
+        client.call(&format!("SET {key} 1")),
+        "-ERR key is longer than 16 bytes: shorten it, or raise limits.key"
+    );
+    assert_eq!(
+        client.call(&format!("MSET a 1 {key} 1")),
+        "-ERR key is longer than 16 bytes: shorten it, or raise limits.key"
+    );
     assert_eq!(client.call(&format!("SET {} 1", &key[1..])), "OK");
     let protocol = |error: &str| format!("-ERR Protocol error: {error}\r\n");
     refused(port, b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1025\r\n", &protocol("invalid bulk length"));
@@ -830,8 +836,8 @@ fn invalid_handshake_is_rejected_with_a_reason() {
         (frame(b"garbage"), "malformed packet"),
         (u32::MAX.to_le_bytes().to_vec(), "handshake is too long"),
         ((100_000u32).to_le_bytes().to_vec(), "handshake is too long"),
-        (frame(&hello(99, cluster.name(), 2)), "speaks protocol version 99"),
-        (frame(&hello(1, cluster.name(), 2)), "speaks protocol version 1,"),
+        (frame(&hello(99, cluster.name(), 2)), "uses protocol version 99"),
+        (frame(&hello(1, cluster.name(), 2)), "uses protocol version 1,"),
         (frame(&hello(VERSION, "elsewhere", 2)), "cluster"),
         (frame(&hello(VERSION, cluster.name(), 9)), "node 9 is not in the cluster file"),
         (frame(b"\xa5Ready"), "peer sent no handshake"),

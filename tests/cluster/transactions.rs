@@ -467,10 +467,10 @@ fn mget_with_an_oversized_reply_is_rejected() {
     let mut client = cluster.connect(1);
     assert_eq!(client.call(&format!("SET big {}", "x".repeat(1 << 20))), "OK");
     assert_eq!(client.call("SET other 1"), "OK");
-    let refused = "-ERR the request or its reply is too long";
     let together = client.call(&format!("MGET other{}", " big".repeat(130)));
     assert!(together.starts_with("-ERR the transaction is too large"), "{together}");
-    assert_eq!(client.call(&format!("MGET{}", " big".repeat(129))), refused);
+    let alone = client.call(&format!("MGET{}", " big".repeat(129)));
+    assert!(alone.starts_with("-ERR the request or its reply is too large"), "{alone}");
     assert_eq!(client.call("GET other"), "\"1\"");
 }
 

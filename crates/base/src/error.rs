@@ -58,7 +58,8 @@ pub struct DiskFull {
 pub struct Corrupt {
     /// The damaged file.
     pub file: PathBuf,
-    /// The file offset of the first byte that cannot be trusted.
+    /// The file offset of the first byte that cannot be trusted. It is 0 if the whole file is
+    /// missing or unusable.
     pub offset: u64,
     /// A description of the damage.
     pub problem: String,
@@ -85,6 +86,9 @@ impl fmt::Display for Error {
                 f.write_str(problem)
             }
             Error::ListenError(listen) => listen.fmt(f),
+            Error::Io(tried, cause) if cause.kind() == io::ErrorKind::PermissionDenied => {
+                write!(f, "{tried}: {cause}; check its owner and mode (chown, chmod)")
+            }
             Error::Io(tried, cause) => write!(f, "{tried}: {cause}"),
             Error::DiskFull(DiskFull { file, needed, cause }) => {
                 write!(
@@ -92,6 +96,9 @@ impl fmt::Display for Error {
                     "not enough disk space to extend {} by {needed} bytes: {cause}",
                     file.display()
                 )
+            }
+            Error::Corrupt(Corrupt { file, offset: 0, problem }) => {
+                write!(f, "cannot use {}: {problem}", file.display())
             }
             Error::Corrupt(Corrupt { file, offset, problem }) => {
                 write!(f, "{} is damaged at byte {offset}: {problem}", file.display())

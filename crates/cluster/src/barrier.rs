@@ -78,7 +78,7 @@ impl Hello {
     pub fn check_compatible(&self, other: &Hello) -> Result<(), String> {
         if other.version != self.version {
             return Err(format!(
-                "node {} speaks protocol version {}, node {} speaks version {}",
+                "node {} uses protocol version {}, node {} uses version {}",
                 other.node, other.version, self.node, self.version
             ));
         }

@@ -287,7 +287,10 @@ fn hrandfield(call: &mut Call<'_>) -> CommandResult {
     }
     if count < 0 {
         if wanted > RANDOM_FIELDS_MAX {
-            return Err("ERR value is out of range".into());
+            return Err(format!(
+                "ERR value is out of range: the count must be at least -{RANDOM_FIELDS_MAX}"
+            )
+            .into());
         }
         call.reply.limit_repetition();
     }

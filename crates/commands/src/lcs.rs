@@ -103,8 +103,11 @@ fn lcs(call: &mut Call<'_>) {
     };
     let [a, b] = &strings;
     if (a.len() + 1).saturating_mul(b.len() + 1) > CELLS_MAX {
-        let text = "ERR Insufficient memory, failed allocating transient memory for LCS";
-        return call.reply.error(text);
+        let (a, b) = (a.len(), b.len());
+        return call.reply.error(&format!(
+            "ERR Insufficient memory for LCS of {a} and {b} bytes: the product of the lengths \
+             must be less than about 33 million"
+        ));
     }
     let lengths = Lengths::new(a, b);
     let length = lengths.at(a.len(), b.len());

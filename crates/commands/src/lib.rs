@@ -426,14 +426,16 @@ fn max_growth_bytes(spec: &Spec, args: Args<'_>) -> usize {
 /// means that the write may have been applied.
 pub fn refusal_text(refusal: &Refusal) -> String {
     match refusal {
-        Refusal::Unreachable(node) => format!("CLUSTERDOWN node {node} cannot be reached"),
+        Refusal::Unreachable(node) => {
+            format!("CLUSTERDOWN node {node} cannot be reached: the command was not executed")
+        }
         Refusal::NotLeader => "TRYAGAIN the partition is served by another node".into(),
         Refusal::NoLeader(partition) => {
-            format!("CLUSTERDOWN partition {partition} has no leader: was not executed")
+            format!("CLUSTERDOWN partition {partition} has no leader: the command was not executed")
         }
-        Refusal::LeadershipLost(partition) => {
-            format!("TRYAGAIN the leader of partition {partition} changed: was not executed")
-        }
+        Refusal::LeadershipLost(partition) => format!(
+            "TRYAGAIN the leader of partition {partition} changed: the command was not executed"
+        ),
         Refusal::Unknown(partition) => format!(
             "UNKNOWN the leader of partition {partition} was lost with the write in flight: it may have been applied"
         ),
@@ -445,12 +447,19 @@ pub fn refusal_text(refusal: &Refusal) -> String {
              values, or gathers more than {TXN_ELEMENTS_MAX} elements on one node: nothing was \
              executed"
         ),
-        Refusal::TooLong => "ERR the request or its reply is too long".into(),
+        Refusal::TooLong => "ERR the request or its reply is too large: request less data (the \
+             limit is 128 MiB for a command that can repeat values, such as MGET, and otherwise \
+             512 MiB)"
+            .into(),
         Refusal::AppliedReplyTooLarge => {
             "UNKNOWN the write was applied, but its reply is too large to return".into()
         }
-        Refusal::ReplyBudgetExceeded => "TRYAGAIN the replies in the same batch are too large".into(),
-        Refusal::Locked => "TRYAGAIN timed out waiting for a key locked by a transaction".into(),
+        Refusal::ReplyBudgetExceeded => "TRYAGAIN the replies in the same pipeline are too large: \
+             retry, or pipeline fewer large reads"
+            .into(),
+        Refusal::Locked => {
+            "TRYAGAIN timed out waiting for a locked key: retry, or raise limits.lock_wait".into()
+        }
         Refusal::Contention => "TRYAGAIN the transaction was aborted by repeated lock conflicts".into(),
         Refusal::OutOfMemory => "OOM command not allowed when used memory > 'maxmemory'.".into(),
         Refusal::Busy => "BUSY Redis is busy running a script. You can stop it with SCRIPT KILL or FUNCTION KILL.".into(),

@@ -262,7 +262,10 @@ fn touches_eventual_table(data: &Data, argv: Argv<'_>, place: &RoutingContext<'_
 }
 
 fn key_too_long(place: &RoutingContext<'_>) -> Plan {
-    Plan::Rejected(format!("ERR key is longer than {} bytes", place.key_bytes_max))
+    Plan::Rejected(format!(
+        "ERR key is longer than {} bytes: shorten it, or raise limits.key",
+        place.key_bytes_max
+    ))
 }
 
 fn mode(spec: &Spec) -> Mode {

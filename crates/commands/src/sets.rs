@@ -246,7 +246,10 @@ fn srandmember(call: &mut Call<'_>) -> CommandResult {
         () if members == 0 || wanted == 0 => call.reply.array(0),
         () if count < 0 => {
             if wanted > RANDOM_MEMBERS_MAX {
-                return Err("ERR value is out of range".into());
+                return Err(format!(
+                    "ERR value is out of range: the count must be at least -{RANDOM_MEMBERS_MAX}"
+                )
+                .into());
             }
             call.reply.limit_repetition();
             call.reply.array(wanted as usize);

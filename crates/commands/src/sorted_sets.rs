@@ -572,7 +572,10 @@ fn zrandmember(call: &mut Call<'_>) -> CommandResult {
         Some(_) if members == 0 || wanted == 0 => call.reply.array(0),
         Some(..0) => {
             if wanted > RANDOM_MEMBERS_MAX {
-                return Err("ERR value is out of range".into());
+                return Err(format!(
+                    "ERR value is out of range: the count must be at least -{RANDOM_MEMBERS_MAX}"
+                )
+                .into());
             }
             call.reply.limit_repetition();
             reply_members(

@@ -907,9 +907,9 @@ fn small_requests_cannot_produce_unbounded_output() {
     let mut cluster = Cluster::new(1);
     let mut send = |words: &[&[u8]]| {
         let reply = cluster.execute(words).0;
-        String::from_utf8_lossy(&reply[..reply.len().min(80)]).trim_end().to_owned()
+        String::from_utf8_lossy(&reply[..reply.len().min(200)]).trim_end().to_owned()
     };
-    let too_long = "-ERR the request or its reply is too long";
+    let too_long = &*format!("-{}", crate::refusal_text(&quorate_batch::refusal::Refusal::TooLong));
     let (long, many) = (vec![b'x'; 1 << 20], "-200");
     send(&[b"hset", b"hash", b"f", &long]);
     send(&[b"sadd", b"set", &long]);
@@ -1002,7 +1002,7 @@ fn patterns_and_prefixes_are_bounded() {
     assert!(send(format!("config get {}", "* ".repeat(513))).starts_with("-ERR CONFIG GET takes"));
     send(format!("rpush list {}", "x ".repeat(200)));
     let sorted = send(format!("sort list by *->{}", "f".repeat(1 << 20)));
-    assert_eq!(sorted, "-ERR the request or its reply is too long\r\n");
+    assert!(sorted.starts_with("-ERR the request or its reply is too large"), "{sorted}");
 
     let prefixes = (0..1025).flat_map(|n| ["prefix".to_owned(), format!("{n}:")]);
     let words = ["client", "tracking", "on", "bcast"].map(String::from).into_iter().chain(prefixes);

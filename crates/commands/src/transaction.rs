@@ -46,6 +46,7 @@ use quorate_batch::{Batch, OpCode, OpHead, Replies};
 use quorate_cluster::slots::SlotMap;
 use quorate_store::tables::Access;
 use quorate_store::tables::KeyHasher;
+use quorate_store::watches::WATCHED_MAX;
 use quorate_txn::protocol::{LockKey, LockRequest, Mode, TxnPart, TxnRequest, Watched};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -89,7 +90,10 @@ fn versions(call: &mut Call<'_>) {
             for (hash, version) in versions {
                 call.tables.watches_mut().unwatch(call.table, hash, version);
             }
-            return call.reply.error("ERR too many watched keys");
+            return call.reply.error(&format!(
+                "ERR too many watched keys in partition {}: the limit is {WATCHED_MAX}; retry later",
+                call.partition
+            ));
         };
         versions.push((hash, version));
     }
@@ -267,7 +271,10 @@ impl Queue {
     ) -> Result<(), String> {
         self.bytes += argv.bytes();
         if self.bytes > bytes_max {
-            return Err(format!("ERR the transaction is longer than {bytes_max} bytes"));
+            return Err(format!(
+                "ERR the transaction is longer than {bytes_max} bytes: split it, or raise \
+                 limits.transaction"
+            ));
         }
         self.commands.push((spec, argv.from(0).collect()));
         Ok(())

@@ -17,7 +17,7 @@ use quorate_store::list::ListRef;
 use quorate_store::number::parse_int;
 use quorate_store::stream::{EntryId, Stream};
 use quorate_store::tables::{KeyRef, Tables};
-use quorate_store::waiters::{ALL, WaitTarget, Waiter};
+use quorate_store::waiters::{ALL, WAITERS_MAX, WaitTarget, Waiter};
 
 /// Internal operations, which clients cannot call by name.
 #[rustfmt::skip]
@@ -216,7 +216,11 @@ fn wait(call: &mut Call<'_>) {
             // error.
             let is_wrong = place == 0 && try_available(call.tables, target).is_none();
             let Some(place) = call.tables.waiters_mut().wait(waiter, target, now) else {
-                return call.reply.error("ERR too many blocked clients");
+                return call.reply.error(&format!(
+                    "ERR too many blocked clients in partition {}: the limit is {WAITERS_MAX}; \
+                     retry later",
+                    call.partition
+                ));
             };
             call.tables.serve_waiters(available);
             let status = if call.tables.waiters_mut().take_notification(waiter) || is_wrong {

@@ -84,7 +84,8 @@ impl Secret {
     /// # Errors
     /// Fails if the secret is missing or shorter than 16 bytes.
     pub fn read_key(&self, field: &str) -> Result<Vec<u8>> {
-        Some(self.read()?).filter(|key| key.len() >= KEY_BYTES_MIN).ok_or_else(|| {
+        let key = self.read().map_err(|error| Error::Config(format!("{field}: {error}")))?;
+        Some(key).filter(|key| key.len() >= KEY_BYTES_MIN).ok_or_else(|| {
             Error::Config(format!(
                 "{field}: {self:?} has fewer than {KEY_BYTES_MIN} bytes; generate a key with \
                  `openssl rand -hex 32`"
@@ -157,7 +158,9 @@ impl Security {
         for (user, passwords) in &self.users {
             let rules =
                 passwords.iter().map(|password| Ok([b">".to_vec(), password.read()?].concat()));
-            let rules: Vec<Vec<u8>> = rules.collect::<Result<_>>()?;
+            let rules: Vec<Vec<u8>> = rules.collect::<Result<_>>().map_err(|error| {
+                Error::Config(format!("password of user {}: {error}", user.name().escape_ascii()))
+            })?;
             let whole = user.with(rules.iter().map(Vec::as_slice)).map_err(|error| {
                 Error::Config(format!(
                     "user {}: {}",

@@ -21,7 +21,13 @@ impl Drain for Bridge {
     type Err = slog::Never;
 
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), slog::Never> {
-        let level = level(record.level());
+        let level = match level(record.level()) {
+            // The node reports a lost quorum once for all partitions.
+            log::Level::Info if record.msg().to_string().starts_with("stepped down") => {
+                log::Level::Debug
+            }
+            level => level,
+        };
         if log::log_enabled!(target: TARGET, level) {
             let mut pairs = Pairs(String::new());
             // Writing to a string cannot fail. A value that fails to format is omitted.

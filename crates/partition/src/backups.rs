@@ -17,7 +17,11 @@ impl<M: StateMachine> Partition<M> {
             Some(true) => self.backup_pulled = mono,
             Some(false) if mono.saturating_sub(self.backup_pulled) < BACKUP_IDLE_TIMEOUT_MS => {}
             Some(false) => {
-                log::info!(target: "backup", "partition {}: backup aborted, client is idle", self.id);
+                let (id, seconds) = (self.id, BACKUP_IDLE_TIMEOUT_MS / 1000);
+                log::info!(
+                    target: "backup",
+                    "partition {id}: backup aborted, client idle for {seconds}s"
+                );
                 self.replica.abandon_backup();
             }
         }

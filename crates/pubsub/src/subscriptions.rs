@@ -74,7 +74,7 @@ impl Subscriptions {
         let (mut bytes, mut patterns) = (self.bytes, 0);
         for name in names {
             if name.len() > CHANNEL_BYTES_MAX {
-                return Err(format!("ERR channel name exceeds {CHANNEL_BYTES_MAX} bytes"));
+                return Err(format!("ERR channel name is longer than {CHANNEL_BYTES_MAX} bytes"));
             }
             if !self.topics.contains(&(kind, name.into())) {
                 bytes += name.len() + TOPIC_BYTES;

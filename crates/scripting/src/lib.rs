@@ -94,7 +94,8 @@ pub(crate) const SOURCE_BYTES_MAX: usize = 1 << 20;
 const CALLERS_MAX: usize = 256;
 
 const WRITES_TOO_SLOW: &[u8] =
-    b"ERR the script's writes would block every replica for seconds: it had no effect";
+    b"ERR the script's writes would block every replica for more than 3 s, so it had no effect: \
+      split the work into several calls";
 
 /// The services that a run needs from the thread that executes it.
 pub trait RunContext {

@@ -58,9 +58,9 @@ impl ImageReader {
         match prefix.split_first_chunk() {
             Some((&MAGIC, &[version @ (1 | VERSION)])) => Ok(ImageReader::of_version(version)),
             Some((&MAGIC, [version])) => {
-                Err(format!("unsupported image version {version}, expected {VERSION}"))
+                Err(format!("unsupported backup file version {version}, expected {VERSION}"))
             }
-            _ => Err("not a backup image".into()),
+            _ => Err("not a backup file".into()),
         }
     }
 
@@ -117,7 +117,7 @@ impl ImageReader {
                 self.ended = true;
                 Ok(())
             }
-            _ => Err(format!("unexpected block kind {kind} in an image")),
+            _ => Err(format!("unexpected block kind {kind} in a backup file")),
         }
     }
 
@@ -126,6 +126,6 @@ impl ImageReader {
     /// # Errors
     /// Fails if the end block has not been read.
     pub fn finish(self) -> Result<u64, String> {
-        if self.ended { Ok(self.items) } else { Err("truncated image".into()) }
+        if self.ended { Ok(self.items) } else { Err("truncated backup file".into()) }
     }
 }

@@ -59,7 +59,7 @@ const ORDERED_YIELDS_MAX: usize = 2;
 pub(crate) const GRACE_PERIOD_MS: u64 = 200;
 
 /// The maximum number of waiters per partition. A client counts once for each of its keys.
-pub(crate) const WAITERS_MAX: usize = 1 << 18;
+pub const WAITERS_MAX: usize = 1 << 18;
 
 /// The element count that `serve` treats as enough for every client in a queue, as for stream
 /// readers. All of them are then notified at once.

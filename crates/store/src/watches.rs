@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 pub(crate) const WATCH_MAX_MS: u64 = 10 * 60 * 1000;
 
 /// The maximum number of watched keys per partition.
-pub(crate) const WATCHED_MAX: usize = 1 << 16;
+pub const WATCHED_MAX: usize = 1 << 16;
 
 /// The estimated memory per watched key in bytes, including its share of the map's nodes.
 const WATCHED_BYTES: usize = 80;

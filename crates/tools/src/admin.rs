@@ -209,6 +209,8 @@ struct Node {
     status: Option<Json>,
     /// The error message, if the node is reachable but rejected the status request.
     refusal: Option<String>,
+    /// The address and the cause, if the node could not be reached.
+    failure: Option<String>,
 }
 
 impl Node {
@@ -230,6 +232,7 @@ impl Node {
     }
 
     fn refresh_status(&mut self) {
+        self.failure = None;
         (self.status, self.refusal) = match fetch_status(self) {
             Ok(status) => (Some(status), None),
             Err(error) if error.kind() == std::io::ErrorKind::Other => {
@@ -237,7 +240,10 @@ impl Node {
                      for HTTPS, add --tls and --cacert";
                 (None, Some(format!("{}:{}: {error}; {options}", self.host, self.http)))
             }
-            Err(_) => (None, None),
+            Err(error) => {
+                self.failure = Some(format!("{}:{}: {error}", self.host, self.http));
+                (None, None)
+            }
         };
     }
 
@@ -273,8 +279,14 @@ impl Cluster {
                 Ok(cluster)
             }
             false => {
-                Err(cluster.nodes.into_iter().find_map(|node| node.refusal).unwrap_or_else(|| {
-                    format!("no node of cluster '{}' is reachable over HTTP", cluster.name)
+                let Cluster { name, nodes } = &cluster;
+                Err(nodes.iter().find_map(|node| node.refusal.clone()).unwrap_or_else(|| {
+                    let failures: Vec<_> =
+                        nodes.iter().filter_map(|node| node.failure.as_deref()).collect();
+                    format!(
+                        "no node of cluster '{name}' is reachable over HTTP: {}",
+                        failures.join("; ")
+                    )
                 }))
             }
         }
@@ -317,7 +329,10 @@ impl Cluster {
         let Some(status) = found.transpose()? else {
             let first = u32::from(base) + 201;
             return Err(match base.checked_add(200 + LOCAL_NODES) {
-                Some(_) => format!("no node is reachable over HTTP at {host}:{first}..."),
+                Some(last) => format!(
+                    "no node is reachable over HTTP at {host}, ports {first} to {last}: start the \
+                     cluster, or check --host and --port"
+                ),
                 None => format!(
                     "--port {base} is too high: the HTTP ports, starting at {first}, \
                      would exceed 65535"
@@ -415,8 +430,7 @@ fn check_transfer(cluster: &Cluster, partition: u16, node: u16) -> Result<(), St
     if !holders(partition).any(|one| one.id == node) {
         let holders = ids(&mut holders(partition).map(|one| one.id.into()));
         return Err(format!(
-            "node {node} has no replica of partition {partition}: choose one of \
-                     {holders}"
+            "node {node} has no replica of partition {partition}: the nodes with one are {holders}"
         ));
     }
     Ok(())

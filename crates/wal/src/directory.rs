@@ -114,7 +114,7 @@ const LOCK: &str = "lock";
 const LOG: &str = "log";
 const SNAPSHOTS: &str = "snapshots";
 const SYNCED: &str = "synced";
-const HEAD: &str = "# Whose data this directory holds. Kept by the node; do not edit.\n";
+const HEAD: &str = "# Node identity. Written by the node; do not edit.\n";
 
 /// The prefix of layout fields in the identity file.
 const LAYOUT: &str = "layout.";
@@ -357,14 +357,16 @@ impl<D: Disk> Directory<D> {
             self.disk.create(&marker).map_err(write_failed(&marker, 0))?;
             self.disk.sync_dir(&self.path).map_err(failed("sync", &self.path))?;
             let (shown, owner) = (self.path.display(), &self.record.owner);
-            let own = self.last_incarnation.0;
+            let (counter, own, newer) = match self.latest_replica() {
+                own if seen.generation > own => {
+                    ("replica generation", u64::from(own), u64::from(seen.generation))
+                }
+                _ => ("incarnation", self.last_incarnation.0, seen.incarnation.0),
+            };
             return Err(Error::Directory(format!(
-                "data directory {shown} of {owner} is a stale copy (incarnation {own}, node {by} \
-                 has seen {}; generation {}, seen {}); move it away and restart the node to \
-                 rejoin with new replicas",
-                seen.incarnation.0,
-                self.latest_replica(),
-                seen.generation
+                "data directory {shown} of {owner} is a stale copy (its {counter} is {own}, but \
+                 node {by} has seen {newer}); move it away and restart the node to rejoin with \
+                 new replicas"
             )));
         }
         let late = seen.generation > self.latest_replica();
@@ -515,7 +517,10 @@ fn load<D: Disk>(
     let mut record = if is_new { new.clone() } else { read(disk, path)? };
     if record.owner != new.owner {
         let (found, wanted) = (record.owner, new.owner);
-        let problem = format!("data directory {shown} belongs to {found}, not to {wanted}");
+        let problem = format!(
+            "data directory {shown} belongs to {found}, not to {wanted}; check --id, and \
+             `cluster` and `data` in the configuration"
+        );
         return Err(Error::Directory(problem));
     }
     if let Some(problem) = record.layout_changes(&new.layout) {
@@ -621,7 +626,7 @@ fn describe_layout_change(name: &str, was: &str, now: &str) -> String {
         name => (name, str::to_owned),
     };
     let (was, now) = (words(was), words(now));
-    format!("{setting} was {was}, but the configuration says {now}")
+    format!("{setting} was {was}, but is now {now}")
 }
 
 impl IdentityFile {

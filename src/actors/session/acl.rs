@@ -156,7 +156,8 @@ impl Session {
         let rules = self.state.guard.restrictions();
         if self.entry.login.user().is_none_or(|user| *user.restrictions() != rules) {
             return Err(
-                "TRYAGAIN this user's permissions have just changed: was not executed".into()
+                "TRYAGAIN this user's permissions have just changed: the command was not executed"
+                    .into(),
             );
         }
         let (client, outcome) = oneshot::channel();

@@ -38,7 +38,8 @@ const UNAUTHENTICATED_TURNS_MAX: u16 = 256;
 const UNAUTHENTICATED_PIPELINE: usize = 16;
 
 pub(super) const NO_LOGIN: &str = "NOAUTH Authentication required.";
-pub(super) const UNCONFIRMED: &str = "CLUSTERDOWN this node cannot reach a majority to confirm its users and settings: was not executed";
+pub(super) const UNCONFIRMED: &str = "CLUSTERDOWN this node cannot reach a majority \
+     to confirm its users and settings: the command was not executed";
 
 /// A Session's cached view of its client's permissions.
 #[derive(Default)]

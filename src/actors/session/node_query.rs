@@ -53,7 +53,12 @@ pub(super) fn grows_when_full(
 /// Returns an error text if a multi-partition command exceeds `limits.transaction`.
 pub(super) fn check_transaction_size(argv: Argv<'_>, local: &WorkerState) -> Option<String> {
     let (bytes, max) = (argv.bytes(), local.setup.limits.transaction);
-    let text = || format!("ERR the transaction has {bytes} bytes, over the limit of {max}");
+    let text = || {
+        format!(
+            "ERR the transaction has {bytes} bytes, over the limit of {max}: split it, or raise \
+             limits.transaction"
+        )
+    };
     (bytes > max).then(text)
 }
 

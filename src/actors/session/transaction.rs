@@ -190,7 +190,7 @@ pub(super) fn enqueue(
     } else if node_query::grows_when_full(spec, argv, state.client.table, local) {
         Err(refusal_text(&Refusal::OutOfMemory))
     } else if keys.any(|length| length > key_max) {
-        Err(format!("ERR key is longer than {key_max} bytes"))
+        Err(format!("ERR key is longer than {key_max} bytes: shorten it, or raise limits.key"))
     } else {
         let sized = local.with_block_size(spec, argv);
         let argv = sized.as_ref().map_or(argv, |sized| sized.argv());

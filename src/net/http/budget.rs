@@ -50,7 +50,7 @@ impl BodyReservation {
         if before.saturating_add(bytes) <= self.all.max {
             return Ok(());
         }
-        let text = "TRYAGAIN too much HTTP data is in flight: was not executed";
+        let text = "TRYAGAIN too much HTTP data is in flight: the request was not executed";
         Err(HttpError::new(StatusCode::SERVICE_UNAVAILABLE, text))
     }
 }

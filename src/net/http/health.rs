@@ -2,8 +2,8 @@
 //!
 //! | Path | Returns 200 if | Use |
 //! | --- | --- | --- |
-//! | `/livez` | the worker threads answer | restarting the process |
-//! | `/readyz` | the node is useful to clients | load balancers |
+//! | `/livez` | the worker threads respond | restarting the process |
+//! | `/readyz` | the node can serve clients | load balancers |
 //! | `/health` | the same as `/readyz`; the JSON body lists unavailable partitions | operators |
 //!
 //! `/livez` and `/readyz` follow etcd and Kubernetes: `?verbose` lists each check, `?exclude=NAME`
@@ -118,9 +118,13 @@ async fn probe(
     Query(query): Parameters,
 ) -> Response {
     let is_selected = |name: &str| only.as_ref().is_none_or(|Path(only)| only == name);
-    if !checks.iter().any(|(name, _)| is_selected(name)) {
-        let error = json!({ "error": "no such check: ?verbose on the parent path lists them" });
-        return (StatusCode::NOT_FOUND, Json(error)).into_response();
+    let names: Vec<&str> = checks.iter().map(|(name, _)| *name).collect();
+    let unknown = |name: &String| {
+        let text = || format!("unknown check {name:?}: expected one of {}", names.join(", "));
+        (!names.contains(&name.as_str())).then(text)
+    };
+    if let Some(error) = only.as_ref().and_then(|Path(only)| unknown(only)) {
+        return (StatusCode::NOT_FOUND, Json(json!({ "error": error }))).into_response();
     }
     let health = query_node(requests, NodeRequest::Health).await;
     let is_excluded =
@@ -134,11 +138,16 @@ async fn probe(
             None => format!("[+]{name} ok\n"),
         };
     }
+    if !has_failed && !query.iter().any(|(key, _)| key == "verbose") {
+        report.clear();
+    }
+    // As in Kubernetes, a misspelt name does not fail the probe.
+    let excluded = query.iter().filter(|(key, _)| key == "exclude");
+    for warning in excluded.filter_map(|(_, name)| unknown(name)) {
+        report += &format!("warn: cannot exclude {warning}\n");
+    }
     if has_failed {
         return (StatusCode::SERVICE_UNAVAILABLE, report).into_response();
-    }
-    if !query.iter().any(|(key, _)| key == "verbose") {
-        report.clear();
     }
     (report + "ok\n").into_response()
 }

@@ -16,6 +16,7 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
 use quorate_base::ids::TableIndex;
+use quorate_store::number::parse_int;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -114,6 +115,11 @@ pub(super) async fn put(
     let seen = seen(&headers, &write, table, &site)?;
     if seen.is_some() && ttl.is_some() {
         return Err(HttpError::bad_request("ttl cannot be combined with a context"));
+    }
+    if let Some(ttl) = ttl.as_ref().filter(|ttl| parse_int(ttl).is_none_or(|seconds| seconds < 1)) {
+        let ttl = String::from_utf8_lossy(ttl);
+        let text = format!("invalid ttl {ttl:?}: expected a number of seconds, at least 1");
+        return Err(HttpError::bad_request(text));
     }
     let mut held = site.held.begin();
     let value = read(body, site.catalog.value_bytes_max, &mut held).await?;
@@ -231,9 +237,10 @@ fn seen(
     match headers.get(CONTEXT) {
         Some(_) if !site.catalog.has_siblings(table) => Err(siblings_unsupported(table, CONTEXT)),
         Some(context) => Ok(Some(context.as_bytes().to_vec())),
-        None if write.is_some() => Err(HttpError::bad_request(format!(
-            "the write parameter requires {CONTEXT}: see `write` in cluster.yaml"
-        ))),
+        None if write.is_some() => Err(HttpError::bad_request(
+            "the write parameter requires a context: send a Quorate-Context header, or set \
+             `write` on the table",
+        )),
         None => Ok(None),
     }
 }

@@ -356,7 +356,8 @@ fn every_operation_gets_a_reply_even_if_rejected() {
     let replies: Vec<String> = (0..answers.replies.len())
         .map(|index| answers.replies.get(index).escape_ascii().to_string())
         .collect();
-    let locked = r"-TRYAGAIN timed out waiting for a key locked by a transaction\r\n";
+    let locked =
+        r"-TRYAGAIN timed out waiting for a locked key: retry, or raise limits.lock_wait\r\n";
     assert_eq!(replies, [r"+OK\r\n", r":1\r\n", locked, r":2\r\n", r"$1\r\n2\r\n", r"$-1\r\n"]);
     let mut vote = Replies::default();
     vote.push(b"+OK\r\n");

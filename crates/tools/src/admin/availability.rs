@@ -26,7 +26,7 @@ pub(super) fn unavailable(nodes: &[Node]) -> Vec<Unavailable> {
     common.unwrap_or_default()
 }
 
-/// Describes the partitions, grouped by tables and reason. For example: `partitions 20-23 of tables
+/// Describes the partitions, grouped by tables and reason. For example: `partitions 20-23 of table
 /// 1 are unavailable (its leader, node 3, cannot be reached)`.
 pub(super) fn describe(partitions: &[Unavailable]) -> String {
     let mut groups: BTreeMap<(&[u8], &str), Vec<u16>> = BTreeMap::new();
@@ -34,8 +34,19 @@ pub(super) fn describe(partitions: &[Unavailable]) -> String {
         groups.entry((tables, reason)).or_default().push(*partition);
     }
     let lines = groups.into_iter().map(|((tables, reason), partitions)| {
-        let (partitions, tables) = (runs(partitions), runs(tables.iter().copied().map(u16::from)));
-        format!("partitions {partitions} of tables {tables} are unavailable ({reason})")
+        let verb = if partitions.len() == 1 { "is" } else { "are" };
+        let tables = format_runs("table", tables.iter().copied().map(u16::from));
+        format!(
+            "{} of {tables} {verb} unavailable ({reason})",
+            format_runs("partition", partitions)
+        )
     });
     lines.collect::<Vec<_>>().join("; ")
+}
+
+/// Formats ascending numbers after a noun, such as `table 1` or `tables 0, 4-15`.
+pub(super) fn format_runs(noun: &str, numbers: impl IntoIterator<Item = u16>) -> String {
+    let numbers: Vec<u16> = numbers.into_iter().collect();
+    let plural = if numbers.len() == 1 { "" } else { "s" };
+    format!("{noun}{plural} {}", runs(numbers))
 }

@@ -1,7 +1,8 @@
 //! Prints a cluster's status as a table or as JSON.
 
+use super::availability::format_runs;
 use super::{Cluster, Node, show};
-use quorate_commands::stats::runs;
+use quorate_commands::stats::format_partition_count;
 use serde_json::{Value as Json, json};
 use std::collections::BTreeMap;
 
@@ -63,20 +64,23 @@ fn replicas(node: &Node) -> impl Iterator<Item = &Json> {
 
 fn table(cluster: &Cluster) -> String {
     let partitions = partitions(cluster);
-    let (nodes, count) = (cluster.nodes.len(), partitions.len());
-    let mut text = format!("cluster '{}': {nodes} nodes, {count} partitions\n", cluster.name);
+    let (nodes, count) = (cluster.nodes.len(), format_partition_count(partitions.len()));
+    let plural = if nodes == 1 { "" } else { "s" };
+    let mut text = format!("cluster '{}': {nodes} node{plural}, {count}\n", cluster.name);
     let classes = cluster.nodes.iter().find_map(|node| node.status.as_ref()?["tables"].as_array());
+    let mut has_eventual = false;
     for class in classes.into_iter().flatten() {
         let tables = class["tables"].as_array().into_iter().flatten();
-        let tables = runs(tables.filter_map(|table| table.as_u64()?.try_into().ok()));
+        let tables =
+            format_runs("table", tables.filter_map(|table| table.as_u64()?.try_into().ok()));
         let (replicas, durability) = (&class["replicas"], &class["durability"]);
         let durability = durability.as_str().unwrap_or("?");
         let plural = if *replicas == 1 { "" } else { "s" };
         let mode = class["mode"].as_str().unwrap_or("?");
-        text += &format!("tables {tables}: {mode}, {replicas} replica{plural}, {durability}\n");
+        text += &format!("{tables}: {mode}, {replicas} replica{plural}, {durability}\n");
+        has_eventual |= mode == "eventual";
     }
-    text +=
-        "\nNODE  ADDRESS                STATE     LEADS  HOLDS  LOG BYTES  SEGMENTS      SYNCS\n";
+    text += "\nNODE  ADDRESS                STATE     LEADERS  REPLICAS  LOG BYTES  SEGMENTS      SYNCS\n";
     for node in &cluster.nodes {
         let address = format!("{}:{}", node.host, node.client);
         let Some(status) = &node.status else {
@@ -88,14 +92,20 @@ fn table(cluster: &Cluster) -> String {
         let led = replicas(node).filter(|one| one["role"] == "leader").count();
         let log = |name: &str| status["log"][name].as_u64().unwrap_or_default();
         text += &format!(
-            "{:<5} {address:<22} {state:<9} {led:>5}  {held:>5}  {:>9}  {:>8}  {:>9}\n",
+            "{:<5} {address:<22} {state:<9} {led:>7}  {held:>8}  {:>9}  {:>8}  {:>9}\n",
             node.id,
             log("bytes"),
             log("segments"),
             log("syncs"),
         );
     }
-    text += "\nPARTITION  LEADER  TERM   COMMITTED     APPLIED   LOG BYTES      ITEMS  FOLLOWERS\n";
+    // A memory-only partition derives its term from the clock, so a term can have 13 digits.
+    let terms = partitions.values().flatten().map(|leader| leader["term"].to_string().len());
+    let width = terms.fold("TERM".len(), usize::max);
+    text += &format!(
+        "\nPARTITION  LEADER  {:<width$}   COMMITTED     APPLIED   LOG BYTES      ITEMS  FOLLOWERS\n",
+        "TERM"
+    );
     let mut has_displaced = false;
     for (id, leader) in partitions {
         let Some(leader) = leader else {
@@ -108,7 +118,7 @@ fn table(cluster: &Cluster) -> String {
         let is_preferred = leader["preferred"] == leader["leader"];
         has_displaced |= !is_preferred;
         text += &format!(
-            "{id:<9}  {:<6}  {:<4} {:>11} {:>11} {:>11} {:>10}  {}\n",
+            "{id:<9}  {:<6}  {:<width$} {:>11} {:>11} {:>11} {:>10}  {}\n",
             format!("{}{}", leader["leader"], if is_preferred { "" } else { "*" }),
             number("term"),
             number("commit"),
@@ -120,6 +130,10 @@ fn table(cluster: &Cluster) -> String {
     }
     if has_displaced {
         text += "\n* not the preferred leader\n";
+    }
+    if has_eventual {
+        text += "\nEach replica of an eventual table is listed as a separate partition. LEADER is \
+                 its node.\n";
     }
     text
 }

@@ -49,7 +49,7 @@ fn state_survives_power_loss() {
     let (fields, _) = text.split_once("crc: ").expect("a checksum");
     assert_eq!(
         fields,
-        "# Whose data this directory holds. Kept by the node; do not edit.\nformat: 6\n\
+        "# Node identity. Written by the node; do not edit.\nformat: 6\n\
          cluster: shop\nnode: 2\nlayout.partitions: 12\nlayout.nodes: 1 2 3\nlife: 6\npast: 5\n\
          replica: 1700000000\nready: yes\nformed: yes\n\
          boot: boot-2\nstopped: cleanly\n"
@@ -146,8 +146,10 @@ fn directory_of_another_node_is_rejected() {
     let disk = FaultyDisk::new(1);
     drop(open(&disk).expect("a directory"));
     for other in [owner("shop", 3), owner("stall", 2)] {
-        let expected =
-            format!("data directory {DIR} belongs to node 2 of cluster shop, not to {other}");
+        let expected = format!(
+            "data directory {DIR} belongs to node 2 of cluster shop, not to {other}; check --id, \
+             and `cluster` and `data` in the configuration"
+        );
         assert_eq!(
             refusal(Directory::open(disk.clone(), Path::new(DIR), other, &layout("12"))),
             expected
@@ -324,7 +326,7 @@ fn new_directory_bumps_incarnation_and_old_copy_is_rejected() {
         Incarnation(503)
     );
     assert_eq!(directory.past_incarnations(), [Incarnation(502)]);
-    let refused = directory.bump_incarnation(NodeId(1), seen(600, 9)).expect_err("a stale copy");
+    let refused = directory.bump_incarnation(NodeId(1), seen(600, 1)).expect_err("a stale copy");
     let text = refused.to_string();
     assert!(text.contains("node 1 has seen") && text.contains("600"), "{text}");
 }
@@ -343,25 +345,22 @@ fn layout_mismatch_names_the_changed_field() {
     directory.mark_running("boot-1", Millis(5), []).expect("marked");
     drop(directory);
     let text = refusal(open_as(&layout("6")));
-    assert!(
-        text.contains("partitions was 12") && text.contains("the configuration says 6"),
-        "{text}"
-    );
+    assert!(text.contains("partitions was 12") && text.contains("is now 6"), "{text}");
     let mut more = layout("12");
     more[1].1 += " 4 5";
     let text = refusal(open_as(&more));
-    assert!(text.contains("nodes was 1 2 3") && text.contains("says 1 2 3 4 5"), "{text}");
-    assert!(refusal(open_as(&[])).contains("says nothing"));
+    assert!(text.contains("nodes was 1 2 3") && text.contains("now 1 2 3 4 5"), "{text}");
+    assert!(refusal(open_as(&[])).contains("now nothing"));
     let of = |classes: &str, tables: &str| describe_layout_change("classes", classes, tables);
     assert_eq!(
         of("strong,3,disk strong,1,memory", "strong,2,disk"),
         "the number of storage classes was 2 (strong, replicas: 3, durability: sync or interval; \
-         strong, replicas: 1, durability: none), but the configuration says 1 (strong, replicas: \
+         strong, replicas: 1, durability: none), but is now 1 (strong, replicas: \
          2, durability: sync or interval)"
     );
     assert_eq!(
         describe_layout_change("tables", "0 1 0", "0 0 0"),
-        "the grouping of tables by storage class was 0 2 | 1, but the configuration says 0 1 2"
+        "the grouping of tables by storage class was 0 2 | 1, but is now 0 1 2"
     );
     drop(open_as(&layout("12")).expect("the directory is unchanged"));
 }
