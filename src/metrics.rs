@@ -151,7 +151,7 @@ pub struct Snapshot {
     /// Currently connected clients.
     pub connected: u64,
     /// Clients rejected at the connection limit.
-    pub refused: u64,
+    pub clients_rejected: u64,
     /// Connections to the peer port that failed to authenticate as a node.
     pub peers_rejected: u64,
     /// Batches executed by this node's Buckets.
@@ -159,7 +159,7 @@ pub struct Snapshot {
     /// Operations executed by this node's Buckets, including operations forwarded by other nodes.
     pub operations: u64,
     /// Operations that waited for a contended key.
-    pub waits: u64,
+    pub lock_waits: u64,
     /// Keys removed because they expired.
     pub expired: u64,
     /// Key lookups that found the key.
@@ -173,13 +173,13 @@ pub struct Snapshot {
     /// Keys queued for delivery to remote replicas of eventual tables.
     pub queued_keys: u64,
     /// The largest replication lag of any remote replica of an eventual table, in milliseconds.
-    pub behind_ms: u64,
+    pub lag_ms: u64,
     /// Pub/sub messages published, delivered and lost, in that order.
     pub messages: (u64, u64, u64),
     /// Channels and patterns that have subscribers anywhere in the cluster.
     pub topics: u64,
     /// Requests currently waiting in the lock manager.
-    pub waiting: u64,
+    pub lock_waiters: u64,
     /// Transactions in progress.
     pub active: u64,
     /// Transactions committed.
@@ -315,9 +315,14 @@ pub(crate) fn prometheus(snapshot: &Snapshot) -> String {
         "lock_waits_total",
         "counter",
         "Operations that waited for a contended key.",
-        &one(snapshot.waits),
+        &one(snapshot.lock_waits),
     );
-    metric("lock_waiting", "gauge", "Requests waiting for a key lock.", &one(snapshot.waiting));
+    metric(
+        "lock_waiters",
+        "gauge",
+        "Requests waiting for a key lock.",
+        &one(snapshot.lock_waiters),
+    );
     metric(
         "eventual_conflicts_total",
         "counter",
@@ -331,16 +336,16 @@ pub(crate) fn prometheus(snapshot: &Snapshot) -> String {
         &one(snapshot.repairs),
     );
     metric(
-        "eventual_keys_owed",
+        "eventual_queued_keys",
         "gauge",
         "Keys queued for delivery to remote replicas.",
         &one(snapshot.queued_keys),
     );
     metric(
-        "eventual_behind_ms",
+        "eventual_replication_lag_ms",
         "gauge",
         "Largest replication lag of a remote replica, in milliseconds.",
-        &one(snapshot.behind_ms),
+        &one(snapshot.lag_ms),
     );
     let messages = [
         ("{outcome=\"published\"}", snapshot.messages.0),
@@ -349,7 +354,7 @@ pub(crate) fn prometheus(snapshot: &Snapshot) -> String {
     ];
     metric("messages_total", "counter", "Pub/sub messages, by outcome.", &messages);
     metric(
-        "message_topics",
+        "pubsub_topics",
         "gauge",
         "Channels and patterns of the cluster that have subscribers.",
         &one(snapshot.topics),
@@ -362,13 +367,13 @@ pub(crate) fn prometheus(snapshot: &Snapshot) -> String {
     ];
     metric("transaction_attempts_total", "counter", "Transaction attempts, by outcome.", &ended);
     metric(
-        "transactions_bundled_total",
+        "transactions_group_committed_total",
         "counter",
         "Transactions committed in a group commit.",
         &one(snapshot.group_committed),
     );
     metric(
-        "transactions_unsettled",
+        "transactions_unresolved",
         "gauge",
         "Unresolved intents and transaction outcomes.",
         &one(snapshot.unresolved),

@@ -5,7 +5,7 @@ import os
 import statistics
 from dataclasses import dataclass
 
-COLUMNS = ["section", "case", "metric", "ratio", "min", "max", "goal", "verdict", "ours", "theirs",
+COLUMNS = ["section", "case", "metric", "ratio", "min", "max", "goal", "outcome", "ours", "theirs",
            "unit", "binary", "peer", "cores", "settings"]
 
 
@@ -69,15 +69,15 @@ class Report:
         """Adds a row from one figure per round and side. Without `theirs` it has no ratio."""
         median, low, high = summarize(ours, theirs)
         goal = goal if self.checks_goals else None
-        verdict = "" if goal is None else "met" if goal.is_met(median) else "MISSED"
+        outcome = "" if goal is None else "met" if goal.is_met(median) else "MISSED"
         medians = [statistics.median(side) for side in (ours, theirs) if side is not None]
         if not self.rows or self.rows[-1]["section"] != self.labels["section"]:
             self._print("case", "metric", "ratio", "min-max", "goal", "medians: ours / theirs")
         self._print(case, metric, "" if theirs is None else f"{median:.3f}",
-                    f"{_number(low)}-{_number(high)}", f"{goal or ''} {verdict}",
+                    f"{_number(low)}-{_number(high)}", f"{goal or ''} {outcome}",
                     f"{' / '.join(map(_number, medians))} {unit}")
         row = {**self.labels, "case": case, "metric": metric, "min": f"{low:.4f}",
-               "max": f"{high:.4f}", "goal": goal or "", "verdict": verdict,
+               "max": f"{high:.4f}", "goal": goal or "", "outcome": outcome,
                "ours": f"{medians[0]:.3f}", "unit": unit, **self.conditions}
         if theirs is not None:
             row.update(ratio=f"{median:.4f}", theirs=f"{medians[1]:.3f}")
@@ -101,7 +101,7 @@ class Report:
     def finish(self):
         """Repeats the missed goals and names the CSV file."""
         for row in self.rows:
-            if row["verdict"] == "MISSED":
+            if row["outcome"] == "MISSED":
                 print(f"missed: {row['section']}, {row['case']}, {row['metric']}: "
                       f"{float(row.get('ratio', row['ours'])):.2f}, goal {row['goal']}")
         if self.rows:

@@ -116,7 +116,9 @@ class Node:
             return response.read()
 
     def status(self):
-        return json.loads(self.http("/status"))
+        status = json.loads(self.http("/status"))
+        status.setdefault("metrics", status.get("now"))  # older builds
+        return status
 
     def cpu(self):
         """Returns the process's CPU time in nanoseconds, including threads that have exited."""

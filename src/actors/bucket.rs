@@ -261,7 +261,7 @@ impl Bucket {
             local.publish_changes(&out.events);
             out.events.clear();
         }
-        self.failpoint.pass_all(&out.effects, Point::done_by_partition);
+        self.failpoint.pass_all(&out.effects, Point::emitted_by_partition);
         router.dispatch(&mut out.effects);
         self.reply_to_completed();
         self.replicate_writes(&router);

@@ -234,8 +234,8 @@ impl Coordinator {
             return;
         }
         let Some(router) = &self.router else { return };
-        self.failpoint.pass_all(&self.effects, Point::begun_by_coordinator);
-        self.failpoint.mark(|| Point::answered(&self.effects));
+        self.failpoint.pass_all(&self.effects, Point::emitted_by_coordinator);
+        self.failpoint.mark(|| Point::replied(&self.effects));
         for effect in self.effects.drain(..) {
             match effect {
                 coordinator::TxnEffect::Partition(to, message) => {
@@ -297,7 +297,7 @@ impl Coordinator {
         ctx.spawn(marked.map(move |marked, coordinator, _| {
             // If a peer disconnected during the write, the message is sent after it reconnects.
             if marked.unwrap_or(false) && coordinator.barrier.has_sent_ready() {
-                coordinator.failpoint.pass(|| Some(Point::ReadyMarked));
+                coordinator.failpoint.pass(|| Some(Point::ReadyPersisted));
                 announce(&router);
             }
         }));
@@ -311,12 +311,12 @@ impl Coordinator {
             return self.serve();
         };
         self.joining = true;
-        self.failpoint.pass(|| Some(Point::FormBegun));
+        self.failpoint.pass(|| Some(Point::FormPending));
         let marked = log.send(disk::Formed).into_actor(self);
         ctx.spawn(marked.map(|marked, coordinator, ctx| {
             // If the write failed, the WAL writer has already stopped the node.
             if marked.unwrap_or(false) {
-                coordinator.failpoint.pass(|| Some(Point::FormMarked));
+                coordinator.failpoint.pass(|| Some(Point::FormPersisted));
                 log::info!(target: "barrier", "all nodes are ready, serving");
                 coordinator.join(ctx);
             }

@@ -6,9 +6,9 @@
 //! The cores contain no failpoints. Every step enters or leaves a core as a message or an effect,
 //! so the actors recognise the points. The suffix of a name gives the position:
 //!
-//! - `.begun`: a core has produced the message, which has not been sent;
+//! - `.pending`: a core has produced the message, which has not been sent;
 //! - `.sent`: the message has been written to another node's socket;
-//! - `.heard`: the message has arrived, and the core has not processed it;
+//! - `.received`: the message has arrived, and the core has not processed it;
 //! - `.logged`, `.applied`: the result is durable on a majority, and no node has been notified.
 //!
 //! Each actor has its own copy of the failpoint and counts its own hits, so threads share no state.
@@ -43,63 +43,63 @@ macro_rules! points {
 
 points! {
     /// The Coordinator is about to send a prepare.
-    PrepareBegun = "prepare.begun",
+    PreparePending = "prepare.pending",
     /// A prepare was sent to another node.
     PrepareSent = "prepare.sent",
     /// A participant has received a prepare and has not logged it.
-    PrepareHeard = "prepare.heard",
+    PrepareReceived = "prepare.received",
     /// A participant's intent is durable, or applied after direct votes, and the Coordinator has
     /// not received the replies.
     PrepareLogged = "prepare.logged",
     /// A vote was sent to the Coordinator on another node.
     VoteSent = "vote.sent",
     /// The Coordinator has received a vote and has not counted it.
-    VoteHeard = "vote.heard",
+    VoteReceived = "vote.received",
     /// An intent with direct votes is durable, and the vote has not been sent to the other leaders.
-    ExchangeBegun = "exchange.begun",
+    DirectVotePending = "direct_vote.pending",
     /// A vote was sent to a leader on another node.
-    ExchangeSent = "exchange.sent",
+    DirectVoteSent = "direct_vote.sent",
     /// Another leader's vote has arrived and has not been counted.
-    ExchangeHeard = "exchange.heard",
+    DirectVoteReceived = "direct_vote.received",
     /// The Coordinator knows that the transaction committed, and has notified neither client nor
     /// participants.
-    CommitKnown = "commit.known",
+    CommitDecided = "commit.decided",
     /// The client has its reply, and the outcome has not been sent to any participant.
-    CommitAnswered = "commit.answered",
+    CommitReplied = "commit.replied",
     /// A primary with an in-doubt transaction is about to poll the other voters.
-    PollBegun = "poll.begun",
+    PollPending = "poll.pending",
     /// The primary has sent a poll to a voter on another node.
     PollSent = "poll.sent",
     /// A voter has received the primary's poll and has not logged a refusal.
-    PollHeard = "poll.heard",
+    PollReceived = "poll.received",
     /// A polled voter's prepare or refusal is durable, and the voter has not replied.
     PollLogged = "poll.logged",
     /// All votes of an attempt without voters have arrived, and the request to decide has not been
     /// sent to the primary.
-    DecideBegun = "decide.begun",
+    DecidePending = "decide.pending",
     /// The request to decide was sent to the primary on another node.
     DecideSent = "decide.sent",
     /// The primary has received the request to decide and has not logged it.
-    DecideHeard = "decide.heard",
+    DecideReceived = "decide.received",
     /// The primary's decision is durable, and no other partition has received it.
     DecideLogged = "decide.logged",
     /// The decision was sent to the Coordinator on another node.
     DecidedSent = "decided.sent",
     /// The Coordinator has received the decision, and has notified neither client nor participants.
-    DecidedHeard = "decided.heard",
+    DecidedReceived = "decided.received",
     /// The primary is about to send the outcome to a participant that has queried it or has not
     /// acknowledged it.
-    OutcomeBegun = "outcome.begun",
+    OutcomePending = "outcome.pending",
     /// The outcome was sent to a participant on another node.
     OutcomeSent = "outcome.sent",
     /// A participant has received the commit and has not logged it.
-    OutcomeHeard = "outcome.heard",
+    OutcomeReceived = "outcome.received",
     /// A participant has logged the commit and has not acknowledged it.
     OutcomeApplied = "outcome.applied",
     /// A participant has sent its acknowledgement to the primary on another node.
     AppliedSent = "applied.sent",
     /// The primary has received a participant's acknowledgement and has not logged it.
-    AppliedHeard = "applied.heard",
+    AppliedReceived = "applied.received",
     /// A WAL batch is written but not synced.
     LogWritten = "log.written",
     /// A WAL batch is synced, and no Bucket has been notified.
@@ -107,29 +107,29 @@ points! {
     /// A snapshot is complete and synced, but not yet renamed to its final name.
     SnapshotWritten = "snapshot.written",
     /// A snapshot has its final name, and the log that it covers has not been truncated.
-    SnapshotNamed = "snapshot.named",
+    SnapshotRenamed = "snapshot.renamed",
     /// The data directory records that the node is ready for cluster formation, and no peer has
     /// been notified.
-    ReadyMarked = "ready.marked",
+    ReadyPersisted = "ready.persisted",
     /// The ready message was sent to another node.
     ReadySent = "ready.sent",
     /// All nodes are ready, and the data directory does not yet record that the cluster is formed.
-    FormBegun = "form.begun",
+    FormPending = "form.pending",
     /// The data directory records that the cluster is formed, and the node is not serving yet.
-    FormMarked = "form.marked",
+    FormPersisted = "form.persisted",
 }
 
 impl Point {
     /// Returns the point just before a partition processes `message`.
     pub fn received_by_partition(message: &ToPartition) -> Option<Point> {
         match message {
-            ToPartition::Prepare(_) => Some(Point::PrepareHeard),
+            ToPartition::Prepare(_) => Some(Point::PrepareReceived),
             ToPartition::Decide(Decide { decision: Decision::Commit, deciding, .. }) => {
-                Some(if *deciding { Point::DecideHeard } else { Point::OutcomeHeard })
+                Some(if *deciding { Point::DecideReceived } else { Point::OutcomeReceived })
             }
-            ToPartition::Poll { requester: Some(_), .. } => Some(Point::PollHeard),
-            ToPartition::Votes { .. } => Some(Point::ExchangeHeard),
-            ToPartition::Applied { .. } => Some(Point::AppliedHeard),
+            ToPartition::Poll { requester: Some(_), .. } => Some(Point::PollReceived),
+            ToPartition::Votes { .. } => Some(Point::DirectVoteReceived),
+            ToPartition::Applied { .. } => Some(Point::AppliedReceived),
             _ => None,
         }
     }
@@ -137,15 +137,17 @@ impl Point {
     /// Returns the point just before the Coordinator processes `message`.
     pub fn received_by_coordinator(message: &ToCoordinator) -> Option<Point> {
         match message {
-            ToCoordinator::Voted { vote: Some(_), .. } => Some(Point::VoteHeard),
-            ToCoordinator::Decided { decision: Decision::Commit, .. } => Some(Point::DecidedHeard),
+            ToCoordinator::Voted { vote: Some(_), .. } => Some(Point::VoteReceived),
+            ToCoordinator::Decided { decision: Decision::Commit, .. } => {
+                Some(Point::DecidedReceived)
+            }
             _ => None,
         }
     }
 
     /// Returns the point at which a partition has emitted `effect` but the effect has not been
     /// sent.
-    pub fn done_by_partition(effect: &partition::PartitionEffect) -> Option<Point> {
+    pub fn emitted_by_partition(effect: &partition::PartitionEffect) -> Option<Point> {
         match effect {
             partition::PartitionEffect::Coordinator(
                 _,
@@ -158,16 +160,16 @@ impl Point {
             partition::PartitionEffect::Partition(_, ToPartition::Decide(decide))
                 if decide.decision == Decision::Commit =>
             {
-                Some(Point::OutcomeBegun)
+                Some(Point::OutcomePending)
             }
             partition::PartitionEffect::Partition(_, ToPartition::Poll { .. }) => {
-                Some(Point::PollBegun)
+                Some(Point::PollPending)
             }
             partition::PartitionEffect::Partition(_, ToPartition::Polled { .. }) => {
                 Some(Point::PollLogged)
             }
             partition::PartitionEffect::Partition(_, ToPartition::Votes { .. }) => {
-                Some(Point::ExchangeBegun)
+                Some(Point::DirectVotePending)
             }
             partition::PartitionEffect::Partition(_, ToPartition::Applied { .. }) => {
                 Some(Point::OutcomeApplied)
@@ -177,28 +179,28 @@ impl Point {
     }
 
     /// Returns the point at which the Coordinator has emitted `effect` but has not sent it.
-    pub fn begun_by_coordinator(effect: &coordinator::TxnEffect) -> Option<Point> {
+    pub fn emitted_by_coordinator(effect: &coordinator::TxnEffect) -> Option<Point> {
         match effect {
             coordinator::TxnEffect::Partition(_, ToPartition::Prepare(_)) => {
-                Some(Point::PrepareBegun)
+                Some(Point::PreparePending)
             }
             coordinator::TxnEffect::Partition(
                 _,
                 ToPartition::Decide(Decide { deciding: true, .. }),
-            ) => Some(Point::DecideBegun),
+            ) => Some(Point::DecidePending),
             coordinator::TxnEffect::Partition(
                 _,
                 ToPartition::Decide(Decide { decision: Decision::Commit, .. }),
-            ) => Some(Point::CommitKnown),
+            ) => Some(Point::CommitDecided),
             _ => None,
         }
     }
 
-    /// Returns `CommitAnswered` if `effects` announce a commit to a participant. The crash is
+    /// Returns `CommitReplied` if `effects` announce a commit to a participant. The crash is
     /// deferred, so that the client replies among `effects` are sent and nothing else is.
-    pub fn answered(effects: &[coordinator::TxnEffect]) -> Option<Point> {
-        let commits = |effect| Point::begun_by_coordinator(effect) == Some(Point::CommitKnown);
-        effects.iter().any(commits).then_some(Point::CommitAnswered)
+    pub fn replied(effects: &[coordinator::TxnEffect]) -> Option<Point> {
+        let commits = |effect| Point::emitted_by_coordinator(effect) == Some(Point::CommitDecided);
+        effects.iter().any(commits).then_some(Point::CommitReplied)
     }
 
     /// Returns the point just after `packet` is written to the socket.
@@ -210,7 +212,7 @@ impl Point {
                 let point = if decide.deciding { Point::DecideSent } else { Point::OutcomeSent };
                 commits.then_some(point)
             }
-            Packet::Partition(_, ToPartition::Votes { .. }, _) => Some(Point::ExchangeSent),
+            Packet::Partition(_, ToPartition::Votes { .. }, _) => Some(Point::DirectVoteSent),
             Packet::Partition(_, ToPartition::Applied { .. }, _) => Some(Point::AppliedSent),
             Packet::Partition(_, ToPartition::Poll { requester: Some(_), .. }, _) => {
                 Some(Point::PollSent)

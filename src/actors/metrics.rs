@@ -8,7 +8,7 @@ use crate::actors::lock_manager::CountWaiting;
 use crate::actors::node::NodeEnv;
 use crate::actors::router::Router;
 use crate::metrics::{Counters, LogCounts, LogUsage, Sample, Series, Snapshot, prometheus};
-use crate::net::http::{Health, NodeRequest, Unserved};
+use crate::net::http::{Health, NodeRequest, UnavailablePartition};
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{
     Actor, Addr, AsyncContext, Context, Handler, Message, ResponseActFuture, ResponseFuture,
@@ -81,13 +81,13 @@ struct CounterBaseline {
     expired: u64,
     hits: u64,
     misses: u64,
-    refused: u64,
+    clients_rejected: u64,
 }
 
 impl CounterBaseline {
     fn of(snapshot: &Snapshot) -> CounterBaseline {
-        let &Snapshot { expired, hits, misses, refused, .. } = snapshot;
-        CounterBaseline { expired, hits, misses, refused }
+        let &Snapshot { expired, hits, misses, clients_rejected, .. } = snapshot;
+        CounterBaseline { expired, hits, misses, clients_rejected }
     }
 }
 
@@ -237,7 +237,7 @@ impl Metrics {
             memory_tables: snapshot.table_bytes,
             memory_peak: snapshot.table_bytes.max(self.peak),
             connections_total: counters.connections_opened,
-            connections_rejected: snapshot.refused - baseline.refused,
+            connections_rejected: snapshot.clients_rejected - baseline.clients_rejected,
             commands_total: counters.commands(),
             commands_per_second: rates.commands,
             bytes_per_second: (rates.bytes_in, rates.bytes_out),
@@ -270,13 +270,8 @@ impl Metrics {
             ),
             calls: details.calls.iter().map(|(name, calls)| (name.clone(), *calls)).collect(),
             transactions: (snapshot.commits, snapshot.aborts, snapshot.wounds),
-            lock_waiting: snapshot.waiting,
-            eventual: (
-                snapshot.conflicts,
-                snapshot.repairs,
-                snapshot.queued_keys,
-                snapshot.behind_ms,
-            ),
+            lock_waiting: snapshot.lock_waiters,
+            eventual: (snapshot.conflicts, snapshot.repairs, snapshot.queued_keys, snapshot.lag_ms),
             messages: details.messages,
             ..NodeStats::default()
         }
@@ -360,15 +355,15 @@ impl Metrics {
     /// Returns the partitions that this node cannot currently serve, each with the reason. Each
     /// replica of an eventual table is listed separately, even if another replica can serve its
     /// keys.
-    fn unavailable(&self, details: &NodeDetails) -> Vec<Unserved> {
+    fn unavailable(&self, details: &NodeDetails) -> Vec<UnavailablePartition> {
         let describe = |id: PartitionId| {
             let class = self.config.class_of(id);
-            let mut reason = unserved_reason(id, &self.router, details)?;
+            let mut reason = unavailable_reason(id, &self.router, details)?;
             if class.is_eventual() {
                 // Internally, each replica of an eventual table leads a partition of its own.
                 reason = format!("its replica on node {} is unavailable", self.router.leader(id));
             }
-            Some(Unserved { partition: id.0, tables: self.tables_of(class), reason })
+            Some(UnavailablePartition { partition: id.0, tables: self.tables_of(class), reason })
         };
         (0..self.config.groups()).map(PartitionId).filter_map(describe).collect()
     }
@@ -376,7 +371,7 @@ impl Metrics {
     /// Returns whether clients can use the partition. One replica of an eventual table is enough.
     fn is_served(&self, id: PartitionId, details: &NodeDetails) -> bool {
         let mut replicas = std::iter::once(id).chain(self.config.peer_partitions(id));
-        replicas.any(|id| unserved_reason(id, &self.router, details).is_none())
+        replicas.any(|id| unavailable_reason(id, &self.router, details).is_none())
     }
 
     /// Records the current time as the last time with a quorum, for the health check, if this node
@@ -417,8 +412,8 @@ impl Metrics {
         let grace = PERIOD + self.config.replication.election_timeout * GRACE_ELECTIONS;
         let now = (self.env.clock)().mono;
         let is_stale = |seen: u64| Duration::from_millis(now.saturating_sub(seen)) > grace;
-        let mut unserved = self.unavailable(details);
-        unserved.retain(|one| !self.is_served(PartitionId(one.partition), details));
+        let mut unavailable = self.unavailable(details);
+        unavailable.retain(|one| !self.is_served(PartitionId(one.partition), details));
         Health {
             waiting_for: match readiness {
                 Readiness::Formed => None,
@@ -426,7 +421,7 @@ impl Metrics {
             },
             is_stopping: self.is_stopping,
             lacks_quorum: self.quorum_seen_at.is_none_or(is_stale),
-            unserved,
+            unavailable,
         }
     }
 
@@ -467,7 +462,7 @@ impl Metrics {
             "tables": self.classes().iter().map(|class| json!({
                 "tables": class.tables,
                 "mode": if class.is_eventual { "eventual" } else { "strong" },
-                "merging": class.tables.iter().filter(|table| self.merges(**table)).collect::<Vec<_>>(),
+                "crdt_tables": class.tables.iter().filter(|table| self.merges(**table)).collect::<Vec<_>>(),
                 "replicas": class.replicas,
                 "durability": class.durability,
             })).collect::<Vec<_>>(),
@@ -484,7 +479,7 @@ impl Metrics {
             })),
             "unreachable": details.unreachable.iter().map(|node| node.0).collect::<Vec<_>>(),
             "suspected": details.suspected.iter().map(|node| node.0).collect::<Vec<_>>(),
-            "now": snapshot,
+            "metrics": snapshot,
         })
     }
 }
@@ -502,7 +497,7 @@ fn guarantee(table: &Table) -> WriteGuarantee {
 
 /// Returns the reason why this node cannot serve a partition, if any. Either the leader is unknown
 /// or unreachable, or the leader lacks a majority or is not ready.
-fn unserved_reason(id: PartitionId, router: &Router, details: &NodeDetails) -> Option<String> {
+fn unavailable_reason(id: PartitionId, router: &Router, details: &NodeDetails) -> Option<String> {
     let is_lost = |node: NodeId| {
         node != router.node && (!details.met.contains(&node) || details.unreachable.contains(&node))
     };
@@ -574,8 +569,12 @@ async fn collect(
 ) -> CollectedSample {
     let mut details = NodeDetails::default();
     let mut counters = Counters::default();
-    let mut snapshot =
-        Snapshot { connected, refused, peers_rejected: unauthenticated, ..Snapshot::default() };
+    let mut snapshot = Snapshot {
+        connected,
+        clients_rejected: refused,
+        peers_rejected: unauthenticated,
+        ..Snapshot::default()
+    };
     snapshot.tables = vec![(0, 0); quorate_base::ids::TABLES];
     let mut is_loading = false;
     for bucket in &router.buckets {
@@ -599,7 +598,7 @@ async fn collect(
         details.leader_changes.extend(report.leader_changes);
         snapshot.batches += report.core.batches;
         snapshot.operations += report.core.operations;
-        snapshot.waits += report.core.waits;
+        snapshot.lock_waits += report.core.waits;
         snapshot.expired += report.core.expired;
         snapshot.hits += report.core.hits;
         snapshot.misses += report.core.misses;
@@ -616,7 +615,7 @@ async fn collect(
     for copy in details.partitions.iter().flat_map(|one| &one.peer_replicas) {
         snapshot.repairs += copy.repairs;
         snapshot.queued_keys += copy.queued_keys as u64;
-        snapshot.behind_ms = snapshot.behind_ms.max(copy.behind_ms);
+        snapshot.lag_ms = snapshot.lag_ms.max(copy.lag_ms);
     }
     details.leader_changes.sort_by_key(|one| one.at_ms);
     details.log = disk.as_deref().map(LogCounts::usage);
@@ -628,7 +627,7 @@ async fn collect(
     (snapshot.log_syncs, snapshot.log_batches) = (log.syncs, log.batches);
     snapshot.log_bytes = log.appended;
     snapshot.lines_dropped = quorate_logging::dropped();
-    snapshot.waiting = router.locks.send(CountWaiting).await.ok()? as u64;
+    snapshot.lock_waiters = router.locks.send(CountWaiting).await.ok()? as u64;
     let report = router.coordinator.send(coordinator::Observe).await.ok()?;
     snapshot.active = report.active as u64;
     snapshot.commits = report.counts.commits;

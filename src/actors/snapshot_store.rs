@@ -204,7 +204,7 @@ impl SnapshotStore {
         });
         match named {
             Ok(snapshot) => {
-                self.failpoint.pass(|| Some(Point::SnapshotNamed));
+                self.failpoint.pass(|| Some(Point::SnapshotRenamed));
                 self.notify(partition, FromSnapshotStore::Durable { bytes: snapshot.bytes });
                 self.remove_older(partition, index);
                 let (bytes, ms) = (snapshot.bytes, begun.elapsed().as_millis());

@@ -38,7 +38,7 @@ struct LocalOptions {
     replicas: Option<u8>,
     /// Failures that an acknowledged write survives: power loss (sync, the default), process
     /// crashes (interval), or none (none, only with 1 replica)
-    #[arg(long, value_name = "WHAT", value_parser = durability())]
+    #[arg(long, value_name = "LEVEL", value_parser = durability())]
     durability: Option<Durability>,
     /// Make table 2 ("carts") eventually consistent, and use it for /get and /put over HTTP
     #[arg(long)]

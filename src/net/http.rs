@@ -17,7 +17,7 @@ mod response;
 mod stream;
 
 pub use self::admission::{Admit, Caller, ClientCredentials};
-pub use self::health::{Health, Unserved};
+pub use self::health::{Health, UnavailablePartition};
 pub use self::keys::{Catalog, Command};
 
 use self::admission::Remote;
@@ -557,8 +557,8 @@ mod tests {
         let node = |request| {
             let NodeRequest::Health(reply) = request else { return };
             let reason = "it has no leader".to_owned();
-            let unserved = vec![Unserved { partition: 4, tables: vec![1], reason }];
-            let _ = reply.send(Health { unserved, ..Health::default() });
+            let unavailable = vec![UnavailablePartition { partition: 4, tables: vec![1], reason }];
+            let _ = reply.send(Health { unavailable, ..Health::default() });
         };
         with_node(node, async |address| {
             let body = concat!(

@@ -29,7 +29,7 @@ fn node_is_ready_while_it_reaches_a_quorum() {
 
     // Node 1 still serves a third of table 1 and all of table 2.
     cluster.kill(2);
-    assert_eq!(wait_for_status(&cluster, 1, "unserved").0, 503);
+    assert_eq!(wait_for_status(&cluster, 1, "no_quorum").0, 503);
     let paths = ["/readyz", "/readyz?exclude=quorum", "/livez"];
     assert_eq!(paths.map(|path| code(&cluster, 1, path)), [503, 200, 200]);
 }

@@ -210,8 +210,9 @@ fn a_cache_node_restarted_amid_mixed_transactions_leaves_nothing_behind() {
 
 /// Returns the total number of log syncs on all nodes so far.
 fn syncs(cluster: &Cluster) -> u64 {
-    let of =
-        |id| eventually("a status", TIMEOUT, || cluster.status(id)?["now"]["log_syncs"].as_u64());
+    let of = |id| {
+        eventually("a status", TIMEOUT, || cluster.status(id)?["metrics"]["log_syncs"].as_u64())
+    };
     cluster.ids().map(of).sum()
 }
 

@@ -399,12 +399,12 @@ fn status_reports_replication_lag() {
     (0..50).for_each(|n| assert_eq!(client.call(&format!("SET key:{n} {n}")), "OK"));
     eventually("fifty hints are queued for two replicas", TIMEOUT, || {
         let copies = copies(&cluster)?;
-        (sum(&copies, "queued_keys") == 100 && sum(&copies, "behind_ms") > 0).then_some(())
+        (sum(&copies, "queued_keys") == 100 && sum(&copies, "lag_ms") > 0).then_some(())
     });
     cluster.network().heal();
     eventually("hinted handoff and anti-entropy finish", TIMEOUT, || {
         let copies = copies(&cluster)?;
-        let compared = copies.iter().all(|copy| copy["compared_ms_ago"].is_u64());
+        let compared = copies.iter().all(|copy| copy["anti_entropy_age_ms"].is_u64());
         (sum(&copies, "queued_keys") == 0 && compared).then_some(())
     });
 }
@@ -461,7 +461,7 @@ fn wait_for_anti_entropy(cluster: &Cluster) {
             copies
                 .all(|copy| {
                     copy["queued_keys"] == 0
-                        && copy["compared_ms_ago"].as_u64().is_some_and(is_recent)
+                        && copy["anti_entropy_age_ms"].as_u64().is_some_and(is_recent)
                 })
                 .then_some(())
         };

@@ -354,32 +354,32 @@ macro_rules! at {
 }
 
 at! {
-    before_prepares_are_sent: "prepare.begun:9",
+    before_prepares_are_sent: "prepare.pending:9",
     after_a_prepare_is_sent: "prepare.sent:9",
-    before_an_intent_is_logged: "prepare.heard:9",
+    before_an_intent_is_logged: "prepare.received:9",
     after_an_intent_is_logged: "prepare.logged:9",
     after_a_vote_is_sent: "vote.sent:9",
-    before_a_vote_is_counted: "vote.heard:9",
-    before_a_direct_vote_is_sent: "exchange.begun:9",
-    after_a_direct_vote_is_sent: "exchange.sent:9",
-    before_a_leader_counts_a_vote: "exchange.heard:9",
-    after_all_votes: "commit.known:9",
-    after_the_client_is_answered: "commit.answered:9",
-    before_a_decision_is_requested: "decide.begun:9",
+    before_a_vote_is_counted: "vote.received:9",
+    before_a_direct_vote_is_sent: "direct_vote.pending:9",
+    after_a_direct_vote_is_sent: "direct_vote.sent:9",
+    before_a_leader_counts_a_vote: "direct_vote.received:9",
+    after_all_votes: "commit.decided:9",
+    after_the_client_is_answered: "commit.replied:9",
+    before_a_decision_is_requested: "decide.pending:9",
     after_a_decision_is_requested: "decide.sent:9",
-    before_a_decision_is_logged: "decide.heard:9",
+    before_a_decision_is_logged: "decide.received:9",
     after_a_decision_is_logged: "decide.logged:9",
     after_a_decision_is_sent: "decided.sent:9",
-    before_a_decision_is_passed_on: "decided.heard:9",
+    before_a_decision_is_passed_on: "decided.received:9",
     after_an_outcome_is_sent: "outcome.sent:9",
-    before_an_outcome_is_logged: "outcome.heard:9",
+    before_an_outcome_is_logged: "outcome.received:9",
     after_an_outcome_is_applied: "outcome.applied:9",
     after_an_outcome_was_confirmed: "applied.sent:9",
-    before_a_confirmation_is_logged: "applied.heard:9",
+    before_a_confirmation_is_logged: "applied.received:9",
     between_write_and_sync: "log.written:200",
     after_a_sync: "log.synced:200",
     before_a_snapshot_is_renamed: "snapshot.written:2",
-    before_the_log_is_compacted: "snapshot.named:2",
+    before_the_log_is_compacted: "snapshot.renamed:2",
 }
 
 /// Defines one test for each step of the recovery from a Coordinator failure.
@@ -392,17 +392,17 @@ macro_rules! in_recovery {
 
         $(#[test]
         fn $test() {
-            crash_and_check(&[(1, "commit.known:9"), (VICTIM, $point)], &[&[2, 2, 3, 3, 3]], false);
+            crash_and_check(&[(1, "commit.decided:9"), (VICTIM, $point)], &[&[2, 2, 3, 3, 3]], false);
         })*
     };
 }
 
 in_recovery! {
-    before_the_primary_polls: "poll.begun",
+    before_the_primary_polls: "poll.pending",
     after_the_primary_has_polled: "poll.sent",
-    before_a_voter_is_polled: "poll.heard",
+    before_a_voter_is_polled: "poll.received",
     before_a_poll_is_answered: "poll.logged",
-    before_the_primary_sends_the_outcome_for_a_dead_coordinator: "outcome.begun",
+    before_the_primary_sends_the_outcome_for_a_dead_coordinator: "outcome.pending",
 }
 
 /// The client receives its reply, and then the Coordinator and the leaders of two participants
@@ -410,7 +410,7 @@ in_recovery! {
 #[test]
 fn with_two_of_three_leaders_gone() {
     crash_and_check(
-        &[(1, "commit.answered:9"), (VICTIM, "poll.heard")],
+        &[(1, "commit.replied:9"), (VICTIM, "poll.received")],
         &[&[1, 2, 3, 3, 3]],
         false,
     );
@@ -420,14 +420,14 @@ fn with_two_of_three_leaders_gone() {
 #[test]
 fn with_two_of_three_leaders_gone_amid_direct_votes() {
     crash_and_check(
-        &[(1, "exchange.begun:9"), (VICTIM, "exchange.heard:18")],
+        &[(1, "direct_vote.pending:9"), (VICTIM, "direct_vote.received:18")],
         &[&[1, 2, 3]],
         false,
     );
 }
 
 /// The failpoints in the initial cluster formation.
-const FORMATION: [&str; 4] = ["ready.marked", "ready.sent", "form.begun", "form.marked"];
+const FORMATION: [&str; 4] = ["ready.persisted", "ready.sent", "form.pending", "form.persisted"];
 
 /// One node crashes at each step of the initial formation, and the other nodes are killed with it.
 #[test]

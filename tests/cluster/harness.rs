@@ -674,8 +674,8 @@ impl Cluster {
             let mut last = String::new();
             let begun = Instant::now();
             let mut at_rest = || {
-                let now = self.status(id)?["now"].clone();
-                let open = ["active", "unresolved", "waiting"].map(|figure| {
+                let now = self.status(id)?["metrics"].clone();
+                let open = ["active", "unresolved", "lock_waiters"].map(|figure| {
                     now[figure].as_u64().unwrap_or_else(|| panic!("no {figure} in {now}"))
                 });
                 last = format!("node {id}: active, unresolved, waiting: {open:?}");

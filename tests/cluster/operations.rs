@@ -244,7 +244,7 @@ fn health_lists_unavailable_partitions() {
         let all = body["partitions"].as_array().is_some_and(|lacking| lacking.len() == 12);
         (code == 503 && all).then_some(body)
     });
-    assert_eq!(body["status"], "unserved", "{body}");
+    assert_eq!(body["status"], "no_quorum", "{body}");
     for lacking in body["partitions"].as_array().expect("partitions") {
         assert!(lacking["reason"].as_str().is_some_and(|why| !why.is_empty()), "{lacking}");
     }
@@ -375,8 +375,8 @@ fn backup_snapshot_needs_its_token_and_ends_on_leader_change() {
     assert!(piece.starts_with("\"QRIM"), "{piece}");
     assert_eq!(pull(&mut others, &tokens[0], 0), piece, "through any node, and again");
     let other = "ffffffffffffffff";
-    assert!(pull(&mut client, other, 0).starts_with("-NOCOPY partition 0"), "no such token");
-    assert!(pull(&mut client, &tokens[0], 1 << 40).starts_with("-NOCOPY partition 0"));
+    assert!(pull(&mut client, other, 0).starts_with("-NOSNAPSHOT partition 0"), "no such token");
+    assert!(pull(&mut client, &tokens[0], 1 << 40).starts_with("-NOSNAPSHOT partition 0"));
     for (words, error) in [
         ("IMAGE 12 00 0", "ERR invalid partition: expected 0 to 11"),
         ("IMAGE x 00 0", "ERR invalid partition: expected 0 to 11"),
@@ -397,7 +397,7 @@ fn backup_snapshot_needs_its_token_and_ends_on_leader_change() {
     let from = (1..=3).find(|node| leader_status(&cluster, *node, 0).is_some()).expect("a leader");
     admin_ok(&cluster, &["transfer-leader", "0", &(from % 3 + 1).to_string()]);
     eventually("the backup is released", TIMEOUT, || {
-        pull(&mut client, &tokens[0], 0).starts_with("-NOCOPY partition 0").then_some(())
+        pull(&mut client, &tokens[0], 0).starts_with("-NOSNAPSHOT partition 0").then_some(())
     });
     // After a release, another backup can start without waiting for the first to finish.
     assert_eq!(client.call(&format!("CLUSTER RELEASE {}", NAMES[0])), "OK");
@@ -405,7 +405,7 @@ fn backup_snapshot_needs_its_token_and_ends_on_leader_change() {
     assert!(pull(&mut client, &tokens[0], 0).starts_with("\"QRIM"));
     // Restarting a backup with the same name takes new snapshots and invalidates the old tokens.
     let anew = begin_backup(&mut others, NAMES[1]).expect("copies");
-    assert!(pull(&mut client, &tokens[0], 0).starts_with("-NOCOPY partition 0"));
+    assert!(pull(&mut client, &tokens[0], 0).starts_with("-NOSNAPSHOT partition 0"));
     assert!(pull(&mut client, &anew[0], 0).starts_with("\"QRIM"));
 }
 

@@ -51,7 +51,7 @@ fn a_write_that_waits_for_a_lock_is_not_executed_after_its_unknown_reply() {
     let reply = std::thread::scope(|scope| {
         let reply = scope.spawn(|| writer.call(&format!("SET {key} late")));
         eventually("the write waits for the lock", TIMEOUT, || {
-            let waiting = cluster.status(2)?["now"]["waiting"].as_u64()?;
+            let waiting = cluster.status(2)?["metrics"]["lock_waiters"].as_u64()?;
             (waiting >= 2 || reply.is_finished()).then_some(())
         });
         cluster.network().reset();

@@ -428,9 +428,9 @@ fn batched_transactions_apply_once_under_faults() {
         nemesis.heal(&mut cluster);
         eventually("transactions are batched", TIMEOUT, || {
             let (_, metrics) = http(cluster.ports(1).http, "/metrics")?;
-            let count = metrics
-                .lines()
-                .find_map(|line| line.strip_prefix("quorate_transactions_bundled_total "))?;
+            let count = metrics.lines().find_map(|line| {
+                line.strip_prefix("quorate_transactions_group_committed_total ")
+            })?;
             (count != "0").then_some(())
         });
         let held = eventually("all keys are read", TIMEOUT, || cluster.connect(2).mget(&keys).ok());

@@ -23,7 +23,7 @@ def _bytes_written(server):
     """Returns each node's bytes written, by metric."""
     counters = {"amplification": [node.proc_field("io", "write_bytes") for node in server.nodes]}
     if server.program.is_quorate:
-        counters["log alone"] = [node.status()["now"]["log_bytes"] for node in server.nodes]
+        counters["log alone"] = [node.status()["metrics"]["log_bytes"] for node in server.nodes]
     return counters
 
 

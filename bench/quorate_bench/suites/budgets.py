@@ -44,7 +44,7 @@ class Budget:
         """Returns the measurement error of `count`, in percent of the budget."""
         return count.timers * TIMER_ERROR * 100 / self.instructions
 
-    def verdict(self, count):
+    def outcome(self, count):
         """Returns "over" or "under" if `count` is outside tolerance plus margin, else "ok"."""
         if abs(self.change(count)) <= self.tolerance + self.margin(count):
             return "ok"
@@ -83,9 +83,9 @@ def checked_count(budget, measure):
     Returns the count that passed, or else the lowest, and the number of attempts.
     """
     counts = [measure()]
-    while len(counts) < ATTEMPTS and budget.verdict(counts[-1]) == "over":
+    while len(counts) < ATTEMPTS and budget.outcome(counts[-1]) == "over":
         counts.append(measure())
-    passed = budget.verdict(counts[-1]) != "over"
+    passed = budget.outcome(counts[-1]) != "over"
     return counts[-1] if passed else min(counts), len(counts)
 
 
@@ -114,12 +114,12 @@ def run(options, build):
     if not options.update and not recorded_on.startswith(platform.machine()):
         raise Failure(f"the budgets were recorded on {recorded_on}, but this machine is {here}: "
                       "copy the file and record its budgets with --file COPY --update")
-    quorate, verdicts = build(), []
+    quorate, outcomes = build(), []
     print(f"Instructions per operation of {quorate}, pipeline depth {PIPELINE}, all nodes summed")
     if here != recorded_on:
         print(f"note: the budgets were recorded on {recorded_on}; this machine is {here}")
     print(f"{'workload':<16}{'budget':>9}{'measured':>10}{'change':>9}{'tolerance':>11}"
-          f"{'margin':>8}  verdict")
+          f"{'margin':>8}  outcome")
     for name in options.only or budgets:
         def measure():
             return callgrind.count(quorate, name, [PIPELINE], EFFORT)[PIPELINE, "all"]
@@ -130,17 +130,17 @@ def run(options, build):
             text = rewrite(text, name, "instructions", round(count.net))
         else:
             count, attempts = checked_count(budget, measure)
-        verdicts.append(budget.verdict(count))
+        outcomes.append(budget.outcome(count))
         print(f"{name:<16}{budget.instructions:>9,}{count.net:>10,.0f}{budget.change(count):>+8.2f}%"
-              f"{budget.tolerance:>10g}%{budget.margin(count):>7.2f}%  {verdicts[-1]}"
+              f"{budget.tolerance:>10g}%{budget.margin(count):>7.2f}%  {outcomes[-1]}"
               + (f" ({attempts} attempts)" if attempts > 1 else ""), flush=True)
     if options.update:
         options.file.write_text(rewrite(text, "recorded", "platform", here))
         print(f"Updated {options.file}. If a budget rose, give the reason in the commit message.")
         return 0
-    if "under" in verdicts:
+    if "under" in outcomes:
         print("A count is well below its budget. Lower the budget with `bench/run budgets --update`.")
-    if "over" in verdicts:
+    if "over" in outcomes:
         print("FAILED: a count exceeds its budget. Profile it with `bench/run instructions --dumps "
               "DIR`,\nor raise the budget with --update and give the reason in the commit message.")
-    return int("over" in verdicts)
+    return int("over" in outcomes)

@@ -259,7 +259,7 @@ def group_commit(bench):
              "network bytes": "per write"}
 
     def counters(server):
-        nodes = [node.status()["now"] for node in server.nodes]
+        nodes = [node.status()["metrics"] for node in server.nodes]
         syncs, log = (sum(node[name] for node in nodes) / 3 for name in ("log_syncs", "log_bytes"))
         return syncs, log / Load.value_size, _bytes_between_nodes(server)
 

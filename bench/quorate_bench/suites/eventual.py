@@ -56,7 +56,7 @@ def _sizes(server):
 def _wait_converged(server):
     wait_until("the replicas converge", lambda: len(_sizes(server)) == 1 and all(
         pair.get("queued_keys", pair.get("keys_owed")) == 0  # older builds
-        and pair["compared_ms_ago"] is not None
+        and pair.get("anti_entropy_age_ms", pair.get("compared_ms_ago")) is not None
         for pair in _replica_pairs(server.nodes)), TIMEOUT)
 
 

@@ -44,8 +44,8 @@ def check(counts, update=False, text=FILE, timers=0):
 
 class BudgetTest(unittest.TestCase):
     def test_tolerance_is_inclusive_in_both_directions(self):
-        verdicts = [Budget(1000, 2).verdict(Count(n)) for n in (979, 980, 1000, 1020, 1021)]
-        self.assertEqual(verdicts, ["under", "ok", "ok", "ok", "over"])
+        outcomes = [Budget(1000, 2).outcome(Count(n)) for n in (979, 980, 1000, 1020, 1021)]
+        self.assertEqual(outcomes, ["under", "ok", "ok", "ok", "over"])
 
     def test_count_within_tolerance_passes_after_one_attempt(self):
         self.assertEqual(check([1015])[0], 0)

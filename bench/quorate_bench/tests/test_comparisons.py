@@ -31,13 +31,13 @@ class ComparisonTest(unittest.TestCase):
     def test_ratios_are_formed_within_a_round(self):
         self.assertEqual(summarize([2, 30, 4], [1, 10, 8]), (2, 0.5, 3))
 
-    def test_csv_names_the_peer_and_the_verdict(self):
+    def test_csv_names_the_peer_and_the_outcome(self):
         with tempfile.TemporaryDirectory() as directory, contextlib.redirect_stdout(io.StringIO()):
             report = Report(Path(directory) / "results.csv")
             report.begin("single", "title", QUORATE, VALKEY, checks_goals=True)
             report.add("get", "throughput", "op/s", [3], [2], at_least(2))
             row, = csv.DictReader(report.path.read_text().splitlines())
-        self.assertEqual((row["peer"], row["ratio"], row["verdict"]),
+        self.assertEqual((row["peer"], row["ratio"], row["outcome"]),
                          ("valkey 9.0.0", "1.5000", "MISSED"))
 
     def test_unsupported_section_is_skipped_unless_it_was_named(self):

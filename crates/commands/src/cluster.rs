@@ -179,7 +179,7 @@ fn image(call: &mut Call<'_>) {
     match call.tables.backup_piece(token, position) {
         Some(piece) => call.reply.bulk(piece),
         None => call.reply.error(&format!(
-            "NOCOPY partition {} no longer has this backup's snapshot: the leader changed, the client was idle too long, or the snapshot exceeded limits.backup",
+            "NOSNAPSHOT partition {} no longer has this backup's snapshot: the leader changed, the client was idle too long, or the snapshot exceeded limits.backup",
             call.partition
         )),
     }

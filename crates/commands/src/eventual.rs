@@ -40,11 +40,11 @@ const SIBLINGS: &str = "O(N), where N is the number of values";
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "v.get", arity: -2, flags: READONLY, keys: KEY, run: data(450, fallible!(v_get), Split::Single),
-        doc: doc(SIBLINGS, "Returns all concurrent values of a key in an eventual table, with their causal context.", "key [READ copies]") },
+        doc: doc(SIBLINGS, "Returns all concurrent values of a key in an eventual table, with their causal context.", "key [READ replicas]") },
     Spec { name: "v.set", arity: -4, flags: WRITE | DENYOOM, keys: KEY, run: data(451, fallible!(v_set), Split::Single),
-        doc: doc(SIBLINGS, "Writes a value that supersedes the values covered by a causal context.", "key context value [WRITE copies]") },
+        doc: doc(SIBLINGS, "Writes a value that supersedes the values covered by a causal context.", "key context value [WRITE replicas]") },
     Spec { name: "v.del", arity: -3, flags: WRITE, keys: KEY, run: data(452, fallible!(v_del), Split::Single),
-        doc: doc(SIBLINGS, "Deletes the values covered by a causal context.", "key context [WRITE copies]") },
+        doc: doc(SIBLINGS, "Deletes the values covered by a causal context.", "key context [WRITE replicas]") },
     Spec { name: "v.merge", arity: -3, flags: WRITE | DENYOOM | ADMIN, keys: KEY, run: data(459, fallible!(v_add), Split::Single),
         doc: Doc { group: CommandGroup::Cluster, ..doc(SIBLINGS, "Merges a backup record into a key of an eventual table.", "key record [MORE record ...] [PIECES]") } },
 ];

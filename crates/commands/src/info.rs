@@ -221,8 +221,8 @@ fn eventual(stats: &NodeStats, section: &mut InfoSection) {
     let (conflicts, repairs, hinted, behind) = stats.eventual;
     section.field("quorate_eventual_conflicts", conflicts);
     section.field("quorate_eventual_repairs", repairs);
-    section.field("quorate_eventual_keys_owed", hinted);
-    section.field("quorate_eventual_behind_ms", behind);
+    section.field("quorate_eventual_queued_keys", hinted);
+    section.field("quorate_eventual_replication_lag_ms", behind);
 }
 
 fn cluster(_: &NodeStats, section: &mut InfoSection) {

@@ -61,7 +61,7 @@ struct Bench {
     mix: Mix,
     /// Send this command instead of a mix: {100} is a random number below 100, {} is a request
     /// counter, and a standalone ; separates the commands of one request
-    #[arg(long, value_name = "WORDS", conflicts_with_all = ["mix", "prefill"])]
+    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["mix", "prefill"])]
     command: Option<Pattern>,
     /// Keys per multiput or multiget
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=1000))]

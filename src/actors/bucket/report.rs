@@ -98,9 +98,9 @@ pub struct PeerReplicaReport {
     /// The number of keys waiting to be sent to the replica.
     pub queued_keys: usize,
     /// How long the replica has been missing a local write, in ms.
-    pub behind_ms: u64,
+    pub lag_ms: u64,
     /// The time since the last anti-entropy round, in ms.
-    pub compared_ms_ago: Option<u64>,
+    pub anti_entropy_age_ms: Option<u64>,
     /// The number of keys that anti-entropy has compared individually.
     pub keys_compared: u64,
     /// The number of keys that anti-entropy found missing on the replica.
@@ -126,8 +126,8 @@ impl Bucket {
             partition: one.copy.0,
             node: self.core.preferred(one.copy).map(|node| node.0),
             queued_keys: one.queued_keys,
-            behind_ms: one.behind_ms,
-            compared_ms_ago: one.compared_ms_ago,
+            lag_ms: one.lag_ms,
+            anti_entropy_age_ms: one.anti_entropy_age_ms,
             keys_compared: one.keys_compared,
             repairs: one.repairs,
         };

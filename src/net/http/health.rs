@@ -29,12 +29,12 @@ pub struct Health {
     /// state for longer than an election takes.
     pub lacks_quorum: bool,
     /// The partitions that the node cannot serve now.
-    pub unserved: Vec<Unserved>,
+    pub unavailable: Vec<UnavailablePartition>,
 }
 
 /// A partition that a node cannot serve.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Unserved {
+pub struct UnavailablePartition {
     /// The partition.
     pub partition: u16,
     /// The tables that have keys in it.
@@ -65,8 +65,8 @@ impl Health {
         match self {
             Health { is_stopping: true, .. } => "stopping",
             Health { waiting_for: Some(_), .. } => "waiting",
-            Health { lacks_quorum: true, .. } => "unserved",
-            Health { unserved, .. } if !unserved.is_empty() => "degraded",
+            Health { lacks_quorum: true, .. } => "no_quorum",
+            Health { unavailable, .. } if !unavailable.is_empty() => "degraded",
             Health { .. } => "ready",
         }
     }
@@ -102,8 +102,8 @@ pub(super) async fn summary(requests: NodeRequests) -> Response {
     let mut body = json!({ "status": health.status() });
     if let Some(nodes) = &health.waiting_for {
         body["waiting_for"] = json!(nodes);
-    } else if !health.unserved.is_empty() {
-        body["partitions"] = json!(health.unserved);
+    } else if !health.unavailable.is_empty() {
+        body["partitions"] = json!(health.unavailable);
     }
     let is_ready = READINESS.iter().all(|(_, check)| check(&health).is_none());
     let code = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };

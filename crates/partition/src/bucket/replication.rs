@@ -201,9 +201,9 @@ pub struct ReplicationStatus {
     /// The number of keys that are queued or unacknowledged.
     pub queued_keys: usize,
     /// The time in ms for which the remote replica has continuously lagged behind.
-    pub behind_ms: u64,
+    pub lag_ms: u64,
     /// The time in ms since the last anti-entropy comparison, or `None` if there has been none.
-    pub compared_ms_ago: Option<u64>,
+    pub anti_entropy_age_ms: Option<u64>,
     /// The total number of keys that anti-entropy has compared individually.
     pub keys_compared: u64,
     /// The total number of keys that anti-entropy found missing or different at the remote replica.
@@ -455,8 +455,8 @@ impl<M: StateMachine> Bucket<M> {
             |((_, copy), queue): (&(PartitionId, PartitionId), &HandoffQueue)| ReplicationStatus {
                 copy: *copy,
                 queued_keys: queue.len() + delta,
-                behind_ms: queue.behind_since.map_or(0, |since| now.mono.saturating_sub(since)),
-                compared_ms_ago: queue.compared.map(|at| now.mono.saturating_sub(at)),
+                lag_ms: queue.behind_since.map_or(0, |since| now.mono.saturating_sub(since)),
+                anti_entropy_age_ms: queue.compared.map(|at| now.mono.saturating_sub(at)),
                 keys_compared: queue.keys_compared,
                 repairs: queue.repairs,
             };

@@ -319,7 +319,7 @@ fn pull(
                 for (pull, answer) in open.into_iter().zip(answers) {
                     match answer {
                         Value::Bulk(piece) => pull.append(&piece)?,
-                        Value::Error(error) if error.starts_with("NOCOPY") => {
+                        Value::Error(error) if error.starts_with("NOSNAPSHOT") => {
                             return Err(Failure::SnapshotLost(error));
                         }
                         Value::Error(error) if is_transient(&error) => {
@@ -420,7 +420,7 @@ mod tests {
                         ChunkFault::Healthy | ChunkFault::CutAfter => {}
                     }
                     let piece = tables.backup_piece(hex(3), text(4).parse().unwrap());
-                    let Some(piece) = piece else { return Some(b"-NOCOPY gone\r\n".to_vec()) };
+                    let Some(piece) = piece else { return Some(b"-NOSNAPSHOT gone\r\n".to_vec()) };
                     let head = format!("${}\r\n", piece.len());
                     let reply = [head.as_bytes(), piece, b"\r\n"].concat();
                     (!matches!(fault, ChunkFault::CutAfter)).then_some(reply)
@@ -486,7 +486,7 @@ mod tests {
         for (fault, words) in [
             (
                 (|_| ChunkFault::LeaderChanged) as fn(u64) -> ChunkFault,
-                "NOCOPY gone (after 5 attempts)",
+                "NOSNAPSHOT gone (after 5 attempts)",
             ),
             (|_| ChunkFault::Refused("CLUSTERDOWN no leader"), "CLUSTERDOWN no leader (after"),
             (|_| ChunkFault::Refused("ERR what is this"), "ERR what is this"),

@@ -95,7 +95,7 @@ impl ClusterTables {
             let numbers = |name: &str| -> Vec<u64> {
                 class[name].as_array().into_iter().flatten().filter_map(Json::as_u64).collect()
             };
-            let merging = numbers("merging");
+            let merging = numbers("crdt_tables");
             for table in numbers("tables") {
                 let kind = match class["mode"].as_str() {
                     Some("strong") => Some(TableKind::Strong),
