@@ -168,7 +168,7 @@ impl Links {
         reads.cmd("HMGET").arg(keys::user(name)).arg("password").arg("since");
         let (known,): (Vec<Option<String>>,) = self.query(ChatTable::Durable, &reads).await?;
         if known.iter().any(Option::is_some) {
-            return Err(ChatError::taken("this name is taken"));
+            return Err(ChatError::already_exists("this name is taken"));
         }
         let (name, password) = (name.to_owned(), passwords.hash(password).await?);
         self.transact(&[keys::user(&name)], async |connection| {
@@ -186,7 +186,7 @@ impl Links {
                 }
                 // The name of a deleted account stays reserved, because its messages remain.
                 (Some(_), _) | (_, Some(_)) => {
-                    return Err(ChatError::taken("this name is taken").into());
+                    return Err(ChatError::already_exists("this name is taken").into());
                 }
                 _ => {}
             }
@@ -221,7 +221,7 @@ impl Links {
             self.query(ChatTable::Durable, &reads).await?;
         if attempts > ATTEMPTS_MAX {
             let text = "too many login attempts: wait for a minute";
-            return Err(ChatError::limited(text.into()));
+            return Err(ChatError::rate_limited(text.into()));
         }
         let wrong = || ChatError::unauthorized("the name or the password is wrong");
         let password = names::password(password).map_err(|_| wrong())?;
@@ -306,12 +306,12 @@ impl Links {
             reads.cmd("ZRANGE").arg(keys::sessions_of(user)).arg(0).arg(-1);
             reads.cmd("SUNION").arg(&rooms_of).arg(&talks_of);
             let found: (bool, Vec<String>, Vec<String>) = reads.query_async(connection).await?;
-            let (exists, sessions, mine) = found;
+            let (exists, sessions, my_rooms) = found;
             if !exists {
                 return Ok(Step::Answer(ChatResponse::Done {}));
             }
             let mut commands = pipe();
-            mine.iter().for_each(|room| rooms::remove(&mut commands, room, user));
+            my_rooms.iter().for_each(|room| rooms::remove(&mut commands, room, user));
             for digest in &sessions {
                 commands.cmd("DEL").arg(keys::session(digest)).ignore();
             }

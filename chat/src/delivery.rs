@@ -90,7 +90,7 @@ pub(crate) enum Effect<F> {
     /// Send a frame to a client.
     Deliver(SocketId, F),
     /// Notify a client that it is not a member of the room.
-    Dismiss(Rc<str>, SocketId),
+    Unsubscribe(Rc<str>, SocketId),
 }
 
 /// The ID of an asynchronous operation, used to match its result.
@@ -339,7 +339,7 @@ impl<F: Clone> Deliveries<F> {
             return subscriber.start_catch_up(name, socket, &mut self.last_ticket, effects);
         }
         let Some(reading) = reading else {
-            effects.push(Effect::Dismiss(name.clone(), socket));
+            effects.push(Effect::Unsubscribe(name.clone(), socket));
             return self.close(name, socket, effects);
         };
         reading.items.iter().for_each(|item| subscriber.deliver(socket, item, effects));

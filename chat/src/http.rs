@@ -109,7 +109,7 @@ pub(crate) fn router(state: ChatHttpState) -> Router {
         .route("/api/sessions", post(log_in))
         .route("/api/sessions/current", delete(log_out))
         .route("/api/servers", get(servers))
-        .route("/api/mine", get(mine))
+        .route("/api/my-rooms", get(my_rooms))
         .route("/api/direct/{user}", put(direct))
         .route("/api/rooms", get(rooms))
         .route("/api/rooms/{room}", put(create))
@@ -118,7 +118,7 @@ pub(crate) fn router(state: ChatHttpState) -> Router {
         .route("/api/rooms/{room}/messages", get(history).post(send))
         .route("/api/rooms/{room}/messages/{number}", put(edit).delete(remove))
         .route("/api/rooms/{room}/read", put(read))
-        .fallback(async || ChatError::missing("unknown path: see /openapi.json"))
+        .fallback(async || ChatError::not_found("unknown path: see /openapi.json"))
         .layer(DefaultBodyLimit::max(FRAME_MAX))
         .layer(from_fn(timeout_and_map_errors))
         .with_state(state)
@@ -263,16 +263,16 @@ async fn servers(State(state): State<ChatHttpState>, requester: ChatRequester) -
     state.call(requester, Call::Servers).await
 }
 
-async fn mine(State(state): State<ChatHttpState>, requester: ChatRequester) -> Outcome {
-    state.call(requester, Call::Mine).await
+async fn my_rooms(State(state): State<ChatHttpState>, requester: ChatRequester) -> Outcome {
+    state.call(requester, Call::MyRooms).await
 }
 
 async fn direct(
     State(state): State<ChatHttpState>,
-    Path(with): Path<String>,
+    Path(user): Path<String>,
     requester: ChatRequester,
 ) -> Outcome {
-    state.call(requester, Call::Direct { with }).await
+    state.call(requester, Call::Direct { user }).await
 }
 
 async fn rooms(State(state): State<ChatHttpState>, requester: ChatRequester, uri: Uri) -> Outcome {

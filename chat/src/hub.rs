@@ -93,7 +93,7 @@ impl Hub {
     /// Fails if `user` has reached the connection limit.
     pub(crate) fn check_sockets(&self, user: &str) -> Result<(), ChatError> {
         match self.of_user.borrow().get(user).is_some_and(|sockets| sockets.len() >= SOCKETS_MAX) {
-            true => Err(ChatError::limited(format!(
+            true => Err(ChatError::rate_limited(format!(
                 "too many connections: the limit is {SOCKETS_MAX} per user"
             ))),
             false => Ok(()),
@@ -150,7 +150,7 @@ impl Hub {
         let mut effects = Vec::new();
         let mut core = self.core.borrow_mut();
         if core.count(socket) >= ROOMS_MAX && !core.is_open(room, socket) {
-            return Err(ChatError::limited(format!(
+            return Err(ChatError::rate_limited(format!(
                 "too many subscriptions: the limit is {ROOMS_MAX} rooms"
             )));
         }
@@ -184,7 +184,7 @@ impl Hub {
                     self.order(SubscriberCommand::Unsubscribe(keys::room_channel(&room)))
                 }
                 Effect::Deliver(socket, frame) => self.deliver(socket, frame),
-                Effect::Dismiss(room, socket) => {
+                Effect::Unsubscribe(room, socket) => {
                     self.deliver(socket, frame(&ChatEvent::Left { room: room.to_string() }));
                 }
                 Effect::Read(room, ticket, at) => self.spawn_step(async move |hub, effects| {
@@ -279,14 +279,14 @@ impl Hub {
                 self.core.borrow_mut().notify(room, &mut effects);
             } else {
                 let event =
-                    frame(&ChatEvent::Typing { room: room.to_owned(), by: word.to_owned() });
+                    frame(&ChatEvent::Typing { room: room.to_owned(), sender: word.to_owned() });
                 let others = self.core.borrow().others(room, word);
                 others.into_iter().for_each(|socket| self.deliver(socket, event.clone()));
             }
         } else if let Some(user) = channel.strip_prefix(&keys::user_channel("")) {
             let sockets = self.of_user.borrow().get(user).cloned().unwrap_or_default();
             if word == "rooms" {
-                let event = frame(&ChatEvent::Mine);
+                let event = frame(&ChatEvent::RoomsChanged);
                 sockets.into_iter().for_each(|socket| self.deliver(socket, event.clone()));
             } else {
                 self.check_sessions(sockets.into_iter().collect());
@@ -305,7 +305,7 @@ impl Hub {
 
     /// Prompts all clients to reload their room lists, which may have changed.
     fn refresh_room_lists(self: &Rc<Hub>) {
-        let event = frame(&ChatEvent::Mine);
+        let event = frame(&ChatEvent::RoomsChanged);
         let sockets: Vec<SocketId> = self.clients.borrow().keys().copied().collect();
         let hub = self.clone();
         actix_rt::spawn(async move {
@@ -355,7 +355,7 @@ impl Hub {
 
     /// Notifies a client that its session has ended, and disconnects it.
     fn end_session(self: &Rc<Hub>, socket: SocketId) {
-        self.deliver(socket, frame(&ChatEvent::Ended));
+        self.deliver(socket, frame(&ChatEvent::SessionEnded));
         self.disconnect(socket);
     }
 
@@ -427,7 +427,7 @@ async fn listen(
     let link = timeout(2 * PING, hub.links.node(ChatTable::Durable).get_async_pubsub())
         .await
         .map_err(|_| lost())??;
-    let (mut sink, mut bells) = link.split();
+    let (mut sink, mut notifications) = link.split();
     let mut new: Vec<String> = channels.iter().cloned().collect();
     let mut received = Vec::new();
     let mut pings = interval(PING);
@@ -464,10 +464,10 @@ async fn listen(
                     timeout(10 * PING, sink.unsubscribe(old)).await.map_err(|_| lost())??;
                 }
             }
-            bell = bells.next() => {
-                let bell = bell.ok_or_else(lost)?;
-                let word: String = bell.get_payload().unwrap_or_default();
-                hub.on_notification(bell.get_channel_name(), &word);
+            notification = notifications.next() => {
+                let notification = notification.ok_or_else(lost)?;
+                let word: String = notification.get_payload().unwrap_or_default();
+                hub.on_notification(notification.get_channel_name(), &word);
             }
             _ = pings.tick() => {
                 timeout(2 * PING, sink.ping::<redis::Value>()).await.map_err(|_| lost())??;

@@ -116,12 +116,12 @@ pub(crate) fn typing(room: &str, user: &str) -> String {
 
 /// Channel: notifications of activity in the room.
 pub(crate) fn room_channel(room: &str) -> String {
-    format!("chat:bell:room:{room}")
+    format!("chat:notify:room:{room}")
 }
 
 /// Channel: notifications that the user's rooms or sessions have changed.
 pub(crate) fn user_channel(user: &str) -> String {
-    format!("chat:bell:user:{user}")
+    format!("chat:notify:user:{user}")
 }
 
 /// Set: the addresses of all past and present chat servers. A page from any of them may connect to

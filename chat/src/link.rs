@@ -47,11 +47,11 @@ impl Link {
     /// Sends a request without waiting for the response, and returns the request ID.
     pub(crate) async fn send(&mut self, call: Call) -> Result<u64, ChatCallError> {
         self.last_request_id += 1;
-        let ask = self.last_request_id;
+        let request_id = self.last_request_id;
         // These types always serialise to JSON.
-        let text = serde_json::to_string(&SocketRequest { ask, call }).unwrap_or_default();
+        let text = serde_json::to_string(&SocketRequest { request_id, call }).unwrap_or_default();
         self.socket.send(Message::text(text)).await.map_err(|_| ChatCallError::Lost)?;
-        Ok(ask)
+        Ok(request_id)
     }
 
     /// Waits for the next text frame.
@@ -72,12 +72,12 @@ impl Link {
         call: Call,
         mut on_event: impl FnMut(Value),
     ) -> Result<Value, ChatCallError> {
-        let ask = self.send(call).await?;
+        let request_id = self.send(call).await?;
         let answer = async {
             loop {
                 let text = self.next().await?;
                 let frame: Value = serde_json::from_str(&text).map_err(|_| ChatCallError::Lost)?;
-                if frame["answer"] != ask {
+                if frame["request_id"] != request_id {
                     on_event(frame);
                     continue;
                 }

@@ -103,7 +103,7 @@ async fn call_with_retries(link: &mut Link, call: Call) -> Result<(), String> {
     loop {
         match link.call(call.clone(), |_| {}).await {
             Ok(_) => return Ok(()),
-            Err(ChatCallError::Refused(word, _)) if ["busy", "limited"].contains(&&*word) => {
+            Err(ChatCallError::Refused(word, _)) if ["busy", "rate_limited"].contains(&&*word) => {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             Err(ChatCallError::Refused(_, text)) => return Err(text),
@@ -161,13 +161,13 @@ async fn run(load: &Load) -> Result<(), String> {
     let begun = Instant::now() + Duration::from_secs(1);
     for (number, link) in links.into_iter().enumerate() {
         let (first, each) = load.times(begun, number);
-        let talker = SimulatedUser {
+        let user = SimulatedUser {
             room: room(number),
             load: load.clone(),
             begun,
             counters: counters.clone(),
         };
-        actix_rt::spawn(talker.run(link, (first, each), begun + load.duration));
+        actix_rt::spawn(user.run(link, (first, each), begun + load.duration));
     }
     report(load, begun, &counters).await
 }
@@ -229,8 +229,8 @@ async fn send_direct(
             let mut times = interval_at(first, each);
             while Instant::now() < end {
                 let due = times.tick().await.saturating_duration_since(begun).as_micros() as u64;
-                let (id, by) = (accounts::random(), name.as_str().into());
-                let stored = writers.send(room.clone(), by, id, load.text(due));
+                let (id, sender) = (accounts::random(), name.as_str().into());
+                let stored = writers.send(room.clone(), sender, id, load.text(due));
                 counters.borrow_mut().sent += 1;
                 let counters = counters.clone();
                 actix_rt::spawn(async move {
@@ -321,8 +321,9 @@ impl SimulatedUser {
                     let due = due.saturating_duration_since(self.begun).as_micros() as u64;
                     let text = self.load.text(due);
                     let (room, id) = (self.room.clone(), accounts::random());
-                    let Ok(ask) = link.send(Call::Send { room, id, text }).await else { break };
-                    pending.insert(ask, due);
+                    let sent = link.send(Call::Send { room, id, text }).await;
+                    let Ok(request_id) = sent else { break };
+                    pending.insert(request_id, due);
                     self.counters.borrow_mut().sent += 1;
                 }
                 frame = link.next() => {
@@ -343,12 +344,14 @@ impl SimulatedUser {
             rest.split(|one: char| !one.is_ascii_digit()).next()?.parse().ok()
         };
         let mut counters = self.counters.borrow_mut();
-        if frame.starts_with(r#"{"tell":"message""#) {
+        if frame.starts_with(r#"{"event":"message""#) {
             if let Some(due) = number(r#""text":""#) {
                 counters.delivered += 1;
                 counters.deliver.saturating_record(self.since(due));
             }
-        } else if let Some(due) = number(r#"{"answer":"#).and_then(|ask| pending.remove(&ask)) {
+        } else if let Some(due) =
+            number(r#"{"request_id":"#).and_then(|request_id| pending.remove(&request_id))
+        {
             if frame.contains(r#""error":"#) {
                 counters.refused += 1;
             } else {

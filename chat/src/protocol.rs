@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// A client request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "do", rename_all = "snake_case")]
+#[serde(tag = "method", rename_all = "snake_case")]
 pub(crate) enum Call {
     /// Creates an account and starts a session.
     Register { name: String, password: String },
@@ -31,7 +31,7 @@ pub(crate) enum Call {
         pattern: String,
     },
     /// Lists the user's rooms and direct conversations, with their unread counts.
-    Mine,
+    MyRooms,
     /// Creates a room and joins it.
     Create { room: String },
     /// Joins a room.
@@ -39,7 +39,7 @@ pub(crate) enum Call {
     /// Leaves a room.
     Leave { room: String },
     /// Opens a direct conversation with another user.
-    Direct { with: String },
+    Direct { user: String },
     /// Lists a room's members and their presence.
     Members { room: String },
     /// Returns a page of messages: the latest, or the ones before or after a message number.
@@ -94,7 +94,7 @@ impl Call {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SocketRequest {
     /// The request ID, chosen by the client.
-    pub ask: u64,
+    pub request_id: u64,
     /// The request itself.
     #[serde(flatten)]
     pub call: Call,
@@ -115,7 +115,7 @@ pub(crate) enum ChatResponse {
     /// A list of public rooms.
     Rooms { rooms: Vec<RoomSummary> },
     /// The user's rooms.
-    Mine { mine: Vec<OwnRoom> },
+    MyRooms { rooms: Vec<OwnRoom> },
     /// The canonical name of the requested room.
     Room { room: String },
     /// The members of a room.
@@ -124,7 +124,7 @@ pub(crate) enum ChatResponse {
     Messages { messages: Vec<Message>, more: bool },
     /// The number and timestamp of a stored message. A resent message gets those of the original,
     /// or zeros if the original is no longer found.
-    Stored { number: u64, at: u64 },
+    Stored { number: u64, timestamp: u64 },
     /// The addresses of the running chat servers.
     Servers { servers: Vec<String> },
 }
@@ -146,7 +146,7 @@ pub(crate) struct OwnRoom {
     pub room: String,
     /// The other user, if this is a direct conversation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub with: Option<String>,
+    pub user: Option<String>,
     /// The number of unread messages.
     pub unread: u64,
     /// The number of the last message. With `changes`, the number of the last change, it is the
@@ -174,13 +174,13 @@ pub(crate) struct Message {
     /// The message's sequence number in its room, starting at 1.
     pub number: u64,
     /// The author.
-    pub by: String,
+    pub sender: String,
     /// The ID chosen by the client for deduplication.
     pub id: String,
     /// The text.
     pub text: String,
     /// The time of sending by the chat server's clock, in milliseconds since the Unix epoch.
-    pub at: u64,
+    pub timestamp: u64,
     /// Whether the text has been edited.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub edited: bool,
@@ -188,12 +188,12 @@ pub(crate) struct Message {
 
 /// A room event other than a new message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "what", rename_all = "snake_case")]
+#[serde(tag = "kind", rename_all = "snake_case")]
 pub(crate) enum Change {
     /// A user joined.
-    Joined { who: String },
+    Joined { user: String },
     /// A user left.
-    Left { who: String },
+    Left { user: String },
     /// A message was edited.
     Edited { number: u64, text: String },
     /// A message was deleted.
@@ -202,7 +202,7 @@ pub(crate) enum Change {
 
 /// An event that the server pushes to a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "tell", rename_all = "snake_case")]
+#[serde(tag = "event", rename_all = "snake_case")]
 pub(crate) enum ChatEvent {
     /// A new message in a room.
     Message {
@@ -215,17 +215,18 @@ pub(crate) enum ChatEvent {
         room: String,
         change: u64,
         #[serde(flatten)]
-        what: Change,
+        kind: Change,
     },
     /// A user is typing.
-    Typing { room: String, by: String },
-    /// The user's list of rooms may have changed, so the client should reload it with `Call::Mine`.
-    Mine,
+    Typing { room: String, sender: String },
+    /// The user's list of rooms may have changed, so the client should reload it with
+    /// `Call::MyRooms`.
+    RoomsChanged,
     /// The user is not a member of this room, so the subscription has ended.
     Left { room: String },
     /// The session has ended through logout, expiry or account deletion. The server then closes the
     /// connection.
-    Ended,
+    SessionEnded,
 }
 
 /// An error response.
@@ -266,18 +267,18 @@ impl ChatError {
     }
 
     /// Returns the error for a resource that does not exist.
-    pub(crate) fn missing(text: &str) -> ChatError {
-        ChatError::new(404, "missing", text.into())
+    pub(crate) fn not_found(text: &str) -> ChatError {
+        ChatError::new(404, "not_found", text.into())
     }
 
     /// Returns the error for a name that is already in use.
-    pub(crate) fn taken(text: &str) -> ChatError {
-        ChatError::new(409, "taken", text.into())
+    pub(crate) fn already_exists(text: &str) -> ChatError {
+        ChatError::new(409, "already_exists", text.into())
     }
 
     /// Returns the error for an exceeded quota or rate limit.
-    pub(crate) fn limited(text: String) -> ChatError {
-        ChatError::new(429, "limited", text)
+    pub(crate) fn rate_limited(text: String) -> ChatError {
+        ChatError::new(429, "rate_limited", text)
     }
 
     /// Returns the error for temporary overload or an unavailable cluster. The client may retry.

@@ -66,9 +66,9 @@ pub(crate) fn number_of(id: &str) -> u64 {
 /// Decodes a message from its stream entry.
 pub(crate) fn message((id, fields): &Entry) -> Message {
     let field = |name| fields.get(name).cloned().unwrap_or_default();
-    let at = field("at").parse().unwrap_or_default();
+    let timestamp = field("at").parse().unwrap_or_default();
     let (number, edited) = (number_of(id), false);
-    Message { number, by: field("by"), id: field("id"), text: field("text"), at, edited }
+    Message { number, sender: field("by"), id: field("id"), text: field("text"), timestamp, edited }
 }
 
 /// Decodes a change from its stream entry.
@@ -76,8 +76,8 @@ fn change((_, fields): &Entry) -> Option<Change> {
     let field = |name| fields.get(name).cloned().unwrap_or_default();
     let number = field("number").parse().unwrap_or_default();
     Some(match field("what").as_str() {
-        "joined" => Change::Joined { who: field("who") },
-        "left" => Change::Left { who: field("who") },
+        "joined" => Change::Joined { user: field("who") },
+        "left" => Change::Left { user: field("who") },
         // The text is fetched separately, because the message may have been edited again or
         // deleted.
         "edited" => Change::Edited { number, text: String::new() },
@@ -155,7 +155,7 @@ fn read_log_end(found: &Value) -> (u64, u64) {
     let number = text("last-generated-id").and_then(Result::ok).map_or(0, |id| number_of(&id));
     let entry =
         found.get("last-entry").map(|value| redis::from_redis_value::<Entry>(value.clone()));
-    (number, entry.and_then(Result::ok).map_or(0, |entry| message(&entry).at))
+    (number, entry.and_then(Result::ok).map_or(0, |entry| message(&entry).timestamp))
 }
 
 /// Appends the command that reads the last entry of a stream.
@@ -199,14 +199,17 @@ impl Links {
                 Some(known) if *known == mark || is_in && made[1].as_deref() == Some(user) => {
                     return Ok(Step::Answer(answer));
                 }
-                Some(_) => return Err(ChatError::taken("the room already exists: join it").into()),
+                Some(_) => {
+                    let text = "the room already exists: join it";
+                    return Err(ChatError::already_exists(text).into());
+                }
                 None => {}
             }
             let count: u64 =
                 account[1].as_ref().and_then(|made| made.parse().ok()).unwrap_or_default();
             check_rooms(rooms)?;
             if count >= ROOMS_MAX {
-                return Err(ChatError::limited(format!(
+                return Err(ChatError::rate_limited(format!(
                     "you have reached the limit of {ROOMS_MAX} created rooms"
                 ))
                 .into());
@@ -242,12 +245,12 @@ impl Links {
                 return Ok(Step::Answer(answer));
             }
             if !exists || room.starts_with('@') {
-                return Err(ChatError::missing("there is no such room").into());
+                return Err(ChatError::not_found("there is no such room").into());
             }
             check_rooms(rooms)?;
             if members >= MEMBERS_MAX {
                 let text = format!("the room is full: it has {MEMBERS_MAX} members");
-                return Err(ChatError::limited(text).into());
+                return Err(ChatError::rate_limited(text).into());
             }
             let mut reads = pipe();
             log_end(&mut reads, &room);
@@ -280,9 +283,13 @@ impl Links {
     }
 
     /// Returns the room for a direct conversation between two users, creating it if necessary.
-    pub(crate) async fn direct(&self, user: &str, with: String) -> Result<ChatResponse, ChatError> {
-        let room = names::direct(user, &with);
-        let both = [user, with.as_str()];
+    pub(crate) async fn direct(
+        &self,
+        user: &str,
+        partner: String,
+    ) -> Result<ChatResponse, ChatError> {
+        let room = names::direct(user, &partner);
+        let both = [user, partner.as_str()];
         let lists = both.map(keys::conversations_of);
         let watched = [both.map(keys::user), lists.clone()].concat();
         self.transact(&watched, async |connection| {
@@ -297,7 +304,7 @@ impl Links {
             let answer = ChatResponse::Room { room: room.clone() };
             check_account(seen[0] > 0)?;
             if seen[3] == 0 {
-                return Err(ChatError::missing("there is no such user").into());
+                return Err(ChatError::not_found("there is no such user").into());
             }
             let is_in = [seen[1] > 0, seen[4] > 0];
             if is_in == [true; 2] {
@@ -306,7 +313,7 @@ impl Links {
             if seen[2].max(seen[5]) >= CONVERSATIONS_MAX {
                 let text =
                     format!("one of you has {CONVERSATIONS_MAX} conversations: leave one first");
-                return Err(ChatError::limited(text).into());
+                return Err(ChatError::rate_limited(text).into());
             }
             let mut commands = pipe();
             if seen[6] == 0 {
@@ -377,7 +384,7 @@ impl Links {
             log_end(&mut reads, room);
             reads.cmd("ZSCORE").arg(keys::read(room)).arg(user);
         }
-        let mut mine = Vec::new();
+        let mut my_rooms = Vec::new();
         if !rooms.is_empty() {
             let found: Vec<redis::Value> = self.query(ChatTable::Durable, &reads).await?;
             for (room, found) in rooms.into_iter().zip(found.chunks_exact(3)) {
@@ -387,12 +394,12 @@ impl Links {
                 let read: Option<f64> =
                     redis::from_redis_value(found[2].clone()).unwrap_or_default();
                 let unread = last.saturating_sub(read.unwrap_or_default() as u64);
-                let with = names::partner(&room, user).map(str::to_owned);
-                mine.push(OwnRoom { room, with, unread, last, changes, active });
+                let partner = names::partner(&room, user).map(str::to_owned);
+                my_rooms.push(OwnRoom { room, user: partner, unread, last, changes, active });
             }
         }
-        mine.sort_by(|one, next| (next.active, &one.room).cmp(&(one.active, &next.room)));
-        Ok(ChatResponse::Mine { mine })
+        my_rooms.sort_by(|one, next| (next.active, &one.room).cmp(&(one.active, &next.room)));
+        Ok(ChatResponse::MyRooms { rooms: my_rooms })
     }
 
     /// Returns a room's members. Fails unless `user` is a member.
@@ -490,10 +497,10 @@ impl Links {
                 return match text {
                     // Deleting a missing message succeeds, which makes deletion idempotent.
                     None => Ok(Step::Answer(ChatResponse::Done {})),
-                    Some(_) => Err(ChatError::missing("there is no such message").into()),
+                    Some(_) => Err(ChatError::not_found("there is no such message").into()),
                 };
             };
-            if message.by != user {
+            if message.sender != user {
                 return Err(ChatError::forbidden("this message is not yours").into());
             }
             let (mut commands, number) = (pipe(), number.to_string());
@@ -531,7 +538,7 @@ impl Links {
         reads.cmd("XRANGE").arg(keys::log(room)).arg(format!("(0-{}", number.min(u64::MAX - 1)));
         reads.arg("+").arg("COUNT").arg(PAGE_MAX);
         let (log, rest): (Value, Vec<Entry>) = self.query(ChatTable::Durable, &reads).await?;
-        let unread = rest.iter().filter(|entry| message(entry).by != user).count() as u64;
+        let unread = rest.iter().filter(|entry| message(entry).sender != user).count() as u64;
         // If a full page or more follows, the user's own later messages are not excluded from the
         // unread count.
         let read = match rest.len() < usize::from(PAGE_MAX) {
@@ -621,7 +628,7 @@ impl Links {
             .filter_map(|entry| Some((number_of(&entry.0), change(entry)?)))
             .collect();
         let left = changes.iter().filter_map(|(_, change)| match change {
-            Change::Left { who } => Some(who.clone()),
+            Change::Left { user: who } => Some(who.clone()),
             _ => None,
         });
         let deleted = changes.iter().filter_map(|(_, change)| match change {
@@ -688,14 +695,14 @@ fn items(
         frame: frame(&ChatEvent::Message { room: room.to_owned(), message }),
     });
     let changes = changes.iter().map(|(number, change)| {
-        let what = match change {
+        let kind = match change {
             Change::Edited { number, .. } => match texts.get(number) {
                 Some(text) => Change::Edited { number: *number, text: text.clone() },
                 None => Change::Deleted { number: *number },
             },
             other => other.clone(),
         };
-        let event = ChatEvent::Change { room: room.to_owned(), change: *number, what };
+        let event = ChatEvent::Change { room: room.to_owned(), change: *number, kind };
         Item { place: RoomPosition { log: 0, changes: *number }, frame: frame(&event) }
     });
     messages.chain(changes).collect()
@@ -716,7 +723,7 @@ async fn prune_edits(
     let old: Vec<u64> = edits.into_iter().filter(|number| *number < first).collect();
     if old.is_empty() {
         let text = "too many messages of this room were edited";
-        return Err(ChatError::limited(text.into()).into());
+        return Err(ChatError::rate_limited(text.into()).into());
     }
     commands.cmd("HDEL").arg(keys::edits(room)).arg(old).ignore();
     Ok(())
@@ -738,6 +745,8 @@ fn check_account(exists: bool) -> Result<(), ChatError> {
 fn check_rooms(rooms: u64) -> Result<(), ChatError> {
     match rooms < ROOMS_MAX {
         true => Ok(()),
-        false => Err(ChatError::limited(format!("you are in {ROOMS_MAX} rooms: leave one first"))),
+        false => {
+            Err(ChatError::rate_limited(format!("you are in {ROOMS_MAX} rooms: leave one first")))
+        }
     }
 }

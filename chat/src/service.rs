@@ -184,7 +184,7 @@ impl ChatServer {
         // Loopback is exempt, because clients behind a local proxy that does not forward their
         // addresses would share one limit.
         if is_by_password && !from.is_loopback() && self.logins.check_key(&from).is_err() {
-            return Err(ChatError::limited("too many attempts from your address".into()));
+            return Err(ChatError::rate_limited("too many attempts from your address".into()));
         }
         let check = |name: &str| if is_websocket { self.hub.check_sockets(name) } else { Ok(()) };
         let (passwords, seconds) = (&self.passwords, self.session_seconds);
@@ -195,7 +195,7 @@ impl ChatServer {
                 match self.links.register(passwords, &name, &password, seconds).await {
                     // This may be the account's creator retrying after a lost response, so try the
                     // password.
-                    Err(taken) if taken.error == "taken" => {
+                    Err(taken) if taken.error == "already_exists" => {
                         let known = self.links.log_in(passwords, (&name, from), &password, seconds);
                         known.await.map_err(|_| taken)?
                     }
@@ -231,7 +231,7 @@ impl ChatServer {
         }
         let user = &session.user;
         if self.rates.check_key(user).is_err() {
-            return Err(ChatError::limited(
+            return Err(ChatError::rate_limited(
                 "too many calls per second: the request was not executed".into(),
             ));
         }
@@ -248,11 +248,11 @@ impl ChatServer {
                 links.users(&normalise_pattern(&pattern)?, cursor).await
             }
             Call::Rooms { pattern } => links.rooms(&normalise_pattern(&pattern)?).await,
-            Call::Mine => links.rooms_of(user).await,
+            Call::MyRooms => links.rooms_of(user).await,
             Call::Create { room } => links.create(user, names::room(&room)?).await,
             Call::Join { room } => links.join(user, names::room(&room)?).await,
             Call::Leave { room } => links.leave(user, names::room(&room)?).await,
-            Call::Direct { with } => {
+            Call::Direct { user: with } => {
                 let with = names::fold("user", &with)?;
                 if with == **user {
                     return Err(ChatError::invalid(

@@ -30,24 +30,24 @@ const PING_INTERVAL: Duration = Duration::from_secs(20);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Serialize)]
-struct Answered<'a> {
-    answer: u64,
+struct SuccessFrame<'a> {
+    request_id: u64,
     #[serde(flatten)]
     outcome: &'a ChatResponse,
 }
 
 #[derive(Serialize)]
-struct Refused<'a> {
-    answer: u64,
+struct ErrorFrame<'a> {
+    request_id: u64,
     #[serde(flatten)]
     problem: &'a ChatError,
 }
 
-/// Encodes the response to the request with the ID `ask`.
-fn reply(ask: u64, outcome: &Result<ChatResponse, ChatError>) -> Utf8Bytes {
+/// Encodes the response to the request with the ID `request_id`.
+fn reply(request_id: u64, outcome: &Result<ChatResponse, ChatError>) -> Utf8Bytes {
     match outcome {
-        Ok(outcome) => frame(&Answered { answer: ask, outcome }),
-        Err(problem) => frame(&Refused { answer: ask, problem }),
+        Ok(outcome) => frame(&SuccessFrame { request_id, outcome }),
+        Err(problem) => frame(&ErrorFrame { request_id, problem }),
     }
 }
 
@@ -88,7 +88,7 @@ async fn serve(
         tokio::select! {
             biased;
             // Poll this branch first, so that requests start in the order in which they arrived.
-            Some((ask, began, outcome)) = calls.next() => {
+            Some((request_id, began, outcome)) = calls.next() => {
                 let outcome = match outcome {
                     Ok(Done::Answer(answer)) => Ok(answer),
                     Ok(Done::LoggedIn(answer, begun)) => match output.take() {
@@ -105,7 +105,7 @@ async fn serve(
                 if began && session.is_none() {
                     begins = false;
                 }
-                write(socket, reply(ask, &outcome), &mut frames).await?;
+                write(socket, reply(request_id, &outcome), &mut frames).await?;
             }
             frame = frames.recv() => match frame {
                 Some(frame) => write(socket, frame, &mut frames).await?,
@@ -113,11 +113,11 @@ async fn serve(
                     // Still respond to the requests in progress. One of them may be the logout that
                     // ended the session.
                     let answer = async {
-                        while let Some((ask, _, outcome)) = calls.next().await {
+                        while let Some((request_id, _, outcome)) = calls.next().await {
                             let outcome = outcome.map(|done| match done {
                                 Done::Answer(answer) | Done::LoggedIn(answer, _) => answer,
                             });
-                            write(socket, reply(ask, &outcome), &mut frames).await?;
+                            write(socket, reply(request_id, &outcome), &mut frames).await?;
                         }
                         Ok::<(), Option<Closing>>(())
                     };
@@ -144,11 +144,11 @@ async fn serve(
                     Some(Ok(Message::Close(_)) | Err(_)) | None => return Err(None),
                 };
                 match serde_json::from_str(&text) {
-                    Ok(SocketRequest { ask, call }) => {
+                    Ok(SocketRequest { request_id, call }) => {
                         // Password hashing is expensive, so allow only one login at a time.
                         let is_second = call.is_login() && std::mem::replace(&mut begins, true);
                         let auth = if is_second { SocketAuth::DuplicateLogin } else { SocketAuth::of(session.clone()) };
-                        calls.push(execute(site.clone(), auth, (id, from), ask, call));
+                        calls.push(execute(site.clone(), auth, (id, from), request_id, call));
                     }
                     Err(error) => {
                         // The error has no request ID, because the request could not be parsed.
@@ -220,7 +220,7 @@ async fn execute(
     site: Rc<ChatServer>,
     auth: SocketAuth,
     (id, from): (SocketId, IpAddr),
-    ask: u64,
+    request_id: u64,
     call: Call,
 ) -> (u64, bool, Result<Done, ChatError>) {
     let begins = call.is_login();
@@ -237,5 +237,5 @@ async fn execute(
             "this connection is already logged in: the request was not executed".into(),
         )),
     };
-    (ask, matches!(auth, SocketAuth::Anonymous) && begins, done)
+    (request_id, matches!(auth, SocketAuth::Anonymous) && begins, done)
 }

@@ -227,7 +227,7 @@ impl Terminal {
                     return Ok(link);
                 }
                 Err(ChatCallError::Refused(word, text))
-                    if !["busy", "unknown", "limited"].contains(&&*word) =>
+                    if !["busy", "unknown", "rate_limited"].contains(&&*word) =>
                 {
                     return Err(text);
                 }
@@ -256,10 +256,10 @@ impl Terminal {
 
     /// Subscribes to all of the user's rooms, each from its last received position.
     async fn watch(&mut self, link: &mut Link) -> Result<(), ChatCallError> {
-        let mine = self.call(link, Call::Mine).await?;
+        let my_rooms = self.call(link, Call::MyRooms).await?;
         let mut rooms = Vec::new();
         for OwnRoom { room, last, changes, unread, .. } in
-            response_field::<Vec<OwnRoom>>(&mine, "mine")
+            response_field::<Vec<OwnRoom>>(&my_rooms, "rooms")
         {
             if !self.positions.contains_key(&room) && unread > 0 {
                 self.print(&format!("* {unread} unread in {}", self.name_of(&room)));
@@ -274,18 +274,19 @@ impl Terminal {
     }
 
     fn name_of(&self, room: &str) -> String {
-        names::partner(room, &self.options.user).map_or(room.to_owned(), |with| format!("@{with}"))
+        names::partner(room, &self.options.user)
+            .map_or(room.to_owned(), |partner| format!("@{partner}"))
     }
 
-    fn show(&mut self, room: &str, Message { by, text, number, .. }: &Message) {
+    fn show(&mut self, room: &str, Message { sender, text, number, .. }: &Message) {
         let place = self.positions.entry(room.to_owned()).or_default();
         place.0 = place.0.max(*number);
         let line = match self.room.as_deref() == Some(room) {
             true => {
                 self.unmarked = self.unmarked.max(Some(*number));
-                format!("{by}: {}", sanitise(text))
+                format!("{sender}: {}", sanitise(text))
             }
-            false => format!("[{}] {by}: {}", self.name_of(room), sanitise(text)),
+            false => format!("[{}] {sender}: {}", self.name_of(room), sanitise(text)),
         };
         self.print(&line);
     }
@@ -298,8 +299,8 @@ impl Terminal {
                 let place = self.positions.entry(room).or_default();
                 place.1 = place.1.max(change);
             }
-            Ok(ChatEvent::Ended) => self.print("* your session has ended"),
-            Ok(ChatEvent::Mine) => self.rooms_changed = true,
+            Ok(ChatEvent::SessionEnded) => self.print("* your session has ended"),
+            Ok(ChatEvent::RoomsChanged) => self.rooms_changed = true,
             Ok(ChatEvent::Typing { .. } | ChatEvent::Left { .. }) | Err(_) => {}
         }
     }
@@ -313,7 +314,7 @@ impl Terminal {
             match self.try_execute(&mut link, line.trim(), &id).await {
                 Ok(()) => return Ok(link),
                 Err(ChatCallError::Refused(word, _))
-                    if ["unknown", "busy", "limited"].contains(&&*word)
+                    if ["unknown", "busy", "rate_limited"].contains(&&*word)
                         && attempts < ATTEMPTS_MAX =>
                 {
                     attempts += 1;
@@ -342,7 +343,7 @@ impl Terminal {
             ("/help", _) => self.print(HELP),
             ("/join", _) => {
                 let joined = match self.call(link, Call::Join { room: rest.clone() }).await {
-                    Err(ChatCallError::Refused(word, _)) if word == "missing" => {
+                    Err(ChatCallError::Refused(word, _)) if word == "not_found" => {
                         self.call(link, Call::Create { room: rest }).await?
                     }
                     joined => joined?,
@@ -350,12 +351,12 @@ impl Terminal {
                 self.enter_room(link, response_field(&joined, "room")).await?;
             }
             ("/with", _) => {
-                let found = self.call(link, Call::Direct { with: rest }).await?;
+                let found = self.call(link, Call::Direct { user: rest }).await?;
                 self.enter_room(link, response_field(&found, "room")).await?;
             }
             ("/rooms", _) => {
-                let mine = self.call(link, Call::Mine).await?;
-                for room in response_field::<Vec<OwnRoom>>(&mine, "mine") {
+                let my_rooms = self.call(link, Call::MyRooms).await?;
+                for room in response_field::<Vec<OwnRoom>>(&my_rooms, "rooms") {
                     self.print(&format!("  {} ({} unread)", self.name_of(&room.room), room.unread));
                 }
                 let all = self.call(link, Call::Rooms { pattern: String::new() }).await?;

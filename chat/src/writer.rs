@@ -50,7 +50,7 @@ pub(crate) fn now() -> u64 {
 #[derive(Debug)]
 struct PendingMessage {
     room: String,
-    by: Rc<str>,
+    sender: Rc<str>,
     id: String,
     text: String,
     stored: oneshot::Sender<Result<ChatResponse, ChatError>>,
@@ -81,14 +81,14 @@ impl Writers {
     pub(crate) fn send(
         &self,
         room: String,
-        by: Rc<str>,
+        sender: Rc<str>,
         id: String,
         text: String,
     ) -> impl Future<Output = Result<ChatResponse, ChatError>> + use<> {
         let (stored, outcome) = oneshot::channel();
         let queue = &self.queues[keys::shard(&room) as usize];
         let is_taken =
-            queue.try_send(PendingMessage { room, by, id, text, stored, conflicts: 0 }).is_ok();
+            queue.try_send(PendingMessage { room, sender, id, text, stored, conflicts: 0 }).is_ok();
         async move {
             match is_taken {
                 true => outcome.await.unwrap_or_else(|_| Err(ChatError::unknown())),
@@ -125,7 +125,7 @@ async fn write(links: Rc<Links>, mut pending: mpsc::Receiver<PendingMessage>) {
 /// batch per room, so that further conflicts delay no other user. All other messages form one
 /// batch.
 fn split_into_batches(waiting: &mut Vec<PendingMessage>) -> Vec<Vec<PendingMessage>> {
-    let writer = |queued: &PendingMessage| (queued.room.clone(), queued.by.clone());
+    let writer = |queued: &PendingMessage| (queued.room.clone(), queued.sender.clone());
     let late = waiting.iter().filter(|queued| queued.conflicts > 0).map(writer);
     let late: BTreeSet<_> = late.collect();
     // Leave a duplicate ID for the next round, which will find the original already stored.
@@ -208,18 +208,18 @@ async fn store(
     let mut reads = redis::pipe();
     reads.cmd("WATCH");
     for queued in &*pending {
-        reads.arg(keys::sent(&queued.room, &queued.by));
+        reads.arg(keys::sent(&queued.room, &queued.sender));
     }
     reads.ignore();
-    for PendingMessage { room, by, id, .. } in &*pending {
-        reads.cmd("HEXISTS").arg(keys::members(room)).arg(&**by);
-        reads.cmd("LPOS").arg(keys::sent(room, by)).arg(id);
+    for PendingMessage { room, sender, id, .. } in &*pending {
+        reads.cmd("HEXISTS").arg(keys::members(room)).arg(&**sender);
+        reads.cmd("LPOS").arg(keys::sent(room, sender)).arg(id);
     }
     let found: Vec<Option<u64>> = reads.query_async(&mut connection).await?;
     let mut found = found.chunks_exact(2);
     let mut commands = redis::pipe();
     commands.atomic();
-    let (mut new, at) = (Vec::new(), now());
+    let (mut new, timestamp) = (Vec::new(), now());
     for queued in std::mem::take(pending) {
         match found.next() {
             Some([Some(1), None]) => new.push(queued),
@@ -239,18 +239,31 @@ async fn store(
         *pooled = Some(connection);
         return Ok(());
     }
-    for PendingMessage { room, by, id, text, .. } in &*pending {
-        let sent = keys::sent(room, by);
+    for PendingMessage { room, sender, id, text, .. } in &*pending {
+        let sent = keys::sent(room, sender);
         commands.cmd("XADD").arg(keys::log(room)).arg("MAXLEN").arg("~").arg(LOG_MAX).arg("0-*");
-        commands.arg("by").arg(&**by).arg("id").arg(id).arg("text").arg(text).arg("at").arg(at);
+        commands
+            .arg("by")
+            .arg(&**sender)
+            .arg("id")
+            .arg(id)
+            .arg("text")
+            .arg(text)
+            .arg("at")
+            .arg(timestamp);
         record_id(&mut commands, &sent, id);
         // Count the message as read by its author.
-        commands.cmd("ZINCRBY").arg(keys::read(room)).arg(1).arg(&**by).ignore();
+        commands.cmd("ZINCRBY").arg(keys::read(room)).arg(1).arg(&**sender).ignore();
     }
     for room in pending.iter().map(|queued| queued.room.as_str()).collect::<BTreeSet<_>>() {
         // Direct conversations are private, so keep them out of the public room list.
         if !room.starts_with('@') {
-            commands.cmd("ZADD").arg(keys::active(keys::shard(room))).arg(at).arg(room).ignore();
+            commands
+                .cmd("ZADD")
+                .arg(keys::active(keys::shard(room)))
+                .arg(timestamp)
+                .arg(room)
+                .ignore();
         }
         commands.cmd("PUBLISH").arg(keys::room_channel(room)).arg("").ignore();
     }
@@ -260,7 +273,8 @@ async fn store(
     // retry.
     for (queued, entry) in pending.extract_if(.., |_| stored.is_some()).zip(stored.iter().flatten())
     {
-        let _ = queued.stored.send(Ok(ChatResponse::Stored { number: number_of(entry), at }));
+        let _ =
+            queued.stored.send(Ok(ChatResponse::Stored { number: number_of(entry), timestamp }));
     }
     Ok(())
 }
@@ -269,7 +283,7 @@ async fn store(
 /// original was deleted or is too far back.
 async fn reply_to_duplicate(links: Rc<Links>, queued: PendingMessage) {
     let mut end = "+".to_owned();
-    let mut stored = ChatResponse::Stored { number: 0, at: 0 };
+    let mut stored = ChatResponse::Stored { number: 0, timestamp: 0 };
     for _ in 0..FIND_PAGES {
         let mut reads = redis::pipe();
         reads.cmd("XREVRANGE").arg(keys::log(&queued.room)).arg(&end).arg("-");
@@ -280,9 +294,10 @@ async fn reply_to_duplicate(links: Rc<Links>, queued: PendingMessage) {
             return;
         };
         let messages: Vec<Message> = entries.iter().map(message).collect();
-        let is_it = |message: &&Message| *message.by == *queued.by && message.id == queued.id;
-        if let Some(Message { number, at, .. }) = messages.iter().find(is_it) {
-            stored = ChatResponse::Stored { number: *number, at: *at };
+        let is_it =
+            |message: &&Message| *message.sender == *queued.sender && message.id == queued.id;
+        if let Some(Message { number, timestamp, .. }) = messages.iter().find(is_it) {
+            stored = ChatResponse::Stored { number: *number, timestamp: *timestamp };
             break;
         }
         match messages.last() {

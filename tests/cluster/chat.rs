@@ -79,7 +79,7 @@ impl ChatUser {
     /// Registers an account and connects.
     fn new(name: &str, ports: &[u16], turn: usize) -> ChatUser {
         let mut person = ChatUser { ports: ports.to_vec(), turn, ..ChatUser::anonymous(name) };
-        let account = json!({ "do": "register", "name": person.name, "password": PASSWORD });
+        let account = json!({ "method": "register", "name": person.name, "password": PASSWORD });
         let session = person.request(&account);
         person.token = Some(session["token"].as_str().expect("a token").to_owned());
         person
@@ -99,7 +99,7 @@ impl ChatUser {
             let event =
                 if self.events.is_empty() { self.next() } else { Some(self.events.remove(0)) };
             let event = event.expect("a notification arrives");
-            if event["tell"] == kind {
+            if event["event"] == kind {
                 return event;
             }
         }
@@ -114,7 +114,7 @@ impl ChatUser {
         let (socket, _) = tungstenite::client(format!("ws://127.0.0.1:{port}/ws"), stream).ok()?;
         self.socket = Some(socket);
         if let Some(token) = self.token.clone() {
-            self.try_request(&json!({ "do": "resume", "token": token }))?;
+            self.try_request(&json!({ "method": "resume", "token": token }))?;
         }
         Some(())
     }
@@ -137,14 +137,14 @@ impl ChatUser {
     fn try_request(&mut self, call: &Value) -> Option<Value> {
         self.request_id += 1;
         let mut call = call.clone();
-        call["ask"] = json!(self.request_id);
+        call["request_id"] = json!(self.request_id);
         if self.socket.as_mut()?.send(Message::text(call.to_string())).is_err() {
             self.socket = None;
             return None;
         }
         loop {
             let frame = self.next()?;
-            if frame["answer"] == self.request_id {
+            if frame["request_id"] == self.request_id {
                 return Some(frame);
             }
             self.events.push(frame);
@@ -171,14 +171,14 @@ impl ChatUser {
     }
 
     fn mine(&mut self) -> Vec<Value> {
-        self.request(&json!({ "do": "mine" }))["mine"].as_array().expect("rooms").clone()
+        self.request(&json!({ "method": "my_rooms" }))["rooms"].as_array().expect("rooms").clone()
     }
 
     /// Returns the number and text of every message in a room.
     fn history(&mut self, room: &str) -> Vec<(u64, String)> {
         let (mut all, mut after) = (Vec::new(), 0);
         loop {
-            let page = json!({ "do": "history", "room": room, "after": after, "limit": 100 });
+            let page = json!({ "method": "history", "room": room, "after": after, "limit": 100 });
             let page = self.request(&page);
             let messages = page["messages"].as_array().expect("messages");
             for message in messages {
@@ -194,7 +194,7 @@ impl ChatUser {
 
 /// Returns a request that subscribes to a room's messages with numbers above `after`.
 fn watch(room: &str, after: u64) -> Value {
-    json!({ "do": "watch", "rooms": [{ "room": room, "after": after, "changes": 0 }] })
+    json!({ "method": "watch", "rooms": [{ "room": room, "after": after, "changes": 0 }] })
 }
 
 /// Receives a room's messages until `stop` is set and no more arrive. Returns their numbers and
@@ -212,7 +212,7 @@ fn listen(mut person: ChatUser, room: &str, stop: &AtomicBool) -> Vec<(u64, Stri
             true => person.next(),
             false => Some(person.events.remove(0)),
         };
-        if let Some(event) = event.filter(|event| event["tell"] == "message") {
+        if let Some(event) = event.filter(|event| event["event"] == "message") {
             let number = event["number"].as_u64().expect("a number");
             received.push((number, event["text"].as_str().expect("a text").to_owned()));
         }
@@ -233,7 +233,7 @@ fn complete(
     person.request(&watch(room, after));
     let event = std::mem::take(&mut person.events);
     let rest = event.into_iter().chain(std::iter::from_fn(|| person.next()));
-    for event in rest.filter(|event| event["tell"] == "message") {
+    for event in rest.filter(|event| event["event"] == "message") {
         let number = event["number"].as_u64().expect("a number");
         received.push((number, event["text"].as_str().expect("a text").to_owned()));
     }
@@ -254,7 +254,7 @@ fn chat_loses_no_messages_under_faults() {
     let ports = servers.ports.clone();
     let mut founder = ChatUser::new("founder", &ports, 0);
     for room in ROOMS {
-        founder.request(&json!({ "do": "create", "room": room }));
+        founder.request(&json!({ "method": "create", "room": room }));
     }
     let (stop, stop_sending, clock) =
         (AtomicBool::new(false), AtomicBool::new(false), AtomicU64::new(0));
@@ -267,7 +267,7 @@ fn chat_loses_no_messages_under_faults() {
             for number in 0..2 {
                 let mut person =
                     ChatUser::new(&format!("sender {at} {number}"), &ports, at + number);
-                person.request(&json!({ "do": "join", "room": room }));
+                person.request(&json!({ "method": "join", "room": room }));
                 let (stop_sending, clock) = (&stop_sending, &clock);
                 senders.push(scope.spawn(move || {
                     let mut stored = Vec::new();
@@ -279,7 +279,7 @@ fn chat_loses_no_messages_under_faults() {
                         let text = format!("{moment} {number} {count}");
                         let id = format!("{count}");
                         let answer = person.request(
-                            &json!({ "do": "send", "room": room, "id": id, "text": text }),
+                            &json!({ "method": "send", "room": room, "id": id, "text": text }),
                         );
                         assert!(answer["number"].is_u64(), "{answer}");
                         stored.push(text);
@@ -290,14 +290,14 @@ fn chat_loses_no_messages_under_faults() {
             }
             for number in 0..2 {
                 let mut person = ChatUser::new(&format!("listener {at} {number}"), &ports, number);
-                person.request(&json!({ "do": "join", "room": room }));
+                person.request(&json!({ "method": "join", "room": room }));
                 let (stop, token) = (&stop, person.token.clone().expect("a token"));
                 listeners.push(scope.spawn(move || (*room, token, listen(person, room, stop))));
             }
         }
         // A user that leaves must receive no message sent after the leave was acknowledged.
         let mut leaver = ChatUser::new("leaver", &ports, 0);
-        leaver.request(&json!({ "do": "join", "room": ROOMS[0] }));
+        leaver.request(&json!({ "method": "join", "room": ROOMS[0] }));
         leaver.request(&watch(ROOMS[0], 0));
         let mut second_connection = ChatUser::new("unused", &ports, 1);
         second_connection.token = leaver.token.clone();
@@ -305,7 +305,7 @@ fn chat_loses_no_messages_under_faults() {
         let clock = &clock;
         let left = scope.spawn(move || {
             thread::sleep(Duration::from_millis(1_500));
-            second_connection.request(&json!({ "do": "leave", "room": ROOMS[0] }));
+            second_connection.request(&json!({ "method": "leave", "room": ROOMS[0] }));
             clock.load(Ordering::SeqCst)
         });
         let mut late = Vec::new();
@@ -315,7 +315,7 @@ fn chat_loses_no_messages_under_faults() {
         }
         let left = left.join().expect("the user leaves the room");
         assert!(!late.is_empty(), "the user received no messages");
-        for event in late.iter().filter(|event| event["tell"] == "message") {
+        for event in late.iter().filter(|event| event["event"] == "message") {
             let moment =
                 event["text"].as_str().and_then(|text| text.split(' ').next()).expect("a text");
             assert!(
@@ -412,7 +412,7 @@ fn terminal_client_fails_over_to_another_server() {
     let mut servers = Servers::start(&cluster, 2);
     let [first, second] = [0, 1].map(|at| format!("127.0.0.1:{}", servers.ports[at]));
     let mut bob = ChatUser::new("bob", &servers.ports, 1);
-    bob.request(&json!({ "do": "create", "room": "general" }));
+    bob.request(&json!({ "method": "create", "room": "general" }));
     bob.request(&watch("general", 0));
     let talk = |password: &str, more: &[&str]| {
         let mut command = Command::new(binary());
@@ -435,7 +435,7 @@ fn terminal_client_fails_over_to_another_server() {
     let mut expect_message = |text: &str| loop {
         let event = if bob.events.is_empty() { bob.next() } else { Some(bob.events.remove(0)) };
         let event = event.expect("the message arrives");
-        if event["tell"] == "message" {
+        if event["event"] == "message" {
             return assert_eq!(event["text"], text);
         }
     };
@@ -469,11 +469,11 @@ fn clients_catch_up_correctly_after_long_gaps() {
     let servers = Servers::start(&cluster, 2);
     let mut ann = ChatUser::new("ann", &servers.ports, 0);
     let mut bob = ChatUser::new("bob", &servers.ports, 1);
-    ann.request(&json!({ "do": "create", "room": "general" }));
-    bob.request(&json!({ "do": "join", "room": "general" }));
+    ann.request(&json!({ "method": "create", "room": "general" }));
+    bob.request(&json!({ "method": "join", "room": "general" }));
     bob.request(&watch("general", 0));
     let send_message = |person: &mut ChatUser, id: &str| {
-        let payload = json!({ "do": "send", "room": "general", "id": id, "text": id });
+        let payload = json!({ "method": "send", "room": "general", "id": id, "text": id });
         person.request(&payload)["number"].as_u64().expect("a number")
     };
     send_message(&mut ann, "first");
@@ -483,15 +483,15 @@ fn clients_catch_up_correctly_after_long_gaps() {
     servers.processes[1].as_ref().expect("the thread finishes").signal("STOP");
     for count in 0..150 {
         let text = format!("first, edited {count}");
-        ann.request(&json!({ "do": "edit", "room": "general", "number": 1, "text": text }));
+        ann.request(&json!({ "method": "edit", "room": "general", "number": 1, "text": text }));
     }
     let (ports, token) = (vec![servers.ports[0]], bob.token.clone());
     let mut second_session = ChatUser { ports, token, ..ChatUser::anonymous("bob") };
-    second_session.request(&json!({ "do": "leave", "room": "general" }));
+    second_session.request(&json!({ "method": "leave", "room": "general" }));
     send_message(&mut ann, "secret");
     servers.processes[1].as_ref().expect("the thread finishes").signal("CONT");
     while let Some(event) = bob.next() {
-        assert_ne!(event["tell"], "message", "event received after leaving the room: {event}");
+        assert_ne!(event["event"], "message", "event received after leaving the room: {event}");
     }
 
     // Edit one of many messages and delete another. A client that catches up sees the final state,
@@ -499,16 +499,16 @@ fn clients_catch_up_correctly_after_long_gaps() {
     for count in 0..250 {
         send_message(&mut ann, &format!("{count}"));
     }
-    ann.request(&json!({ "do": "edit", "room": "general", "number": 200, "text": "new" }));
-    ann.request(&json!({ "do": "edit", "room": "general", "number": 201, "text": "password" }));
-    ann.request(&json!({ "do": "delete", "room": "general", "number": 201 }));
+    ann.request(&json!({ "method": "edit", "room": "general", "number": 200, "text": "new" }));
+    ann.request(&json!({ "method": "edit", "room": "general", "number": 201, "text": "password" }));
+    ann.request(&json!({ "method": "delete", "room": "general", "number": 201 }));
     ann.request(&watch("general", 0));
     let mut texts = BTreeMap::new();
     while let Some(event) =
         if ann.events.is_empty() { ann.next() } else { Some(ann.events.remove(0)) }
     {
         assert!(!event.to_string().contains("password"), "event for a deleted message: {event}");
-        match (event["tell"].as_str(), event["what"].as_str()) {
+        match (event["event"].as_str(), event["kind"].as_str()) {
             (Some("message"), _) => {
                 let number = event["number"].as_u64().expect("a number");
                 assert!(texts.keys().all(|last| *last < number), "{event}");
@@ -528,8 +528,8 @@ fn clients_catch_up_correctly_after_long_gaps() {
 
     // A resent message is still deduplicated after its sender has left and rejoined the room.
     let number = send_message(&mut ann, "again");
-    ann.request(&json!({ "do": "leave", "room": "general" }));
-    ann.request(&json!({ "do": "join", "room": "general" }));
+    ann.request(&json!({ "method": "leave", "room": "general" }));
+    ann.request(&json!({ "method": "join", "room": "general" }));
     assert_eq!(send_message(&mut ann, "again"), number);
 }
 
@@ -540,54 +540,53 @@ fn users_are_isolated_from_each_other() {
     let servers = Servers::start(&cluster, 1);
     let [mut ann, mut bob, mut eve] =
         ["ann", "bob", "eve"].map(|name| ChatUser::new(name, &servers.ports, 0));
-    let direct = ann.request(&json!({ "do": "direct", "with": "bob" }))["room"].clone();
-    let payload = json!({ "do": "send", "room": direct, "id": "1", "text": "psst" });
+    let direct = ann.request(&json!({ "method": "direct", "user": "bob" }))["room"].clone();
+    let payload = json!({ "method": "send", "room": direct, "id": "1", "text": "psst" });
     assert_eq!(ann.request(&payload)["number"], 1);
     // Other users can neither discover nor use the direct room.
-    let rooms = eve.request(&json!({ "do": "rooms" }));
+    let rooms = eve.request(&json!({ "method": "rooms" }));
     assert_eq!(rooms["rooms"], json!([]));
     for call in ["typing", "members", "history"] {
         assert_eq!(
-            eve.request(&json!({ "do": call, "room": direct }))["error"],
+            eve.request(&json!({ "method": call, "room": direct }))["error"],
             "forbidden",
             "{call}"
         );
     }
     // A user that left a direct room rejoins it when the next message arrives.
-    bob.request(&json!({ "do": "leave", "room": direct }));
+    bob.request(&json!({ "method": "leave", "room": direct }));
     assert_eq!(bob.mine().len(), 0);
-    ann.request(&json!({ "do": "send", "room": direct, "id": "2", "text": "still there?" }));
+    ann.request(&json!({ "method": "send", "room": direct, "id": "2", "text": "still there?" }));
     assert_eq!((bob.mine().len(), &bob.mine()[0]["unread"]), (1, &json!(2)));
 
     // Joins and leaves in one room must not delay messages in another room of the same shard.
     for room in ["busy", "calm"] {
-        eve.request(&json!({ "do": "create", "room": room }));
+        eve.request(&json!({ "method": "create", "room": room }));
     }
-    ann.request(&json!({ "do": "join", "room": "calm" }));
+    ann.request(&json!({ "method": "join", "room": "calm" }));
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let _stops = StopOnDrop(&stop);
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
-                bob.request(&json!({ "do": "join", "room": "busy" }));
-                bob.request(&json!({ "do": "send", "room": "busy", "id": "x", "text": "x" }));
-                bob.request(&json!({ "do": "leave", "room": "busy" }));
+                bob.request(&json!({ "method": "join", "room": "busy" }));
+                bob.request(&json!({ "method": "send", "room": "busy", "id": "x", "text": "x" }));
+                bob.request(&json!({ "method": "leave", "room": "busy" }));
             }
         });
         for count in 0..100 {
             let begun = Instant::now();
-            let payload =
-                json!({ "do": "send", "room": "calm", "id": format!("{count}"), "text": "calm" });
+            let payload = json!({ "method": "send", "room": "calm", "id": format!("{count}"), "text": "calm" });
             assert_eq!(ann.request(&payload)["number"], count + 1);
             assert!(begun.elapsed() < TIMEOUT / 4, "message {count} took {:?}", begun.elapsed());
         }
     });
     // A user's own messages count as read, even beyond the read marker.
-    let send_message = |id: &str| json!({ "do": "send", "room": "calm", "id": id, "text": id });
+    let send_message = |id: &str| json!({ "method": "send", "room": "calm", "id": id, "text": id });
     eve.request(&send_message("a"));
     eve.request(&send_message("b"));
     ann.request(&send_message("c"));
-    ann.request(&json!({ "do": "read", "room": "calm", "number": 102 }));
+    ann.request(&json!({ "method": "read", "room": "calm", "number": 102 }));
     let quiet_room =
         ann.mine().into_iter().find(|room| room["room"] == "calm").expect("the user's room");
     assert_eq!(quiet_room["unread"], 0);
@@ -600,12 +599,12 @@ fn no_secret_is_stored_or_logged() {
     let servers = Servers::start(&cluster, 1);
     let mut ann = ChatUser::new("Ann", &servers.ports, 0);
     let token = ann.token.clone().expect("a token");
-    ann.request(&json!({ "do": "create", "room": "general" }));
-    let wrong = json!({ "do": "log_in", "name": "ann", "password": "wrong password" });
+    ann.request(&json!({ "method": "create", "room": "general" }));
+    let wrong = json!({ "method": "log_in", "name": "ann", "password": "wrong password" });
     let mut outsider = ChatUser::new("outsider", &servers.ports, 0);
     (outsider.token, outsider.socket) = (None, None);
     assert_eq!(outsider.request(&wrong)["error"], "unauthorized");
-    assert_eq!(outsider.request(&json!({ "do": "mine" }))["error"], "unauthorized");
+    assert_eq!(outsider.request(&json!({ "method": "my_rooms" }))["error"], "unauthorized");
     let mut client = cluster.connect(1);
     let (mut cursor, mut dumps) = ("0".to_owned(), 0);
     loop {
@@ -658,7 +657,7 @@ fn every_openapi_operation_is_served() {
     assert_eq!(request("", "POST", "/api/users", other).0, 409);
     let second = token(request("", "POST", "/api/sessions", account("ANN")));
     assert_eq!(request(&second, "DELETE", "/api/sessions/current", none.clone()).0, 200);
-    assert_eq!(request(&second, "GET", "/api/mine", none.clone()).0, 401);
+    assert_eq!(request(&second, "GET", "/api/my-rooms", none.clone()).0, 401);
     assert_eq!(
         request(&ann, "GET", "/api/users?pattern=A*", none.clone()).1["users"],
         json!(["ann"])
@@ -680,8 +679,9 @@ fn every_openapi_operation_is_served() {
     assert_eq!(request(&bob, "POST", &messages, send_message("a", "two")).1["number"], 2);
     assert_eq!(request(&ann, "POST", &messages, send_message("b", "three")).1["number"], 3);
     assert_eq!(request(&ann, "POST", &messages, send_message("c", "")).0, 400);
-    let unread =
-        |token| request(token, "GET", "/api/mine", none.clone()).1["mine"][0]["unread"].clone();
+    let unread = |token| {
+        request(token, "GET", "/api/my-rooms", none.clone()).1["rooms"][0]["unread"].clone()
+    };
     assert_eq!((unread(&ann), unread(&bob)), (json!(1), json!(2)));
     assert_eq!(request(&bob, "PUT", &format!("{room}/read"), json!({ "number": 99 })).0, 200);
     assert_eq!(unread(&bob), 0);
@@ -703,8 +703,11 @@ fn every_openapi_operation_is_served() {
     let direct = direct["room"].as_str().expect("a room").replace('\u{1f}', "%1f");
     let direct = format!("/api/rooms/{direct}/messages");
     assert_eq!(request(&ann, "POST", &direct, send_message("a", "psst")).0, 200);
-    let mine = request(&bob, "GET", "/api/mine", none.clone()).1;
-    assert_eq!((&mine["mine"][0]["with"], &mine["mine"][0]["unread"]), (&json!("ann"), &json!(1)));
+    let mine = request(&bob, "GET", "/api/my-rooms", none.clone()).1;
+    assert_eq!(
+        (&mine["rooms"][0]["user"], &mine["rooms"][0]["unread"]),
+        (&json!("ann"), &json!(1))
+    );
     assert!(request(&ann, "GET", "/api/servers", none.clone()).1["servers"][0].is_string());
 
     assert_eq!(request(&bob, "DELETE", &format!("{room}/members/me"), none.clone()).0, 200);
@@ -712,7 +715,7 @@ fn every_openapi_operation_is_served() {
     let wrong = json!({ "password": "wrong password" });
     assert_eq!(request(&ann, "DELETE", "/api/users/me", wrong).0, 401);
     assert_eq!(request(&ann, "DELETE", "/api/users/me", json!({ "password": PASSWORD })).0, 200);
-    assert_eq!(request(&ann, "GET", "/api/mine", none.clone()).0, 401);
+    assert_eq!(request(&ann, "GET", "/api/my-rooms", none.clone()).0, 401);
     assert_eq!(request("", "POST", "/api/sessions", account("ann")).0, 401);
     assert_eq!(
         request("", "POST", "/api/users", account("ann")).0,

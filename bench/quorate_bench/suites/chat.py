@@ -75,10 +75,11 @@ def _open_websocket(port, token):
     stream.sendall("GET /ws HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\n"
                    f"Connection: Upgrade\r\nSec-WebSocket-Key: {nonce}\r\n"
                    "Sec-WebSocket-Version: 13\r\n\r\n".encode())
-    login = json.dumps({"ask": 1, "do": "resume", "token": token}).encode()
+    login = json.dumps({"request_id": 1, "method": "resume", "token": token,
+                        "ask": 1, "do": "resume"}).encode()  # older builds
     stream.sendall(bytes([0x81, 0x80 | len(login), 0, 0, 0, 0]) + login)  # text, masked with zeros
     received = b""
-    while b'"answer":1' not in received:
+    while b'"name":' not in received:
         if not (piece := stream.recv(4096)):
             raise Failure(f"the chat server closed a connection after {received[-200:]!r}")
         received += piece

@@ -73,13 +73,13 @@ fn run(seed: u64) -> Result<(), String> {
     let mut under_way: Vec<(Effect<u64>, RoomPosition, Option<RoomRead<u64>>)> = Vec::new();
     stored.members.extend(USERS);
     let steps = 400;
-    let mut is_rung = false;
+    let mut is_notified = false;
     for step in 0.. {
         let is_draining = step >= steps;
         if is_draining && pending.is_empty() && under_way.is_empty() {
             // The system is idle. One final notification must recover everything that lost
             // notifications missed.
-            if std::mem::replace(&mut is_rung, true) {
+            if std::mem::replace(&mut is_notified, true) {
                 break;
             }
             core.notify("room", &mut effects);
@@ -167,7 +167,7 @@ fn run(seed: u64) -> Result<(), String> {
                         .ok_or("a disconnected client received a message")?;
                     client.received.push(*frame);
                 }
-                Effect::Dismiss(_, socket) => {
+                Effect::Unsubscribe(_, socket) => {
                     if let Some(client) = clients.get_mut(socket) {
                         client.dismissed = true;
                     }
