@@ -157,7 +157,7 @@ fn decode_entry(data: &[u8]) -> Result<(), Damaged> {
     while let Some(section) = entry.next_section()? {
         let runs = match section {
             Section::Runs(runs) => runs,
-            Section::Share(part) => {
+            Section::Part(part) => {
                 part.participants().for_each(drop);
                 part.locks.iter().for_each(drop);
                 part.ops

@@ -154,7 +154,7 @@ fn prepare(writer: &mut EntryWriter, sequence: u64, key: &str, work: Prepared) {
 }
 
 fn txn_part(commands: &str) -> Prepared {
-    Prepared::Share(TxnPart { batch: batch(commands), ..TxnPart::default() })
+    Prepared::Part(TxnPart { batch: batch(commands), ..TxnPart::default() })
 }
 
 fn image(key: &str) -> KeyState {
@@ -168,7 +168,7 @@ fn sections() -> Vec<u8> {
     batch("set a 1").iter().for_each(|op| writer.run(&op));
     writer.expire(TableIndex::default(), b"old");
     prepare(&mut writer, 4, "b", txn_part("append b x\nget b"));
-    prepare(&mut writer, 5, "c", Prepared::Images(vec![image("c")]));
+    prepare(&mut writer, 5, "c", Prepared::KeyStates(vec![image("c")]));
     writer.decide(txn(4), Decision::Commit);
     writer.decide(txn(5), Decision::Abort);
     writer.applied(&[txn(4)], PartitionId(8));
@@ -188,7 +188,7 @@ fn entry_with_open_intents() -> Vec<u8> {
     prepare(&mut writer, 4, "a", txn_part("set a 2"));
     writer.decide(txn(4), Decision::Commit);
     prepare(&mut writer, 5, "b", txn_part("incr b\nstrlen b"));
-    prepare(&mut writer, 6, "c", Prepared::Images(vec![image("c")]));
+    prepare(&mut writer, 6, "c", Prepared::KeyStates(vec![image("c")]));
     prepare(&mut writer, 7, "d", Prepared::Whole(batch("flushdb"), vec![image("d")]));
     writer.take(Millis(2_000)).to_vec()
 }

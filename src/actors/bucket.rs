@@ -399,9 +399,9 @@ impl Handler<Serve> for Bucket {
         local.set_now(self.setup.steady_at(self.epoch + now.mono));
         let mut submissions = local.submissions.swap(std::mem::take(&mut self.submissions));
         // Longer batches prefetch their own keys.
-        let lone =
+        let single =
             submissions.iter().map(|submitted| &submitted.batch).filter(|batch| batch.len() == 1);
-        self.core.prefetch(lone);
+        self.core.prefetch(single);
         // One batch's end time is the next one's start time, which saves a clock read per batch.
         let mut begun = Instant::now();
         for Submitted { batch, replies, slot } in submissions.drain(..) {
@@ -792,12 +792,12 @@ impl Handler<FlushPubSub> for Bucket {
 impl Handler<DeliverMessages> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, mailed: DeliverMessages, _: &mut Context<Self>) {
+    fn handle(&mut self, message: DeliverMessages, _: &mut Context<Self>) {
         if let Some(local) = &self.local {
-            local.deliver(&mailed.messages);
+            local.deliver(&message.messages);
         }
         // The sender may have gone.
-        let _ = mailed.delivered.send(());
+        let _ = message.delivered.send(());
     }
 }
 

@@ -44,7 +44,7 @@ const DRIFT_WARNING_MS: u64 = 1_000;
 const GENERATION_WAIT: Duration = Duration::from_secs(1);
 
 /// How often the node logs the peers that the barrier is waiting for.
-const REMIND_AFTER: Duration = Duration::from_secs(3);
+const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The actor around [`Barrier`] and [`Transactions`].
 pub struct Coordinator {
@@ -63,7 +63,7 @@ pub struct Coordinator {
     last_tick: Now,
     router: Option<Arc<Router>>,
     log: Option<Addr<WalWriter>>,
-    reminded: Instant,
+    last_wait_log: Instant,
     formed: Option<oneshot::Sender<()>>,
     replicas: Replicas,
     /// Whether the decision to form or rejoin the cluster is still being made durable. Until it is,
@@ -211,7 +211,7 @@ impl Coordinator {
             last_tick: clock(),
             router: None,
             log: None,
-            reminded: Instant::now(),
+            last_wait_log: Instant::now(),
             formed: Some(formed),
             replicas,
             joining: false,
@@ -345,8 +345,8 @@ impl Coordinator {
         else {
             return;
         };
-        let anew = disk::ResetReplicas { second: (self.clock)().wall.0 / 1000, seen: self.seen };
-        let begun = log.send(anew).into_actor(self);
+        let reset = disk::ResetReplicas { second: (self.clock)().wall.0 / 1000, seen: self.seen };
+        let begun = log.send(reset).into_actor(self);
         ctx.spawn(begun.map(|generation, coordinator, ctx| {
             let (Ok(Some(generation)), Some(router)) = (generation, coordinator.router.clone())
             else {
@@ -470,10 +470,10 @@ impl Coordinator {
     }
 
     fn log_missing_nodes(&mut self) {
-        if self.reminded.elapsed() < REMIND_AFTER {
+        if self.last_wait_log.elapsed() < WAIT_LOG_INTERVAL {
             return;
         }
-        self.reminded = Instant::now();
+        self.last_wait_log = Instant::now();
         if let Readiness::Waiting(missing) = self.barrier.readiness() {
             let missing: Vec<String> = missing.iter().map(NodeId::to_string).collect();
             log::warn!(target: "barrier", "waiting for nodes {}", missing.join(", "));

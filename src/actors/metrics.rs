@@ -633,7 +633,7 @@ async fn collect(
     snapshot.commits = report.counts.commits;
     snapshot.aborts = report.counts.aborts;
     snapshot.wounds = report.counts.wounds;
-    snapshot.group_committed = report.counts.bundled;
+    snapshot.group_committed = report.counts.group_committed;
     let readiness = match report.readiness {
         // Clients are served only after the formation is on disk.
         Readiness::Formed if is_loading => Readiness::Waiting(Vec::new()),

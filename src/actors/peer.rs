@@ -93,7 +93,7 @@ pub struct Peer {
     /// id.
     pending: BTreeMap<u64, (Batch, ReplyTo)>,
     /// Requests sent on links that have since broken. The other node may still execute them.
-    orphaned: Vec<(Batch, ReplyTo)>,
+    abandoned: Vec<(Batch, ReplyTo)>,
     /// Commit protocol messages received from the other node, batched for delivery to this node's
     /// Buckets and Coordinator.
     dispatch: Dispatch,
@@ -191,7 +191,7 @@ impl Peer {
             next_stream: 0,
             lease: watch::Sender::default(),
             pending: BTreeMap::new(),
-            orphaned: Vec::new(),
+            abandoned: Vec::new(),
             dispatch: Dispatch::default(),
             flushing: false,
             attempt: None,
@@ -288,8 +288,10 @@ impl Peer {
             }
             LinkEffect::Send(stream, word) => {
                 let packet = match word {
-                    LinkMessage::Claim(nonce) => Packet::Claim(nonce),
-                    LinkMessage::Yours(nonce, yours) => Packet::ClaimReply(nonce, yours),
+                    LinkMessage::VerifyNonce(nonce) => Packet::VerifyNonce(nonce),
+                    LinkMessage::NonceVerified(nonce, is_own) => {
+                        Packet::NonceVerified(nonce, is_own)
+                    }
                     LinkMessage::Ping { number, seen, abandoned, busy, extension_ms } => {
                         Packet::Ping { number, seen, abandoned, busy, extension_ms }
                     }
@@ -350,12 +352,12 @@ impl Peer {
             LinkEffect::Down(why) => {
                 log::warn!(target: "peer", "lost node {other}: {why}");
                 self.revoke_lease();
-                self.orphaned.extend(std::mem::take(&mut self.pending).into_values());
+                self.abandoned.extend(std::mem::take(&mut self.pending).into_values());
                 self.fail_abandoned();
                 self.notify_down(None, false);
             }
             LinkEffect::Final => {
-                for (batch, answer) in std::mem::take(&mut self.orphaned) {
+                for (batch, answer) in std::mem::take(&mut self.abandoned) {
                     fail(answer, batch, Failure::Unknown(other));
                 }
             }
@@ -370,7 +372,7 @@ impl Peer {
                     router.coordinator.do_send(coordinator::StaleIncarnation(other, seen));
                 }
             }
-            LinkEffect::Warn(complaint) => log::warn!(target: "peer", "{complaint}"),
+            LinkEffect::Warn(warning) => log::warn!(target: "peer", "{warning}"),
         }
     }
 

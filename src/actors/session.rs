@@ -426,7 +426,7 @@ impl Session {
         if self.feed.is_some() {
             self.stream_monitor_feed().await?;
         }
-        let lacking = self.requests.required_len(self.input.len()) - self.input.len();
+        let missing_bytes = self.requests.required_len(self.input.len()) - self.input.len();
         let mut least = READ_BYTES / 2;
         if self.state.client.topics.any() && self.input.is_empty() {
             // Subscribers send little and can be very numerous, so use a small buffer.
@@ -435,7 +435,7 @@ impl Session {
                 self.input = Vec::new();
             }
         }
-        self.input.reserve(lacking.clamp(least, GATHER_BYTES_MAX));
+        self.input.reserve(missing_bytes.clamp(least, GATHER_BYTES_MAX));
         let Session { stream, input, entry, .. } = self;
         entry.awaits_request.set(true);
         let read = poll_fn(|context| {

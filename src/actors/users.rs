@@ -165,10 +165,10 @@ impl UserStore {
         self.is_installing = true;
         // This is only a barrier. It carries no lease, because it may be overtaken while it waits
         // for mailbox space.
-        let obeyed = join_all(router.buckets.iter().map(|bucket| bucket.send(SetUsers(None))));
+        let applied = join_all(router.buckets.iter().map(|bucket| bucket.send(SetUsers(None))));
         let (file, users) = (self.config.data_dir(self.node).join(FILE), self.known.clone());
         let written = self.on_disk(move || private::write_checksummed(&file, &users.text().0));
-        ctx.spawn(futures::future::join(obeyed, written).into_actor(self).map(
+        ctx.spawn(futures::future::join(applied, written).into_actor(self).map(
             move |(_, written), store, ctx| {
                 store.is_installing = false;
                 if let Err(error) = written {
@@ -212,13 +212,13 @@ impl UserStore {
         };
         self.is_querying_catalog = true;
         let (query, now) = (CatalogQuery::Users(self.known.revision().number), (self.clock)());
-        let has_copies = router.topology.placement().replicas(self.config.catalog()).len() > 1;
+        let is_replicated = router.topology.placement().replicas(self.config.catalog()).len() > 1;
         let pending = query_catalog(router, self.config.catalog(), query);
         ctx.spawn(pending.into_actor(self).map(move |answer, store, ctx| {
             store.is_querying_catalog = false;
             let Ok(later) = answer else { return };
             store.adopt(later, ctx);
-            store.lease.on_catalog_response(now, has_copies);
+            store.lease.on_catalog_response(now, is_replicated);
             store.update_workers();
         }));
     }
@@ -293,9 +293,9 @@ impl Handler<UsersMessage> for UserStore {
         let later = gossip.text.as_ref().filter(|_| gossip.known > self.known.revision());
         self.adopt(later.and_then(|text| Users::parse(&text.0)), ctx);
         let (known, term) = (self.known.revision(), self.lease.deadlines());
-        let vouched = self.lease.counts_for_quorum();
+        let counted_for_quorum = self.lease.counts_for_quorum();
         self.lease.on_gossip(node, &gossip, known, (self.clock)());
-        if self.lease.counts_for_quorum() && !vouched {
+        if self.lease.counts_for_quorum() && !counted_for_quorum {
             self.broadcast(Some((self.clock)()));
         }
         // A node that sends a request may have just become able to answer. Query it now instead of

@@ -544,8 +544,8 @@ impl Handler<Formed> for WalWriter {
 impl Handler<ResetReplicas> for WalWriter {
     type Result = MessageResult<ResetReplicas>;
 
-    fn handle(&mut self, anew: ResetReplicas, _: &mut Context<Self>) -> Self::Result {
-        let generation = self.directory.reset_replicas(anew.second, anew.seen);
+    fn handle(&mut self, reset: ResetReplicas, _: &mut Context<Self>) -> Self::Result {
+        let generation = self.directory.reset_replicas(reset.second, reset.seen);
         MessageResult(generation.map_err(|error| (self.stop)(&error.to_string())).ok())
     }
 }

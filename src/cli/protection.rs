@@ -61,14 +61,14 @@ fn credentials(config: &Config, node: &Node) -> Result<Credentials> {
         secret.as_ref().map(|secret| secret.read_key(field)).transpose()
     };
     let tls = security.tls.as_ref().map(|tls| tls_credentials(tls, node)).transpose();
-    let advised = |why| {
+    let with_hint = |why| {
         Error::Config(format!("tls: {why}; generate certificates with `quorate --role certs DIR`"))
     };
     Ok(Credentials {
         secret: key(&security.secret, "secret")?
             .map(|secret| ClusterSecret::new(config.cluster(), &secret)),
         token: key(&security.http_token, "http_token")?.map(|token| PasswordHash::of(&token)),
-        ..tls.map_err(advised)?.unwrap_or_default()
+        ..tls.map_err(with_hint)?.unwrap_or_default()
     })
 }
 

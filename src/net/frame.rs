@@ -356,7 +356,7 @@ mod tests {
         let (mut outgoing, mut incoming) = (Outgoing::default(), Incoming::default());
         outgoing.push(&long, PIECES_BYTES_MAX).unwrap();
         outgoing.push(&short, PIECES_BYTES_MAX).unwrap();
-        let (mut came, mut pieces) = (Vec::new(), 0);
+        let (mut received, mut pieces) = (Vec::new(), 0);
         loop {
             let waiting = outgoing.queued_bytes();
             let mut out = Vec::new();
@@ -368,10 +368,10 @@ mod tests {
             let mut packets = Vec::new();
             take(&mut out, &mut packets).unwrap();
             let [Packet::Chunk { number, bytes, last }] = &packets[..] else { panic!("a chunk") };
-            came.extend(incoming.take(*number, bytes, *last).unwrap());
+            received.extend(incoming.take(*number, bytes, *last).unwrap());
             pieces += 1;
         }
-        assert_eq!(came, [short, long], "the shorter packet arrives first");
+        assert_eq!(received, [short, long], "the shorter packet arrives first");
         assert_eq!((outgoing.queued_bytes(), pieces), (0, 8));
     }
 
@@ -389,15 +389,15 @@ mod tests {
         assert_eq!(frames.len(), start, "earlier frames are unchanged");
         outgoing.push(&reply, PIECES_BYTES_MAX).unwrap();
         assert!(outgoing.has_ordered());
-        let (mut out, mut packets, mut came) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut out, mut packets, mut received) = (Vec::new(), Vec::new(), Vec::new());
         while outgoing.pop(&mut out).unwrap() {
             take(&mut out, &mut packets).unwrap();
             for packet in packets.drain(..) {
                 let Packet::Chunk { number, bytes, last } = packet else { panic!("a chunk") };
-                came.extend(incoming.take(number, &bytes, last).unwrap());
+                received.extend(incoming.take(number, &bytes, last).unwrap());
             }
         }
-        assert_eq!(came, [reply, long, short]);
+        assert_eq!(received, [reply, long, short]);
         assert!(!outgoing.has_ordered());
     }
 

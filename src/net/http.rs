@@ -186,11 +186,12 @@ async fn serve_with_limits(
         };
         slots.retain(|place| !place.task.is_finished());
         if slots.len() >= connections_max {
-            let rests = |place: &ConnectionSlot| !place.is_busy.load(Ordering::Relaxed);
+            let is_not_busy = |place: &ConnectionSlot| !place.is_busy.load(Ordering::Relaxed);
             let is_idle = |place: &ConnectionSlot| {
-                rests(place) && !place.is_write_blocked.load(Ordering::Relaxed)
+                is_not_busy(place) && !place.is_write_blocked.load(Ordering::Relaxed)
             };
-            let idle = slots.iter().position(is_idle).or_else(|| slots.iter().position(rests));
+            let idle =
+                slots.iter().position(is_idle).or_else(|| slots.iter().position(is_not_busy));
             match idle.and_then(|oldest| slots.remove(oldest)) {
                 Some(oldest) => oldest.task.abort(),
                 None => {

@@ -30,11 +30,11 @@ def eventually(what, condition):
 
 def rest_of(stream):
     """Reads until the peer closes or resets the connection, and returns the data."""
-    heard = b""
+    received = b""
     with contextlib.suppress(ConnectionError, ssl.SSLError):
         while piece := stream.recv(65536):
-            heard += piece
-    return heard
+            received += piece
+    return received
 
 
 def basic(user, password):

@@ -79,8 +79,8 @@ def test_a_peer_without_the_secret_learns_nothing(protected):
     forgeries = [lambda _: right, lambda theirs: theirs, lambda theirs: proof("wrong", theirs),
                  lambda theirs: proof(SECRET, theirs, node=3), lambda _: b""]
     for forge in forgeries:
-        stranger = cluster.dial(port)
-        assert answer(stranger, forge(answer(stranger, MAGIC + nonce)) + hello) == b""
+        unauthenticated = cluster.dial(port)
+        assert answer(unauthenticated, forge(answer(unauthenticated, MAGIC + nonce)) + hello) == b""
     assert answer(cluster.dial(port), hello) == b""
     # An impostor listens at a node's address and reflects the proof.
     impostor = impersonate(cluster, 2)

@@ -81,7 +81,7 @@ fn the_sum_of_all_accounts_never_changes() {
 fn exactly_one_concurrent_msetnx_succeeds() {
     const ROUNDS: usize = 30;
     let cluster = Cluster::start();
-    let mut judge = cluster.connect(2);
+    let mut checker = cluster.connect(2);
     let mut clients: Vec<_> = (0u16..6).map(|n| cluster.connect(n % 3 + 1)).collect();
     for round in 0..ROUNDS {
         let keys = cluster.keys_everywhere(&format!("race:{round}"), 2);
@@ -107,7 +107,7 @@ fn exactly_one_concurrent_msetnx_succeeds() {
         assert_eq!(replies.iter().filter(|reply| *reply == "0").count(), 5, "{replies:?}");
         // The winner's four keys have its value, and the other two keys do not exist.
         let winner = winners[0].to_string();
-        let values = judge.mget(&keys).unwrap();
+        let values = checker.mget(&keys).unwrap();
         assert_eq!(values.iter().filter(|held| held.as_ref() == Some(&winner)).count(), 4);
         assert_eq!(values.iter().filter(|held| held.is_none()).count(), 2);
     }

@@ -292,9 +292,9 @@ fn crash_and_check(armed: &[(u16, &str)], homes: &[&[u16]], snapshots: bool) {
     cluster.wait_for_leaders(VICTIM);
     cluster.wait_idle();
     check_replicas(&cluster, &families);
-    let tales = || families.iter().flatten().map(|family| &family.attempts);
-    let done: usize = tales().map(|attempts| attempts.done.len()).sum();
-    let unknown: usize = tales().map(|attempts| attempts.unknown.len()).sum();
+    let reports = || families.iter().flatten().map(|family| &family.attempts);
+    let done: usize = reports().map(|attempts| attempts.done.len()).sum();
+    let unknown: usize = reports().map(|attempts| attempts.unknown.len()).sum();
     println!("{armed:?}: {done} done, {unknown} unknown, all free after {free:?}");
 }
 

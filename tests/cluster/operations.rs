@@ -404,9 +404,9 @@ fn backup_snapshot_needs_its_token_and_ends_on_leader_change() {
     let tokens = begin_backup(&mut others, NAMES[1]).expect("copies");
     assert!(pull(&mut client, &tokens[0], 0).starts_with("\"QRIM"));
     // Restarting a backup with the same name takes new snapshots and invalidates the old tokens.
-    let anew = begin_backup(&mut others, NAMES[1]).expect("copies");
+    let reset = begin_backup(&mut others, NAMES[1]).expect("copies");
     assert!(pull(&mut client, &tokens[0], 0).starts_with("-NOSNAPSHOT partition 0"));
-    assert!(pull(&mut client, &anew[0], 0).starts_with("\"QRIM"));
+    assert!(pull(&mut client, &reset[0], 0).starts_with("\"QRIM"));
 }
 
 #[test]

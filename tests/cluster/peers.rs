@@ -141,8 +141,8 @@ fn forgeries(known: &Hello, claimed: NodeId) -> Vec<Vec<u8>> {
         Packet::Leads(PartitionId(u16::MAX), claimed, Term(1)),
         Packet::Raft(Vec::new()),
         Packet::Verified(vec![PartitionId(u16::MAX)]),
-        Packet::Claim(known.nonce),
-        Packet::ClaimReply(known.nonce, true),
+        Packet::VerifyNonce(known.nonce),
+        Packet::NonceVerified(known.nonce, true),
         Packet::Ping {
             number: u64::MAX,
             seen: u64::MAX,

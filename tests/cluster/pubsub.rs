@@ -443,8 +443,8 @@ fn a_subscriber_that_does_not_read_is_closed_and_harms_no_other() {
     let mut client = cluster.connect(2);
     let limit = ["CONFIG", "SET", "client-output-buffer-limit", "pubsub 1mb 0 0"];
     assert!(client.query(&limit).is_ok());
-    let mut deaf = cluster.connect(2);
-    assert!(deaf.call("SUBSCRIBE flood").contains("subscribe"));
+    let mut unresponsive = cluster.connect(2);
+    assert!(unresponsive.call("SUBSCRIBE flood").contains("subscribe"));
     let mut other = subscriber(&cluster, 2, "SUBSCRIBE calm");
     let payload = "x".repeat(100_000);
     let begun = Instant::now();

@@ -87,10 +87,10 @@ fn retried_script_keeps_its_time_and_seed_and_publishes_once() {
     listener.next(TIMEOUT).expect("a confirmation");
     // The key depends on the time and a random number. If these changed on each retry, the script
     // would never hold the lock on its key.
-    let script = "local heard = redis.call('publish', 'news', 'first') \
+    let script = "local received = redis.call('publish', 'news', 'first') \
         local key = math.random(1e9) .. ':' .. redis.call('time')[2] \
         redis.call('sadd', key, 1, 2, 3, 4, 5, 6, 7, 8, 9) \
-        redis.call('set', KEYS[1], redis.call('spop', key)) redis.call('rename', key, KEYS[2]) return heard";
+        redis.call('set', KEYS[1], redis.call('spop', key)) redis.call('rename', key, KEYS[2]) return received";
     assert_eq!(eval(&mut client, script, &["taken", "left"], &[]), "1");
     let taken = client.call("GET taken");
     assert_eq!(client.call(&format!("SADD left {}", taken.trim_matches('"'))), "1");
@@ -310,9 +310,9 @@ fn dead_partition_fails_only_its_call_in_a_pipeline() {
     let healthy = format!("EVALSHA {sha} 2 {near} {far} {far}");
     let mut count = 0;
     // The dead partition's key is declared, and then undeclared.
-    for doomed in [format!("2 {near} {dead} {far}"), format!("2 {near} {far} {dead}")] {
+    for failing in [format!("2 {near} {dead} {far}"), format!("2 {near} {far} {dead}")] {
         let mut calls = vec![healthy.clone(); 10];
-        calls[4] = format!("EVALSHA {sha} {doomed}");
+        calls[4] = format!("EVALSHA {sha} {failing}");
         let mut replies = client.pipeline(&calls);
         assert!(replies.remove(4).starts_with("-CLUSTERDOWN"), "{replies:?}");
         assert_eq!(replies, (count + 1..=count + 9).map(|n| n.to_string()).collect::<Vec<_>>());
@@ -409,8 +409,8 @@ fn replicas_do_not_repeat_the_work_of_a_long_script() {
     client.call("CONFIG SET notify-keyspace-events El");
     listener.send(&["PSUBSCRIBE", "__keyevent@0__:*"]);
     listener.next(TIMEOUT).expect("a confirmation");
-    let toil = "for n = 20000, 12001, -1 do redis.call('lrem', KEYS[1], 1, n) end return 1";
-    assert_eq!(eval(&mut client, toil, &[&list], &[]), "1");
+    let busy_loop = "for n = 20000, 12001, -1 do redis.call('lrem', KEYS[1], 1, n) end return 1";
+    assert_eq!(eval(&mut client, busy_loop, &[&list], &[]), "1");
     assert_eq!(client.call(&format!("RPOP {list}")), "\"12000\"");
     let first = listener.next(TIMEOUT).expect("an event");
     assert!(first.contains("rpop"), "the commands were run again: {first}");

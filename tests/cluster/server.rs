@@ -626,8 +626,8 @@ fn idle_and_non_reading_clients_are_closed() {
     assert_eq!(client.call(&format!("SET {key} {}", "x".repeat(1 << 20))), "OK");
     let mut quiet = dial(cluster.ports(1).client);
     assert_eq!(read_to_end(&mut quiet), "");
-    let mut deaf = dial(cluster.ports(1).client);
-    deaf.write_all(format!("GET {key}\r\n").repeat(100).as_bytes()).unwrap();
+    let mut unresponsive = dial(cluster.ports(1).client);
+    unresponsive.write_all(format!("GET {key}\r\n").repeat(100).as_bytes()).unwrap();
     cluster.wait_log(1, &["closing client", "it has left replies unread for 700 ms"]);
     eventually("only one client remains", TIMEOUT, || {
         // This client is active, so the node does not close it.
@@ -787,7 +787,7 @@ fn invalid_frame_after_the_handshake_closes_the_link() {
         assert!(answer.settings.is_empty(), "an unverified dialler receives no settings");
         // Echoing the nonce, which was sent only to node 2's address, proves the identity of node
         // 2.
-        stream.write_all(&framed(&Packet::Claim(nonce))).unwrap();
+        stream.write_all(&framed(&Packet::VerifyNonce(nonce))).unwrap();
         let links = |log: &str| log.matches("connected to node 2").count();
         let losses = |log: &str| log.matches("lost node 2").count();
         eventually("the nodes are linked", TIMEOUT, || {

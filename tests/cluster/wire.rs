@@ -172,10 +172,10 @@ fn a_client_that_never_reads_is_closed_at_its_limit() {
     let key = cluster.key_on(1, "deaf");
     let mut client = cluster.connect(1);
     client.call(&format!("SET {key} {}", "x".repeat(100_000)));
-    let mut deaf = dial(cluster.ports(1).client);
-    deaf.set_write_timeout(Some(crate::harness::TIMEOUT)).unwrap();
+    let mut unresponsive = dial(cluster.ports(1).client);
+    unresponsive.set_write_timeout(Some(crate::harness::TIMEOUT)).unwrap();
     let gets = format!("GET {key}\r\n").repeat(10_000);
-    let written = (0..200).map(|_| deaf.write_all(gets.as_bytes())).find(Result::is_err);
+    let written = (0..200).map(|_| unresponsive.write_all(gets.as_bytes())).find(Result::is_err);
     let error = written.expect("the connection is eventually closed").unwrap_err();
     assert_ne!(error.kind(), std::io::ErrorKind::WouldBlock, "{error}");
     cluster.wait_log(1, &["closing client", "over the limit of 12582912"]);

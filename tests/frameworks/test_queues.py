@@ -71,7 +71,7 @@ class Queue:
     def file(self, kinds):
         jobs = [f"{kind}-{next(self.numbers)}" for kind in kinds]
         for job in jobs:
-            self.producer.tell("file", job)
+            self.producer.submit("file", job)
         return set(jobs)
 
     def wait_for(self, jobs, event, spare=0):
@@ -107,7 +107,7 @@ class Queue:
         jobs = self.file(self.kinds * each)
         self.wait_for(jobs, "ran")
         for job in jobs:
-            self.producer.tell("result", job)
+            self.producer.submit("result", job)
         self.wait_for(jobs, "result")
         return jobs
 

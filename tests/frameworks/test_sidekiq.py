@@ -36,7 +36,7 @@ class Producer:
         """Enqueues jobs, and returns their names once all are acknowledged."""
         jobs = [f"{kind}-{next(self.numbers)}" for _ in range(count)]
         for job in jobs:
-            self.program.tell(queue, job)
+            self.program.submit(queue, job)
         self.wait_for(jobs, "filed")
         return jobs
 

@@ -84,7 +84,7 @@ class Program:
                 stdin=subprocess.PIPE, stdout=log, stderr=log, bufsize=0,
             )
 
-    def tell(self, order, job):
+    def submit(self, order, job):
         self.process.stdin.write(f"{order} {job}\n".encode())
 
     def has_ended(self):

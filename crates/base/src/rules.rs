@@ -31,7 +31,7 @@ pub enum Rule {
     ReadsWaitOnIntents,
     /// A voter's first log record for an attempt is its vote. A later refusal cannot revoke a
     /// prepare.
-    FirstRecordStands,
+    FirstRecordIsFinal,
     /// A polled voter that lacks the prepare logs its refusal before sending it.
     RefusalIsLoggedBeforeSent,
     /// An unlogged refusal may come only from the node that received the prepare and dropped it.
@@ -59,7 +59,7 @@ pub enum Rule {
     /// A commit decision is valid only while the primary holds its own live intent.
     CommitNeedsIntent,
     /// The first decision in the log is final.
-    FirstDecisionStands,
+    FirstDecisionIsFinal,
     /// The primary retains a commit until every participant has logged it.
     OutcomesAreRemembered,
     /// A leader resends a retained commit until the commit is confirmed.
@@ -75,7 +75,7 @@ pub enum Rule {
     UndecidedIsLast,
     /// When a participant is lost, the participants that did not know the outcome are queried
     /// again.
-    LossesReopenInquiries,
+    NodeLossRestartsQueries,
     /// Prepares from finished attempts and from older incarnations are rejected.
     LatePreparesAreRefused,
     /// A lock grant returns values only after all earlier proposals on its keys have been applied.
@@ -88,7 +88,7 @@ pub enum Rule {
     ClockRateIsBounded,
     /// When the wall clock is ahead, timestamps catch up by at most a fraction of the elapsed real
     /// time.
-    StampJumpsAreBounded,
+    TimestampJumpsAreBounded,
     /// The age of an intent is measured on the current leader's clock, and only since it became
     /// leader.
     IntentsAgeHere,
@@ -96,7 +96,7 @@ pub enum Rule {
     /// uses its own clock for this.
     LeadersDecideExpiry,
     /// An executed operation always returns its reply and is never retried.
-    ExecutedIsAnswered,
+    ExecutedGetsReply,
     /// A node's incarnation increases at every restart, regardless of its wall clock.
     IncarnationsIncrease,
     /// After an operation is rejected, later operations in the same batch and partition are not
@@ -111,7 +111,7 @@ pub enum Rule {
     /// A command waits for the same client's earlier commands that overlap with it.
     PipelinesKeepOrder,
     /// A replica of an eventual table that has lost its data writes under a new writer id.
-    LostCopiesAreRenamed,
+    LostReplicasGetNewIds,
     /// A copy of an eventual table removes a tombstone only when its watermark covers the
     /// tombstone.
     TombstonesWaitForTheWatermark,
@@ -122,7 +122,7 @@ pub enum Rule {
     /// A copy of an eventual table rejects the messages of retired writers.
     RetiredWritersAreRejected,
     /// Replicas of eventual tables run anti-entropy to find their differences.
-    CopiesAreCompared,
+    AntiEntropyRuns,
     /// A value that has expired by the clock of one replica of an eventual table is not deleted on
     /// the other replicas.
     ExpiryIsNoDeletion,
@@ -149,7 +149,7 @@ impl Rule {
         Rule::ReadKeysArePrepared,
         Rule::ReadsAreConfirmed,
         Rule::ReadsWaitOnIntents,
-        Rule::FirstRecordStands,
+        Rule::FirstRecordIsFinal,
         Rule::RefusalIsLoggedBeforeSent,
         Rule::RefusalsAnswerThePrepare,
         Rule::AllPreparedIsCommitted,
@@ -161,34 +161,34 @@ impl Rule {
         Rule::WatermarksStopAtIntents,
         Rule::WatermarkClosesAttempts,
         Rule::CommitNeedsIntent,
-        Rule::FirstDecisionStands,
+        Rule::FirstDecisionIsFinal,
         Rule::OutcomesAreRemembered,
         Rule::PrimaryDrives,
         Rule::OldIntentsQueryPrimary,
         Rule::OldLocksQueryCoordinator,
         Rule::CommitsAreRemembered,
         Rule::UndecidedIsLast,
-        Rule::LossesReopenInquiries,
+        Rule::NodeLossRestartsQueries,
         Rule::LatePreparesAreRefused,
         Rule::GrantsWaitForProposed,
         Rule::ReadsNeedLease,
         Rule::LeadersApplyFirst,
         Rule::ClockRateIsBounded,
-        Rule::StampJumpsAreBounded,
+        Rule::TimestampJumpsAreBounded,
         Rule::IntentsAgeHere,
         Rule::LeadersDecideExpiry,
-        Rule::ExecutedIsAnswered,
+        Rule::ExecutedGetsReply,
         Rule::IncarnationsIncrease,
         Rule::RejectionsKeepOrder,
         Rule::NewLeadersUseClockReports,
         Rule::OutcomesAreRelayed,
         Rule::PipelinesKeepOrder,
-        Rule::LostCopiesAreRenamed,
+        Rule::LostReplicasGetNewIds,
         Rule::TombstonesWaitForTheWatermark,
         Rule::MergesRespectTheWatermark,
         Rule::FlushesChangeTheAddress,
         Rule::RetiredWritersAreRejected,
-        Rule::CopiesAreCompared,
+        Rule::AntiEntropyRuns,
         Rule::ExpiryIsNoDeletion,
         Rule::ExtensionsNeedTheirLocks,
         Rule::FollowerReadsWaitForTheLog,

@@ -54,7 +54,7 @@ pub fn op_keys<M: StateMachine>(op: &Op<'_>, hasher: KeyHasher, keys: &mut Vec<u
 pub struct InFlight {
     /// The source of each command's reply: a lane index, [`TRANSACTION`] or [`IMMEDIATE`].
     order: Vec<u16>,
-    lanes: Vec<FlightLane>,
+    lanes: Vec<DestinationQueue>,
     immediate: Replies,
     /// The position of each transaction in `order`.
     transactions: Vec<u32>,
@@ -86,7 +86,7 @@ struct DependencyOrder {
 
 /// The operations for one destination. They are identified by their number within the lane.
 #[derive(Debug, Default)]
-struct FlightLane {
+struct DestinationQueue {
     batch: Batch,
     /// The position of each operation in the command order. Filled only if there is a
     /// [`DependencyOrder`].
@@ -114,7 +114,7 @@ impl InFlight {
     /// replies are buffered, only the commands that block those replies make progress.
     pub fn new(lanes: usize, buffered_max: usize) -> InFlight {
         debug_assert!(lanes < usize::from(TRANSACTION));
-        let lanes = (0..lanes).map(|_| FlightLane::default()).collect();
+        let lanes = (0..lanes).map(|_| DestinationQueue::default()).collect();
         InFlight { lanes, buffered_max, ..InFlight::default() }
     }
 
@@ -493,7 +493,7 @@ impl InFlight {
     }
 }
 
-impl FlightLane {
+impl DestinationQueue {
     /// Passes the reply to the lane's next operation to `give` and returns its length. Returns
     /// `None` if the reply has not arrived.
     #[inline]

@@ -40,7 +40,7 @@ pub fn gather<M: StateMachine>(
         let part =
             done.get(&bucket).map_or(OpResult::Deferred, |replies| replies.result(*next - 1));
         is_cut |= part == OpResult::Deferred;
-        if is_cut && !enabled(Rule::ExecutedIsAnswered) { OpResult::Deferred } else { part }
+        if is_cut && !enabled(Rule::ExecutedGetsReply) { OpResult::Deferred } else { part }
     });
     Replies::gather(parts, |index, reply| refuse_long::<M>(batch.head(index), reply))
 }

@@ -199,9 +199,9 @@ impl Barrier {
         let without = |known: &BTreeMap<NodeId, Incarnation>| -> Vec<NodeId> {
             self.others.iter().filter(|node| !known.contains_key(node)).copied().collect()
         };
-        let unmet = without(&self.met);
+        let unconnected = without(&self.met);
         // No node can be ready until all are connected, so report the unconnected nodes first.
-        Readiness::Waiting(if unmet.is_empty() { without(&self.ready) } else { unmet })
+        Readiness::Waiting(if unconnected.is_empty() { without(&self.ready) } else { unconnected })
     }
 
     /// Returns whether this node is connected to all others and has sent `Ready`.

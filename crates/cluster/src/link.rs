@@ -10,8 +10,8 @@
 //!                                ◀─ Hello ────────── replies
 //!   holds the connection         ◀─ Hello(nonce b) ─ dials the configured address
 //!                                ── Hello ─────────▶
-//!   echoes b on its outbound stream ── Claim(b) ───▶ recognises b: a is verified
-//!   recognises a: b is verified  ◀─── Claim(a) ───── echoes a on its outbound stream
+//!   echoes b on its outbound stream ─ VerifyNonce(b) ▶ recognises b: a is verified
+//!   recognises a: b is verified  ◀─ VerifyNonce(a) ── echoes a on its outbound stream
 //! ```
 //!
 //! A nonce is random and is sent only to the configured address, so only the process listening
@@ -146,10 +146,10 @@ impl BusyStamp {
 pub enum LinkMessage {
     /// Echoes the nonce of an incoming dial. If the nonce is the receiver's own, that verifies the
     /// sender.
-    Claim(u64),
-    /// The response to [`LinkMessage::Claim`]: the nonce, and whether it belongs to the responding
-    /// node.
-    Yours(u64, bool),
+    VerifyNonce(u64),
+    /// The response to [`LinkMessage::VerifyNonce`]: the nonce, and whether it belongs to the
+    /// responding node.
+    NonceVerified(u64, bool),
     /// A liveness probe.
     Ping {
         /// The sequence number of the ping.
@@ -260,7 +260,7 @@ enum Dialling {
     /// The next attempt is due at this time, in ms.
     Due(u64),
     /// An attempt is in progress. `since_ms` is its start, in run time.
-    UnderWay { nonce: u64, since_ms: u64 },
+    InProgress { nonce: u64, since_ms: u64 },
 }
 
 #[derive(Debug)]
@@ -320,7 +320,7 @@ pub struct Link {
     /// pause soon afterwards makes this node grant an extension.
     last_pause: Option<(u64, u64)>,
     /// The monotonic time until which this node has promised to abandon no forwarded write, in ms.
-    promised_until_ms: u64,
+    lease_granted_until_ms: u64,
     /// The end of the serving lease according to the peer's extensions, in ms.
     extended_until_ms: u64,
     /// The run time from which the next received ping counts towards `pings_without_data` and
@@ -351,9 +351,9 @@ pub struct Link {
     /// final no earlier than a suspicion timeout after it, unless the peer has exited. `None` once
     /// they are final.
     lost_link_pong_ms: Option<u64>,
-    /// The value of `promised_until_ms` when the last link was lost. Its requests do not time out
-    /// before then. Later promises do not cover them.
-    lost_link_promise_ms: u64,
+    /// The value of `lease_granted_until_ms` when the last link was lost. Its requests do not time
+    /// out before then. Later promises do not cover them.
+    lost_link_lease_ms: u64,
     /// Whether the peer's timeouts have been restarted since the last pong because this process was
     /// paused.
     timeouts_restarted: bool,
@@ -399,7 +399,7 @@ impl Link {
             ticked_ms: None,
             ticked_mono_ms: None,
             last_pause: None,
-            promised_until_ms: 0,
+            lease_granted_until_ms: 0,
             extended_until_ms: 0,
             next_counted_ping_ms: 0,
             ran_ms: 0,
@@ -411,7 +411,7 @@ impl Link {
             busy_seen: None,
             busy_since_ms: None,
             lost_link_pong_ms: None,
-            lost_link_promise_ms: 0,
+            lost_link_lease_ms: 0,
             timeouts_restarted: false,
             pings: 0,
             pinged_ms: 0,
@@ -561,7 +561,7 @@ impl Link {
     /// extension that it has granted is over. Until then, the peer may execute a forwarded write
     /// even if it is suspected.
     pub fn may_abandon_writes(&self) -> bool {
-        self.ticked_mono_ms.unwrap_or(0) >= self.promised_until_ms
+        self.ticked_mono_ms.unwrap_or(0) >= self.lease_granted_until_ms
     }
 
     /// Extends the serving lease after a ping has confirmed a busy report from `sent_ms`. The
@@ -584,13 +584,13 @@ impl Link {
         if !matches!(self.dialling, Dialling::Due(due_ms) if due_ms <= now_ms) {
             return None;
         }
-        self.dialling = Dialling::UnderWay { nonce, since_ms: self.run_time_ms(now_ms) };
+        self.dialling = Dialling::InProgress { nonce, since_ms: self.run_time_ms(now_ms) };
         Some(Hello { nonce, ..self.own.clone() })
     }
 
     /// Dials without backoff, unless a dial is in progress or has succeeded.
     fn dial_at_once(&mut self, effects: &mut Vec<LinkEffect>) {
-        if self.dialled.is_none() && !matches!(self.dialling, Dialling::UnderWay { .. }) {
+        if self.dialled.is_none() && !matches!(self.dialling, Dialling::InProgress { .. }) {
             self.dialling = Dialling::Due(0);
             effects.push(LinkEffect::Dial);
         }
@@ -610,7 +610,7 @@ impl Link {
     fn tick_dialling(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
         match self.dialling {
             Dialling::Due(due_ms) if due_ms <= now_ms => effects.push(LinkEffect::Dial),
-            Dialling::UnderWay { since_ms, .. } if self.ran_ms >= since_ms + DIAL_MS_MAX => {
+            Dialling::InProgress { since_ms, .. } if self.ran_ms >= since_ms + DIAL_MS_MAX => {
                 effects.push(LinkEffect::CancelDial);
                 self.dialling = Dialling::Idle;
                 self.retry(now_ms, effects);
@@ -619,8 +619,8 @@ impl Link {
         }
     }
 
-    fn warn(&mut self, complaint: String, now_ms: u64, effects: &mut Vec<LinkEffect>) {
-        effects.extend(self.log_limiter.filter(complaint, now_ms).map(LinkEffect::Warn));
+    fn warn(&mut self, warning: String, now_ms: u64, effects: &mut Vec<LinkEffect>) {
+        effects.extend(self.log_limiter.filter(warning, now_ms).map(LinkEffect::Warn));
     }
 
     /// Handles the handshake with which the peer's configured address responded to a dial.
@@ -631,11 +631,11 @@ impl Link {
         now_ms: u64,
         effects: &mut Vec<LinkEffect>,
     ) {
-        let Dialling::UnderWay { nonce, .. } = self.dialling else {
+        let Dialling::InProgress { nonce, .. } = self.dialling else {
             return effects.push(LinkEffect::Close(stream));
         };
         self.dialling = Dialling::Idle;
-        let judged =
+        let result =
             self.own.check_compatible(&hello).and_then(|()| match hello.node == self.other {
                 true => Ok(()),
                 false => Err(format!(
@@ -643,7 +643,7 @@ impl Link {
                     hello.node, self.other
                 )),
             });
-        if let Err(why) = judged {
+        if let Err(why) = result {
             effects.push(LinkEffect::Close(stream));
             self.warn(format!("refused node {}: {why}", self.other), now_ms, effects);
             return self.retry(now_ms, effects);
@@ -655,7 +655,7 @@ impl Link {
         self.backoff_ms = BACKOFF_MS_MIN;
         for one in self.accepted.iter_mut().chain(&mut self.pending) {
             one.claimed_ms.get_or_insert(now_ms);
-            effects.push(LinkEffect::Send(stream, LinkMessage::Claim(one.hello.nonce)));
+            effects.push(LinkEffect::Send(stream, LinkMessage::VerifyNonce(one.hello.nonce)));
         }
         self.dialled =
             Some(DialledStream { stream, nonce, hello, since_ms: self.run_time_ms(now_ms) });
@@ -669,7 +669,7 @@ impl Link {
         now_ms: u64,
         effects: &mut Vec<LinkEffect>,
     ) {
-        let Dialling::UnderWay { .. } = self.dialling else { return };
+        let Dialling::InProgress { .. } = self.dialling else { return };
         self.dialling = Dialling::Idle;
         let other = self.other;
         match failure {
@@ -699,9 +699,8 @@ impl Link {
                 );
             }
             DialFailure::Refused => {
-                let complaint =
-                    format!("node {other} refused this node: see its log for the reason");
-                self.warn(complaint, now_ms, effects);
+                let warning = format!("node {other} refused this node: see its log for the reason");
+                self.warn(warning, now_ms, effects);
             }
         }
         self.retry(now_ms, effects);
@@ -721,8 +720,8 @@ impl Link {
         // Omit the port, which changes with every retry and would defeat log deduplication.
         let host = from.rsplit_once(':').map_or(from, |(host, _)| host);
         if let Err(why) = self.own.check_compatible(&hello) {
-            let complaint = format!("refused node {} at {host}: {why}", self.other);
-            self.warn(complaint, now_ms, effects);
+            let warning = format!("refused node {} at {host}: {why}", self.other);
+            self.warn(warning, now_ms, effects);
             return HandshakeResult::Reject;
         }
         if hello.incarnation < self.own.seen.incarnation {
@@ -747,7 +746,8 @@ impl Link {
         }
         match &self.dialled {
             Some(dialled) => {
-                effects.push(LinkEffect::Send(dialled.stream, LinkMessage::Claim(hello.nonce)));
+                effects
+                    .push(LinkEffect::Send(dialled.stream, LinkMessage::VerifyNonce(hello.nonce)));
             }
             None => self.dial_at_once(effects),
         }
@@ -767,26 +767,26 @@ impl Link {
         effects: &mut Vec<LinkEffect>,
     ) -> bool {
         match message {
-            LinkMessage::Claim(nonce) => {
+            LinkMessage::VerifyNonce(nonce) => {
                 if self.dialled_stream() == Some(stream) {
                     return false;
                 }
                 let dialled = self.dialled.as_ref().map(|one| one.nonce);
                 let dialling = match self.dialling {
-                    Dialling::UnderWay { nonce, .. } => Some(nonce),
+                    Dialling::InProgress { nonce, .. } => Some(nonce),
                     Dialling::Idle | Dialling::Due(_) => None,
                 };
-                let yours = [dialled, dialling].contains(&Some(nonce));
-                effects.push(LinkEffect::Send(stream, LinkMessage::Yours(nonce, yours)));
-                if yours {
+                let is_own = [dialled, dialling].contains(&Some(nonce));
+                effects.push(LinkEffect::Send(stream, LinkMessage::NonceVerified(nonce, is_own)));
+                if is_own {
                     self.accept_pending(stream, now_ms, effects);
                 }
             }
-            LinkMessage::Yours(nonce, yours) => {
+            LinkMessage::NonceVerified(nonce, is_own) => {
                 if self.dialled_stream() != Some(stream) {
                     return false;
                 }
-                if !yours {
+                if !is_own {
                     self.reject_pending(nonce, now_ms, effects);
                 }
             }
@@ -867,11 +867,11 @@ impl Link {
         let Some(held) = place.and_then(|place| self.pending.remove(place)) else { return };
         effects.push(LinkEffect::Close(held.stream));
         let why = "that node did not send this handshake";
-        let complaint = format!(
+        let warning = format!(
             "closed connection from {} claiming to be node {}: {why}",
             held.from, self.other
         );
-        self.warn(complaint, now_ms, effects);
+        self.warn(warning, now_ms, effects);
     }
 
     /// Accepts a pending stream as the peer's, because it has echoed a nonce that only the peer
@@ -900,12 +900,12 @@ impl Link {
         if self.up {
             return;
         }
-        let (met, came) = (dialled.hello.incarnation, guest.hello.incarnation);
-        if met < came {
+        let (met, received) = (dialled.hello.incarnation, guest.hello.incarnation);
+        if met < received {
             self.drop_dialled(effects);
             return self.dial_at_once(effects);
         }
-        if came < met {
+        if received < met {
             return self.drop_accepted(effects);
         }
         let claimed_ms = guest.claimed_ms;
@@ -1022,9 +1022,9 @@ impl Link {
         effects: &mut Vec<LinkEffect>,
     ) {
         if let Some(from) = self.unlinked_address(stream) {
-            let complaint =
+            let warning =
                 format!("closed connection from {from} claiming to be node {}: {why}", self.other);
-            self.warn(complaint, now_ms, effects);
+            self.warn(warning, now_ms, effects);
         }
         if let Some(place) = self.pending.iter().position(|held| held.stream == stream) {
             self.pending.remove(place);
@@ -1054,7 +1054,7 @@ impl Link {
         if std::mem::take(&mut self.up) {
             self.suspected = false;
             self.lost_link_pong_ms = Some(self.ponged_ms);
-            self.lost_link_promise_ms = self.promised_until_ms;
+            self.lost_link_lease_ms = self.lease_granted_until_ms;
             effects.push(LinkEffect::Down(why.to_owned()));
         }
         self.retry(now_ms, effects);
@@ -1090,14 +1090,14 @@ impl Link {
         {
             effects.push(LinkEffect::Close(held.stream));
             let why = "handshake was not confirmed in time";
-            let complaint = format!(
+            let warning = format!(
                 "closed connection from {} claiming to be node {}: {why}",
                 held.from, self.other
             );
-            self.warn(complaint, now_ms, effects);
+            self.warn(warning, now_ms, effects);
         }
         let is_final = |since_ms: u64| self.ran_ms.saturating_sub(since_ms) >= self.suspect_ms;
-        if self.lost_link_pong_ms.is_some_and(is_final) && mono_ms >= self.lost_link_promise_ms {
+        if self.lost_link_pong_ms.is_some_and(is_final) && mono_ms >= self.lost_link_lease_ms {
             self.finalise_lost_requests(effects);
         }
         if !self.up {
@@ -1118,7 +1118,7 @@ impl Link {
             let extension_ms = if self.suspected { 0 } else { extension_ms };
             if extension_ms > 0 {
                 let until_ms = mono_ms + self.suspect_ms + extension_ms;
-                self.promised_until_ms = self.promised_until_ms.max(until_ms);
+                self.lease_granted_until_ms = self.lease_granted_until_ms.max(until_ms);
             }
             let ping = LinkMessage::Ping { number, seen, abandoned, busy, extension_ms };
             effects.extend(self.control_stream().map(|stream| LinkEffect::Send(stream, ping)));

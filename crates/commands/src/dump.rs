@@ -207,8 +207,8 @@ pub(super) fn expanded_len(args: Args<'_>) -> usize {
     let mut reader = PayloadReader::new(payload);
     let code = reader.byte().filter(|code| *code < ENCODED);
     let unpacked = code.and_then(|code| unpacked_bytes(code, &mut reader));
-    let stretched = payload.len() + 1..=RESTORED_BYTES_MAX;
-    unpacked.filter(|length| stretched.contains(length)).unwrap_or(0)
+    let expanded_range = payload.len() + 1..=RESTORED_BYTES_MAX;
+    unpacked.filter(|length| expanded_range.contains(length)).unwrap_or(0)
 }
 
 fn dump(call: &mut Call<'_>) {

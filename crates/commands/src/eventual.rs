@@ -114,9 +114,9 @@ const BLIND: &[&str] =
 
 /// Returns whether a command can run on a key with several siblings without choosing between them.
 fn is_blind(spec: &Spec, args: Args<'_>) -> bool {
-    let looks =
+    let reads_value =
         |word: &[u8]| word.eq_ignore_ascii_case(b"get") || word.eq_ignore_ascii_case(b"keepttl");
-    BLIND.contains(&spec.name) && !(spec.name == "set" && args.iter().skip(2).any(looks))
+    BLIND.contains(&spec.name) && !(spec.name == "set" && args.iter().skip(2).any(reads_value))
 }
 
 /// Commands that record a write even if the value is unchanged, because that write must still
@@ -163,9 +163,9 @@ pub(super) fn quorum(spec: &Spec, op: &Op<'_>, usual: Quorum) -> Quorum {
     if (usual.read, usual.write) == (1, 1) && !spec.name.starts_with("v.") {
         return usual;
     }
-    let looks = !BLIND.contains(&spec.name) && !matches!(spec.name, "v.set" | "v.del");
+    let reads_value = !BLIND.contains(&spec.name) && !matches!(spec.name, "v.set" | "v.del");
     Quorum {
-        read: if looks { read.unwrap_or(usual.read) } else { 1 },
+        read: if reads_value { read.unwrap_or(usual.read) } else { 1 },
         write: match spec.access() {
             Access::Write => write.unwrap_or(usual.write),
             Access::Read => 1,
@@ -465,11 +465,11 @@ fn v_get(call: &mut Call<'_>) -> CommandResult {
     check_quorum(call, 1, b"read")?;
     let (key, now, hasher) = (call.key(), call.now, call.tables.hasher());
     let record = held(call, key);
-    let living = || record.siblings().iter().filter(|one| one.is_live(now));
+    let live = || record.siblings().iter().filter(|one| one.is_live(now));
     call.reply.array(2);
     call.reply.bulk(&encode_context(record.seen(), key, hasher));
-    call.reply.array(living().count());
-    living().for_each(|sibling| call.reply.bulk(&sibling.value));
+    call.reply.array(live().count());
+    live().for_each(|sibling| call.reply.bulk(&sibling.value));
     Ok(())
 }
 

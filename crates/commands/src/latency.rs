@@ -236,10 +236,10 @@ impl LatencyEvents {
     /// Removes the named events, or all events if `named` is empty. Returns the number removed.
     pub fn reset(&mut self, named: &[Vec<u8>]) -> u64 {
         let before = self.0.len();
-        let meant = |event: &str| {
+        let is_selected = |event: &str| {
             named.is_empty() || named.iter().any(|name| name.eq_ignore_ascii_case(event.as_bytes()))
         };
-        self.0.retain(|event, _| !meant(event));
+        self.0.retain(|event, _| !is_selected(event));
         (before - self.0.len()) as u64
     }
 

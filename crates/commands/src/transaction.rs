@@ -737,7 +737,7 @@ impl Step {
         match self {
             Step::Ready(answer) => reply.raw(answer),
             Step::Data(layout) => layout.merge(replies, reply),
-            Step::KeyCount(census) => match census.count(replies, counts) {
+            Step::KeyCount(key_count) => match key_count.count(replies, counts) {
                 Some(count) => reply.int(count),
                 None => reply.error(MALFORMED_REPLY),
             },

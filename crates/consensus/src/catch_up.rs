@@ -66,8 +66,8 @@ impl Group {
         }
         // The follower catches up only if it receives entries faster than the leader evicts them.
         let compacted_bytes = log.compacted_bytes();
-        let meanwhile = latest.map_or(0, |latest| compacted_bytes - latest.compacted_bytes);
-        let more = (2 * meanwhile).min(self.window_bytes / FETCHED_APPENDS_MAX as u64);
+        let compacted_since = latest.map_or(0, |latest| compacted_bytes - latest.compacted_bytes);
+        let more = (2 * compacted_since).min(self.window_bytes / FETCHED_APPENDS_MAX as u64);
         let bytes_max = raft.max_msg_size.max(more);
         // When probing, one entry is enough to check whether the logs match.
         let count = if progress.state == ProgressState::Probe { 1 } else { FETCH_ENTRIES_MAX };

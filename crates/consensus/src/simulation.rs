@@ -840,10 +840,12 @@ impl World {
     /// the loss would leave no intact majority, which could lose acknowledged writes.
     fn lose_disk(&mut self, number: u16) {
         let is_lost = |id: &ReplicaId| self.nodes[&id.node().0].id != *id;
-        let all_bear = |members: &Members| {
+        let tolerates_loss = |members: &Members| {
             let lost = |id: &&ReplicaId| is_lost(id) || id.node().0 == number;
-            let bears = |list: &Vec<ReplicaId>| list.iter().filter(lost).count() * 2 < list.len();
-            bears(&members.voters) && (!members.is_joint() || bears(&members.outgoing))
+            let has_majority =
+                |list: &Vec<ReplicaId>| list.iter().filter(lost).count() * 2 < list.len();
+            has_majority(&members.voters)
+                && (!members.is_joint() || has_majority(&members.outgoing))
         };
         // A node that is still being replaced may lose its disk again. Any other node must wait
         // until the previous membership change is complete.
@@ -852,7 +854,7 @@ impl World {
         let is_settled = is_settled.is_some_and(|group| {
             group.may_change() && !group.needs_noop_change && *group.members() == self.members.1
         });
-        if !all_bear(&self.members.1) || !again && !is_settled {
+        if !tolerates_loss(&self.members.1) || !again && !is_settled {
             return;
         }
         self.losses += 1;
@@ -1090,11 +1092,11 @@ fn simulation_detects_broken_rules() {
     assert!(unnoticed.is_empty(), "no test detected the disabled rules {unnoticed:?}");
 }
 
-/// Runs a range of seeds: `QUORATE_SEEDS=1000..9000 cargo test -p quorate-consensus hunt --
-/// --ignored`
+/// Runs a range of seeds: `QUORATE_SEEDS=1000..9000 cargo test -p quorate-consensus
+/// run_seed_range -- --ignored`
 #[test]
 #[ignore = "as long as one likes"]
-fn hunt() {
+fn run_seed_range() {
     let seeds = std::env::var("QUORATE_SEEDS").unwrap_or_else(|_| "1000..3000".into());
     let (from, to) = seeds.split_once("..").unwrap();
     let seeds = from.parse().unwrap()..to.parse().unwrap();

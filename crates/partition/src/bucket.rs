@@ -671,8 +671,8 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Returns whether the next flush will propose any mutation.
     pub fn has_open_entry(&self) -> bool {
-        let mut journals = self.dirty.iter().filter_map(|id| self.partition(*id)?.pipeline());
-        journals.any(|pipeline| pipeline.has_open_entry())
+        let mut pipelines = self.dirty.iter().filter_map(|id| self.partition(*id)?.pipeline());
+        pipelines.any(|pipeline| pipeline.has_open_entry())
     }
 
     /// Moves the output of a ready cycle to the outbox, and delivers the results of completed
@@ -754,9 +754,9 @@ impl<M: StateMachine> Bucket<M> {
             let Some(partition) = &mut self.partitions[index] else { continue };
             let Some(pipeline) = partition.pipeline_mut() else { continue };
             let ticked = pipeline.group_mut().tick(now);
-            let has_marks = pipeline.tick_markers();
+            let has_markers = pipeline.tick_markers();
             // A deposed leader needs ready cycles to time out its pending entries.
-            if has_marks
+            if has_markers
                 || ticked && pipeline.group().has_output()
                 || !pipeline.leads() && !pipeline.is_idle()
             {

@@ -82,7 +82,7 @@ impl HybridClock {
         if applied > self.latest {
             self.clock = applied;
         }
-        if !enabled(Rule::StampJumpsAreBounded) {
+        if !enabled(Rule::TimestampJumpsAreBounded) {
             self.clock = self.clock.max(now.wall);
         }
         let Some(anchor) = self.anchor else {
@@ -192,7 +192,7 @@ mod tests {
             let slow = advanced(&mut HybridClock::default(), 10_000, -ahead);
             assert!((8_900..=9_100).contains(&slow), "{slow}");
         }
-        let jumps = broken(Rule::StampJumpsAreBounded, || {
+        let jumps = broken(Rule::TimestampJumpsAreBounded, || {
             advanced(&mut HybridClock::default(), 10_000, YEAR as i64)
         });
         assert!(jumps > YEAR);

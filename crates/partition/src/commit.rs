@@ -93,7 +93,7 @@ impl<M: StateMachine> Partition<M> {
                 }
             }
             ToPartition::QueryStatus { txn, requester } => {
-                self.on_inquire(txn, requester, now, liveness, effects);
+                self.on_status_query(txn, requester, now, liveness, effects);
             }
             ToPartition::Status { txn, from, status } => {
                 self.on_status(txn, Some(from), status, now, liveness, effects);
@@ -259,17 +259,17 @@ impl<M: StateMachine> Partition<M> {
             // If a vote reached the log first, there is no decision yet, and the participant
             // retries.
             Completion::SendDecision { txn, requester } => {
-                let Some(stands) = self.finish_if_decided(txn, applied, effects) else { return };
-                self.send_decision(txn, stands, requester, effects);
+                let Some(decided) = self.finish_if_decided(txn, applied, effects) else { return };
+                self.send_decision(txn, decided, requester, effects);
             }
             Completion::Poll { txn, requester } => {
-                let stands = self.finish_if_decided(txn, applied, effects).map(TxnStatus::from);
-                let Some(status) = stands.or(self.replica.txn_status(txn)) else { return };
+                let decided = self.finish_if_decided(txn, applied, effects).map(TxnStatus::from);
+                let Some(status) = decided.or(self.replica.txn_status(txn)) else { return };
                 self.answer_poll(txn, requester, status, effects);
             }
             Completion::SendStatus { txn, requester } => {
-                let Some(stands) = self.finish_if_decided(txn, applied, effects) else { return };
-                self.send_status(txn, requester, stands.into(), effects);
+                let Some(decided) = self.finish_if_decided(txn, applied, effects) else { return };
+                self.send_status(txn, requester, decided.into(), effects);
             }
         }
     }

@@ -33,7 +33,7 @@ pub struct ReplySizeEstimator {
 /// Returns the operations of a group commit's part, if their replies depend on stored values.
 /// Returns `None` for any other prepare.
 fn value_dependent_batch<M: StateMachine>(prepare: &Prepare) -> Option<&Batch> {
-    let Prepared::Share(TxnPart { batch, .. }) = &prepare.work else { return None };
+    let Prepared::Part(TxnPart { batch, .. }) = &prepare.work else { return None };
     (prepare.is_group && constant_replies::<M>(batch.iter()).is_none()).then_some(batch)
 }
 
@@ -70,10 +70,10 @@ impl<M: StateMachine> Partition<M> {
     #[inline]
     pub fn estimate_reply_size(&self, op: &Op<'_>, waits: &mut ReplySizeEstimator) -> usize {
         let tables = self.replica.tables();
-        let stretched = waits.has_unbounded_growth;
+        let is_unbounded = waits.has_unbounded_growth;
         let grown = &mut waits.grown;
         let bytes = M::reply_bytes(op, &mut || {
-            let mut bytes = if stretched { usize::MAX } else { 0 };
+            let mut bytes = if is_unbounded { usize::MAX } else { 0 };
             M::keys(op, &mut |table, key| {
                 let hash = tables.hasher().hash(key);
                 let more = grown.get(&(table, hash)).copied().unwrap_or(0);
@@ -116,7 +116,7 @@ impl<M: StateMachine> Partition<M> {
     /// transaction's reply limit. A vote cannot be retracted, so such a part is rejected before it
     /// is logged. Assumes that each key may receive all the data that the part writes or moves.
     pub(super) fn may_exceed_reply_limit(&self, prepare: &Prepare) -> bool {
-        let Prepared::Share(TxnPart { batch, .. }) = &prepare.work else { return false };
+        let Prepared::Part(TxnPart { batch, .. }) = &prepare.work else { return false };
         if prepare.voters == 0 || prepare.term.is_some() {
             return false;
         }
@@ -140,7 +140,7 @@ impl<M: StateMachine> Partition<M> {
                     > TXN_BATCH_BYTES_MAX
             });
         }
-        let brought = |op: Op<'_>| {
+        let argument_bytes = |op: Op<'_>| {
             let moved = match held(&op) {
                 (2.., bytes) => bytes,
                 _ => 0,
@@ -152,8 +152,9 @@ impl<M: StateMachine> Partition<M> {
         let mut written = None;
         let replies = batch.iter().map(|op| {
             M::reply_bytes(&op, &mut || {
-                let written = written
-                    .get_or_insert_with(|| writes().map(brought).fold(0, usize::saturating_add));
+                let written = written.get_or_insert_with(|| {
+                    writes().map(argument_bytes).fold(0, usize::saturating_add)
+                });
                 let (keys, bytes) = held(&op);
                 written.saturating_mul(keys).saturating_add(bytes)
             })
@@ -176,17 +177,17 @@ impl<M: StateMachine> Partition<M> {
         now: Now,
     ) -> Result<usize, TxnId> {
         let grows = |part: &TxnPart, txn: TxnId| {
-            let stretching = part.batch.iter().filter(|op| M::max_growth(op) > 0);
-            let bytes = stretching.map(|op| self.growth(&op)).fold(0, usize::saturating_add);
-            let lacks = budget == 0 && part.batch.heads().any(|head| M::grows(head.code));
-            if lacks || bytes > budget { Err(txn) } else { Ok(bytes) }
+            let growing = part.batch.iter().filter(|op| M::max_growth(op) > 0);
+            let bytes = growing.map(|op| self.growth(&op)).fold(0, usize::saturating_add);
+            let is_missing = budget == 0 && part.batch.heads().any(|head| M::grows(head.code));
+            if is_missing || bytes > budget { Err(txn) } else { Ok(bytes) }
         };
         match message {
             ToPartition::Lock(lock) => grows(&lock.part, lock.txn),
             ToPartition::Prepare(prepare) => {
                 let images = match &prepare.work {
-                    Prepared::Share(part) => return grows(part, prepare.txn),
-                    Prepared::Images(images) | Prepared::Whole(_, images) => images,
+                    Prepared::Part(part) => return grows(part, prepare.txn),
+                    Prepared::KeyStates(images) | Prepared::Whole(_, images) => images,
                 };
                 let bytes = |images: &[KeyState]| -> usize {
                     let held = images.iter().filter_map(|image| image.held.as_ref());
@@ -218,9 +219,9 @@ impl<M: StateMachine> Partition<M> {
     pub(crate) fn exceeds_cost_limit(&self, message: &ToPartition) -> Option<TxnId> {
         let (txn, part) = message.part()?;
         let tables = self.replica.tables();
-        let foreseen = check_estimated_cost::<M>(&part.batch, |table, key| {
+        let estimate = check_estimated_cost::<M>(&part.batch, |table, key| {
             tables.value_bytes(table, tables.hasher().hash(key), key)
         });
-        foreseen.is_err().then_some(txn)
+        estimate.is_err().then_some(txn)
     }
 }

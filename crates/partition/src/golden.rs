@@ -97,9 +97,9 @@ fn names(txns: &[TxnId]) -> String {
 }
 
 /// Joins the items with commas, or returns "nothing" if there are none.
-fn list(things: impl Iterator<Item = String>) -> String {
-    let things: Vec<String> = things.collect();
-    if things.is_empty() { "nothing".to_owned() } else { things.join(", ") }
+fn list(items: impl Iterator<Item = String>) -> String {
+    let items: Vec<String> = items.collect();
+    if items.is_empty() { "nothing".to_owned() } else { items.join(", ") }
 }
 
 /// A decision parsed from `commit` or `abort`.
@@ -321,7 +321,7 @@ fn part_from(
 /// Parses a prepare and returns it with its lock requests.
 ///
 /// ```text
-/// TXN "OPERATION".. [primary=ID] [with="ID.."] [incarnation=LIFE] [term=TERM] [age=TIME] [below=SEQUENCE]
+/// TXN "OPERATION".. [primary=ID] [with="ID.."] [incarnation=N] [term=TERM] [age=TIME] [below=SEQUENCE]
 ///     [images="KEY=VALUE.."] [claims="w.KEY.."] [watched="KEY.."] [synced=true] [voters=COUNT]
 /// ```
 fn prepare_from(
@@ -351,8 +351,8 @@ fn prepare_from(
     }));
     let claims = locks_for_part::<Redis>(&part);
     let work = match (images.is_empty(), part.batch.is_empty()) {
-        (true, _) => Prepared::Share(part),
-        (false, true) => Prepared::Images(images),
+        (true, _) => Prepared::Part(part),
+        (false, true) => Prepared::KeyStates(images),
         (false, false) => Prepared::Whole(part.batch, images),
     };
     let prepare = Prepare {

@@ -98,7 +98,7 @@ pub(super) struct ProposedEntry {
     pub(super) position: Position,
     since: u64,
     pub(super) completions: Vec<Completion>,
-    marks: Vec<OutcomeMarker>,
+    markers: Vec<OutcomeMarker>,
     /// The number of later mutations that were rejected instead of proposed. They count as resolved
     /// together with this entry, because mutations are counted in order.
     rejected: u64,
@@ -109,9 +109,9 @@ impl ProposedEntry {
         position: Position,
         since: u64,
         completions: Vec<Completion>,
-        marks: Vec<OutcomeMarker>,
+        markers: Vec<OutcomeMarker>,
     ) -> Self {
-        ProposedEntry { position, since, completions, marks, rejected: 0 }
+        ProposedEntry { position, since, completions, markers, rejected: 0 }
     }
 }
 
@@ -289,7 +289,7 @@ impl ProposalPipeline {
             Mutation::Prepare(prepare, claims) => self.writer.prepare(&prepare, claims),
             Mutation::Decide(txn, decision) => self.writer.decide(txn, decision),
             Mutation::Applied(txns, from) => self.writer.applied(&txns, from),
-            Mutation::Floors(floors, from) => self.writer.low_watermarks(&floors, from),
+            Mutation::Watermarks(floors, from) => self.writer.low_watermarks(&floors, from),
             Mutation::Began(node, incarnation) => self.writer.new_incarnation(node, incarnation),
         }
         self.completions.push(completion);
@@ -346,8 +346,8 @@ impl ProposalPipeline {
         }
         let entry = EntryWriter::new().take_with_markers(&self.markers, stamp);
         if let Some(position) = self.group.propose(entry) {
-            let (completions, marks) = (Vec::new(), std::mem::take(&mut self.markers));
-            self.in_flight.push_back(ProposedEntry::new(position, mono, completions, marks));
+            let (completions, markers) = (Vec::new(), std::mem::take(&mut self.markers));
+            self.in_flight.push_back(ProposedEntry::new(position, mono, completions, markers));
         }
     }
 
@@ -422,21 +422,21 @@ impl ProposalPipeline {
             }
             return Vec::new();
         }
-        let mut marks = Vec::new();
+        let mut markers = Vec::new();
         if enabled(Rule::OutcomeBeforeNextWrite) {
-            marks = std::mem::take(&mut self.markers);
+            markers = std::mem::take(&mut self.markers);
             self.marker_ticks = 0;
         }
-        let entry = self.writer.take_with_markers(&marks, stamp);
+        let entry = self.writer.take_with_markers(&markers, stamp);
         let completions = std::mem::take(&mut self.completions);
         self.batch = None;
         match self.leads.then(|| self.group.propose(entry)).flatten() {
             Some(position) => {
-                self.in_flight.push_back(ProposedEntry::new(position, mono, completions, marks));
+                self.in_flight.push_back(ProposedEntry::new(position, mono, completions, markers));
                 Vec::new()
             }
             None => {
-                self.markers.append(&mut marks);
+                self.markers.append(&mut markers);
                 // The values predicted for the rejected mutations will never be written.
                 self.pending = None;
                 completions
@@ -483,13 +483,14 @@ impl<M: StateMachine> Partition<M> {
     /// Logs a warning if the partition clock is about to jump far ahead. Either the partition had
     /// no leader for that long, or this node's wall clock is wrong.
     fn warn_of_clock_jump(&self, now: Now) {
-        let leap = self.hybrid_clock.initial_jump(now, self.replica.last_timestamp()).unwrap_or(0);
-        if leap >= CLOCK_JUMP_WARN_MS {
+        let jump_ms =
+            self.hybrid_clock.initial_jump(now, self.replica.last_timestamp()).unwrap_or(0);
+        if jump_ms >= CLOCK_JUMP_WARN_MS {
             log::warn!(
                 target: "clock",
                 "partition {}: no leader for {} s by this node's clock, advancing expiry time",
                 self.id,
-                leap / 1_000
+                jump_ms / 1_000
             );
         }
     }
@@ -584,14 +585,14 @@ impl<M: StateMachine> Partition<M> {
         turn: &mut ReadyOutput,
     ) -> Result<(), String> {
         let Some(pipeline) = &mut self.pipeline else { return Ok(()) };
-        let (mut own, mut marks) = (None, Vec::new());
+        let (mut own, mut markers) = (None, Vec::new());
         while let Some(flight) = pipeline.in_flight.front()
             && flight.position.index <= index
         {
             let Some(flight) = pipeline.in_flight.pop_front() else { break };
             pipeline.resolved += flight.rejected;
             if flight.position == (Position { term, index }) {
-                (own, marks) = (Some(flight.completions), flight.marks);
+                (own, markers) = (Some(flight.completions), flight.markers);
             } else {
                 pipeline.resolved += flight.completions.len() as u64;
                 fail_completions(flight.completions, OpOutcome::LeadershipLost, turn);
@@ -612,7 +613,7 @@ impl<M: StateMachine> Partition<M> {
         if let Err(damaged) = applied {
             return Err(format!("partition {}, entry {index}: {damaged}", self.id));
         }
-        for OutcomeMarker { txn, confirm_to, .. } in marks {
+        for OutcomeMarker { txn, confirm_to, .. } in markers {
             confirm_to.into_iter().for_each(|to| self.confirm_commit(txn, to, effects));
         }
         let (mut run, mut others) = (0, answers.applied.drain(..));

@@ -82,9 +82,9 @@ enum SectionKind {
     Decide = 4,
     Applied = 5,
     Began = 6,
-    Share = 7,
-    Marks = 8,
-    Floors = 9,
+    Part = 7,
+    CommitMarkers = 8,
+    Watermarks = 9,
 }
 
 /// A builder that collects mutations for the next entry. It is reusable: [`EntryWriter::take`]
@@ -166,10 +166,10 @@ impl EntryWriter {
 
     /// Appends a prepare, which creates an intent that keeps `claims` locked.
     pub fn prepare(&mut self, prepare: &Prepare, claims: &[LockRequest]) {
-        if let Prepared::Share(part) = &prepare.work {
+        if let Prepared::Part(part) = &prepare.work {
             // Watched keys are included in `claims`. Their versions were checked earlier and need
             // not be logged.
-            self.section(SectionKind::Share, |out| {
+            self.section(SectionKind::Part, |out| {
                 prepared_part::put(out, prepare, &part.batch, claims)
             });
             return;
@@ -192,7 +192,7 @@ impl EntryWriter {
 
     /// Appends a participant's confirmation of all commits below these low watermarks.
     pub fn low_watermarks(&mut self, floors: &[TxnId], from: PartitionId) {
-        self.confirmations(SectionKind::Floors, floors, from);
+        self.confirmations(SectionKind::Watermarks, floors, from);
     }
 
     fn confirmations(&mut self, kind: SectionKind, txns: &[TxnId], from: PartitionId) {
@@ -221,18 +221,18 @@ impl EntryWriter {
         self.take_with_markers(&[], stamp)
     }
 
-    /// Returns an entry with `marks` followed by all appended mutations, to be applied at `stamp`.
-    pub fn take_with_markers(&mut self, marks: &[OutcomeMarker], stamp: Millis) -> Bytes {
-        let marks_bytes = marks.len() * MARKER_BYTES;
-        let section_bytes = if marks.is_empty() { 0 } else { SECTION_BYTES + marks_bytes };
+    /// Returns an entry with `markers` followed by all appended mutations, to be applied at `stamp`.
+    pub fn take_with_markers(&mut self, markers: &[OutcomeMarker], stamp: Millis) -> Bytes {
+        let markers_bytes = markers.len() * MARKER_BYTES;
+        let section_bytes = if markers.is_empty() { 0 } else { SECTION_BYTES + markers_bytes };
         let mut entry = Vec::with_capacity(self.bytes() + section_bytes);
-        let synced = std::mem::take(&mut self.synced) || marks.iter().any(|mark| mark.synced);
+        let synced = std::mem::take(&mut self.synced) || markers.iter().any(|mark| mark.synced);
         entry.push(if synced { VERSION | SYNCED } else { VERSION });
         entry.extend_from_slice(&stamp.0.to_le_bytes());
-        if !marks.is_empty() {
-            entry.push(SectionKind::Marks as u8);
-            entry.extend_from_slice(&(marks_bytes as u32).to_le_bytes());
-            marks.iter().for_each(|mark| put_outcome(&mut entry, mark.txn, mark.decision));
+        if !markers.is_empty() {
+            entry.push(SectionKind::CommitMarkers as u8);
+            entry.extend_from_slice(&(markers_bytes as u32).to_le_bytes());
+            markers.iter().for_each(|mark| put_outcome(&mut entry, mark.txn, mark.decision));
         }
         entry.extend_from_slice(&self.sections);
         self.sections.clear();
@@ -289,17 +289,17 @@ pub enum Section<'a> {
     /// The removal of an expired item.
     Expire(TableIndex, &'a [u8]),
     /// A prepared transaction part that consists of operations, with the keys that it locks.
-    Share(PreparedPart<'a>),
+    Part(PreparedPart<'a>),
     /// A prepare that carries computed key values, with the keys that it locks.
     Prepare(Box<Prepare>, Vec<LockRequest>),
     /// Transaction outcomes that are already certain.
-    Marks(OutcomeMarkers<'a>),
+    CommitMarkers(OutcomeMarkers<'a>),
     /// A decision on a transaction. An earlier record of the transaction takes precedence.
     Decide(TxnId, Decision),
     /// Commits that a participant has confirmed individually.
     Applied(Vec<TxnId>, PartitionId),
     /// Low watermarks below which a participant has confirmed all commits.
-    Floors(Vec<TxnId>, PartitionId),
+    Watermarks(Vec<TxnId>, PartitionId),
     /// A node's new incarnation. Transactions of its earlier incarnations can no longer prepare.
     Began(NodeId, Incarnation),
 }
@@ -357,16 +357,16 @@ impl<'a> Entry<'a> {
             kind if kind == SectionKind::Decide as u8 => {
                 read_outcome(content).map(|(txn, decision)| Section::Decide(txn, decision))
             }
-            kind if kind == SectionKind::Marks as u8 => read_markers(content),
+            kind if kind == SectionKind::CommitMarkers as u8 => read_markers(content),
             kind if kind == SectionKind::Applied as u8 => {
                 read_confirmations(content).map(|(txns, from)| Section::Applied(txns, from))
             }
-            kind if kind == SectionKind::Floors as u8 => {
-                read_confirmations(content).map(|(floors, from)| Section::Floors(floors, from))
+            kind if kind == SectionKind::Watermarks as u8 => {
+                read_confirmations(content).map(|(floors, from)| Section::Watermarks(floors, from))
             }
             kind if kind == SectionKind::Began as u8 => read_began(content),
-            kind if kind == SectionKind::Share as u8 => {
-                PreparedPart::read(content, at).map(Section::Share)
+            kind if kind == SectionKind::Part as u8 => {
+                PreparedPart::read(content, at).map(Section::Part)
             }
             kind => return Err(damaged(&format!("unknown section kind {kind}"))),
         };
@@ -385,9 +385,9 @@ fn read_prepare(content: &[u8]) -> Option<Section<'_>> {
 }
 
 fn read_markers(content: &[u8]) -> Option<Section<'_>> {
-    let (marks, rest) = content.as_chunks::<MARKER_BYTES>();
-    let is_whole = rest.is_empty() && marks.iter().all(|mark| read_outcome(mark).is_some());
-    is_whole.then_some(Section::Marks(OutcomeMarkers(marks)))
+    let (markers, rest) = content.as_chunks::<MARKER_BYTES>();
+    let is_whole = rest.is_empty() && markers.iter().all(|mark| read_outcome(mark).is_some());
+    is_whole.then_some(Section::CommitMarkers(OutcomeMarkers(markers)))
 }
 
 fn put_outcome(out: &mut Vec<u8>, txn: TxnId, decision: Decision) {

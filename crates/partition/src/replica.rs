@@ -65,7 +65,7 @@ pub enum Mutation<'a> {
     /// With an empty list, it only logs the current timestamp.
     Applied(Vec<TxnId>, PartitionId),
     /// Records that a participant has logged all commits below these low watermarks.
-    Floors(Vec<TxnId>, PartitionId),
+    Watermarks(Vec<TxnId>, PartitionId),
     /// Records a node's new incarnation. Transactions of its earlier incarnations can no longer
     /// prepare.
     Began(NodeId, Incarnation),
@@ -444,7 +444,7 @@ impl<M: StateMachine> Replica<M> {
                     continue;
                 }
                 Section::Expire(table, key) => Mutation::Expire(table, key),
-                Section::Share(part) => {
+                Section::Part(part) => {
                     let ops = part.ops.decode(&mut answers.layout)?;
                     if !M::knows_all(ops.heads(0, ops.len())) {
                         return Err(Damaged::new(at, "unknown operation"));
@@ -468,17 +468,17 @@ impl<M: StateMachine> Replica<M> {
                     answers.applied.push(self.prepare(*prepare, &claims));
                     continue;
                 }
-                Section::Marks(marks) => {
+                Section::CommitMarkers(markers) => {
                     self.stamp = self.stamp.max(stamp);
-                    self.prefetch_intents(marks.iter().map(|(txn, _)| txn));
-                    if !marks.iter().all(|(txn, decision)| self.apply_outcome(txn, decision)) {
+                    self.prefetch_intents(markers.iter().map(|(txn, _)| txn));
+                    if !markers.iter().all(|(txn, decision)| self.apply_outcome(txn, decision)) {
                         return Err(Damaged::new(at, CONTRADICTED));
                     }
                     continue;
                 }
                 Section::Decide(txn, decision) => Mutation::Decide(txn, decision),
                 Section::Applied(txns, from) => Mutation::Applied(txns, from),
-                Section::Floors(floors, from) => Mutation::Floors(floors, from),
+                Section::Watermarks(floors, from) => Mutation::Watermarks(floors, from),
                 Section::Began(node, incarnation) => Mutation::Began(node, incarnation),
             };
             answers.applied.push(self.apply(mutation, stamp, &mut Vec::new()));
@@ -583,7 +583,7 @@ impl<M: StateMachine> Replica<M> {
                 txns.into_iter().for_each(|txn| self.outcomes.confirm(txn, from));
                 Applied::Done
             }
-            Mutation::Floors(floors, from) => {
+            Mutation::Watermarks(floors, from) => {
                 floors.into_iter().for_each(|floor| self.outcomes.confirm_below(floor, from));
                 Applied::Done
             }

@@ -59,7 +59,7 @@ pub(super) fn put_outcome(out: &mut Vec<u8>, outcome: &impl Serialize) {
 
 /// Writes the finished transactions of one Coordinator node.
 pub(super) fn put_finished(out: &mut Vec<u8>, ends: &impl Serialize) {
-    put_value(out, BlockKind::Ends, ends);
+    put_value(out, BlockKind::FinishedTxns, ends);
 }
 
 /// A decoder that rebuilds a replica from a snapshot stream, which may arrive in chunks of any
@@ -237,7 +237,7 @@ impl<M: StateMachine> Restorer<M> {
             BlockKind::Intent => self.on_state(|replica| replica.restore_intent(content)),
             BlockKind::Outcome => self.on_state(|replica| replica.restore_outcome(content)),
             BlockKind::Watermark => self.on_state(|replica| replica.restore_progress(content)),
-            BlockKind::Ends => self.on_state(|replica| replica.restore_finished(content)),
+            BlockKind::FinishedTxns => self.on_state(|replica| replica.restore_finished(content)),
         };
         understood.map_or_else(|problem| self.wrong(problem), Ok)
     }

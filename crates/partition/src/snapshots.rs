@@ -195,9 +195,9 @@ impl<M: StateMachine> Partition<M> {
     /// `scarce`, the second case ignores its minimum interval.
     pub(crate) fn snapshot_is_due(&self, after: u64, mono: u64, scarce: bool) -> bool {
         // Even with a small log limit, snapshots must not write more bytes than the log does.
-        let worth = self.snapshots.bytes;
+        let snapshot_bytes = self.snapshots.bytes;
         self.pipeline.is_some()
-            && (self.snapshots.since >= after.max(worth).max(1)
+            && (self.snapshots.since >= after.max(snapshot_bytes).max(1)
                 || self.log_is_mostly_obsolete(mono, scarce))
             && self.snapshots.not_before <= mono
     }

@@ -40,7 +40,7 @@ impl StatusQuery {
         };
         let incarnations =
             intent.participants.iter().map(|one| incarnation(one).unwrap_or_default()).collect();
-        if self.incarnations != incarnations && enabled(Rule::LossesReopenInquiries) {
+        if self.incarnations != incarnations && enabled(Rule::NodeLossRestartsQueries) {
             self.answers.retain(|_, answer| *answer != TxnStatus::Undecided);
             self.incarnations = incarnations;
         }

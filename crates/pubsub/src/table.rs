@@ -333,7 +333,7 @@ impl<L> SubscriptionTable<L> {
             *round = round.wrapping_add(1);
         }
         let round = *round;
-        for SubscriberCount { kind, name, clients } in &update.audiences {
+        for SubscriberCount { kind, name, clients } in &update.subscriber_counts {
             self.change(*kind, name, |subscribers| {
                 subscribers.set_remote_count(place, round, *clients)
             });

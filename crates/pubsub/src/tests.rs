@@ -20,7 +20,7 @@ enum NodeMessage {
 }
 
 struct Node {
-    exchange: SubscriptionTable<()>,
+    subscriptions: SubscriptionTable<()>,
     announcements: UpdateAcks,
     /// The unconfirmed subscriptions: the client, the channel, and the sequence number of the
     /// update.
@@ -48,8 +48,8 @@ impl World {
         let node = |id| {
             let own = WorkerId { node: NodeId(id), worker: 0 };
             let announcements = UpdateAcks::default();
-            let exchange = SubscriptionTable::new(own, 7);
-            Node { exchange, announcements, waiting: Vec::new(), confirmed: BTreeSet::new() }
+            let subscriptions = SubscriptionTable::new(own, 7);
+            Node { subscriptions, announcements, waiting: Vec::new(), confirmed: BTreeSet::new() }
         };
         let mut world = World {
             seed,
@@ -74,11 +74,11 @@ impl World {
     fn link(&mut self, one: u16, other: u16) {
         for (from, to) in [(one, other), (other, one)] {
             let node = &mut self.nodes[usize::from(from)];
-            node.exchange.cut(NodeId(to), false);
+            node.subscriptions.cut(NodeId(to), false);
             node.announcements.join(UpdateRecipient::Node(NodeId(to)));
-            let parts = node.exchange.full_sync();
+            let parts = node.subscriptions.full_sync();
             let last = parts.len() - 1;
-            let updates = parts.into_iter().enumerate().map(|(part, audiences)| {
+            let updates = parts.into_iter().enumerate().map(|(part, subscriber_counts)| {
                 let (begins, ends) = (part == 0, part == last);
                 let number = if ends { node.announcements.last() } else { 0 };
                 let update = SubscriptionUpdate {
@@ -87,7 +87,7 @@ impl World {
                     begins,
                     ends,
                     flushes_invalidations: false,
-                    audiences,
+                    subscriber_counts,
                 };
                 NodeMessage::Announced(update)
             });
@@ -105,7 +105,7 @@ impl World {
             }
             let node = &mut self.nodes[usize::from(from)];
             node.announcements.leave(UpdateRecipient::Node(NodeId(to)));
-            node.exchange.cut(NodeId(to), true);
+            node.subscriptions.cut(NodeId(to), true);
         }
     }
 
@@ -130,7 +130,7 @@ impl World {
         let client = self.next * u64::from(NODES) + u64::from(at);
         let channel = CHANNELS[self.random(2) as usize];
         let node = &mut self.nodes[usize::from(at)];
-        node.exchange.subscribe(TopicKind::Channel, channel, client, ());
+        node.subscriptions.subscribe(TopicKind::Channel, channel, client, ());
         self.announce(at);
         let node = &mut self.nodes[usize::from(at)];
         node.waiting.push((client, channel, node.announcements.last()));
@@ -140,7 +140,7 @@ impl World {
     fn unsubscribe(&mut self, at: u16) {
         let node = &mut self.nodes[usize::from(at)];
         let Some((client, channel)) = node.confirmed.pop_first() else { return };
-        node.exchange.unsubscribe(TopicKind::Channel, channel, client);
+        node.subscriptions.unsubscribe(TopicKind::Channel, channel, client);
         self.announce(at);
         for expected in self.expected.values_mut() {
             expected.remove(&client);
@@ -149,10 +149,10 @@ impl World {
 
     fn announce(&mut self, at: u16) {
         let node = &mut self.nodes[usize::from(at)];
-        if !node.exchange.has_changed() {
+        if !node.subscriptions.has_changed() {
             return;
         }
-        let audiences = node.exchange.take_changes();
+        let subscriber_counts = node.subscriptions.take_changes();
         let number = node.announcements.next_number();
         let (begins, ends, flushes_invalidations, settings) = (false, false, false, None);
         let update = SubscriptionUpdate {
@@ -161,7 +161,7 @@ impl World {
             begins,
             ends,
             flushes_invalidations,
-            audiences,
+            subscriber_counts,
             settings,
         };
         for to in (0..NODES).filter(|to| *to != at) {
@@ -189,8 +189,9 @@ impl World {
         self.expected.insert(number, expected.collect());
         let payload = [&number.to_le_bytes()[..], &at.to_le_bytes()].concat();
         let mut here = Vec::new();
-        let exchange = &self.nodes[usize::from(at)].exchange;
-        let reached = exchange.publish(TopicKind::Channel, channel, |_, to| here.extend(to.keys()));
+        let subscriptions = &self.nodes[usize::from(at)].subscriptions;
+        let reached =
+            subscriptions.publish(TopicKind::Channel, channel, |_, to| here.extend(to.keys()));
         here.into_iter().for_each(|client| self.receive(client, &payload));
         for (to, workers) in reached.nodes {
             assert_eq!(workers, worker_bit(0));
@@ -219,7 +220,7 @@ impl World {
         let node = &mut self.nodes[usize::from(to)];
         match packet {
             NodeMessage::Announced(update) => {
-                node.exchange.apply_update(NodeId(from), &update);
+                node.subscriptions.apply_update(NodeId(from), &update);
                 if update.ends {
                     self.synced.insert((from, to));
                 }
@@ -233,8 +234,9 @@ impl World {
                 let mut rest = &bytes[..];
                 while let Some(message) = PublishedMessage::take(&mut rest) {
                     let mut here = Vec::new();
-                    let exchange = &self.nodes[usize::from(to)].exchange;
-                    exchange.deliver(message.kind, message.channel, |_, to| here.extend(to.keys()));
+                    let subscriptions = &self.nodes[usize::from(to)].subscriptions;
+                    subscriptions
+                        .deliver(message.kind, message.channel, |_, to| here.extend(to.keys()));
                     here.into_iter().for_each(|client| self.receive(client, message.payload));
                 }
             }
@@ -280,7 +282,7 @@ impl World {
             };
             let all: usize = self.nodes.iter().map(here).sum();
             for node in &self.nodes {
-                let known = node.exchange.clients_of(TopicKind::Channel, channel);
+                let known = node.subscriptions.clients_of(TopicKind::Channel, channel);
                 assert_eq!(known, all as u64, "subscription tables have converged");
             }
         }

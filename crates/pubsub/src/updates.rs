@@ -23,7 +23,7 @@ pub struct SubscriptionUpdate {
     /// update.
     pub flushes_invalidations: bool,
     /// The topics and their new subscriber counts.
-    pub audiences: Vec<SubscriberCount>,
+    pub subscriber_counts: Vec<SubscriberCount>,
 }
 
 /// The number of subscribers to one topic.

@@ -234,12 +234,12 @@ impl Job {
             self.locked.store_writes(&mut evaluator.workspace);
             let is_guessing = self.locked.is_guessing();
             let fits = is_guessing || ran.is_err() || self.end_call(&op, evaluator);
-            let is_bulky = evaluator.workspace.grown() > GUESSED_GROWTH_MAX;
+            let exceeds_growth_limit = evaluator.workspace.grown() > GUESSED_GROWTH_MAX;
             self.done.answers.discard_partial();
             evaluator.workspace.clear();
             match ran {
                 _ if !fits => return JobStep::Abort(Refusal::CostLimit),
-                Ok(()) if !is_bulky && !context.is_late(is_guessing) => {}
+                Ok(()) if !exceeds_growth_limit && !context.is_late(is_guessing) => {}
                 Err(RetryReason::TimedOut) if !is_guessing && index == first => {
                     return JobStep::MoreTime;
                 }

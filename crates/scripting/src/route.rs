@@ -47,21 +47,21 @@ pub fn next_group(
         let site = sites.next().unwrap_or(Site::Anywhere);
         // Do not depend on a leader because of predicted keys alone: only the locking path can
         // retry without the prediction.
-        let is_sure =
+        let is_known =
             !matches!(site, Site::Leader(_)) || ScriptCall::declared(&op).next().is_some();
-        (is_sure && sites.all(|other| other == site)).then_some(site)
+        (is_known && sites.all(|other| other == site)).then_some(site)
     };
     let (ops, last) = (calls.ops(), calls.ops().len().min(first + TXN_BATCH_CALLS_MAX));
     let site = site_of(ops.op(first));
     let end = (first + 1..last).find(|index| site_of(ops.op(*index)) != site).unwrap_or(last);
     // One transaction is faster than a separate round through the log of each partition in turn.
-    let suits_locks = |site| match site {
+    let supports_locks = |site| match site {
         Some(Site::Leader(id)) => route_of(id).is_replicated_here,
         Some(Site::Anywhere | Site::Bucket(_)) => false,
         None => true,
     };
-    let locked = || (end..last).take_while(|index| suits_locks(site_of(ops.op(*index)))).count();
-    match suits_locks(site).then(locked) {
+    let locked = || (end..last).take_while(|index| supports_locks(site_of(ops.op(*index)))).count();
+    match supports_locks(site).then(locked) {
         Some(more @ 1..) => (None, end + more),
         _ => (site, end),
     }

@@ -208,7 +208,7 @@ impl EventualWorld {
     }
 
     /// Returns replicas with equal clocks and a reliable network, for a hand-written schedule.
-    fn scripted(rule: SiblingRule) -> EventualWorld {
+    fn manual(rule: SiblingRule) -> EventualWorld {
         let replicas = (0..REPLICAS).map(|at| SimReplica::new(at, 1, 0, rule)).collect();
         EventualWorld { is_reliable: true, rule, replicas, ..EventualWorld::new(0) }
     }
@@ -481,7 +481,7 @@ impl EventualWorld {
                 checked: None,
                 synced: false,
                 term: None,
-                work: Prepared::Share(TxnPart::from(batch)),
+                work: Prepared::Part(TxnPart::from(batch)),
                 done_below: 0,
                 is_direct: false,
                 is_group: false,
@@ -607,7 +607,7 @@ fn expiry_on_one_replica_does_not_delete_on_others() {
 /// A replica learns of a write only from a replica that has already expired the value. The value
 /// must still reach it later.
 pub(super) fn value_is_relayed_by_replica_that_expired_it() -> Result<(), String> {
-    let mut world = EventualWorld::scripted(SiblingRule::All);
+    let mut world = EventualWorld::manual(SiblingRule::All);
     // On replica 0, the value expires after five seconds.
     world.replicas[0].ahead = EXPIRES_AT - BEGINNING - 5_000;
     world.cut.extend([(0, 2), (1, 2)]);
@@ -631,7 +631,7 @@ pub(super) fn value_is_relayed_by_replica_that_expired_it() -> Result<(), String
 /// accepted it, the write would replace the old value and then be deleted by the writer's final
 /// watermark.
 pub(super) fn late_write_arrives_from_lost_replica() -> Result<(), String> {
-    let mut world = EventualWorld::scripted(SiblingRule::All);
+    let mut world = EventualWorld::manual(SiblingRule::All);
     world.command(0, PLAIN_SET, &[&name(0), "1"]);
     world.quiesce();
     world.stalled.insert((0, 1));
@@ -653,7 +653,7 @@ pub(super) fn late_write_arrives_from_lost_replica() -> Result<(), String> {
 
 #[test]
 fn a_write_that_arrives_after_its_tombstone_was_collected_stays_deleted() {
-    let mut world = EventualWorld::scripted(SiblingRule::All);
+    let mut world = EventualWorld::manual(SiblingRule::All);
     world.quiesce();
     world.stalled.insert((0, 1));
     world.command(0, PLAIN_SET, &[&name(0), "1"]);
@@ -667,7 +667,7 @@ fn a_write_that_arrives_after_its_tombstone_was_collected_stays_deleted() {
 
 #[test]
 fn tombstones_and_expired_keys_are_collected_while_replica_is_down() {
-    let mut world = EventualWorld::scripted(SiblingRule::All);
+    let mut world = EventualWorld::manual(SiblingRule::All);
     world.command(2, PLAIN_SET, &[&name(0), "1"]);
     world.quiesce();
     world.isolate(2);
@@ -690,7 +690,7 @@ fn tombstones_and_expired_keys_are_collected_while_replica_is_down() {
 
 #[test]
 fn tombstones_are_collected_under_constant_writes() {
-    let mut world = EventualWorld::scripted(SiblingRule::All);
+    let mut world = EventualWorld::manual(SiblingRule::All);
     world.command(0, PLAIN_SET, &[&name(0), "1"]);
     world.command(0, PLAIN_DELETE, &[&name(0)]);
     for step in 0..150 {
@@ -703,7 +703,7 @@ fn tombstones_are_collected_under_constant_writes() {
 
 #[test]
 fn expired_crdt_is_retained_for_absent_replica_until_memory_is_low() {
-    let mut world = EventualWorld::scripted(SiblingRule::Merged);
+    let mut world = EventualWorld::manual(SiblingRule::Merged);
     world.command(0, SETEX, &[&name(0), "30", "1"]);
     world.work(5, 1_000);
     world.isolate(2);
@@ -723,7 +723,7 @@ fn expired_crdt_is_retained_for_absent_replica_until_memory_is_low() {
 /// expire it on the others.
 #[test]
 fn fast_clock_does_not_expire_keys_on_other_replicas() {
-    let mut world = EventualWorld::scripted(SiblingRule::All);
+    let mut world = EventualWorld::manual(SiblingRule::All);
     (world.replicas[0].ahead, world.replicas[2].ahead) = (HOUR, HOUR);
     assert_eq!(world.command(1, SETEX, &[&name(0), "1000", "5"]), "+OK\r\n");
     world.work(100, 1_000);

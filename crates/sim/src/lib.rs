@@ -10,7 +10,7 @@
 //!     ▲                        │            ▲
 //!     └─────── replies ── network: delivers, delays or drops messages
 //!                              ▲
-//!                   schedule  or  steps  or  scripted
+//!                   schedule  or  steps  or  manual
 //! ```
 //!
 //! The cores are the production code, and `world` routes their effects as the actors do. Messages
@@ -21,7 +21,7 @@
 //! | --- | --- |
 //! | `schedule` | Hundreds of short random schedules, each reproducible from its seed |
 //! | `steps` | One transaction, with a node failure at each of its steps in turn |
-//! | `scripted` | Hand-written schedules for cases that a seed rarely produces |
+//! | `manual` | Hand-written schedules for cases that a seed rarely produces |
 //!
 //! Each node has its own `clocks`, and `faults` crashes or pauses it. A data node has one to three
 //! Buckets, and a `disk` that loses unsynced writes. The `clients` send single requests or
@@ -49,10 +49,10 @@ mod clocks;
 mod disk;
 mod eventual;
 mod faults;
+mod manual;
 mod mutants;
 mod network;
 mod pipelines;
 mod schedule;
-mod scripted;
 mod steps;
 mod world;

@@ -1,10 +1,10 @@
 //! Mutation tests: each protocol rule is broken in turn, and some schedule must detect the
 //! violation.
 
+use super::manual::{interactive, voting};
 use super::schedule::run_seeds;
-use super::scripted::{interactive, voting};
 use super::world::WorldKind;
-use super::{eventual, scripted, steps};
+use super::{eventual, manual, steps};
 use quorate_base::rules::{Rule, broken};
 use quorate_consensus::GroupRule;
 
@@ -17,99 +17,88 @@ enum CaughtBy {
     /// A random schedule of an eventual table, with one of these seeds.
     EventualSeeds(std::ops::Range<u64>),
     /// A hand-written schedule.
-    Scripted(fn() -> Result<(), String>),
+    Manual(fn() -> Result<(), String>),
 }
 
 /// Returns the test that detects the absence of a rule. The match is exhaustive, so a new rule does
 /// not compile without a test.
 fn caught_by(rule: Rule) -> CaughtBy {
-    use CaughtBy::{EventualSeeds, FaultAtStep, Scripted, Seeds};
+    use CaughtBy::{EventualSeeds, FaultAtStep, Manual, Seeds};
     match rule {
-        Rule::LostCopiesAreRenamed
+        Rule::LostReplicasGetNewIds
         | Rule::TombstonesWaitForTheWatermark
         | Rule::MergesRespectTheWatermark
         | Rule::FlushesChangeTheAddress
-        | Rule::CopiesAreCompared => EventualSeeds(0..100),
-        Rule::RetiredWritersAreRejected => Scripted(eventual::late_write_arrives_from_lost_replica),
-        Rule::ExpiryIsNoDeletion => Scripted(eventual::value_is_relayed_by_replica_that_expired_it),
+        | Rule::AntiEntropyRuns => EventualSeeds(0..100),
+        Rule::RetiredWritersAreRejected => Manual(eventual::late_write_arrives_from_lost_replica),
+        Rule::ExpiryIsNoDeletion => Manual(eventual::value_is_relayed_by_replica_that_expired_it),
         Rule::LocksAreAuthoritative
         | Rule::WoundThroughCoordinator
         | Rule::DecisionIgnoresWounds
         | Rule::ReadsWaitOnIntents
-        | Rule::FirstDecisionStands
+        | Rule::FirstDecisionIsFinal
         | Rule::PrimaryDrives
         | Rule::OldIntentsQueryPrimary => Seeds(WorldKind::Single, 0..100),
-        Rule::ExecutedIsAnswered | Rule::PipelinesKeepOrder => Seeds(WorldKind::Single, 0..100),
+        Rule::ExecutedGetsReply | Rule::PipelinesKeepOrder => Seeds(WorldKind::Single, 0..100),
         Rule::CommitNeedsIntent => Seeds(WorldKind::Single, 0..1000),
-        Rule::FirstRecordStands => Scripted(voting::a_poll_follows_a_prepare_into_the_log),
-        Rule::RefusalIsLoggedBeforeSent => Scripted(voting::prepare_arrives_after_poll),
-        Rule::RefusalsAnswerThePrepare => Scripted(voting::a_former_leader_is_polled),
-        Rule::AllPreparedIsCommitted => Scripted(voting::wound_arrives_before_last_vote),
-        Rule::VotersPrepareLast => Scripted(voting::unlogged_participant_never_receives_prepare),
+        Rule::FirstRecordIsFinal => Manual(voting::a_poll_follows_a_prepare_into_the_log),
+        Rule::RefusalIsLoggedBeforeSent => Manual(voting::prepare_arrives_after_poll),
+        Rule::RefusalsAnswerThePrepare => Manual(voting::a_former_leader_is_polled),
+        Rule::AllPreparedIsCommitted => Manual(voting::wound_arrives_before_last_vote),
+        Rule::VotersPrepareLast => Manual(voting::unlogged_participant_never_receives_prepare),
         Rule::OutcomeBeforeNextWrite | Rule::IntentsAreAppliedOnce => {
-            Scripted(voting::a_write_follows_a_commit_at_once)
+            Manual(voting::a_write_follows_a_commit_at_once)
         }
-        Rule::CommitNeedsAllVotes => Scripted(voting::one_of_three_prepares_is_lost),
-        Rule::WatermarksStopAtIntents => Scripted(voting::later_commits_are_confirmed_first),
-        Rule::VotersRemember => Scripted(voting::a_primary_polls_after_the_next_transaction),
+        Rule::CommitNeedsAllVotes => Manual(voting::one_of_three_prepares_is_lost),
+        Rule::WatermarksStopAtIntents => Manual(voting::later_commits_are_confirmed_first),
+        Rule::VotersRemember => Manual(voting::a_primary_polls_after_the_next_transaction),
         Rule::WatermarkClosesAttempts => {
-            Scripted(voting::prepare_arrives_after_its_refusal_is_forgotten)
+            Manual(voting::prepare_arrives_after_its_refusal_is_forgotten)
         }
-        Rule::ExtensionsNeedTheirLocks => Scripted(interactive::locks_are_lost_before_extension),
+        Rule::ExtensionsNeedTheirLocks => Manual(interactive::locks_are_lost_before_extension),
         Rule::FollowerReadsWaitForTheLog => {
-            Scripted(interactive::follower_read_reaches_lagging_replica)
+            Manual(interactive::follower_read_reaches_lagging_replica)
         }
         Rule::FollowerReadsCarryCommits => {
-            Scripted(interactive::follower_read_immediately_follows_commit)
+            Manual(interactive::follower_read_immediately_follows_commit)
         }
-        Rule::RejectionsKeepOrder => {
-            Scripted(scripted::pipeline_waits_through_failed_leader_transfer)
-        }
+        Rule::RejectionsKeepOrder => Manual(manual::pipeline_waits_through_failed_leader_transfer),
         Rule::IncarnationsIncrease => {
-            Scripted(scripted::coordinator_restarts_with_clock_an_hour_behind)
+            Manual(manual::coordinator_restarts_with_clock_an_hour_behind)
         }
         Rule::UnloggedLocksGoWithCoordinator => FaultAtStep(steps::GATHERED),
-        Rule::NewLeadersUseClockReports => {
-            Scripted(scripted::two_of_three_restart_with_wrong_clocks)
-        }
-        Rule::OutcomesAreRelayed => Scripted(scripted::commit_is_relayed_by_third_node),
-        Rule::OldLocksQueryCoordinator => {
-            Scripted(scripted::lock_request_arrives_after_attempt_ended)
-        }
+        Rule::NewLeadersUseClockReports => Manual(manual::two_of_three_restart_with_wrong_clocks),
+        Rule::OutcomesAreRelayed => Manual(manual::commit_is_relayed_by_third_node),
+        Rule::OldLocksQueryCoordinator => Manual(manual::lock_request_arrives_after_attempt_ended),
         Rule::LeadersApplyFirst => Seeds(WorldKind::Replicated, 0..400),
         Rule::GrantsWaitForProposed => FaultAtStep(steps::OVERTAKEN),
-        Rule::OlderWounds => Scripted(scripted::older_transaction_wins_deadlock),
-        Rule::PrepareCarriesGrant => Scripted(scripted::prepare_relies_on_locks_of_earlier_term),
-        Rule::ReadKeysArePrepared => {
-            Scripted(scripted::a_key_read_changes_before_the_rest_is_written)
-        }
-        Rule::ReadsAreConfirmed => Scripted(scripted::read_spans_leader_change),
+        Rule::OlderWounds => Manual(manual::older_transaction_wins_deadlock),
+        Rule::PrepareCarriesGrant => Manual(manual::prepare_relies_on_locks_of_earlier_term),
+        Rule::ReadKeysArePrepared => Manual(manual::a_key_read_changes_before_the_rest_is_written),
+        Rule::ReadsAreConfirmed => Manual(manual::read_spans_leader_change),
         Rule::OutcomesAreRemembered => {
-            Scripted(scripted::participant_queries_outcome_after_next_transaction)
+            Manual(manual::participant_queries_outcome_after_next_transaction)
         }
-        Rule::CommitsAreRemembered => Scripted(scripted::commit_is_queried_after_next_transaction),
-        Rule::UndecidedIsLast => Scripted(scripted::commit_arrives_after_status_query),
-        Rule::LossesReopenInquiries => Scripted(scripted::commit_reaches_one_of_two_participants),
-        Rule::LatePreparesAreRefused => Scripted(scripted::prepare_arrives_after_abort),
-        Rule::ReadsNeedLease => Scripted(scripted::deposed_leader_receives_read),
-        Rule::ClockRateIsBounded => Scripted(scripted::ttl_is_set_by_leader_with_fast_clock),
-        Rule::StampJumpsAreBounded => Scripted(scripted::a_clock_jumps_by_a_year),
-        Rule::IntentsAgeHere => Scripted(scripted::intent_is_prepared_by_leader_with_fast_clock),
-        Rule::LeadersDecideExpiry => Scripted(scripted::a_coordinator_is_ahead_of_the_leaders),
+        Rule::CommitsAreRemembered => Manual(manual::commit_is_queried_after_next_transaction),
+        Rule::UndecidedIsLast => Manual(manual::commit_arrives_after_status_query),
+        Rule::NodeLossRestartsQueries => Manual(manual::commit_reaches_one_of_two_participants),
+        Rule::LatePreparesAreRefused => Manual(manual::prepare_arrives_after_abort),
+        Rule::ReadsNeedLease => Manual(manual::deposed_leader_receives_read),
+        Rule::ClockRateIsBounded => Manual(manual::ttl_is_set_by_leader_with_fast_clock),
+        Rule::TimestampJumpsAreBounded => Manual(manual::a_clock_jumps_by_a_year),
+        Rule::IntentsAgeHere => Manual(manual::intent_is_prepared_by_leader_with_fast_clock),
+        Rule::LeadersDecideExpiry => Manual(manual::a_coordinator_is_ahead_of_the_leaders),
     }
 }
 
 /// Returns the consensus rules whose absence this simulator can also detect, through slow disks and
 /// paused machines.
 fn group_mutants() -> [(GroupRule, CaughtBy); 3] {
-    use CaughtBy::{Scripted, Seeds};
+    use CaughtBy::{Manual, Seeds};
     [
         (GroupRule::AcknowledgeAfterSync, Seeds(WorldKind::Replicated, 0..400)),
-        (
-            GroupRule::LeaseWatchesBothClocks,
-            Scripted(scripted::leader_receives_read_after_vm_pause),
-        ),
-        (GroupRule::StalledLeaderStepsDown, Scripted(scripted::leader_disk_hangs)),
+        (GroupRule::LeaseWatchesBothClocks, Manual(manual::leader_receives_read_after_vm_pause)),
+        (GroupRule::StalledLeaderStepsDown, Manual(manual::leader_disk_hangs)),
     ]
 }
 
@@ -122,7 +111,7 @@ impl CaughtBy {
                 steps::inject_faults_at_every_step(*scenario).map(|_| ())
             }
             CaughtBy::EventualSeeds(seeds) => eventual::run_seeds(seeds.clone()),
-            CaughtBy::Scripted(schedule) => schedule(),
+            CaughtBy::Manual(schedule) => schedule(),
         }
     }
 }
@@ -163,7 +152,7 @@ fn hand_written_schedules_pass_with_all_rules() {
     let of_group = group_mutants().into_iter().map(|(rule, one)| (format!("{rule:?}"), one));
     let all = Rule::ALL.into_iter().map(|rule| (format!("{rule:?}"), caught_by(rule)));
     for (rule, catcher) in all.chain(of_group) {
-        if let CaughtBy::Scripted(schedule) = catcher
+        if let CaughtBy::Manual(schedule) = catcher
             && let Err(violation) = schedule()
         {
             panic!("{rule}: {violation}");

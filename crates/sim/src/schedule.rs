@@ -63,9 +63,10 @@ impl World {
     /// Like `run`, with bursts of transactions. Faults and contention are rarer, because a group
     /// commit has only one attempt. Returns the number of transactions committed in groups.
     fn run_bursts(&mut self, requests: usize) -> Result<u64, String> {
-        let count =
-            |world: &World| world.coordinators.iter().map(|one| one.counts().bundled).sum::<u64>();
-        let mut bundled = 0;
+        let count = |world: &World| {
+            world.coordinators.iter().map(|one| one.counts().group_committed).sum::<u64>()
+        };
+        let mut group_committed = 0;
         while self.requests.len() < requests {
             let open = self.requests.iter().filter(|r| r.outcome == Outcome::Open).count();
             if open < 8 && self.rng.one_in(20 + 100 * open) {
@@ -79,9 +80,9 @@ impl World {
             }
             let before = count(self);
             self.step();
-            bundled += count(self).saturating_sub(before);
+            group_committed += count(self).saturating_sub(before);
         }
-        self.heal_and_check().map(|()| bundled)
+        self.heal_and_check().map(|()| group_committed)
     }
 
     fn heal_and_check(&mut self) -> Result<(), String> {
@@ -319,14 +320,14 @@ fn mixed_transactions_are_atomic_on_replicated_partitions() {
 
 #[test]
 fn group_commits_are_strictly_serialisable_under_crashes() {
-    let mut bundled = 0;
+    let mut group_committed = 0;
     for seed in seeds(REPLICATED_SEEDS) {
         let mut world = World::new(seed, WorldKind::Replicated);
-        bundled +=
+        group_committed +=
             world.run_bursts(60).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
     }
-    println!("{bundled} transactions used group commit");
-    assert!(bundled >= 400, "{bundled}");
+    println!("{group_committed} transactions used group commit");
+    assert!(group_committed >= 400, "{group_committed}");
 }
 
 /// Checks that the schedules actually inject these faults, because a simulation without faults

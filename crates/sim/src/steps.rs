@@ -447,11 +447,11 @@ impl Run {
         if self.world.requests[last].outcome != Outcome::Done {
             return Err(format!("no progress: {:?}", self.world.requests[last]));
         }
-        let struck = &self.world.requests[BEFORE];
-        if scenario.watched && struck.outcome == Outcome::Done {
-            let seen = &struck.seen[&TXN_KEYS[0]];
+        let injected = &self.world.requests[BEFORE];
+        if scenario.watched && injected.outcome == Outcome::Done {
+            let seen = &injected.seen[&TXN_KEYS[0]];
             if seen.len() != BEFORE + 1 {
-                return Err(format!("committed although a watched key changed: {struck:?}"));
+                return Err(format!("committed although a watched key changed: {injected:?}"));
             }
         }
         self.world.check()
@@ -497,7 +497,7 @@ fn case(
         run.step();
     }
     run.inject_fault(node, fault);
-    let struck = run.world.now;
+    let injected = run.world.now;
     match fault {
         Fault::Killed { .. } if node == scenario.at => {
             run.quiesce_after_coordinator_loss(RESOLVE_AFTER_MS + ELECTION_MS)?;
@@ -508,7 +508,7 @@ fn case(
         }
         _ => run.quiesce(QUIESCE_MS)?,
     }
-    let took = run.world.now - struck;
+    let took = run.world.now - injected;
     run.check(scenario)?;
     Ok((run.world.requests[BEFORE].outcome.clone(), took))
 }
@@ -609,14 +609,14 @@ fn broken_fault_tolerance_rules_are_detected() {
         (Rule::LocksAreAuthoritative, READING),
         (Rule::UnloggedLocksGoWithCoordinator, GATHERED),
         (Rule::CommitNeedsIntent, DECIDED),
-        (Rule::FirstDecisionStands, DECIDED),
+        (Rule::FirstDecisionIsFinal, DECIDED),
         (Rule::PrimaryDrives, PLAIN),
         (Rule::OldIntentsQueryPrimary, PLAIN),
         (Rule::GrantsWaitForProposed, OVERTAKEN),
     ];
     for (rule, scenario) in guards {
-        let struck = broken(rule, || inject_faults_at_every_step(scenario));
-        assert!(struck.is_err(), "no test detected the disabled rule {rule:?}");
+        let injected = broken(rule, || inject_faults_at_every_step(scenario));
+        assert!(injected.is_err(), "no test detected the disabled rule {rule:?}");
     }
 }
 

@@ -89,7 +89,7 @@ pub enum BlockKind {
     /// A transaction outcome that not all participants have confirmed.
     Outcome = 3,
     /// The finished transactions of one node.
-    Ends = 4,
+    FinishedTxns = 4,
     /// Items of one table.
     Items = 5,
     /// The end of the stream, with the total item count.
@@ -107,7 +107,7 @@ impl BlockKind {
             BlockKind::Head,
             BlockKind::Intent,
             BlockKind::Outcome,
-            BlockKind::Ends,
+            BlockKind::FinishedTxns,
             BlockKind::Items,
             BlockKind::End,
             BlockKind::Page,

@@ -179,7 +179,7 @@ const CLEARED_ITEMS_MAX: usize = 1024;
 /// immediately.
 const LAZY_FREE_BYTES_MIN: usize = 64 << 10;
 /// The maximum capacity in bytes of the edit buffer that is retained for reuse.
-const PACKED_BYTES_KEPT: usize = 64 << 10;
+const PACKED_BYTES_RETAINED: usize = 64 << 10;
 
 impl std::fmt::Debug for Tables {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -1287,7 +1287,7 @@ impl Tables {
     /// Retains the edit buffer for reuse, unless it has grown too large.
     #[inline]
     fn keep_packed(&mut self, packed: Vec<u8>) {
-        if packed.capacity() <= PACKED_BYTES_KEPT {
+        if packed.capacity() <= PACKED_BYTES_RETAINED {
             self.packed = packed;
         }
     }

@@ -111,7 +111,7 @@ pub struct TxnCounts {
     /// Committed transactions, including read-only ones.
     pub commits: u64,
     /// Committed transactions that were members of a group commit.
-    pub bundled: u64,
+    pub group_committed: u64,
     /// Aborted attempts.
     pub aborts: u64,
     /// Attempts aborted because of a wound.
@@ -201,7 +201,7 @@ struct Txn {
     primary: PartitionId,
     /// Whether the replies can still prevent the commit. If so, there are no voters and the
     /// transaction commits by a decision.
-    may_veto: bool,
+    may_abort: bool,
     /// Whether the result depends on the timestamp even if no key expires between the grants, as
     /// when a TTL is set or read. Such a write takes its locks before it prepares, to fix one
     /// timestamp.
@@ -458,7 +458,7 @@ impl<M: StateMachine> Transactions<M> {
             id,
             age,
             client,
-            may_veto: request.is_all_or_nothing,
+            may_abort: request.is_all_or_nothing,
             uses_clock: timestamp::uses_clock::<M>(&request),
             round: Round::default(),
             request,
@@ -636,7 +636,7 @@ impl<M: StateMachine> Transactions<M> {
 
     /// Returns whether any participant's writes must survive a power loss. If so, every record of
     /// the transaction must be synced.
-    fn survives_power(&self, work: &TxnRequest) -> bool {
+    fn is_synced(&self, work: &TxnRequest) -> bool {
         let mut ids = work.parts.iter().map(|(id, _)| *id);
         ids.any(|id| self.durability_level(id).survives == Persistence::Power)
     }
@@ -665,7 +665,7 @@ impl<M: StateMachine> Transactions<M> {
         txn.round = Round::new(now);
         if txn.request.mode == Mode::Write && !txn.uses_clock {
             let parts = txn.request.parts.iter();
-            let work = parts.map(|(id, part)| (*id, None, Prepared::Share(part.clone()))).collect();
+            let work = parts.map(|(id, part)| (*id, None, Prepared::Part(part.clone()))).collect();
             return self.prepare(sequence, work, None, effects);
         }
         let waiting: Awaiting = txn.request.parts.iter().map(|(id, _)| *id).collect();
@@ -727,7 +727,7 @@ impl<M: StateMachine> Transactions<M> {
             && waiting.is_empty()
             && (2..=self.direct_voters_max).contains(&participants.len());
         participants.extend_from_slice(&waiting);
-        let (synced, done_below) = (self.survives_power(&txn.request), self.done_below());
+        let (synced, done_below) = (self.is_synced(&txn.request), self.done_below());
         let mut later = VoterPrepares::new();
         for (id, granted, work) in work {
             let prepare = Box::new(Prepare {
@@ -807,7 +807,7 @@ impl<M: StateMachine> Transactions<M> {
             Mode::Write => {
                 let parts = txn.request.parts.iter();
                 let work = parts
-                    .map(|(to, part)| (*to, granted(grants, *to), Prepared::Share(part.clone())))
+                    .map(|(to, part)| (*to, granted(grants, *to), Prepared::Part(part.clone())))
                     .collect();
                 self.prepare(id.sequence, work, None, effects);
             }

@@ -629,13 +629,13 @@ impl KeySlot {
 
 /// Pops and processes items, one per step, until the budget is spent. Returns true if no items
 /// remain.
-fn drain_within_budget<T>(things: &mut Vec<T>, steps: &mut usize, mut take: impl FnMut(T)) -> bool {
+fn drain_within_budget<T>(items: &mut Vec<T>, steps: &mut usize, mut take: impl FnMut(T)) -> bool {
     while *steps > 0 {
-        let Some(thing) = things.pop() else { return true };
+        let Some(thing) = items.pop() else { return true };
         *steps -= 1;
         take(thing);
     }
-    things.is_empty()
+    items.is_empty()
 }
 
 fn conflict(one: Access, other: Access) -> bool {

@@ -240,8 +240,8 @@ impl ToPartition {
         match self {
             ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => Some((lock.txn, &lock.part)),
             ToPartition::Prepare(prepare) => match &prepare.work {
-                Prepared::Share(part) => Some((prepare.txn, part)),
-                Prepared::Images(_) | Prepared::Whole(..) => None,
+                Prepared::Part(part) => Some((prepare.txn, part)),
+                Prepared::KeyStates(_) | Prepared::Whole(..) => None,
             },
             _ => None,
         }
@@ -409,7 +409,7 @@ pub struct Prepare {
     #[serde(default)]
     pub is_direct: bool,
     /// Whether this is a group commit, which combines the operations of several transactions. Only
-    /// possible with [`Prepared::Share`].
+    /// possible with [`Prepared::Part`].
     #[serde(skip)]
     pub is_group: bool,
 }
@@ -422,14 +422,17 @@ impl Prepare {
     }
 }
 
-/// The payload of a [`Prepare`].
+/// The payload of a [`Prepare`]. The serialised variant names are stored in logs and must not
+/// change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Prepared {
     /// Operations that the partition evaluates itself.
-    Share(TxnPart),
+    #[serde(rename = "Share")]
+    Part(TxnPart),
     /// The new states of the keys that the Coordinator's evaluation changed.
-    Images(Vec<KeyState>),
-    /// Like [`Prepared::Images`], for a transaction that also changes whole partitions. The
+    #[serde(rename = "Images")]
+    KeyStates(Vec<KeyState>),
+    /// Like [`Prepared::KeyStates`], for a transaction that also changes whole partitions. The
     /// operations are applied first, and cover the keys that the transaction does not name. The new
     /// states of the named keys are applied afterwards.
     Whole(Batch, Vec<KeyState>),
@@ -439,10 +442,10 @@ impl Prepared {
     /// Returns whether the state machine implements all operations in the payload.
     pub fn is_known<M: StateMachine>(&self) -> bool {
         match self {
-            Prepared::Share(TxnPart { batch, .. }) | Prepared::Whole(batch, _) => {
+            Prepared::Part(TxnPart { batch, .. }) | Prepared::Whole(batch, _) => {
                 M::knows_all(batch.heads())
             }
-            Prepared::Images(_) => true,
+            Prepared::KeyStates(_) => true,
         }
     }
 }

@@ -29,7 +29,7 @@ pub(crate) fn serialize<S: Serializer>(
     prepare: &Box<Prepare>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    let Prepared::Share(part) = &prepare.work else { return prepare.serialize(serializer) };
+    let Prepared::Part(part) = &prepare.work else { return prepare.serialize(serializer) };
     let mut out = Vec::with_capacity(256);
     out.extend_from_slice(&prepare.term.map_or(NO_TERM, |term| term.0).to_le_bytes());
     out.extend_from_slice(&(part.watched.len() as u32).to_le_bytes());
@@ -102,7 +102,7 @@ fn read(bytes: &[u8]) -> Option<Prepare> {
         voters: head.voters,
         checked: head.checked,
         term: (term != NO_TERM).then_some(Term(term)),
-        work: Prepared::Share(part),
+        work: Prepared::Part(part),
         done_below: head.done_below,
         is_direct: head.is_direct,
         is_group: head.is_group_commit,
@@ -130,7 +130,7 @@ mod tests {
             checked: Some(Millis(77)),
             synced: true,
             term,
-            is_group: matches!(work, Prepared::Share(_)),
+            is_group: matches!(work, Prepared::Part(_)),
             work,
             done_below: 2,
             is_direct: true,
@@ -156,9 +156,9 @@ mod tests {
             events: Vec::new(),
         };
         for sent in [
-            prepare(Prepared::Share(part()), None),
-            prepare(Prepared::Share(TxnPart::default()), Some(Term(8))),
-            prepare(Prepared::Images(vec![image.clone()]), Some(Term(8))),
+            prepare(Prepared::Part(part()), None),
+            prepare(Prepared::Part(TxnPart::default()), Some(Term(8))),
+            prepare(Prepared::KeyStates(vec![image.clone()]), Some(Term(8))),
             prepare(Prepared::Whole(part().batch, vec![image]), None),
         ] {
             let bytes = rmp_serde::to_vec(&sent).unwrap();
@@ -168,7 +168,7 @@ mod tests {
 
     #[test]
     fn corrupt_prepare_is_rejected_or_safe_to_read() {
-        let bytes = rmp_serde::to_vec(&prepare(Prepared::Share(part()), None)).unwrap();
+        let bytes = rmp_serde::to_vec(&prepare(Prepared::Part(part()), None)).unwrap();
         for at in 0..bytes.len() {
             assert!(rmp_serde::from_slice::<ToPartition>(&bytes[..at]).is_err());
             for flip in [0x01, 0x80, 0xff] {
@@ -177,7 +177,7 @@ mod tests {
                 let Ok(ToPartition::Prepare(prepare)) = rmp_serde::from_slice(&damaged) else {
                     continue;
                 };
-                if let Prepared::Share(part) = &prepare.work {
+                if let Prepared::Part(part) = &prepare.work {
                     part.batch.iter().for_each(|op| {
                         assert!(op.args.iter().all(|arg| arg.len() <= bytes.len()));
                     });

@@ -360,12 +360,12 @@ impl<D: Disk> SegmentLog<D> {
             return Ok(collected);
         }
         // Do not copy in bulk from the current segment, whose live data is still growing.
-        let may_copy_much = self.is_long() && !is_current;
+        let allow_large_copy = self.is_long() && !is_current;
         if self.pinned_by.as_ref().is_some_and(|holders| self.should_force_copy(holders)) {
             self.pinned_by = Some(Vec::new());
         }
         if let Some(holders) = &self.pinned_by
-            && !(holders.is_empty() && may_copy_much)
+            && !(holders.is_empty() && allow_large_copy)
         {
             collected.pinned_by.clone_from(holders);
             return Ok(collected);
@@ -379,7 +379,7 @@ impl<D: Disk> SegmentLog<D> {
                 collected.pinned_by.clear();
             }
             self.pinned_by = (!is_current).then(|| collected.pinned_by.clone());
-            if !(collected.pinned_by.is_empty() && may_copy_much) {
+            if !(collected.pinned_by.is_empty() && allow_large_copy) {
                 return Ok(collected);
             }
         }

@@ -38,9 +38,11 @@ pub enum Packet {
     Refused,
     /// Echoes the nonce of an incoming dial, on the stream that the sender dialled. The receiver
     /// checks whether the nonce is its own.
-    Claim(u64),
-    /// The response to a `Claim`: the nonce, and whether it belongs to the responding node.
-    ClaimReply(u64, bool),
+    #[serde(rename = "Claim")]
+    VerifyNonce(u64),
+    /// The response to `VerifyNonce`: the nonce, and whether it belongs to the responding node.
+    #[serde(rename = "ClaimReply")]
+    NonceVerified(u64, bool),
     /// The sender is connected to all nodes, and is ready to form a new cluster (the startup
     /// barrier).
     Ready,
@@ -402,8 +404,8 @@ impl Packet {
             | Packet::PublishAck { .. }
             | Packet::Hello(_)
             | Packet::Refused
-            | Packet::Claim(_)
-            | Packet::ClaimReply(..)
+            | Packet::VerifyNonce(_)
+            | Packet::NonceVerified(..)
             | Packet::Ready
             // A chunked packet is validated after reassembly.
             | Packet::Chunk { .. }

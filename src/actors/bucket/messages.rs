@@ -197,7 +197,7 @@ pub struct Rejoin(pub Vec<Partition<Redis>>);
 #[rtype(result = "()")]
 pub struct ResolveReplicas(pub Vec<(PartitionId, Option<consensus::GroupConfig>)>);
 
-/// Asks the Bucket to snapshot a partition to disk, if it holds a replica of that partition.
+/// A request to snapshot a partition to disk, if the Bucket holds a replica of it.
 #[derive(Clone, Copy, Message)]
 #[rtype(result = "()")]
 pub struct Snapshot(pub PartitionId);

@@ -98,8 +98,8 @@ impl Bucket {
         let (Some(own), Some(local)) = (&self.own, &self.local) else {
             return Some((batch, replies, requester));
         };
-        let consulted = self.core.quorum_requests(&batch, &replies, QuorumPhase::Before);
-        if consulted.is_empty() {
+        let requests = self.core.quorum_requests(&batch, &replies, QuorumPhase::Before);
+        if requests.is_empty() {
             return Some((batch, replies, requester));
         }
         if self.quorum_reads.batches.len() >= WAITING_MAX {
@@ -117,9 +117,9 @@ impl Bucket {
         let until = Instant::now() + local.limits().failover_wait;
         actix_rt::spawn(async move {
             let (mut merges, mut refused) = (Batch::new(), Refused::new());
-            let answers = consulted.iter().map(|one| read(one, &router, hasher, until));
+            let answers = requests.iter().map(|one| read(one, &router, hasher, until));
             let answers = futures::future::join_all(answers).await;
-            for (one, (address, records)) in consulted.iter().zip(answers) {
+            for (one, (address, records)) in requests.iter().zip(answers) {
                 if records.len() < one.needed {
                     let (few, wanted) = (records.len() + 1, one.needed + 1);
                     let why = format!(
@@ -161,16 +161,16 @@ impl Bucket {
         let (Some(own), Some(local)) = (&self.own, &self.local) else {
             return requester.reply(batch, replies);
         };
-        let consulted = self.core.quorum_requests(&batch, &replies, QuorumPhase::After);
-        if consulted.is_empty() {
+        let requests = self.core.quorum_requests(&batch, &replies, QuorumPhase::After);
+        if requests.is_empty() {
             return requester.reply(batch, replies);
         }
         let (own, router, hasher) = (own.clone(), local.router.clone(), self.setup.hasher);
         let until = Instant::now() + local.limits().failover_wait;
         actix_rt::spawn(async move {
-            let acks = consulted.iter().map(|one| write(one, &own, &router, hasher, until));
+            let acks = requests.iter().map(|one| write(one, &own, &router, hasher, until));
             let acks = futures::future::join_all(acks).await;
-            let few = consulted.iter().zip(acks).filter(|(one, acks)| *acks < one.needed);
+            let few = requests.iter().zip(acks).filter(|(one, acks)| *acks < one.needed);
             let refused: Refused = few
                 .map(|(one, acks)| {
                     let (few, wanted) = (acks + 1, one.needed + 1);

@@ -187,6 +187,6 @@ impl Handler<ReplicationResult> for Bucket {
 
 /// Returns the Bucket's own address if it has replicas of eventual tables, whose replies arrive as
 /// messages.
-pub(super) fn own(core_has_copies: bool, ctx: &Context<Bucket>) -> Option<Addr<Bucket>> {
-    core_has_copies.then(|| ctx.address())
+pub(super) fn own(has_eventual_replicas: bool, ctx: &Context<Bucket>) -> Option<Addr<Bucket>> {
+    has_eventual_replicas.then(|| ctx.address())
 }

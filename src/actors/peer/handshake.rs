@@ -213,8 +213,8 @@ async fn report_stale_incarnation(mut stream: Stream, own: Hello) {
 impl Handler<HelloReceived> for Peer {
     type Result = ();
 
-    fn handle(&mut self, introduced: HelloReceived, ctx: &mut Context<Self>) {
-        let HelloReceived { hello, from, stream, rest } = introduced;
+    fn handle(&mut self, message: HelloReceived, ctx: &mut Context<Self>) {
+        let HelloReceived { hello, from, stream, rest } = message;
         let (id, now) = (self.next_stream + 1, self.now_ms());
         match self.link.on_hello(id, hello, &from, now, &mut self.effects) {
             HandshakeResult::Accept(own) => {

@@ -99,10 +99,10 @@ impl Peer {
             Packet::Leads(partition, node, term) => router.record_leader(partition, node, term),
             Packet::SubscriptionUpdate(update) => {
                 let SubscriptionUpdate { worker, number, .. } = update;
-                let (learnt, peer) =
+                let (updated, peer) =
                     (router.broadcast_subscriptions(self.other, update), ctx.address());
                 actix_rt::spawn(async move {
-                    learnt.await;
+                    updated.await;
                     peer.do_send(SendPacket(Packet::SubscriptionAck { worker, number }));
                 });
             }
@@ -161,9 +161,11 @@ impl Peer {
                     router.coordinator.do_send(coordinator::NodeReady(self.other, incarnation));
                 }
             }
-            Packet::Claim(nonce) => self.on_link_message(stream, LinkMessage::Claim(nonce), ctx),
-            Packet::ClaimReply(nonce, yours) => {
-                self.on_link_message(stream, LinkMessage::Yours(nonce, yours), ctx)
+            Packet::VerifyNonce(nonce) => {
+                self.on_link_message(stream, LinkMessage::VerifyNonce(nonce), ctx)
+            }
+            Packet::NonceVerified(nonce, is_own) => {
+                self.on_link_message(stream, LinkMessage::NonceVerified(nonce, is_own), ctx)
             }
             Packet::Ping { number, seen, abandoned, busy, extension_ms } => {
                 self.on_link_message(
@@ -185,7 +187,7 @@ impl Peer {
         }
     }
 
-    /// Tells the other node who leads a replicated partition, if it has sent a message for that
+    /// Sends a replicated partition's leader to the other node, if it has sent a message for that
     /// partition to a node that is not the leader. A node without a link to the new leader has no
     /// other way to learn of it, and would keep sending its votes to the wrong node.
     fn send_leader_hint(

@@ -1,7 +1,7 @@
 //! Remote execution of batches: outgoing requests, incoming requests, and the replies given when
 //! the other node is suspected or disconnected.
 //!
-//! Each batch is answered exactly once. A batch whose link has broken is *orphaned*: the other node
+//! Each batch is answered exactly once. A batch whose link has broken is *abandoned*: the other node
 //! may still execute it, until the link reports that its outcome is final.
 
 use super::Peer;
@@ -42,7 +42,7 @@ impl Peer {
     pub(super) fn fail_abandoned(&mut self) {
         let Some(router) = self.router.clone() else { return };
         let other = self.other;
-        for (batch, _) in self.pending.values().chain(&self.orphaned) {
+        for (batch, _) in self.pending.values().chain(&self.abandoned) {
             batch.heads().for_each(|head| router.avoid(other, head.partition));
         }
         let only_reads = |batch: &Batch| batch.heads().all(|head| reads(head.code));
@@ -55,7 +55,7 @@ impl Peer {
         }
         // Orphaned writes wait until the link reports them final, which happens soon.
         let settled = |batch: &Batch| only_reads(batch) && settled(batch);
-        for (batch, answer) in self.orphaned.extract_if(.., |(batch, _)| settled(batch)) {
+        for (batch, answer) in self.abandoned.extract_if(.., |(batch, _)| settled(batch)) {
             fail(answer, batch, Failure::Unknown(other));
         }
     }
@@ -190,7 +190,8 @@ impl Handler<RequestCompleted> for Peer {
 
 /// Returns whether a batch sent to `other` can stop waiting for that node. That is so if all
 /// partitions that it writes have another leader: any entry that `other` proposed is then either in
-/// the new leader's log or lost for good. An unreplicated partition has no other node to retry on.
+/// the new leader's log or never committed. An unreplicated partition has no other node to retry
+/// on.
 fn can_abandon(batch: &Batch, other: NodeId, router: &Router) -> bool {
     batch.heads().all(|head| {
         let elsewhere = router.leader(head.partition) != other;

@@ -205,7 +205,7 @@ pub(super) async fn read(
     opened: oneshot::Receiver<()>,
     peer: Addr<Peer>,
 ) {
-    if let Err(error) = shake_hands(&mut reader, &mut buffer, stream, opened, &peer).await {
+    if let Err(error) = handshake(&mut reader, &mut buffer, stream, opened, &peer).await {
         peer.do_send(Closed { stream, why: error });
         return;
     }
@@ -233,7 +233,7 @@ pub(super) async fn read(
 
 /// Forwards handshake packets until the link is up. Other packets stay unread until then, so an
 /// unverified sender cannot make this node buffer more than one handshake packet.
-async fn shake_hands(
+async fn handshake(
     reader: &mut Reader,
     buffer: &mut Vec<u8>,
     stream: StreamId,
@@ -244,7 +244,7 @@ async fn shake_hands(
     loop {
         let is_small = frame::missing(buffer) <= HELLO_BYTES_MAX;
         match frame::peek(buffer) {
-            Ok(Some((packet @ (Packet::Claim(_) | Packet::ClaimReply(..)), bytes))) => {
+            Ok(Some((packet @ (Packet::VerifyNonce(_) | Packet::NonceVerified(..)), bytes))) => {
                 buffer.drain(..bytes);
                 if peer.send(HandshakeMessage(stream, packet)).await.is_err() {
                     return Err(CLOSED_BY_PEER.into());

@@ -40,7 +40,7 @@ const MISSES_MAX: u32 = 8;
 
 /// How long after its timeout a client still waits for its turn on a non-empty key. This is longer
 /// than the second for which a leader waits for an unresponsive client.
-const OVERTIME: Duration = Duration::from_secs(2);
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";
 
@@ -157,12 +157,12 @@ impl Session {
                 }
                 Event::TimedOut if call.is_expired() => {
                     call.skip_queues();
-                    let left = self.local.limits().failover_wait.saturating_sub(OVERTIME);
+                    let left = self.local.limits().failover_wait.saturating_sub(GRACE_PERIOD);
                     wait.late = Some(Box::pin(sleep(left)));
                 }
                 Event::TimedOut => {
                     call.expire();
-                    wait.late = Some(Box::pin(sleep(OVERTIME)));
+                    wait.late = Some(Box::pin(sleep(GRACE_PERIOD)));
                 }
                 Event::Resume => {}
                 Event::Stalled => call.stall(),

@@ -69,7 +69,7 @@ async fn query_catalog(
 /// Returns whether the script cache's lease has expired, in which case the call must wait for
 /// [`renew`]. Returns false if the catalog is not responding. Also starts a background renewal once
 /// half of the lease has elapsed.
-pub(super) fn has_lapsed(local: &Rc<WorkerState>, now: Now) -> bool {
+pub(super) fn lease_expired(local: &Rc<WorkerState>, now: Now) -> bool {
     local.observe_revocations();
     let age = local.scripts.cache.borrow().age(now);
     if age >= LEASE_MS / 2 && local.scripts.renewal.get().is_none() {

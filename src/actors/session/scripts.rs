@@ -115,7 +115,7 @@ async fn resolve(
 /// wall-clock time of `begun` in microseconds.
 async fn read_clocks(local: &Rc<WorkerState>, begun: Instant) -> (Now, u64) {
     let now = (local.setup.clock)();
-    if catalog::has_lapsed(local, now) {
+    if catalog::lease_expired(local, now) {
         Box::pin(catalog::renew(local)).await;
     }
     (now, local.micros(begun))

@@ -72,7 +72,7 @@ impl Clients {
     /// Returns the `CLIENT LIST` data of the clients that have not been killed.
     pub(super) fn list(&self) -> Vec<ClientInfo> {
         let clients = self.entries.borrow();
-        let living = clients.values().filter(|entry| !entry.signal.is_killed());
+        let live = clients.values().filter(|entry| !entry.signal.is_killed());
         let shown = |entry: &Rc<ClientEntry>| {
             let mut info = entry.info.borrow().clone();
             if let Some(output) = entry.output.borrow().upgrade() {
@@ -80,16 +80,16 @@ impl Clients {
             }
             info
         };
-        living.map(shown).collect()
+        live.map(shown).collect()
     }
 
     /// Kills the selected clients and returns their number.
     pub(super) fn kill(&self, selection: &ClientFilter) -> u64 {
         // Do not count clients that were already killed but whose Sessions have not exited yet.
         let clients = self.entries.borrow();
-        let living = clients.values().filter(|entry| !entry.signal.is_killed());
-        let meant = living.filter(|entry| selection.matches(&entry.info.borrow()));
-        meant.map(|entry| entry.signal.kill()).count() as u64
+        let live = clients.values().filter(|entry| !entry.signal.is_killed());
+        let is_selected = live.filter(|entry| selection.matches(&entry.info.borrow()));
+        is_selected.map(|entry| entry.signal.kill()).count() as u64
     }
 
     /// Closes clients that have been idle for more than `idle` ms, or have left replies unread for

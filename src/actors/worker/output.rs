@@ -237,8 +237,10 @@ impl OutputBuffer {
         let for_ms = now.0.saturating_sub(since.0);
         let is_many = limit.soft > 0 && bytes > limit.soft;
         self.messages.over_soft_since.set(is_many.then_some(since));
-        let is_too_much = limit.hard > 0 && bytes > limit.hard;
-        if (is_too_much || is_many && for_ms > limit.soft_ms) && !self.entry.signal.is_killed() {
+        let exceeds_hard_limit = limit.hard > 0 && bytes > limit.hard;
+        if (exceeds_hard_limit || is_many && for_ms > limit.soft_ms)
+            && !self.entry.signal.is_killed()
+        {
             let info = self.entry.info.borrow();
             log::warn!(
                 target: "session",

@@ -45,7 +45,7 @@ const SPARE_BYTES_MAX: usize = 64 << 10;
 #[derive(Debug)]
 pub(super) struct PubSubState {
     own: WorkerId,
-    exchange: RefCell<SubscriptionTable<Rc<OutputBuffer>>>,
+    subscriptions: RefCell<SubscriptionTable<Rc<OutputBuffer>>>,
     announcements: RefCell<UpdateAcks>,
     /// The pending batches for each node. This node's entry is for its other threads.
     posts: RefCell<BTreeMap<NodeId, Vec<PublishBatch>>>,
@@ -93,7 +93,10 @@ impl PubSubState {
         others.for_each(|other| announcements.join(UpdateRecipient::Worker(other)));
         PubSubState {
             own,
-            exchange: RefCell::new(SubscriptionTable::new(own, setup.hasher.hash(b"channels"))),
+            subscriptions: RefCell::new(SubscriptionTable::new(
+                own,
+                setup.hasher.hash(b"channels"),
+            )),
             announcements: RefCell::new(announcements),
             posts: RefCell::default(),
             windows: RefCell::default(),
@@ -173,12 +176,12 @@ impl WorkerState {
     pub fn publish(&self, kind: TopicKind, channel: &[u8], payload: &[u8]) -> u64 {
         let pubsub = &self.pubsub;
         let mut message = PublishedMessage { workers: 0, kind, channel, payload };
-        let exchange = pubsub.exchange.borrow();
-        let reached = exchange.publish(kind, channel, |pattern, to| match kind {
+        let subscriptions = pubsub.subscriptions.borrow();
+        let reached = subscriptions.publish(kind, channel, |pattern, to| match kind {
             TopicKind::Change => {}
             _ => pubsub.deliver(&message, pattern, to),
         });
-        drop(exchange);
+        drop(subscriptions);
         if kind == TopicKind::Change {
             self.on_key_changes(payload);
         }
@@ -221,10 +224,11 @@ impl WorkerState {
         if self.has_announcement() {
             let flushes_invalidations = self.pubsub.needs_sync.take();
             loop {
-                let mut exchange = self.pubsub.exchange.borrow_mut();
-                let (audiences, is_last) = (exchange.take_changes(), !exchange.has_changed());
-                drop(exchange);
-                self.announce(audiences, flushes_invalidations, is_last);
+                let mut subscriptions = self.pubsub.subscriptions.borrow_mut();
+                let (subscriber_counts, is_last) =
+                    (subscriptions.take_changes(), !subscriptions.has_changed());
+                drop(subscriptions);
+                self.announce(subscriber_counts, flushes_invalidations, is_last);
                 if is_last {
                     break;
                 }
@@ -297,7 +301,7 @@ impl WorkerState {
     /// Broadcasts this thread's subscriber counts to all other worker threads in the cluster.
     fn announce(
         self: &Rc<WorkerState>,
-        audiences: Vec<SubscriberCount>,
+        subscriber_counts: Vec<SubscriberCount>,
         flushes_invalidations: bool,
         is_last: bool,
     ) {
@@ -313,12 +317,12 @@ impl WorkerState {
             begins: false,
             ends: false,
             flushes_invalidations,
-            audiences,
+            subscriber_counts,
         };
-        let learnt = self.router.broadcast_subscriptions(self.router.node, update.clone());
+        let updated = self.router.broadcast_subscriptions(self.router.node, update.clone());
         let bucket = self.bucket.clone();
         actix_rt::spawn(async move {
-            learnt.await;
+            updated.await;
             // Go through the mailbox, so that messages that the other threads sent earlier are
             // handled first.
             bucket.do_send(PubSubAck::LocalUpdate(number));
@@ -332,13 +336,13 @@ impl WorkerState {
 
     /// Subscribes a client of this thread to a topic.
     pub fn subscribe(&self, kind: TopicKind, name: &[u8], client: u64, output: &Rc<OutputBuffer>) {
-        self.pubsub.exchange.borrow_mut().subscribe(kind, name, client, output.clone());
+        self.pubsub.subscriptions.borrow_mut().subscribe(kind, name, client, output.clone());
         self.schedule_flush();
     }
 
     /// Unsubscribes a client of this thread from a topic.
     pub fn unsubscribe(&self, kind: TopicKind, name: &[u8], client: u64) {
-        self.pubsub.exchange.borrow_mut().unsubscribe(kind, name, client);
+        self.pubsub.subscriptions.borrow_mut().unsubscribe(kind, name, client);
         self.schedule_flush();
     }
 
@@ -350,15 +354,15 @@ impl WorkerState {
     }
 
     fn has_announcement(&self) -> bool {
-        self.pubsub.needs_sync.get() || self.pubsub.exchange.borrow().has_changed()
+        self.pubsub.needs_sync.get() || self.pubsub.subscriptions.borrow().has_changed()
     }
 
     /// Returns whether any client in the cluster needs keyspace events or tracking invalidations.
     /// Otherwise the core does not produce key events.
     pub fn needs_key_events(&self) -> bool {
-        let exchange = self.pubsub.exchange.borrow();
-        self.pubsub.events.get().any() && exchange.has_keyspace_subscribers()
-            || exchange.has_trackers()
+        let subscriptions = self.pubsub.subscriptions.borrow();
+        self.pubsub.events.get().any() && subscriptions.has_keyspace_subscribers()
+            || subscriptions.has_trackers()
     }
 
     /// Returns whether this thread has stalled since it last caught up, and may have missed new
@@ -418,7 +422,7 @@ impl WorkerState {
             channel.clear();
             channel.extend_from_slice(format!("__{place}@{table}__:").as_bytes());
             channel.extend_from_slice(about);
-            if self.pubsub.exchange.borrow().may_reach(&channel) {
+            if self.pubsub.subscriptions.borrow().may_reach(&channel) {
                 self.publish(TopicKind::Channel, &channel, payload);
             }
         };
@@ -466,8 +470,8 @@ impl WorkerState {
     }
 
     /// Records one recipient's acknowledgement of a subscription update.
-    pub fn on_update_ack(&self, hearer: UpdateRecipient, number: u64) {
-        self.pubsub.announcements.borrow_mut().acknowledge(hearer, number);
+    pub fn on_update_ack(&self, subscriber: UpdateRecipient, number: u64) {
+        self.pubsub.announcements.borrow_mut().acknowledge(subscriber, number);
         self.pubsub.wake_all();
     }
 
@@ -491,9 +495,9 @@ impl WorkerState {
             if message.kind == TopicKind::Change {
                 self.on_key_changes(message.payload);
             } else {
-                let exchange = self.pubsub.exchange.borrow();
+                let subscriptions = self.pubsub.subscriptions.borrow();
                 let PublishedMessage { kind, channel, .. } = message;
-                exchange.deliver(kind, channel, |pattern, to| {
+                subscriptions.deliver(kind, channel, |pattern, to| {
                     self.pubsub.deliver(&message, pattern, to);
                 });
             }
@@ -503,28 +507,28 @@ impl WorkerState {
 
     /// Applies a subscription update from another thread or node.
     pub fn apply_update(&self, node: NodeId, update: &SubscriptionUpdate) {
-        self.pubsub.exchange.borrow_mut().apply_update(node, update);
+        self.pubsub.subscriptions.borrow_mut().apply_update(node, update);
     }
 
     /// Handles a new link to a node, and sends it all of this thread's subscriptions.
     pub fn pubsub_node_up(&self, node: NodeId, incarnation: Incarnation) {
         let mut windows = self.pubsub.windows.borrow_mut();
-        let is_anew = windows.entry(node).or_default().on_link_up(incarnation);
+        let is_reset = windows.entry(node).or_default().on_link_up(incarnation);
         drop(windows);
-        let mut exchange = self.pubsub.exchange.borrow_mut();
-        if is_anew {
-            exchange.forget_node(node);
+        let mut subscriptions = self.pubsub.subscriptions.borrow_mut();
+        if is_reset {
+            subscriptions.forget_node(node);
         }
-        exchange.cut(node, false);
+        subscriptions.cut(node, false);
         self.set_node_unreachable(node, false);
         // Invalidations may have been lost while the link was down.
         self.invalidate_all();
         let Some(peer) = self.router.peers.get(&node) else { return };
         let mut announcements = self.pubsub.announcements.borrow_mut();
         announcements.join(UpdateRecipient::Node(node));
-        let parts = exchange.full_sync();
+        let parts = subscriptions.full_sync();
         let (last, worker) = (parts.len() - 1, self.pubsub.own.worker);
-        for (part, audiences) in parts.into_iter().enumerate() {
+        for (part, subscriber_counts) in parts.into_iter().enumerate() {
             let (begins, ends) = (part == 0, part == last);
             // Only the last part is numbered, so its acknowledgement covers all parts.
             let number = if ends { announcements.last() } else { 0 };
@@ -534,7 +538,7 @@ impl WorkerState {
                 begins,
                 ends,
                 flushes_invalidations: false,
-                audiences,
+                subscriber_counts,
             };
             peer.do_send(SendPacket(Packet::SubscriptionUpdate(update)));
         }
@@ -546,12 +550,12 @@ impl WorkerState {
     pub fn pubsub_node_down(&self, node: NodeId, has_ended: bool, is_dead: bool) {
         self.pubsub.announcements.borrow_mut().leave(UpdateRecipient::Node(node));
         self.drop_in_flight(node);
-        let mut exchange = self.pubsub.exchange.borrow_mut();
-        exchange.cut(node, true);
+        let mut subscriptions = self.pubsub.subscriptions.borrow_mut();
+        subscriptions.cut(node, true);
         if has_ended {
-            exchange.forget_node(node);
+            subscriptions.forget_node(node);
         }
-        drop(exchange);
+        drop(subscriptions);
         self.set_node_unreachable(node, !is_dead);
         self.invalidate_all();
         self.pubsub.wake_all();
@@ -591,11 +595,11 @@ impl WorkerState {
 
     /// Returns the pub/sub statistics.
     pub fn pubsub_counts(&self) -> MessageCounts {
-        let exchange = self.pubsub.exchange.borrow();
+        let subscriptions = self.pubsub.subscriptions.borrow();
         MessageCounts {
-            channels: exchange.channel_count(TopicKind::Channel),
-            patterns: exchange.pattern_count(),
-            shards: exchange.channel_count(TopicKind::Shard),
+            channels: subscriptions.channel_count(TopicKind::Channel),
+            patterns: subscriptions.pattern_count(),
+            shards: subscriptions.channel_count(TopicKind::Shard),
             tracking: self.tracking_clients(),
             tracked: self.tracked_keys(),
             ..self.pubsub.counts.get()
@@ -607,6 +611,6 @@ impl WorkerState {
         &self,
         read: impl FnOnce(&SubscriptionTable<Rc<OutputBuffer>>) -> T,
     ) -> T {
-        read(&self.pubsub.exchange.borrow())
+        read(&self.pubsub.subscriptions.borrow())
     }
 }

@@ -250,10 +250,10 @@ impl WorkerState {
 
     /// Records whether a node's key changes may fail to reach this thread.
     pub(super) fn set_node_unreachable(&self, node: NodeId, is_unreachable: bool) {
-        let mut unheard = self.trackers.unreachable.borrow_mut();
+        let mut unreachable = self.trackers.unreachable.borrow_mut();
         match is_unreachable {
-            true => unheard.insert(node),
-            false => unheard.remove(&node),
+            true => unreachable.insert(node),
+            false => unreachable.remove(&node),
         };
     }
 
@@ -278,7 +278,7 @@ impl WorkerState {
             return;
         }
         match mode.redirect {
-            None if output.reads_resp3() => self.post_invalidation(output, keys),
+            None if output.reads_resp3() => self.send_invalidation(output, keys),
             // RESP2 has no push messages.
             None => {}
             Some(other) => {
@@ -315,12 +315,12 @@ impl WorkerState {
         if output.reads_resp3() || listens() {
             let keys = invalidation.keys.as_ref();
             let keys: Option<Vec<&[u8]>> = keys.map(|keys| keys.iter().map(|key| &**key).collect());
-            self.post_invalidation(&output, keys.as_deref());
+            self.send_invalidation(&output, keys.as_deref());
         }
         true
     }
 
-    fn post_invalidation(&self, output: &Rc<OutputBuffer>, keys: Option<&[&[u8]]>) {
+    fn send_invalidation(&self, output: &Rc<OutputBuffer>, keys: Option<&[&[u8]]>) {
         let mut message = Vec::new();
         let resp3 = output.reads_resp3();
         let mut reply = Reply::new(&mut message, resp3);

@@ -17,7 +17,7 @@ async def listen(node, channel):
             while True:
                 message = await layers[node].receive(channel)
                 reached[node] = max(message["sent"], reached.get(node, 0))
-                note("heard", node, **message)
+                note("received", node, **message)
         reached.pop(node, None)
         await asyncio.sleep(PACE)
 

@@ -2,9 +2,9 @@
 
 const { broadcast, ioredis, main } = require("./common");
 
-async function join(node, hear) {
+async function join(node, onMessage) {
   const [publisher, subscriber] = [ioredis(node), ioredis(node)];
-  await subscriber.on("message", (_channel, text) => hear(text)).subscribe("news");
+  await subscriber.on("message", (_channel, text) => onMessage(text)).subscribe("news");
   return (text) => publisher.publish("news", text);
 }
 

@@ -2,9 +2,9 @@
 
 const { broadcast, main, nodeRedis } = require("./common");
 
-async function join(node, hear) {
+async function join(node, onMessage) {
   const [publisher, subscriber] = [await nodeRedis(node), await nodeRedis(node)];
-  await subscriber.pSubscribe("weather.*", hear);
+  await subscriber.pSubscribe("weather.*", onMessage);
   return (text) => publisher.publish(`weather.${node}`, text);
 }
 

@@ -13,7 +13,7 @@ process.on("unhandledRejection", noteError);
 
 const servers = [];
 
-async function join(node, hear) {
+async function join(node, onMessage) {
   const [publisher, subscriber] = [await nodeRedis(node), await nodeRedis(node)];
   const http = createServer().listen(0, "127.0.0.1");
   await once(http, "listening");
@@ -23,7 +23,7 @@ async function join(node, hear) {
   // The reply to PING arrives after the adapter's subscriptions are confirmed.
   await subscriber.ping();
   const visitor = io(`http://127.0.0.1:${http.address().port}`, { transports: ["websocket"] });
-  await once(visitor.on("said", hear), "connect");
+  await once(visitor.on("said", onMessage), "connect");
   return (text) => server.to("lobby").emit("said", text);
 }
 

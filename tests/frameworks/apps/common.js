@@ -60,10 +60,10 @@ async function atEveryNode(step) {
   await Promise.all(NODES.map(client));
 }
 
-// `join(node, hear)` subscribes on a node and returns a function that publishes there.
+// `join(node, onMessage)` subscribes on a node and returns a function that publishes there.
 async function broadcast(join) {
-  const hear = (node) => (text) => note("heard", { node, ...JSON.parse(text) });
-  const send = await byNode((node) => join(node, hear(node)));
+  const onMessage = (node) => (text) => note("received", { node, ...JSON.parse(text) });
+  const send = await byNode((node) => join(node, onMessage(node)));
   await atEveryNode(async (node, number) => {
     await send[node](JSON.stringify({ sender: node, number }));
     note("sent", { node, number });

@@ -248,42 +248,42 @@ fn place_of(op: &Op<'_>) -> usize {
     u32::from_le_bytes(op.args.get(1).try_into().unwrap()) as usize
 }
 
-fn journey(sent: Vec<Sent>, mutes: Vec<bool>, turns: Vec<Turn>, into: bool) {
-    let mut journey = FlightHarness::new(sent, &mutes);
+fn trace(sent: Vec<Sent>, mutes: Vec<bool>, turns: Vec<Turn>, into: bool) {
+    let mut trace = FlightHarness::new(sent, &mutes);
     let mut turns = turns.into_iter().cycle();
     let (mut collected, mut out) = (0, Vec::new());
     let mut in_order = Vec::new();
     loop {
         if into {
-            journey.flight.collect_into(&mut out);
+            trace.flight.collect_into(&mut out);
         } else {
-            journey.flight.collect(|place, reply, is_wanted| {
+            trace.flight.collect(|place, reply, is_wanted| {
                 assert_eq!(place, collected, "replies come in the order of the commands");
                 assert_eq!(is_wanted, mutes.get(place) != Some(&true));
                 collected += 1;
                 in_order.push(reply.to_vec());
             });
         }
-        if journey.flight.is_done() {
+        if trace.flight.is_done() {
             break;
         }
-        journey.start();
+        trace.start();
         // The awaited lane, if there is one, must have a batch in flight.
-        let helps = |under: &OutstandingRequest| match (journey.flight.awaited(), under) {
+        let helps = |under: &OutstandingRequest| match (trace.flight.awaited(), under) {
             (None, _) => true,
             (Some(lane), OutstandingRequest::Batch(away, ..)) => lane == *away,
             (Some(_), OutstandingRequest::Transaction(_)) => false,
         };
-        assert!(journey.under.iter().any(helps), "nothing is in flight, but replies are missing");
+        assert!(trace.under.iter().any(helps), "nothing is in flight, but replies are missing");
         let turn = turns.next().unwrap();
-        journey.answer(turn);
+        trace.answer(turn);
     }
     let wanted = |place: &usize| mutes.get(*place) != Some(&true);
-    let expected = |place: usize| match journey.sent[place] {
+    let expected = |place: usize| match trace.sent[place] {
         Sent::Immediate => format!("own {place}").into_bytes(),
-        _ => journey.expected_replies[place].clone(),
+        _ => trace.expected_replies[place].clone(),
     };
-    let places = 0..journey.sent.len();
+    let places = 0..trace.sent.len();
     if into {
         let expected: Vec<u8> = places.filter(wanted).flat_map(expected).collect();
         assert_eq!(out, expected);
@@ -292,11 +292,11 @@ fn journey(sent: Vec<Sent>, mutes: Vec<bool>, turns: Vec<Turn>, into: bool) {
     }
     // Each lane and each transaction may deliver one more response while an earlier reply is
     // outstanding.
-    let once = 60 * journey.sent.len();
-    assert!(journey.most_held <= HELD_MAX + once, "{} bytes are held", journey.most_held);
-    assert_eq!(journey.flight.buffered, 0);
-    journey.flight.clear();
-    assert!(journey.flight.is_empty() && journey.flight.is_done());
+    let once = 60 * trace.sent.len();
+    assert!(trace.most_held <= HELD_MAX + once, "{} bytes are held", trace.most_held);
+    assert_eq!(trace.flight.buffered, 0);
+    trace.flight.clear();
+    assert!(trace.flight.is_empty() && trace.flight.is_done());
 }
 
 fn scenarios(
@@ -322,13 +322,13 @@ proptest! {
     /// commands that it overlaps with, and the replies are returned in order.
     #[test]
     fn operations_are_executed_once_and_answered_in_order((sent, mutes, turns, into) in scenarios(false)) {
-        journey(sent, mutes, turns, into);
+        trace(sent, mutes, turns, into);
     }
 
     /// The same property holds when transactions are mixed in.
     #[test]
     fn transactions_keep_their_place_among_operations((sent, mutes, turns, into) in scenarios(true)) {
-        journey(sent, mutes, turns, into);
+        trace(sent, mutes, turns, into);
     }
 }
 
@@ -345,22 +345,22 @@ fn reply(flight: &mut InFlight, lane: usize, batch: Batch, bytes: &[Option<usize
 
 #[test]
 fn single_lane_replies_are_not_copied() {
-    let mut journey = FlightHarness::new(vec![Sent::Op(1), Sent::Op(4), Sent::Op(1)], &[]);
-    let (batch, mut replies) = journey.flight.send(1).unwrap();
+    let mut trace = FlightHarness::new(vec![Sent::Op(1), Sent::Op(4), Sent::Op(1)], &[]);
+    let (batch, mut replies) = trace.flight.send(1).unwrap();
     [b"one".as_slice(), b"two", b"three"].iter().for_each(|reply| replies.push(reply));
     let lies_at = replies.bytes.as_ptr();
-    journey.flight.complete_batch(1, batch, replies);
+    trace.flight.complete_batch(1, batch, replies);
     let mut out = Vec::new();
-    journey.flight.collect_into(&mut out);
+    trace.flight.collect_into(&mut out);
     assert_eq!((out.as_slice(), out.as_ptr()), (b"onetwothree".as_slice(), lies_at));
-    assert!(journey.flight.is_done());
+    assert!(trace.flight.is_done());
 }
 
 #[test]
 fn full_buffer_resends_only_blocking_operations() {
     // Lane 1 defers its operations, while the replies of lanes 0 and 2 exceed the buffer limit.
-    let mut journey = FlightHarness::new([1, 0, 4, 2, 7].map(Sent::Op).to_vec(), &[]);
-    let flight = &mut journey.flight;
+    let mut trace = FlightHarness::new([1, 0, 4, 2, 7].map(Sent::Op).to_vec(), &[]);
+    let flight = &mut trace.flight;
     let mut batches: Vec<Batch> = (0..LANES).map(|lane| flight.send(lane).unwrap().0).collect();
     reply(flight, 2, batches.remove(2), &[Some(HELD_MAX + 1)]);
     reply(flight, 1, batches.remove(1), &[None, None, None]);

@@ -46,9 +46,9 @@ fn begun(mut link: Link, now: u64) -> Link {
 
 fn word(word: LinkMessage) -> String {
     match word {
-        LinkMessage::Claim(nonce) => format!("is nonce {nonce} yours?"),
-        LinkMessage::Yours(nonce, true) => format!("nonce {nonce} is mine"),
-        LinkMessage::Yours(nonce, false) => format!("nonce {nonce} is not mine"),
+        LinkMessage::VerifyNonce(nonce) => format!("verify nonce {nonce}"),
+        LinkMessage::NonceVerified(nonce, true) => format!("nonce {nonce} is verified"),
+        LinkMessage::NonceVerified(nonce, false) => format!("nonce {nonce} is rejected"),
         LinkMessage::Ping { number, seen, .. } => {
             format!("ping {number}, the last pong was {seen}")
         }
@@ -175,7 +175,12 @@ impl LinkRunner {
         link.on_dial_response(DIALLED, other.clone(), self.now, &mut effects);
         let other = Hello { nonce: ACCEPTED.1, ..other };
         link.on_hello(ACCEPTED.0, other, "other:1", self.now, &mut effects);
-        link.on_message(ACCEPTED.0, LinkMessage::Claim(self.nonce - 1), self.now, &mut effects);
+        link.on_message(
+            ACCEPTED.0,
+            LinkMessage::VerifyNonce(self.nonce - 1),
+            self.now,
+            &mut effects,
+        );
         effects.retain(|effect| matches!(effect, LinkEffect::Up(_)));
         effects
     }
@@ -206,7 +211,7 @@ fn failure(how: &str) -> Result<DialFailure, Box<dyn Error>> {
     })
 }
 
-/// Parses a handshake from `[node=ID] [incarnation=LIFE] [seen=LIFE] [nonce=NONCE] [cluster=NAME]`.
+/// Parses a handshake from `[node=ID] [incarnation=N] [seen=N] [nonce=NONCE] [cluster=NAME]`.
 fn parse_hello(args: &mut Args<'_>) -> Result<Hello, Box<dyn Error>> {
     let mut hello = hello(args.key("node", 2)?, args.key("incarnation", 1)?);
     hello.seen.incarnation = Incarnation(args.key("seen", 0)?);
@@ -226,7 +231,7 @@ impl goldenscript::Runner for LinkRunner {
         let mut args = Args::new(command);
         let (mut output, mut effects) = (String::new(), Vec::new());
         match command.name.as_str() {
-            // `link [own=ID] [incarnation=LIFE] [last=LIFE] [other=ID] [suspect=MS]` creates a link
+            // `link [own=ID] [incarnation=N] [last=N] [other=ID] [suspect=MS]` creates a link
             // that is down.
             "link" => {
                 let own = hello(args.key("own", 1)?, args.key("incarnation", 1)?);
@@ -237,7 +242,7 @@ impl goldenscript::Runner for LinkRunner {
                     Link::new(own, other, args.key("suspect", 600)?).with_past_incarnations(last);
                 self.link = begun(link, self.now);
             }
-            // `linked [incarnation=LIFE]` establishes the link over streams 1 and 2.
+            // `linked [incarnation=N]` establishes the link over streams 1 and 2.
             "linked" => {
                 let other = parse_hello(&mut args)?;
                 effects = self.link(other);
@@ -268,13 +273,15 @@ impl goldenscript::Runner for LinkRunner {
                 };
                 writeln!(output, "{handshake}")?;
             }
-            "claim" => self.receive(&mut args, LinkMessage::Claim, &mut output, &mut effects)?,
-            "yours" => {
-                let word = |nonce| LinkMessage::Yours(nonce, true);
+            "verify_nonce" => {
+                self.receive(&mut args, LinkMessage::VerifyNonce, &mut output, &mut effects)?
+            }
+            "nonce_verified" => {
+                let word = |nonce| LinkMessage::NonceVerified(nonce, true);
                 self.receive(&mut args, word, &mut output, &mut effects)?;
             }
-            "not_yours" => {
-                let word = |nonce| LinkMessage::Yours(nonce, false);
+            "nonce_rejected" => {
+                let word = |nonce| LinkMessage::NonceVerified(nonce, false);
                 self.receive(&mut args, word, &mut output, &mut effects)?;
             }
             "ping" => {

@@ -355,7 +355,7 @@ fn forged_hello_does_not_drop_link() {
             assert_eq!(own.nonce, 0, "a nonce is a secret");
             assert!(wire.links[0].on_message(
                 stream,
-                LinkMessage::Claim(stream),
+                LinkMessage::VerifyNonce(stream),
                 wire.now,
                 &mut effects
             ));
@@ -407,9 +407,9 @@ fn stale_incarnation_is_notified_and_reconnects_with_newer_one() {
 
 #[test]
 fn one_way_cut_is_suspected_after_election_timeout() {
-    for deaf in 0..2 {
+    for unresponsive in 0..2 {
         let mut wire = LinkPair::linked();
-        wire.cut[deaf] = true;
+        wire.cut[unresponsive] = true;
         wire.run(SUSPECT_MS - SUSPECT_MS / 4 - 2 * TICK_MS);
         assert!(wire.effects.iter().all(Vec::is_empty), "too early: {:?}", wire.effects);
         wire.run(SUSPECT_MS / 4 + 4 * TICK_MS);
@@ -417,11 +417,11 @@ fn one_way_cut_is_suspected_after_election_timeout() {
             assert_eq!(
                 wire.effects[side],
                 [LinkEffect::Suspect],
-                "side {side}, {deaf} receives nothing"
+                "side {side}, {unresponsive} receives nothing"
             );
             assert!(wire.links[side].is_up(), "the link is kept");
         }
-        wire.cut[deaf] = false;
+        wire.cut[unresponsive] = false;
         wire.run(SUSPECT_MS);
         for side in 0..2 {
             assert_eq!(wire.effects[side], [LinkEffect::Suspect, LinkEffect::Trust]);

@@ -114,11 +114,11 @@ pub(super) fn run(
 /// Materialises a CRDT value in the scratch table, where an ordinary command can operate on it.
 fn materialise(scratch: &mut Tables, key: KeyRef<'_>, value: Option<&ExpiringValue>) {
     let Some((value, expires)) = value else { return };
-    let lasting = expires.map_or(Expires::Never, Expires::At);
+    let expiry = expires.map_or(Expires::Never, Expires::At);
     // The scratch table was empty, so a type error is impossible.
     let _ = match value {
         MergedValue::Text(text) => {
-            scratch.put(key.table, key.hash, key.name, text, lasting);
+            scratch.put(key.table, key.hash, key.name, text, expiry);
             return;
         }
         MergedValue::Set(members) => scratch.edit_set(key, |set| {

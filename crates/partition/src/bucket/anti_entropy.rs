@@ -131,7 +131,7 @@ impl<M: StateMachine> Bucket<M> {
                 let is_quiet = now.mono >= queue.changed_at + ROUND_MS && queue.is_empty();
                 let is_overdue = queue.compared.is_none_or(|at| now.mono >= at + longest);
                 let is_due = now.mono >= queue.compare_at && (is_quiet || is_overdue);
-                if !is_due || !enabled(Rule::CopiesAreCompared) {
+                if !is_due || !enabled(Rule::AntiEntropyRuns) {
                     continue;
                 }
                 queue.compare_at = now.mono + ROUND_MS;

@@ -175,8 +175,8 @@ impl<M: StateMachine> Bucket<M> {
     /// and gives that node more time in the raft groups.
     pub fn node_busy(&mut self, node: NodeId, now: Now) {
         self.timeout_clock.on_busy(now.mono);
-        let journals = self.partitions.iter_mut().flatten().filter_map(Partition::pipeline_mut);
-        journals.for_each(|pipeline| pipeline.group_mut().node_is_busy(node));
+        let pipelines = self.partitions.iter_mut().flatten().filter_map(Partition::pipeline_mut);
+        pipelines.for_each(|pipeline| pipeline.group_mut().node_is_busy(node));
     }
 
     /// Extends the timeouts for all reachable nodes, because this node is busy and their messages
@@ -191,8 +191,8 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Gives the disk more time before it counts as hung, because it is busy with a large write.
     pub fn disk_busy(&mut self) {
-        let journals = self.partitions.iter_mut().flatten().filter_map(Partition::pipeline_mut);
-        journals.for_each(|pipeline| pipeline.group_mut().disk_is_busy());
+        let pipelines = self.partitions.iter_mut().flatten().filter_map(Partition::pipeline_mut);
+        pipelines.for_each(|pipeline| pipeline.group_mut().disk_is_busy());
     }
 
     /// Records that a suspected node is responding again.

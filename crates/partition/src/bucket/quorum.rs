@@ -66,7 +66,7 @@ impl<M: StateMachine> Bucket<M> {
         if !self.has_eventual_replicas() {
             return Vec::new();
         }
-        let mut consulted = Vec::new();
+        let mut requests = Vec::new();
         for (index, op) in batch.iter().enumerate() {
             let usual = self.copies.quorums[op.head.table.index()];
             let Quorum { read, write } = M::quorum(&op, usual);
@@ -98,7 +98,7 @@ impl<M: StateMachine> Bucket<M> {
                 let held = HeldRecord { table, key: key.to_vec(), record };
                 let others =
                     others.iter().map(|to| (*to, self.copies.address((own, *to)))).collect();
-                consulted.push(QuorumRequest {
+                requests.push(QuorumRequest {
                     index,
                     own,
                     address,
@@ -109,7 +109,7 @@ impl<M: StateMachine> Bucket<M> {
                 });
             });
         }
-        consulted
+        requests
     }
 
     /// Prepares the retry of a write that a remote replica rejected because its address is now

@@ -248,7 +248,7 @@ impl EventualReplicas {
         let replica = match partition.pipeline() {
             Some(pipeline) => pipeline.group().id(),
             // Without a log, every incarnation starts empty and needs a new writer ID.
-            None if enabled(Rule::LostCopiesAreRenamed) => {
+            None if enabled(Rule::LostReplicasGetNewIds) => {
                 ReplicaId::new(partition.node(), incarnation.0 as u32)
             }
             None => ReplicaId::new(partition.node(), 0),

@@ -333,7 +333,7 @@ fn a_watched_key_that_expires_while_its_transaction_is_logged_is_still_seen() {
             checked: None,
             synced: false,
             term: None,
-            work: Prepared::Share(TxnPart { batch, locks: Vec::new(), watched }),
+            work: Prepared::Part(TxnPart { batch, locks: Vec::new(), watched }),
             done_below: 0,
             is_direct: false,
             is_group: false,

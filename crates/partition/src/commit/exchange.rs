@@ -25,7 +25,7 @@ struct VoteTally {
     needed: usize,
     /// Whether the Coordinator lacks this partition's vote and waits for the replies that the
     /// commit produces.
-    owes_replies: bool,
+    has_unsent_replies: bool,
     /// Whether a tick has already found this attempt neither holding nor waiting for locks here.
     /// The next such tick discards the tally.
     is_stray: bool,
@@ -61,22 +61,22 @@ impl VoteExchange {
     /// Removes the tally of a finished attempt. Returns whether its Coordinator is waiting for
     /// replies.
     pub(super) fn close(&mut self, txn: TxnId) -> bool {
-        self.tallies.remove(&txn).is_some_and(|tally| tally.owes_replies)
+        self.tallies.remove(&txn).is_some_and(|tally| tally.has_unsent_replies)
     }
 }
 
 impl<M: StateMachine> Partition<M> {
     /// Counts this partition's own vote and queues it for the other leaders, if the intent uses
-    /// direct votes. `owes_replies` means that the Coordinator must be sent the replies at commit.
-    /// May be called again to resend the vote.
-    pub(crate) fn cast_vote(&mut self, txn: TxnId, owes_replies: bool) {
+    /// direct votes. `has_unsent_replies` means that the Coordinator must be sent the replies at
+    /// commit. May be called again to resend the vote.
+    pub(crate) fn cast_vote(&mut self, txn: TxnId, has_unsent_replies: bool) {
         let intent = self.replica.intents().get(&txn).filter(|intent| intent.is_direct);
         let Some(intent) = intent.filter(|_| self.has_proposed_intent(txn)) else { return };
         let others = intent.participants.iter().filter(|id| **id != self.id);
         self.exchange.unsent.extend(others.map(|id| (*id, txn)));
         let tally = self.exchange.tallies.get_or_insert_with(txn, VoteTally::default);
         tally.needed = intent.participants.len();
-        tally.owes_replies |= owes_replies;
+        tally.has_unsent_replies |= has_unsent_replies;
         if tally.count(self.id) {
             self.exchange.unanimous.push(txn);
         }

@@ -157,7 +157,7 @@ impl<M: StateMachine> Partition<M> {
     /// The requester relies on the answer. A transaction that has not prepared here is therefore
     /// aborted first. The answer "undecided" is sent only once no outcome can arrive any more;
     /// until then the requester retries.
-    pub(super) fn on_inquire(
+    pub(super) fn on_status_query(
         &mut self,
         txn: TxnId,
         requester: PartitionId,
@@ -207,7 +207,7 @@ impl<M: StateMachine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
     ) {
         if !floors.is_empty() {
-            self.propose(Mutation::Floors(floors, from), Completion::Nothing, now, effects);
+            self.propose(Mutation::Watermarks(floors, from), Completion::Nothing, now, effects);
         }
         let is_open = |txn: &TxnId| {
             self.replica.outcomes().awaits(*txn, from)

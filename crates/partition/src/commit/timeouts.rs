@@ -142,9 +142,9 @@ impl<M: StateMachine> Partition<M> {
     /// - The request covers the whole partition while an intent is stuck in doubt. Requests for all
     ///   other keys would queue behind it.
     pub(crate) fn fail_fast_reason(&self, claims: &[LockRequest]) -> Option<Refusal> {
-        let is_in_the_way =
+        let conflicts =
             |txn: &TxnId| claims.iter().any(|claim| self.locks.is_blocked_by(*txn, claim));
-        if self.busy.iter().any(is_in_the_way) {
+        if self.busy.iter().any(conflicts) {
             return Some(Refusal::Busy);
         }
         (self.is_stuck && claims.iter().any(|claim| claim.key == LockKey::Whole))

@@ -193,9 +193,9 @@ impl<M: StateMachine> Partition<M> {
             return self.vote(txn, None, effects);
         }
         let claims = match &prepare.work {
-            Prepared::Share(part) => locks_for_part::<M>(part),
+            Prepared::Part(part) => locks_for_part::<M>(part),
             // A prepare with computed key values is valid only after a `Lock`.
-            Prepared::Images(_) | Prepared::Whole(..) => {
+            Prepared::KeyStates(_) | Prepared::Whole(..) => {
                 self.vote(txn, None, effects);
                 return;
             }
@@ -223,7 +223,7 @@ impl<M: StateMachine> Partition<M> {
     /// rejected in that case.
     pub(crate) fn would_queue(&self, prepare: &Prepare) -> bool {
         match (&prepare.work, prepare.term) {
-            (Prepared::Share(part), None) => self.conflict(prepare.txn, &locks_for_part::<M>(part)),
+            (Prepared::Part(part), None) => self.conflict(prepare.txn, &locks_for_part::<M>(part)),
             _ => false,
         }
     }
@@ -290,7 +290,7 @@ impl<M: StateMachine> Partition<M> {
     /// Returns whether a part of a one-round commit depends on a key that may expire before the
     /// other parts run. The attempt must then be retried with one timestamp for all parts.
     fn needs_timestamp(&mut self, prepare: &Prepare, now: Now) -> bool {
-        let Prepared::Share(part) = &prepare.work else { return false };
+        let Prepared::Part(part) = &prepare.work else { return false };
         if prepare.checked.is_some() || prepare.participants.len() < 2 {
             return false;
         }
@@ -386,7 +386,7 @@ impl<M: StateMachine> Partition<M> {
 
 fn watched(prepare: &Prepare) -> &[Watched] {
     match &prepare.work {
-        Prepared::Share(part) => &part.watched,
-        Prepared::Images(_) | Prepared::Whole(..) => &[],
+        Prepared::Part(part) => &part.watched,
+        Prepared::KeyStates(_) | Prepared::Whole(..) => &[],
     }
 }

@@ -15,7 +15,7 @@ use quorate_store::waiters::Waiter;
 use quorate_testkit::golden::Args;
 
 /// The labels that identify the purpose of a client's batch.
-const ASKS: &str = "asks";
+const REQUESTS: &str = "asks";
 const POPS: &str = "pops";
 const LEAVES: &str = "leaves";
 
@@ -86,7 +86,7 @@ impl Script {
                 return self.execute(on, format!("client {client} {POPS} {at}"), batch);
             }
         };
-        let what = if step == "leave" { LEAVES } else { ASKS };
+        let what = if step == "leave" { LEAVES } else { REQUESTS };
         for (partition, batch) in batches {
             self.execute(on, format!("client {client} {what} {partition}"), batch)?;
         }
@@ -107,7 +107,7 @@ impl Script {
         };
         let Some(call) = self.clients.get_mut(&client.parse()?) else { return Ok(()) };
         let line = match what {
-            ASKS => match call.on_join_replies(PartitionId(number.parse()?), replies) {
+            REQUESTS => match call.on_join_replies(PartitionId(number.parse()?), replies) {
                 Ok(()) if call.is_due() => "may retry immediately".to_owned(),
                 Ok(()) => "waits".to_owned(),
                 Err(error) => reply(&error),

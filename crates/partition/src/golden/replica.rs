@@ -33,7 +33,7 @@ pub(crate) struct Script {
     writer: EntryWriter,
     /// The descriptions of the mutations in the next entry.
     logged: Vec<Logged>,
-    marks: Vec<OutcomeMarker>,
+    markers: Vec<OutcomeMarker>,
     versions: Versions,
     /// The snapshot stream. `digest` is the leader's digest when the snapshot began.
     snapshot: Vec<u8>,
@@ -49,7 +49,7 @@ impl Script {
             follower: replica(),
             writer: EntryWriter::new(),
             logged: Vec::new(),
-            marks: Vec::new(),
+            markers: Vec::new(),
             versions: Versions::new(),
             snapshot: Vec::new(),
             digest: 0,
@@ -151,7 +151,7 @@ impl goldenscript::Runner for Script {
             "mark" => {
                 let (TxnArg(txn), DecisionArg(decision)) = (args.next()?, args.next()?);
                 let confirm_to = Default::default();
-                self.marks.push(OutcomeMarker { txn, decision, synced: false, confirm_to });
+                self.markers.push(OutcomeMarker { txn, decision, synced: false, confirm_to });
             }
             "applied" => {
                 let from = PartitionId(args.key("from", 9)?);
@@ -171,7 +171,8 @@ impl goldenscript::Runner for Script {
             "apply" => {
                 let stamp = Millis(args.next()?);
                 let cut: usize = args.key("cut", 0)?;
-                let entry = self.writer.take_with_markers(&std::mem::take(&mut self.marks), stamp);
+                let entry =
+                    self.writer.take_with_markers(&std::mem::take(&mut self.markers), stamp);
                 self.since.push(entry.clone());
                 self.apply(&entry[..entry.len().saturating_sub(cut)], &mut output)?;
             }

@@ -47,7 +47,7 @@ fn prepare(work: Prepared) -> (Prepare, Vec<LockRequest>) {
 }
 
 fn part() -> Prepared {
-    Prepared::Share(TxnPart { batch: batch(), ..TxnPart::default() })
+    Prepared::Part(TxnPart { batch: batch(), ..TxnPart::default() })
 }
 
 fn images() -> Prepared {
@@ -57,7 +57,7 @@ fn images() -> Prepared {
         held: None,
         events: Vec::new(),
     };
-    Prepared::Images(vec![image])
+    Prepared::KeyStates(vec![image])
 }
 
 /// Builds an entry with a mix of section kinds, starting and ending with single operations.
@@ -85,7 +85,7 @@ fn decoded(entry: &[u8]) -> Result<Vec<String>, Damaged> {
     while let Some(section) = entry.next_section()? {
         let runs = match section {
             Section::Runs(runs) => runs,
-            Section::Share(part) => {
+            Section::Part(part) => {
                 let participants: Vec<PartitionId> = part.participants().collect();
                 let claims: Vec<LockRequest> = part.locks.iter().map(LockRequest::from).collect();
                 decoded.push(format!("{:?} {participants:?} {claims:?}", part.head));

@@ -55,8 +55,8 @@ impl<M: StateMachine> Replica<M> {
             self.copy_keys(&op, stamp, whole, &mut copied);
             // A whole-partition read must use the real tables, because the scratch tables lack the
             // other keys.
-            let glance = M::scope(op.head.code) == Scope::PartitionRead;
-            let tables = if glance { &mut self.tables } else { &mut self.scratch };
+            let is_partition_read = M::scope(op.head.code) == Scope::PartitionRead;
+            let tables = if is_partition_read { &mut self.tables } else { &mut self.scratch };
             tables.begin(stamp, M::access(op.head.code));
             M::run(&op, tables, stamp, &mut replies.bytes);
             fits = match store_replies {

@@ -52,7 +52,8 @@ pub struct Intent {
 pub(super) enum Writes {
     /// The encoded operations of a transaction part. They run at the timestamp of the prepare.
     /// Their keys are locked in between, so the result is the same as if they had run then.
-    Share(#[serde(with = "serde_bytes")] Box<[u8]>),
+    #[serde(rename = "Share")]
+    Part(#[serde(with = "serde_bytes")] Box<[u8]>),
     /// The writes that the Coordinator computed in a read-modify-write transaction: new key states,
     /// and any whole-partition operations.
     Outcome(Vec<Write>),
@@ -106,14 +107,14 @@ impl<M: StateMachine> Replica<M> {
         let head = PrepareHead::from(&prepare);
         let claims = PackedLockRequests::of(claims);
         let writes = match prepare.work {
-            Prepared::Share(part) => {
+            Prepared::Part(part) => {
                 let mut bytes = Vec::new();
                 part.batch.encode(&mut bytes);
                 let participants = prepare.participants.into_iter();
                 let ops = (part.batch.as_batch_ref(), &bytes[..]);
                 return self.prepare_part(head, participants, claims.borrow(), ops, true);
             }
-            Prepared::Images(images) => images.into_iter().map(Write::State).collect(),
+            Prepared::KeyStates(images) => images.into_iter().map(Write::State).collect(),
             Prepared::Whole(batch, images) => {
                 let whole = Write::Run(Box::new(batch));
                 let images = images.into_iter().map(Write::State);
@@ -171,7 +172,7 @@ impl<M: StateMachine> Replica<M> {
                 Err(CostLimit) => Applied::ReplyTooLarge,
             },
         };
-        self.store_intent(head, participants, claims.into(), Writes::Share(bytes.into()));
+        self.store_intent(head, participants, claims.into(), Writes::Part(bytes.into()));
         applied
     }
 
@@ -185,7 +186,7 @@ impl<M: StateMachine> Replica<M> {
     /// same as at prepare time.
     pub(crate) fn replies_of(&mut self, txn: TxnId) -> Replies {
         let part = self.intents.get(&txn).and_then(|intent| match &intent.writes {
-            Writes::Share(bytes) => {
+            Writes::Part(bytes) => {
                 Some((EncodedOps::read(bytes, 0)?.to_batch().ok()?, intent.since))
             }
             Writes::Outcome(_) | Writes::Applied => None,
@@ -238,12 +239,12 @@ impl<M: StateMachine> Replica<M> {
         let intent = self.intents.get(&txn);
         let has_voted = intent.is_some_and(|intent| intent.voters().contains(&self.id));
         let decision = match (decision, self.txn_status(txn)) {
-            (Decision::Abort, _) if has_voted && enabled(Rule::FirstRecordStands) => {
+            (Decision::Abort, _) if has_voted && enabled(Rule::FirstRecordIsFinal) => {
                 return Applied::Refused;
             }
             _ if intent.is_some() => decision,
             (Decision::Commit, _) if !enabled(Rule::CommitNeedsIntent) => Decision::Commit,
-            (_, Some(TxnStatus::Committed)) if enabled(Rule::FirstDecisionStands) => {
+            (_, Some(TxnStatus::Committed)) if enabled(Rule::FirstDecisionIsFinal) => {
                 return Applied::Decided(Decision::Commit);
             }
             _ => Decision::Abort,
@@ -280,7 +281,7 @@ impl<M: StateMachine> Replica<M> {
     /// waiting client.
     pub(crate) fn apply_and_reply(&mut self, txn: TxnId) -> Replies {
         let Some((writes, since)) = self.take_writes(txn) else { return Replies::default() };
-        let Writes::Share(bytes) = writes else {
+        let Writes::Part(bytes) = writes else {
             self.write(writes, since);
             return Replies::default();
         };
@@ -301,8 +302,8 @@ impl<M: StateMachine> Replica<M> {
     fn take_writes(&mut self, txn: TxnId) -> Option<(Writes, Millis)> {
         let intent = self.intents.get_mut(&txn)?;
         let left = match &intent.writes {
-            Writes::Share(bytes) if !enabled(Rule::IntentsAreAppliedOnce) => {
-                Writes::Share(bytes.clone())
+            Writes::Part(bytes) if !enabled(Rule::IntentsAreAppliedOnce) => {
+                Writes::Part(bytes.clone())
             }
             _ => Writes::Applied,
         };
@@ -390,7 +391,7 @@ impl<M: StateMachine> Replica<M> {
     /// commit at different times.
     fn write(&mut self, writes: Writes, since: Millis) {
         match writes {
-            Writes::Share(bytes) => {
+            Writes::Part(bytes) => {
                 self.with_ops(&bytes, |replica, ops| replica.run_writes(ops, since));
             }
             Writes::Outcome(writes) => {

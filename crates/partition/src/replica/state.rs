@@ -75,7 +75,7 @@ impl<M: StateMachine> Replica<M> {
     pub(crate) fn restore_intent(&mut self, content: &[u8]) -> Result<(), String> {
         let (txn, intent): (TxnId, Intent) = pages::read_value(content)?;
         let known = match &intent.writes {
-            Writes::Share(bytes) => {
+            Writes::Part(bytes) => {
                 let ops =
                     EncodedOps::read(bytes, 0).and_then(|runs| runs.decode(&mut self.layout).ok());
                 ops.is_some_and(|ops| M::knows_all(ops.heads(0, ops.len())))

@@ -179,7 +179,7 @@ impl Nodes {
         else {
             panic!("nothing begins");
         };
-        let meta = SnapshotMeta::from_bytes(&meta).expect("what it says about itself");
+        let meta = SnapshotMeta::from_bytes(&meta).expect("snapshot metadata");
         assert_eq!(meta.index, index);
         let mut bytes = Vec::new();
         loop {

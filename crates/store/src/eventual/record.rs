@@ -256,16 +256,16 @@ impl Record {
         rule: SiblingRule,
         is_live: impl Fn(&Sibling) -> bool,
     ) -> Result<Option<&Sibling>, MultipleSiblings> {
-        let mut living = self.siblings.iter().filter(|sibling| is_live(sibling));
+        let mut live = self.siblings.iter().filter(|sibling| is_live(sibling));
         match rule {
-            SiblingRule::All => match (living.next(), living.next()) {
+            SiblingRule::All => match (live.next(), live.next()) {
                 (_, Some(_)) => Err(MultipleSiblings),
                 (one, None) => Ok(one),
             },
             // The pieces form a single value, so no individual piece is ever read.
             SiblingRule::Merged => Ok(None),
-            SiblingRule::Greatest => Ok(living.max_by(|one, other| one.by_bytes(other))),
-            SiblingRule::Latest => Ok(living.max_by(|one, other| one.by_time(other))),
+            SiblingRule::Greatest => Ok(live.max_by(|one, other| one.by_bytes(other))),
+            SiblingRule::Latest => Ok(live.max_by(|one, other| one.by_time(other))),
         }
     }
 

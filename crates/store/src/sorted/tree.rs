@@ -210,24 +210,24 @@ impl Tree {
         incoming: &ScoredMember<'_>,
         index: &mut Index,
     ) -> bool {
-        let giver = &self.leaves[leaf];
+        let source = &self.leaves[leaf];
         let wanted = Leaf::entry_bytes(incoming.member);
-        let (Some(&TreeStep { node, child }), true) = (path.last(), giver.free_bytes() < wanted)
+        let (Some(&TreeStep { node, child }), true) = (path.last(), source.free_bytes() < wanted)
         else {
             return false;
         };
         let inner = &self.inners[node];
         let room = |at: Option<usize>| {
-            let taker = inner.nodes.get(at?)?;
-            Some(self.leaves[*taker].free_bytes())
+            let target = inner.nodes.get(at?)?;
+            Some(self.leaves[*target].free_bytes())
         };
         let (before, behind) = (room(child.checked_sub(1)), room(Some(child + 1)));
         let from_end = behind >= before;
         let Some(room) = before.max(behind) else { return false };
-        let (count, bytes) = giver.entries_to_move(from_end, room);
+        let (count, bytes) = source.entries_to_move(from_end, room);
         if bytes < wanted + self.shape.leaf_bytes / REDISTRIBUTE_DIVISOR
-            || giver.is_sequential_insert(
-                giver.count_before(&OrderBoundary::at(incoming.score, incoming.member)),
+            || source.is_sequential_insert(
+                source.count_before(&OrderBoundary::at(incoming.score, incoming.member)),
             )
         {
             return false;
@@ -235,15 +235,15 @@ impl Tree {
         let left = if from_end { child } else { child - 1 };
         let [first, second] = [inner.nodes[left], inner.nodes[left + 1]];
         self.heap -= inner.heap() + self.leaves[first].heap() + self.leaves[second].heap();
-        let len = giver.len();
+        let len = source.len();
         if from_end {
-            index.moved(giver.entries(len - count..len), first, second);
+            index.moved(source.entries(len - count..len), first, second);
             let mut moving = self.leaves[first].split_off(len - count);
-            let taker = &self.leaves[second];
-            moving.append(taker);
-            self.leaves[second] = moving.linked(taker.prev, taker.next);
+            let target = &self.leaves[second];
+            moving.append(target);
+            self.leaves[second] = moving.linked(target.prev, target.next);
         } else {
-            index.moved(giver.entries(0..count), second, first);
+            index.moved(source.entries(0..count), second, first);
             let kept = self.leaves[second].split_off(count);
             let moving = std::mem::replace(&mut self.leaves[second], kept);
             self.leaves[first].append(&moving);

@@ -206,7 +206,7 @@ impl<M: StateMachine> Transactions<M> {
             _ if !txn.is_group_commit() => effects.push(TxnEffect::Reply(txn.client, ended)),
             TxnResult::Done(replies) => {
                 self.group_commit.grow();
-                self.counts.bundled += txn.members.len() as u64;
+                self.counts.group_committed += txn.members.len() as u64;
                 split_replies(&txn, &replies, effects);
             }
             _ => effects.extend(

@@ -173,7 +173,7 @@ impl<M: StateMachine> Transactions<M> {
         }
         let work = grants.iter().map(|(partition, grant)| {
             let part = TxnPart::from(writes.remove(partition).unwrap_or_default());
-            (*partition, Some((grant.term, grant.timestamp)), Prepared::Share(part))
+            (*partition, Some((grant.term, grant.timestamp)), Prepared::Part(part))
         });
         self.prepare_granted(id, work.collect(), Replies::default(), effects);
     }

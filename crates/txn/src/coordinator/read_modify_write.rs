@@ -46,7 +46,7 @@ impl<M: StateMachine> Transactions<M> {
         let mut replies = Replies::default();
         let (mut cost, mut answers) = (TxnCost::default(), TxnReplyBytes::default());
         scratch.take_missed();
-        let too_much = txn.request.coordinator_ops.iter().any(|op| {
+        let exceeds_cost = txn.request.coordinator_ops.iter().any(|op| {
             let bytes = cost_of::<M>(&op, |table, key| {
                 scratch.value_bytes(table, scratch.hasher().hash(key), key)
             });
@@ -56,7 +56,7 @@ impl<M: StateMachine> Transactions<M> {
             timestamps.run::<M>(&op, &mut scratch, &mut replies.bytes);
             answers.end(&mut replies).is_err()
         });
-        if too_much {
+        if exceeds_cost {
             self.on_rejected(id, TxnResult::Refused(Refusal::CostLimit), effects);
             return;
         }
@@ -100,7 +100,7 @@ impl<M: StateMachine> Transactions<M> {
             let snapshots = outcome.remove(partition).unwrap_or_default();
             let grant = granted(&grants, *partition);
             match part.batch.is_empty() {
-                true => (*partition, grant, Prepared::Images(snapshots)),
+                true => (*partition, grant, Prepared::KeyStates(snapshots)),
                 false => (*partition, grant, Prepared::Whole(part.batch.clone(), snapshots)),
             }
         });
@@ -171,7 +171,7 @@ impl<M: StateMachine> Transactions<M> {
             let batch = follows.remove(partition).unwrap_or_default();
             let part = TxnPart { batch, locks: part.locks.clone(), ..TxnPart::default() };
             let grant = granted(&grants, *partition);
-            (*partition, grant, Prepared::Share(part))
+            (*partition, grant, Prepared::Part(part))
         });
         let work: Vec<_> = work.collect();
         self.prepare_granted(id, work, replies, effects);

@@ -68,9 +68,9 @@ fn describe(effect: &TxnEffect) -> String {
         },
         TxnEffect::Partition(to, ToPartition::Prepare(prepare)) => {
             let work = match &prepare.work {
-                Prepared::Share(part) if part.batch.is_empty() => "nothing".to_owned(),
-                Prepared::Share(_) => "its part".to_owned(),
-                Prepared::Images(images) => format!("{} images", images.len()),
+                Prepared::Part(part) if part.batch.is_empty() => "nothing".to_owned(),
+                Prepared::Part(_) => "its part".to_owned(),
+                Prepared::KeyStates(images) => format!("{} images", images.len()),
                 Prepared::Whole(batch, images) => {
                     format!("{} operations, {} images", batch.len(), images.len())
                 }
@@ -262,7 +262,7 @@ impl goldenscript::Runner for CoordinatorRunner {
 fn size_limit_applies_to_sum_of_all_responses() {
     let mebibytes = |count: usize| vec![0; count << 20];
     for mode in [Mode::Read, Mode::Write, Mode::ReadModifyWrite, Mode::Conditional] {
-        for (each, too_much) in [(60, false), (70, true)] {
+        for (each, exceeds_cost) in [(60, false), (70, true)] {
             let homes = Topology::of_leaders([NodeId(1); 3]).view();
             let (node, incarnation) = (NodeId(1), Incarnation(1));
             let mut transactions: Transactions<Lists> =
@@ -306,13 +306,13 @@ fn size_limit_applies_to_sum_of_all_responses() {
                 // The last grant would start the evaluation, so send it only if it exceeds the
                 // limit.
                 let concludes = matches!(mode, Mode::ReadModifyWrite | Mode::Conditional);
-                if !concludes || partition != ids[2] || too_much {
+                if !concludes || partition != ids[2] || exceeds_cost {
                     transactions.handle(message, now, &mut effects);
                 }
             }
             let refused = TxnEffect::Reply(ClientId(1), TxnResult::Refused(Refusal::CostLimit));
-            assert_eq!(effects.contains(&refused), too_much, "{mode:?}");
-            assert_eq!(transactions.active(), usize::from(!too_much), "{mode:?}");
+            assert_eq!(effects.contains(&refused), exceeds_cost, "{mode:?}");
+            assert_eq!(transactions.active(), usize::from(!exceeds_cost), "{mode:?}");
         }
     }
 }

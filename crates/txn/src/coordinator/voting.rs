@@ -97,7 +97,7 @@ impl<M: StateMachine> Transactions<M> {
     pub(super) fn is_voter(&self, txn: &Txn, primary: PartitionId, id: PartitionId) -> bool {
         let durability = self.durability_level(id);
         match durability.is_logged() {
-            _ if txn.may_veto => false,
+            _ if txn.may_abort => false,
             true => durability.replicas == self.durability_level(primary).replicas,
             false => txn.request.parts.len() == 1 && self.leader(id) == Some(self.node),
         }
@@ -180,7 +180,7 @@ impl<M: StateMachine> Transactions<M> {
     ) {
         let Some(txn) = self.current(id) else { return };
         if matches!(txn.phase, Phase::Preparing { .. } | Phase::Voting(_)) {
-            txn.may_veto = true;
+            txn.may_abort = true;
             self.fail(id, now, effects);
         }
     }

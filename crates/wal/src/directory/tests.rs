@@ -113,8 +113,8 @@ fn unsynced_partitions_are_unverified_after_machine_crash() {
         (vec![], [101, 1])
     );
     // After losing all data, the new generation exceeds every earlier one.
-    let anew = |one: &mut Directory<FaultyDisk>| one.reset_replicas(50, 0).map(drop);
-    assert_eq!(run("boot-5", &anew), (vec![4, 9], [102, 102]));
+    let reset = |one: &mut Directory<FaultyDisk>| one.reset_replicas(50, 0).map(drop);
+    assert_eq!(run("boot-5", &reset), (vec![4, 9], [102, 102]));
     assert_eq!(run("boot-5", &nothing), (vec![], [102, 102]));
 }
 

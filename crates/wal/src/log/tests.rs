@@ -356,7 +356,7 @@ fn many_restarts_leave_few_segments() {
     let disk = FaultyDisk::new(1);
     for index in 1..=60 {
         let (mut log, _) = open(&disk).expect("a log");
-        log.write(&entry(IDLE, index, b"once a life")).expect("written");
+        log.write(&entry(IDLE, index, b"once per run")).expect("written");
         collect_all(&mut log, &disk);
         assert!(log.usage().bytes <= options().retain_bytes, "{:?}", log.usage());
         log.finish().expect("finished");

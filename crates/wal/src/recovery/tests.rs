@@ -495,14 +495,14 @@ impl CrashTest {
 fn synced_records_survive_random_crashes() {
     let (mut cuts, mut dropped, mut torn) = (0, 0, 0);
     for seed in 0..400 {
-        let mut story = CrashTest::new(seed);
+        let mut history = CrashTest::new(seed);
         for _ in 0..200 {
-            story.step();
+            history.step();
         }
-        story.crash();
-        cuts += story.cuts;
-        dropped += story.dropped;
-        torn += story.torn;
+        history.crash();
+        cuts += history.cuts;
+        dropped += history.dropped;
+        torn += history.torn;
     }
     // Require enough crashes, dropped segments and torn tails for the test to be meaningful.
     assert!(cuts > 2_000 && dropped > 1_000 && torn > 200, "{cuts} {dropped} {torn}");

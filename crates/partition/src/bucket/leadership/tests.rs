@@ -17,7 +17,7 @@ const PARTITIONS: u16 = 6;
 struct Cluster {
     mono: u64,
     /// A node that receives no messages, although it can still send.
-    deaf: Option<NodeId>,
+    unresponsive: Option<NodeId>,
     buckets: BTreeMap<NodeId, Bucket<Redis>>,
     /// How long a sync takes on each node, in ms. The default is 0.
     sync_ms: BTreeMap<NodeId, u64>,
@@ -52,7 +52,7 @@ impl Cluster {
         let start = |node| (node, bucket(node, Incarnation(1), 0));
         let mut cluster = Cluster {
             mono: 0,
-            deaf: None,
+            unresponsive: None,
             buckets: nodes().map(start).collect(),
             sync_ms: BTreeMap::new(),
             syncs: Vec::new(),
@@ -127,7 +127,9 @@ impl Cluster {
                 return;
             }
             for (to, id, message) in sent.into_iter().flat_map(|(raft, _)| raft) {
-                if let Some(bucket) = self.buckets.get_mut(&to).filter(|_| self.deaf != Some(to)) {
+                if let Some(bucket) =
+                    self.buckets.get_mut(&to).filter(|_| self.unresponsive != Some(to))
+                {
                     bucket.raft(id, &message, now).unwrap();
                 }
             }
@@ -330,7 +332,7 @@ fn unresponsive_leader_is_replaced_when_follower_leases_expire() {
 fn leader_steps_down_when_it_receives_no_messages() {
     let mut cluster = Cluster::formed();
     let one = NodeId(1);
-    cluster.deaf = Some(one);
+    cluster.unresponsive = Some(one);
     cluster.run(500);
     assert_eq!(cluster.led()[0], 2, "the leader is reachable");
     for other in [NodeId(2), NodeId(3)] {
