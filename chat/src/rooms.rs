@@ -628,7 +628,7 @@ impl Links {
             .filter_map(|entry| Some((number_of(&entry.0), change(entry)?)))
             .collect();
         let left = changes.iter().filter_map(|(_, change)| match change {
-            Change::Left { user: who } => Some(who.clone()),
+            Change::Left { user } => Some(user.clone()),
             _ => None,
         });
         let deleted = changes.iter().filter_map(|(_, change)| match change {

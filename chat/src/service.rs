@@ -252,14 +252,14 @@ impl ChatServer {
             Call::Create { room } => links.create(user, names::room(&room)?).await,
             Call::Join { room } => links.join(user, names::room(&room)?).await,
             Call::Leave { room } => links.leave(user, names::room(&room)?).await,
-            Call::Direct { user: with } => {
-                let with = names::fold("user", &with)?;
-                if with == **user {
+            Call::Direct { user: partner } => {
+                let partner = names::fold("user", &partner)?;
+                if partner == **user {
                     return Err(ChatError::invalid(
                         "you cannot start a conversation with yourself".into(),
                     ));
                 }
-                links.direct(user, with).await
+                links.direct(user, partner).await
             }
             Call::Members { room } => links.members(user, &names::room(&room)?).await,
             Call::History { room, before, after, limit } => {

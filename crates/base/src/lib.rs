@@ -1,8 +1,35 @@
 //! Definitions that every other crate shares. This crate depends on no other crate of the
 //! workspace.
 //!
-//! - [`ids`] has a distinct type for each identifier (node, table, slot, partition, replica,
-//!   transaction) and for clock readings, so that the compiler rejects a mix-up.
+//! A distributed store passes many small integers around, and a partition number used as a slot
+//! number sends a key to the wrong node. [`ids`] therefore gives each identifier and clock reading
+//! its own type, so that the compiler rejects a mix-up.
+//!
+//! ```text
+//!  key ── CRC16 ──▶ Slot ──┐
+//!                          ├──▶ PartitionId ── leader in a Term ──▶ NodeId ──▶ Incarnation
+//!              TableIndex ─┘
+//! ```
+//!
+//! # Example
+//!
+//! A client sends `SET foo 1` in table 0. The key hashes to slot 12182. With 12 partitions, that
+//! slot belongs to partition 8. If node 3 leads the partition in term 4, the write goes to node 3.
+//! After a restart, node 3 keeps its id but has a higher incarnation, so other nodes can recognise
+//! messages from its earlier process.
+//!
+//! # Terms
+//!
+//! | Term | Meaning |
+//! | --- | --- |
+//! | Table | One of the 16 keyspaces that `SELECT` chooses |
+//! | Slot | One of the 16,384 hash slots of Redis Cluster |
+//! | Partition | A range of slots that is replicated as a unit |
+//! | Term | One period of leadership of a partition |
+//! | Incarnation | One run of a node's process |
+//!
+//! # Other modules
+//!
 //! - [`error`] has the errors that an operator must resolve, such as an invalid configuration or a
 //!   corrupt file.
 //! - [`rules`] lists the protocol rules. A test can disable one rule to prove that the simulator

@@ -1,11 +1,32 @@
 //! Safe wrappers for the operating system and allocator calls that need `unsafe`.
 //!
-//! Keeping them here lets the actors and the tools forbid `unsafe` code.
+//! The standard library lacks a few calls that a node needs. Keeping them here lets the actors and
+//! the tools forbid `unsafe` code. No argument to a public function can cause undefined behaviour.
 //!
-//! - [`clock`] reads the wall clock, a monotonic clock that continues during suspend, and
-//!   per-thread CPU time.
+//! ```text
+//!  actors, command line ──▶ clock   ──▶ libc: clock_gettime
+//!                       ──▶ memory  ──▶ mimalloc
+//!                       ──▶ process ──▶ libc: resource limits, signals
+//! ```
+//!
+//! - [`clock`] reads the wall clock, the monotonic clock and per-thread CPU time.
 //! - [`memory`] provides the global allocator and returns free memory to the operating system.
 //! - [`process`] raises the open file limit, disables core dumps and kills the process.
+//!
+//! # Example
+//!
+//! A leader holds a read lease when its machine is suspended for a minute, and the other nodes
+//! elect a new leader. On Linux, Rust's `Instant` stops during suspend, so the old leader would
+//! resume with a lease that still appears valid, and serve stale reads. [`clock::clocks`] reads
+//! `CLOCK_BOOTTIME` instead. That clock has advanced by a minute, so the lease has expired.
+//!
+//! # Terms
+//!
+//! | Term | Meaning |
+//! | --- | --- |
+//! | Wall clock | Milliseconds since 1970. It can jump in either direction. |
+//! | Monotonic clock | Milliseconds since boot. It measures every duration. |
+//! | Thread clock | One thread's CPU time. It distinguishes a busy thread from a blocked one. |
 
 pub mod clock;
 pub mod memory;
