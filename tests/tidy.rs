@@ -104,18 +104,26 @@ const WORDS: &[&str] = &["TODO", "FIXME", "XXX", "HACK", "/work/", "/tmp/"];
 
 /// Words that this project once used in place of a standard term, each with its replacement.
 const NONSTANDARD_TERMS: &[(&str, &str)] = &[
+    ("anew", "reset"),
     ("atlas", "slot map"),
+    ("audience", "subscribers"),
     ("ballot", "vote tally"),
+    ("bundled", "group committed"),
     ("convoy", "transaction batch"),
     ("dice", "rng"),
     ("errand", "scan kind"),
     ("farewell", "tombstone"),
     ("folder", "directory"),
+    ("foresee", "estimate"),
+    ("foreseen", "estimated"),
     ("foretell", "constant reply"),
     ("granule", "lock key"),
+    ("hear", "receive"),
+    ("heard", "received"),
     ("hearsay", "clock reports"),
     ("heir", "transferee"),
     ("outlet", "output buffer"),
+    ("owed", "queued"),
     ("parcel", "chunked packet"),
     ("passenger", "queued call"),
     ("patience", "timeout"),
@@ -124,6 +132,7 @@ const NONSTANDARD_TERMS: &[(&str, &str)] = &[
     ("relive", "bump incarnation"),
     ("stranger", "unauthenticated connection"),
     ("surroundings", "run context"),
+    ("unsettled", "unresolved"),
     ("verdict", "decision"),
     ("vouch", "verify"),
     ("whereabouts", "partition route"),
@@ -131,6 +140,8 @@ const NONSTANDARD_TERMS: &[(&str, &str)] = &[
 
 /// Old names that remain for compatibility: the file, and the exact text that it may contain.
 const COMPATIBILITY_ALIASES: &[(&str, &str)] = &[
+    ("bench/quorate_bench/suites/eventual.py", "\"keys_owed\""),
+    ("docs/reference/configuration.md", "`--patience`"),
     ("crates/tools/src/admin.rs", "alias = \"patience\""),
     ("crates/tools/src/admin.rs", "\"--patience\""),
 ];
@@ -181,9 +192,14 @@ fn architecture_page_names_every_crate() {
 
 #[test]
 fn the_sources_use_standard_terms() {
-    let directories = ["bench", "chat", "crates", "fuzz", "src", "tests"];
+    let directories = ["bench", "chat", "crates", "deploy", "docs", "fuzz", "src", "tests"];
     let mut sources: Vec<Source> =
-        directories.into_iter().flat_map(|directory| read_files(directory, ".rs")).collect();
+        directories.into_iter().flat_map(|directory| read_matching(directory, is_prose)).collect();
+    // The changelog is exempt, because it lists the old names.
+    for path in ["ARCHITECTURE.md", "CONTRIBUTING.md", "README.md", "SECURITY.md", "cluster.yaml"] {
+        let text = fs::read_to_string(root().join(path)).expect(path);
+        sources.push(Source { path: path.into(), text });
+    }
     sources.retain(|source| source.path != "tests/tidy.rs");
     assert_none(sources.iter().flat_map(check_terms).collect());
 }
@@ -196,6 +212,14 @@ fn manifests_inherit_from_the_workspace_and_keep_cores_pure() {
 #[track_caller]
 fn assert_none(broken: Violations) {
     assert!(broken.is_empty(), "{} violations:\n{}", broken.len(), broken.join("\n"));
+}
+
+/// Returns whether a file is code, documentation or a golden test, as opposed to data.
+fn is_prose(path: &str) -> bool {
+    let extensions = ["c", "html", "js", "md", "py", "rb", "rs", "service", "sh", "toml", "yaml"];
+    path.contains("/tests/golden/")
+        || path.ends_with("/openapi.json")
+        || path.rsplit_once('.').is_some_and(|(_, extension)| extensions.contains(&extension))
 }
 
 fn is_test(source: &Source) -> bool {
@@ -258,8 +282,8 @@ fn check_terms(source: &Source) -> Violations {
         let aliases = COMPATIBILITY_ALIASES.iter().filter(|(path, _)| *path == source.path);
         let line = aliases.fold(line.to_owned(), |line, (_, alias)| line.replace(alias, " "));
         for word in split_words(&line) {
-            let singular = word.strip_suffix('s').unwrap_or(&word);
-            let found = NONSTANDARD_TERMS.iter().find(|(term, _)| [&word, singular].contains(term));
+            let stems = ["", "s", "es", "d", "ed", "ing"].map(|ending| word.strip_suffix(ending));
+            let found = NONSTANDARD_TERMS.iter().find(|(term, _)| stems.contains(&Some(term)));
             if let Some((_, standard)) = found {
                 broken.push(format!("{}:{number}: replace `{word}` with {standard}", source.path));
             }
@@ -592,6 +616,11 @@ fn manifests() -> Vec<Source> {
 
 /// Returns the files below a directory whose path ends with `suffix`, sorted. There must be one.
 fn read_files(directory: &str, suffix: &str) -> Vec<Source> {
+    read_matching(directory, |path| path.ends_with(suffix))
+}
+
+/// Returns the files below a directory whose path `is_wanted`, sorted. There must be one.
+fn read_matching(directory: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<Source> {
     let mut directories: Vec<PathBuf> = vec![root().join(directory)];
     let mut sources = Vec::new();
     while let Some(directory) = directories.pop() {
@@ -600,17 +629,20 @@ fn read_files(directory: &str, suffix: &str) -> Vec<Source> {
             let relative = path.strip_prefix(root()).expect("a path below the root");
             let relative = relative.to_string_lossy().replace('\\', "/");
             if path.is_dir() {
-                // `fuzz` and `bench/etcd` are separate packages with their own build output.
-                if !path.ends_with("target") {
+                // Skip build output and installed dependencies.
+                let is_generated = path.ends_with("target")
+                    || path.ends_with("node_modules")
+                    || path.join("pyvenv.cfg").exists();
+                if !is_generated {
                     directories.push(path);
                 }
-            } else if relative.ends_with(suffix) {
+            } else if is_wanted(&relative) {
                 let text = fs::read_to_string(&path).expect("a UTF-8 source file");
                 sources.push(Source { path: relative, text });
             }
         }
     }
-    assert!(!sources.is_empty(), "no file in {directory} ends with {suffix}");
+    assert!(!sources.is_empty(), "no matching file in {directory}");
     sources.sort_by(|one, other| one.path.cmp(&other.path));
     sources
 }
@@ -743,10 +775,12 @@ mod planted {
             "struct TLSOutlet;",
             "const MAX_PATIENCE: u8 = 1;",
             "// Verdicts are final.",
+            "let vouched = true;",
             "panic!(\"no such folder\");",
         ] {
             assert_eq!(count("src/net.rs", text), 1, "{text}");
         }
+        assert!(is_prose("chat/src/page.html") && !is_prose("fuzz/corpus/requests/set"));
         assert_eq!(count("src/net.rs", "let indices = their(Prejudice);"), 0);
         for (path, alias) in COMPATIBILITY_ALIASES {
             assert_eq!((count(path, alias), count("src/net.rs", alias)), (0, 1), "{alias}");

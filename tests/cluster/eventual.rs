@@ -156,8 +156,8 @@ fn replica_catches_up_after_downtime_or_disk_loss() {
     assert_eq!(wait_converged(&cluster, &names), held);
     // Node 3 has a new writer ID, so its new writes are not mistaken for ones that the other
     // replicas have already seen.
-    write(&cluster, 3, 1, "anew");
-    assert_eq!(wait_converged(&cluster, &names)[1], set(["anew"]));
+    write(&cluster, 3, 1, "rewritten");
+    assert_eq!(wait_converged(&cluster, &names)[1], set(["rewritten"]));
 }
 
 #[test]

@@ -35,7 +35,10 @@ fn state_survives_power_loss() {
     disk.cut_power();
     let mut directory = open(&disk).expect("the directory");
     assert!(!directory.is_new() && directory.is_ready() && directory.is_formed());
-    assert_eq!(directory.reset_replicas(1_700_000_000, 9).expect("anew"), 1_700_000_000);
+    assert_eq!(
+        directory.reset_replicas(1_700_000_000, 9).expect("a new generation"),
+        1_700_000_000
+    );
     directory.mark_running("boot-2", Millis(5), []).expect("marked");
     directory.mark_clean().expect("marked");
     drop(directory);
@@ -291,9 +294,9 @@ fn incarnations_and_generations_increase_despite_clock() {
     );
     let mut directory = open(&disk).expect("the directory");
     // Other nodes supply the generation that the lost directory had.
-    assert_eq!(directory.reset_replicas(100, 7_000).expect("anew"), 7_001);
-    assert_eq!(directory.reset_replicas(100, 0).expect("anew"), 7_002);
-    assert_eq!(directory.reset_replicas(8_000, 0).expect("anew"), 8_000);
+    assert_eq!(directory.reset_replicas(100, 7_000).expect("a new generation"), 7_001);
+    assert_eq!(directory.reset_replicas(100, 0).expect("a new generation"), 7_002);
+    assert_eq!(directory.reset_replicas(8_000, 0).expect("a new generation"), 8_000);
 }
 
 #[test]
@@ -309,7 +312,7 @@ fn new_directory_bumps_incarnation_and_old_copy_is_rejected() {
     );
     directory.mark_seen(NodeId(1), seen(40, 1)).expect("noted");
     directory.mark_seen(NodeId(1), seen(30, 2)).expect("noted");
-    assert_eq!(directory.reset_replicas(1, 3).expect("anew"), 4);
+    assert_eq!(directory.reset_replicas(1, 3).expect("a new generation"), 4);
     // A node that had not been consulted reports a higher generation.
     assert_eq!(
         directory.bump_incarnation(NodeId(3), seen(100, 8)).expect("raised"),
