@@ -7,7 +7,9 @@
 # Values stored by CONFIG SET override it until CONFIG RESET (docs/operating/settings.md).
 #
 # Only `cluster` and `nodes` are required. Commented-out settings show the defaults, except for the
-# examples of `bind`, security, `tables` and `threads`.
+# examples of `bind`, `unixsocket`, security, `tables` and `threads`.
+#
+# Environment variables override this file. QUORATE_LIMITS_MEMORY sets `limits.memory`, for example.
 
 # The cluster name. Nodes with a different name are rejected. It also seeds key placement.
 cluster: quorate
@@ -26,6 +28,10 @@ nodes:
 
 # The listen address, if it differs from the node's host. 0.0.0.0 listens on all interfaces.
 # bind: 0.0.0.0
+
+# A Unix socket for Redis clients, and its permissions. {id} expands to the node id.
+# unixsocket: /run/quorate/node-{id}.sock
+# unixsocketperm: 700
 
 # Authentication (docs/operating/security.md). Without these settings there is no login, and a node
 # listens on loopback only. A secret is { file: PATH }, { env: NAME }, or plain text, which logs a
@@ -99,7 +105,11 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 # Worker threads per node. The default is the number of cores minus one, and at least one.
 # threads: 1
 
-# Resource limits. Sizes are in bytes (65536, 64KiB), and times in milliseconds (5000, 5s).
+# The memory that a node's process may use, as a size or a share of the cgroup's or the machine's
+# memory. Lower it if other programs run beside the node. At 85% of it, writes are rejected.
+# process_memory: 100%
+
+# Resource limits. Sizes are in bytes (65536, 64KiB, 100mb, 2Gi), and times in milliseconds (5000, 5s).
 # limits:
 #   key: 64KiB            # size of a key
 #   value: 64MiB          # size of a value or any argument; up to 512MiB (docs/reference/limits.md)
@@ -109,7 +119,8 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 #   output_buffer: 1GiB   # unread replies per client; a client that exceeds it is disconnected
 #   pipeline: 4096        # commands from one connection that are processed as a batch
 #   transaction: 128MiB   # size of the commands in a multi-partition transaction
-#   memory: 0             # memory for a node's tables; 0 is unlimited
+#   memory: 50%           # memory for a node's tables, as a size or a share of `process_memory`;
+#                         # 0 is unlimited
 #   connections: 10000    # clients per node, also limited by open files (ulimit -n)
 #   peer_queue: 1GiB      # data queued for a peer before it is considered down; at least four
 #                         # times `value` and twice `transaction`
@@ -123,5 +134,6 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 #   script_time: 30s      # a script that runs longer is aborted and has no effect
 #   login: 30s            # time for a client to complete the handshake and log in
 
-# The log level is off, error, warn, info, debug or trace. Logs go to standard error.
-# log: { level: info }
+# The log level is off, error, warn, info, debug or trace. The format is text or json. Logs go to
+# standard error.
+# log: { level: info, format: text }

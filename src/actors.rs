@@ -59,6 +59,7 @@
 //! | [`sentinel`] | The nodes that Sentinel clients may be sent to. |
 //! | [`runner`] | The thread pool for long-running scripts. |
 //! | [`metrics`] | Statistics, health and status. |
+//! | [`memory_alarm`] | Rejection of writes when the process is short of memory. |
 //! | [`watchdog`] | Detection of stalled threads. |
 //! | [`failpoint`] | Crash points for tests. |
 
@@ -68,6 +69,7 @@ pub mod dispatch;
 pub mod failpoint;
 mod interval;
 pub mod lock_manager;
+pub mod memory_alarm;
 pub mod metrics;
 pub mod node;
 pub mod peer;

@@ -12,6 +12,7 @@ mod protection;
 mod recover;
 mod reload;
 mod run;
+mod server;
 mod supervisor;
 
 use clap::Command;
@@ -34,12 +35,18 @@ struct Role {
     run: fn(&clap::ArgMatches) -> ExitCode,
 }
 
-const ROLES: [Role; 7] = [
+const ROLES: [Role; 8] = [
     Role {
         name: "local",
         about: "Run a whole cluster in this process, on loopback (the default)",
         command: local::command,
         run: local::run,
+    },
+    Role {
+        name: "server",
+        about: "Run a single node on port 6379, like redis-server",
+        command: server::command,
+        run: server::run,
     },
     Role {
         name: "node",

@@ -203,8 +203,23 @@ pub struct Snapshot {
     pub lines_dropped: u64,
     /// The memory used by the tables, in bytes.
     pub table_bytes: u64,
+    /// The memory limit of the tables in bytes, or 0 for no limit.
+    pub memory_limit: u64,
+    /// The resident memory of the process, in bytes.
+    pub memory_resident: u64,
+    /// The memory available to the process in bytes, or 0 if it is unknown.
+    pub memory_available: u64,
+    /// Whether the memory alarm is raised.
+    pub memory_alarm: bool,
     /// For each table, the number of keys and the number of keys with an expiry.
     pub tables: Vec<(u64, u64)>,
+}
+
+impl Snapshot {
+    /// Returns whether the tables are within 1% of their memory limit, or above it.
+    pub fn is_at_memory_limit(&self) -> bool {
+        self.memory_limit > 0 && self.table_bytes >= self.memory_limit - self.memory_limit / 100
+    }
 }
 
 /// One second of the throughput series.
@@ -417,6 +432,19 @@ pub(crate) fn prometheus(snapshot: &Snapshot) -> String {
         "Memory used by the tables, in bytes.",
         &one(snapshot.table_bytes),
     );
+    for (name, help, value) in [
+        ("limit_bytes", "Memory limit of the tables; 0 is unlimited.", snapshot.memory_limit),
+        (
+            "limit_reached",
+            "1 if the tables are at the limit.",
+            snapshot.is_at_memory_limit().into(),
+        ),
+        ("resident_bytes", "Resident memory of the process.", snapshot.memory_resident),
+        ("available_bytes", "Memory of the cgroup or the machine.", snapshot.memory_available),
+        ("alarm", "1 while a memory alarm rejects writes.", snapshot.memory_alarm.into()),
+    ] {
+        metric(&format!("memory_{name}"), "gauge", help, &one(value));
+    }
     let tables: Vec<(String, u64)> = (0..)
         .zip(&snapshot.tables)
         .filter(|(_, (items, _))| *items > 0)

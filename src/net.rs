@@ -4,3 +4,4 @@ pub mod credentials;
 pub mod frame;
 pub mod http;
 pub mod listen;
+pub mod unix;

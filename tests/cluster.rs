@@ -88,6 +88,8 @@ mod server;
 mod settings;
 #[path = "cluster/stalls.rs"]
 mod stalls;
+#[path = "cluster/standalone.rs"]
+mod standalone;
 #[path = "cluster/survival.rs"]
 mod survival;
 #[path = "cluster/transactions.rs"]

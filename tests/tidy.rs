@@ -51,7 +51,17 @@ const IO_PATHS: &[(&str, &[&str])] = &[
             "crates/transport",
         ],
     ),
-    ("std::fs", &["src/cli", "crates/logging", "crates/config", "crates/tools", "crates/wal"]),
+    (
+        "std::fs",
+        &[
+            "src/cli",
+            "src/net/unix",
+            "crates/logging",
+            "crates/config",
+            "crates/tools",
+            "crates/wal",
+        ],
+    ),
     (
         "std::process",
         &[
@@ -69,6 +79,7 @@ const IO_PATHS: &[(&str, &[&str])] = &[
             "src/main",
             "src/cli",
             "src/actors/metrics",
+            "crates/config/src/environment",
             "crates/config/src/security",
             "crates/tools",
         ],

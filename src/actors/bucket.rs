@@ -210,9 +210,14 @@ impl Bucket {
     /// Updates the core's memory budget, which other Buckets may have consumed, and returns the
     /// current time.
     fn refresh_budget(&mut self) -> Now {
-        let budget = self.local.as_ref().map_or(usize::MAX, |local| local.memory_budget());
+        let now = self.now();
+        let budget = match &self.local {
+            Some(local) if local.router.memory_alarm.is_raised(self.epoch + now.mono) => 0,
+            Some(local) => local.memory_budget(),
+            None => usize::MAX,
+        };
         self.core.allow_growth(budget);
-        self.now()
+        now
     }
 
     /// Flushes the partitions and dispatches their effects. Runs once each time the mailbox is

@@ -64,6 +64,8 @@ pub struct Metrics {
     /// The number of consecutive samples in which a node was down and a partition was unavailable.
     outage_samples: u64,
     is_stopping: bool,
+    /// Whether the log reports that the tables have reached the memory limit.
+    is_reported_full: bool,
 }
 
 /// The counts of connections that the node has rejected.
@@ -188,6 +190,7 @@ impl Metrics {
             quorum_seen_at: None,
             outage_samples: 0,
             is_stopping: false,
+            is_reported_full: false,
         }
     }
 
@@ -205,11 +208,28 @@ impl Metrics {
             bytes_out: new.bytes_out.saturating_sub(old.bytes_out),
         };
         self.latest = snapshot;
+        self.log_memory_limit();
         self.observe_quorum(&details);
         self.log_outage(&details);
         self.details = details;
         let stats = Arc::new(self.stats(&self.latest, &self.details));
         self.router.buckets.iter().for_each(|bucket| bucket.do_send(SetStats(stats.clone())));
+    }
+
+    /// Logs when the tables reach the memory limit, and when they are 10% below it again.
+    fn log_memory_limit(&mut self) {
+        let (used, limit) = (self.latest.table_bytes, self.latest.memory_limit);
+        if !self.is_reported_full && self.latest.is_at_memory_limit() {
+            self.is_reported_full = true;
+            log::warn!(
+                target: "node",
+                "the tables have reached the memory limit of {limit} bytes; writes that need \
+                 memory fail unless keys can be evicted"
+            );
+        } else if self.is_reported_full && (limit == 0 || used < limit / 10 * 9) {
+            self.is_reported_full = false;
+            log::info!(target: "node", "the tables are below the memory limit again");
+        }
     }
 
     fn stats(&self, snapshot: &Snapshot, details: &NodeDetails) -> NodeStats {
@@ -604,6 +624,7 @@ async fn collect(
         snapshot.misses += report.core.misses;
         snapshot.conflicts += report.core.conflicts;
         snapshot.table_bytes += report.bytes as u64;
+        snapshot.memory_limit = report.memory_limit as u64;
         snapshot.unresolved += report.unresolved as u64;
         details.watched += report.watched as u64;
         for (sum, (items, volatile)) in snapshot.tables.iter_mut().zip(report.tables) {
@@ -730,6 +751,13 @@ impl Handler<HttpQuery> for Metrics {
                     let _ = answer.send(metrics.status(&snapshot, &details, &readiness));
                 }
                 NodeRequest::Metrics(answer) => {
+                    let NodeEnv { clock, usage, .. } = metrics.env;
+                    let snapshot = Snapshot {
+                        memory_alarm: metrics.router.memory_alarm.is_raised(clock().mono),
+                        memory_resident: usage().map_or(0, |usage| usage.resident),
+                        memory_available: metrics.config.process_memory,
+                        ..snapshot
+                    };
                     let _ = answer.send(prometheus(&snapshot));
                 }
                 // These requests were handled earlier and need no sample.

@@ -5,6 +5,7 @@
 //! addresses are fixed. Replica placement and current leaders come from the [`Topology`], which
 //! changes at run time.
 
+use super::memory_alarm::MemoryAlarm;
 use crate::actors::bucket::{ApplySubscriptions, Bucket, DeliverMessages, Execute, NodeBusy};
 use crate::actors::coordinator::{self, Coordinator};
 use crate::actors::dispatch::Dispatch;
@@ -55,6 +56,8 @@ pub struct Router {
     pub snapshot_store: Option<Addr<SnapshotStore>>,
     /// This node's Sentinel actor, if any node has a Sentinel port.
     pub sentinel: Option<Addr<Sentinel>>,
+    /// This node's memory alarm.
+    pub memory_alarm: MemoryAlarm,
     /// The index into `destinations` of each other node's Peer, by node id.
     of_node: Vec<usize>,
     destinations: Vec<Recipient<Execute>>,
@@ -137,6 +140,7 @@ impl Router {
             users,
             snapshot_store,
             sentinel,
+            memory_alarm: MemoryAlarm::default(),
             of_node,
             destinations,
         })

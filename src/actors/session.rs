@@ -102,8 +102,11 @@ pub async fn serve(
     local: Rc<WorkerState>,
 ) {
     local.counters.borrow_mut().connections_opened += 1;
-    let address = |address: io::Result<SocketAddr>| {
-        address.map(|address| address.to_string()).unwrap_or_default()
+    // Only a connection to the Unix socket has no local IP address. Redis reports it as `PATH:0`.
+    let path = local.setup.settings.get("unixsocket").filter(|_| stream.local_addr().is_err());
+    let address = |address: io::Result<SocketAddr>| match path {
+        Some(path) => format!("{path}:0"),
+        None => address.map(|address| address.to_string()).unwrap_or_default(),
     };
     let now = local.setup.steady();
     let client = Client::new(id, address(stream.peer_addr()), address(stream.local_addr()), now);

@@ -501,6 +501,9 @@ pub(super) fn settings(config: &Config, node: &Node) -> Settings {
     settings.init("appendonly", appendonly.to_owned());
     settings.init("appendfsync", appendfsync.to_owned());
     settings.init("bind", config.bind(node, Service::Client).0);
+    if let Some(socket) = &config.unix_socket {
+        settings.init("unixsocket", socket.path(node.id));
+    }
     settings.init("port", node.client.to_string());
     settings.init("dir", config.data_dir(node.id).display().to_string());
     let level = match log::max_level() {

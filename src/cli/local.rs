@@ -1,13 +1,12 @@
 //! `--role local`: a whole cluster in one process, on loopback.
 
-use super::run::{LOST_DATA_ADVICE, run as run_nodes};
+use super::run::{LOST_DATA_ADVICE, init_logging, run as run_nodes};
 use crate::actors::recovery;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use log::LevelFilter;
 use quorate_base::error::{Error, Result};
-use quorate_config::{Config, Durability, NODES_MAX, WORKER_THREADS_MAX};
-use quorate_sys::clock::wall_clock;
+use quorate_config::{Config, Durability, Environment, NODES_MAX, WORKER_THREADS_MAX};
 use quorate_tools::chat::{self, LISTEN};
 use quorate_tools::output::report;
 use std::fmt::Write as _;
@@ -43,15 +42,15 @@ struct LocalOptions {
     /// Make table 2 ("carts") eventually consistent, and use it for /get and /put over HTTP
     #[arg(long)]
     eventual: bool,
-    /// Worker threads per node
-    #[arg(long, alias = "arbiters", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=WORKER_THREADS_MAX as i64))]
-    threads: u16,
+    /// Worker threads per node [default: 1]
+    #[arg(long, alias = "arbiters", value_parser = clap::value_parser!(u16).range(1..=WORKER_THREADS_MAX as i64))]
+    threads: Option<u16>,
     /// Also run a chat server at this address
     #[arg(long, value_name = "HOST:PORT", num_args = 0..=1, default_missing_value = LISTEN)]
     chat: Option<String>,
-    /// Log level: off, error, warn, info, debug, trace
-    #[arg(long, default_value = "warn", value_name = "LEVEL")]
-    log_level: LevelFilter,
+    /// Log level: off, error, warn, info, debug, trace [default: warn]
+    #[arg(long, value_name = "LEVEL")]
+    log_level: Option<LevelFilter>,
     /// Drop keys that cannot be read from a snapshot, instead of exiting; each one is logged
     #[arg(long)]
     skip_unreadable_keys: bool,
@@ -85,12 +84,12 @@ fn durability() -> impl TypedValueParser<Value = Durability> {
 
 /// Returns the configuration for these options, with or without the eventual table.
 fn configure(options: &LocalOptions, eventual: bool) -> Result<Config> {
-    let mut config = Config::local(options.nodes, options.port)?
+    let mut config = Config::local_in(options.nodes, options.port, &Environment::current())?
         .with_class(options.replicas, options.durability)?;
     if eventual {
         config = config.with_carts();
     }
-    config.threads = usize::from(options.threads);
+    config.threads = options.threads.map_or(config.threads, usize::from);
     if let Some(data) = &options.data {
         config.data = data.clone();
     }
@@ -124,13 +123,15 @@ fn check_data(options: &LocalOptions, data: &Path) -> Result<()> {
 
 fn serve(options: &LocalOptions) -> Result<()> {
     let mut config = configure(options, options.eventual)?;
-    quorate_logging::init(options.log_level, wall_clock).map_err(Error::Arguments)?;
+    config.log_level = options.log_level.unwrap_or(config.log_level);
+    init_logging(&config)?;
     config.skip_unreadable_keys = options.skip_unreadable_keys;
     // The directory is deleted on drop, after the nodes have stopped.
     let mut temporary = None;
-    match &options.data {
-        Some(data) => check_data(options, data)?,
-        None => config.data = temporary.insert(temporary_dir()?).path().to_owned(),
+    let is_persistent = options.data.is_some() || Environment::current().contains("DATA");
+    match is_persistent {
+        true => check_data(options, &config.data)?,
+        false => config.data = temporary.insert(temporary_dir()?).path().to_owned(),
     }
     // Bind before starting the nodes, so that an address in use is reported immediately.
     let listener = options.chat.as_ref().map(|address| quorate_chat::listen(address));
@@ -139,7 +140,7 @@ fn serve(options: &LocalOptions) -> Result<()> {
         .map_err(|problem| Error::Io("cannot start".into(), std::io::Error::other(problem)))?;
     let nodes: Vec<_> = config.nodes().iter().map(|node| node.id).collect();
     run_nodes(config, &nodes, None, |config, took| {
-        let mut banner = banner(config, took, options.data.is_some());
+        let mut banner = banner(config, took, is_persistent);
         if let Some(listener) = listener {
             banner += &format!("\n\nChat is at {}", start_chat_server(config, listener));
         }
@@ -197,6 +198,11 @@ fn banner(config: &Config, took: u64, is_persistent: bool) -> String {
         let (ports, name) = (sentinels.join(", "), &config.sentinel_master);
         let _ = writeln!(text, "\nSentinel ports: {ports} (master name {name})");
     }
+    let access = match &config.bind {
+        Some(address) => format!("Listening on {address}."),
+        None => "Listening on loopback only. Any local user can connect unless a password is set."
+            .to_owned(),
+    };
     let port = |index: usize| nodes[index % nodes.len()].client;
     let _ = write!(
         text,
@@ -204,7 +210,7 @@ fn banner(config: &Config, took: u64, is_persistent: bool) -> String {
          redis-cli -p {} mset a 1 b 2 c 3 d 4   one atomic write, across partitions\n  \
          redis-cli -p {} mget a b c d           the same result on every node\n  \
          redis-benchmark -p {} -t set,get -P 16 -q\n\n\
-         {}\nListening on loopback only. Any local user can connect unless a password is set.\nPress Ctrl-C to stop.",
+         {}\n{access}\nPress Ctrl-C to stop.",
         port(1),
         port(2),
         port(0),
@@ -250,7 +256,10 @@ mod tests {
     #[test]
     fn arbiters_is_an_alias_of_threads() {
         for flag in ["--threads", "--arbiters"] {
-            assert_eq!(LocalOptions::try_parse_from(["local", flag, "3"]).unwrap().threads, 3);
+            assert_eq!(
+                LocalOptions::try_parse_from(["local", flag, "3"]).unwrap().threads,
+                Some(3)
+            );
             let node = ["node", "--id", "1", flag, "3"];
             let matches = crate::cli::node::command().try_get_matches_from(node).unwrap();
             assert_eq!(matches.get_one::<u16>("threads"), Some(&3));

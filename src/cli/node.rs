@@ -1,6 +1,6 @@
 //! `--role node`: one node of a cluster, in the foreground.
 
-use super::run::{LOST_DATA_ADVICE, run as run_nodes};
+use super::run::{LOST_DATA_ADVICE, init_logging, run as run_nodes};
 use super::{descriptors, protection};
 use crate::actors::node;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
@@ -8,7 +8,6 @@ use log::LevelFilter;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::NodeId;
 use quorate_config::{Config, WORKER_THREADS_MAX};
-use quorate_sys::clock::wall_clock;
 use quorate_tools::output;
 use quorate_tools::output::report;
 use std::path::{Path, PathBuf};
@@ -95,7 +94,7 @@ fn serve(options: &NodeOptions) -> Result<()> {
             "--id is missing: pass the ID of a node in the configuration file".into(),
         ));
     };
-    quorate_logging::init(config.log_level, wall_clock).map_err(Error::Arguments)?;
+    init_logging(&config)?;
     let options = options.clone();
     run_nodes(config, &[id], Some(Box::new(move || load(&options))), |_, took| {
         // The cluster has formed, but a quorum is only certain once the partitions have leaders.

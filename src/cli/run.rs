@@ -12,6 +12,7 @@ use futures::future::join_all;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{Millis, NodeId};
 use quorate_config::{Config, Service};
+use quorate_logging::Format;
 use quorate_sys::clock::{clocks, wall_clock};
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,6 +44,12 @@ fn usage() -> Option<Usage> {
     })
 }
 
+/// Starts logging in the configured format, at the configured level.
+pub(super) fn init_logging(config: &Config) -> Result<()> {
+    let format = if config.log_is_json { Format::Json } else { Format::Text };
+    quorate_logging::init(config.log_level, format, wall_clock).map_err(Error::Arguments)
+}
+
 /// Runs the given nodes in this process until SIGINT or SIGTERM. Calls `ready` with the startup
 /// time in milliseconds once all of them are serving.
 ///
@@ -55,6 +62,7 @@ pub(crate) fn run(
 ) -> Result<()> {
     let own = nodes.iter().filter_map(|id| config.node(*id));
     own.clone().for_each(|node| log_startup(&config, node));
+    log_environment(&config);
     let (protections, credentials): (Vec<_>, Vec<_>) =
         own.map(|node| protection::read(&config, node)).collect::<Result<_>>()?;
     config.security.warnings().iter().for_each(|warning| log::warn!(target: "node", "{warning}"));
@@ -131,7 +139,10 @@ pub(crate) fn run(
 /// Logs a node's version, ID, addresses and data directory, before anything can fail.
 fn log_startup(config: &Config, node: &quorate_config::Node) {
     let [client, peer, http] =
-        [Service::Client, Service::Peer, Service::Http].map(|service| node.address(service));
+        [Service::Client, Service::Peer, Service::Http].map(|service| match node.port(service) {
+            0 => "none".to_owned(),
+            _ => node.address(service),
+        });
     let tls = node.tls_client.map(|port| format!(" (TLS port {port})")).unwrap_or_default();
     let sentinel = node.sentinel.map(|port| format!(", Sentinel port {port}")).unwrap_or_default();
     let bind = config.bind.as_ref().map(|host| format!(", bound to {host}")).unwrap_or_default();
@@ -141,6 +152,28 @@ fn log_startup(config: &Config, node: &quorate_config::Node) {
     log::info!(target: "node", "starting Quorate {VERSION} as node {id} of cluster '{cluster}'");
     log::info!(target: "node", "addresses: client {client}{tls}, peer {peer}, http {http}{sentinel}{bind}");
     log::info!(target: "node", "data directory: {}", dir.display());
+    if let Some(socket) = &config.unix_socket {
+        log::info!(target: "node", "Unix socket: {}", socket.path(id));
+    }
+}
+
+/// Logs the settings that the file does not show: the overrides and the memory limit.
+fn log_environment(config: &Config) {
+    for (used, label) in [(true, "settings from"), (false, "ignoring unknown variables")] {
+        let names = config.variables.iter().filter(|(_, is_used)| *is_used == used);
+        let names: Vec<&str> = names.map(|(name, _)| name.as_str()).collect();
+        if !names.is_empty() {
+            log::info!(target: "node", "{label} {}", names.join(", "));
+        }
+    }
+    let limit = match config.limits.memory {
+        0 => "none".to_owned(),
+        bytes => format!("{bytes} bytes"),
+    };
+    match config.process_memory >> 20 {
+        0 => log::warn!(target: "node", "memory limit: {limit}; the available memory is unknown"),
+        all => log::info!(target: "node", "memory limit: {limit}; {all} MiB are available"),
+    }
 }
 
 /// The main thread's handle to a running node.

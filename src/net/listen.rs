@@ -1,8 +1,9 @@
 //! TCP listeners and connections. The rest of the crate imports its socket types from this module.
 
+use super::unix::SocketFile;
 use futures::FutureExt;
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, Shutdown};
+use std::net::{IpAddr, Ipv4Addr, Shutdown};
 use tokio::net::TcpSocket;
 
 pub use std::net::{SocketAddr, TcpStream as LooseStream};
@@ -10,7 +11,7 @@ pub use tokio::net::{TcpListener, TcpStream};
 
 /// The length of the accept queue. The usual 128 overflows when a few hundred clients connect at
 /// once, and each dropped connection then stalls for a full retransmission timeout.
-const BACKLOG: u32 = 4096;
+pub(super) const BACKLOG: u32 = 4096;
 
 /// Listens on `host:port`.
 ///
@@ -32,12 +33,36 @@ pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
     bind(addresses.next().ok_or_else(no_host)?)
 }
 
+/// A listening socket.
+#[derive(Debug)]
+pub enum Listener {
+    /// A TCP port.
+    Tcp(TcpListener),
+    /// A Unix socket, whose clients all have the address `0.0.0.0:0`.
+    Unix(SocketFile),
+}
+
+impl From<TcpListener> for Listener {
+    fn from(listener: TcpListener) -> Listener {
+        Listener::Tcp(listener)
+    }
+}
+
+impl Listener {
+    async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        match self {
+            Listener::Tcp(listener) => listener.accept().await,
+            Listener::Unix(file) => Ok((file.accept().await?, (Ipv4Addr::UNSPECIFIED, 0).into())),
+        }
+    }
+}
+
 /// A listener that keeps responding when the process runs out of file descriptors. It then frees a
 /// spare descriptor to accept and reject the new connection, which would otherwise wait
 /// indefinitely.
 #[derive(Debug)]
 pub struct Acceptor {
-    listener: TcpListener,
+    listener: Listener,
     /// An unused socket that reserves one descriptor. It is closed when descriptors run out, so
     /// that a connection can still be accepted and rejected.
     spare: Option<TcpSocket>,
@@ -47,8 +72,8 @@ pub struct Acceptor {
 
 impl Acceptor {
     /// Wraps `listener`. Connections rejected for lack of a descriptor receive the message `full`.
-    pub fn new(listener: TcpListener, full: &'static [u8]) -> Acceptor {
-        Acceptor { listener, spare: spare(), full }
+    pub fn new(listener: impl Into<Listener>, full: &'static [u8]) -> Acceptor {
+        Acceptor { listener: listener.into(), spare: spare(), full }
     }
 
     /// Accepts the next connection. Returns `None` if the connection was rejected for lack of a

@@ -541,7 +541,7 @@ fn small_commands_answer_as_redis_does() {
     assert!(now.abs_diff(reported) <= 2, "{time}");
     assert!(client.call("LASTSAVE").parse::<u64>().unwrap() <= now + 1);
     let mut three = Client::connect(cluster.ports(1).client, Protocol::Resp3).unwrap();
-    assert!(three.call("CONFIG GET maxmemory").contains("\"maxmemory\": \"0\""));
+    assert!(three.call("CONFIG GET databases").contains("\"databases\": \"16\""));
 }
 
 /// Sends raw bytes, and asserts that the node replies with `error` and closes the connection.

@@ -88,6 +88,7 @@ fn restore_applies_stored_settings_only_on_request() {
 fn sighup_reports_each_changed_field() {
     let mut cluster = Cluster::start_in_memory();
     let mut client = cluster.connect(1);
+    let by_default = value(&cluster, 2, "maxmemory");
     let reload = |cluster: &mut Cluster, more: &str| {
         cluster.write("cluster.yaml", &(cluster.yaml(cluster.name(), PARTITIONS) + more));
         cluster.process(1).signal("HUP");
@@ -103,7 +104,7 @@ fn sighup_reports_each_changed_field() {
     cluster.wait_log(1, &["limits.idle changed: overridden", "CONFIG RESET timeout"]);
     cluster.wait_log(1, &["requirepass changed: needs ACL LOAD"]);
     cluster.wait_log(1, &["limits.key changed: needs a restart"]);
-    assert_eq!([1, 2].map(|id| value(&cluster, id, "maxmemory")), ["1073741824", "0"]);
+    assert_eq!([1, 2].map(|id| value(&cluster, id, "maxmemory")), ["1073741824", &by_default]);
     assert!(cluster.connect(1).query(&["DEL", "a", "b", "c", "d", "e"]).is_err());
     assert_eq!(client.call("SET longer-than-nine x"), "OK");
     assert_eq!(value(&cluster, 1, "timeout"), "700");

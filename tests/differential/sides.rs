@@ -197,8 +197,8 @@ impl Sides {
 
     /// Starts a three-node cluster and a redis-server.
     pub fn start() -> Sides {
-        // // Match Redis's default value size limit, which `CONFIG GET` reports.
-        let cluster = Cluster::start_with("limits: { value: 512MiB }\n");
+        // Match Redis's default value and memory limits, which `CONFIG GET` reports.
+        let cluster = Cluster::start_with("limits: { value: 512MiB, memory: 0 }\n");
         Sides::of([1, 2, 3].map(|id| cluster.ports(id).client), SystemUnderTest::Quorate(cluster))
     }
 

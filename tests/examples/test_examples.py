@@ -95,6 +95,9 @@ class PageTest(unittest.TestCase):
     def test_tutorial(self):
         self.check("docs/start/tutorial.md")
 
+    def test_standalone(self):
+        self.check("docs/start/standalone.md")
+
 
 class TranscriptTest(unittest.TestCase):
     def test_page_without_examples_is_rejected(self):

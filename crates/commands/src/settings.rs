@@ -158,6 +158,7 @@ const SETTINGS: &[(&str, &str, SettingKind)] = &[
     ),
     ("timeout", "0", Number(0, INT)),
     ("tracking-table-max-keys", "1000000", Number(0, i64::MAX)),
+    ("unixsocket", "", Immutable),
     ("zset-max-listpack-entries", "128", Number(0, i64::MAX)),
     ("zset-max-listpack-value", "64", Bytes(0, i64::MAX)),
     ("zset-max-ziplist-entries", "128", Number(0, i64::MAX)),

@@ -36,7 +36,7 @@
 //! # Modules
 //!
 //! ```text
-//! text -> yaml (tree with locations) -> read (validation) -> Config
+//! text, environment -> yaml (tree with locations) -> read (validation) -> Config
 //! ```
 //!
 //! `table`, `replication`, `limits` and `security` define the groups of settings. `placement`
@@ -44,7 +44,9 @@
 
 #![forbid(unsafe_code)]
 
+mod environment;
 mod limits;
+mod machine;
 mod placement;
 mod read;
 mod reload;
@@ -54,6 +56,7 @@ mod size;
 mod table;
 mod yaml;
 
+pub use environment::Environment;
 pub use limits::Limits;
 pub use reload::ReloadEffect;
 pub(crate) use replication::HEARTBEATS_PER_ELECTION;
@@ -123,6 +126,14 @@ pub struct Config {
     pub security: Security,
     /// The most verbose level that is logged.
     pub log_level: LevelFilter,
+    /// Whether each log line is a JSON object.
+    pub log_is_json: bool,
+    /// The Unix socket for clients, if any.
+    pub unix_socket: Option<UnixSocket>,
+    /// The memory available to the whole process in bytes, or 0 if it is unknown.
+    pub process_memory: u64,
+    /// The names of the overriding variables and options, each with whether it names a setting.
+    pub variables: Vec<(String, bool)>,
     /// Whether a starting node drops keys that it cannot decode from its snapshots, instead of
     /// exiting. Only the command line sets this.
     pub skip_unreadable_keys: bool,
@@ -130,7 +141,23 @@ pub struct Config {
     pub file: Option<PathBuf>,
 }
 
-/// One node's entry in the configuration.
+/// The settings of the Unix socket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnixSocket {
+    path: String,
+    /// The file's permission bits.
+    pub mode: u32,
+}
+
+impl UnixSocket {
+    /// Returns the path of a node's socket, in which the node's ID has replaced `{id}`.
+    pub fn path(&self, node: NodeId) -> String {
+        self.path.replace("{id}", &node.to_string())
+    }
+}
+
+/// One node's entry in the configuration. In a cluster of one node, a port may be 0, and is then
+/// not opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     /// The node's ID.
@@ -226,12 +253,12 @@ impl Node {
 }
 
 impl Config {
-    /// Reads and validates a configuration file.
+    /// Reads and validates a configuration file, with the overrides of this process's environment.
     pub fn load(path: &Path) -> Result<Config> {
         let bytes = read_bounded(path, "cluster.yaml")?;
         let text = String::from_utf8(bytes)
             .map_err(|_| unreadable(path, "the file is not valid UTF-8"))?;
-        let config = Config::parse(&path.display().to_string(), &text)?;
+        let config = Config::parse_in(&path.display().to_string(), &text, &Environment::current())?;
         // Store the absolute path, because that is the form that Redis reports.
         let file = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         Ok(Config { file: Some(file), ..config })
@@ -239,7 +266,12 @@ impl Config {
 
     /// Parses and validates configuration text. `source` is the file name to use in error messages.
     pub fn parse(source: &str, text: &str) -> Result<Config> {
-        read::config(text).map_err(|fault| Error::Config(fault.render(source)))
+        Config::parse_in(source, text, &Environment::default())
+    }
+
+    /// Like [`Config::parse`], with the overrides and the memory of `environment`.
+    pub fn parse_in(source: &str, text: &str, environment: &Environment) -> Result<Config> {
+        read::config(text, environment, 1).map_err(|fault| Error::Config(fault.render(source)))
     }
 
     /// Returns a loopback cluster of nodes 1 to `nodes`, each with one worker thread.
@@ -247,6 +279,11 @@ impl Config {
     /// Node `i` uses port `base + i` for clients, `base + 100 + i` for peers, `base + 200 + i` for
     /// HTTP and `base + 300 + i` for Sentinel. All tables have the default class.
     pub fn local(nodes: u16, base: u16) -> Result<Config> {
+        Config::local_in(nodes, base, &Environment::default())
+    }
+
+    /// Like [`Config::local`], with the overrides of `environment`. The nodes share its memory.
+    pub fn local_in(nodes: u16, base: u16, environment: &Environment) -> Result<Config> {
         if nodes == 0 || usize::from(nodes) > NODES_MAX {
             return Err(Error::Arguments(format!(
                 "--nodes {nodes} is out of range; expected 1 to {NODES_MAX}"
@@ -260,45 +297,28 @@ impl Config {
                 u16::MAX - 300 - nodes
             )));
         }
-        let node = |i| Node {
-            id: NodeId(i),
-            host: "127.0.0.1".to_owned(),
-            client: base + i,
-            tls_client: None,
-            peer: base + 100 + i,
-            http: base + 200 + i,
-            sentinel: Some(base + 300 + i),
-            advertise: Advertise::default(),
-        };
-        let tables = tables_of(Class::default_for(usize::from(nodes)));
-        Ok(Config {
-            cluster: "local".to_owned(),
-            nodes: (1..=nodes).map(node).collect(),
-            partitions: PARTITIONS,
-            classes: Classes::of(&tables),
-            tables,
-            http_table: TableIndex::default(),
-            sentinel_master: SENTINEL_MASTER.to_owned(),
-            data: PathBuf::from(DATA),
-            replication: Replication::default(),
-            bind: None,
-            threads: 1,
-            limits: Limits::default(),
-            security: Security::default(),
-            log_level: LevelFilter::Info,
-            skip_unreadable_keys: false,
-            file: None,
-        })
+        let mut text = "cluster: local\nthreads: 1\nlog: { level: warn }\nnodes:\n".to_owned();
+        for id in 1..=nodes {
+            text += &format!("  - id: {id}\n    host: 127.0.0.1\n");
+            for (name, offset) in [("client", 0), ("peer", 100), ("http", 200), ("sentinel", 300)] {
+                text += &format!("    {name}: {}\n", base + offset + id);
+            }
+        }
+        read::config(&text, environment, nodes)
+            .map_err(|fault| Error::Config(fault.render("the local cluster")))
     }
 
-    /// Applies the `--replicas` and `--durability` options to all tables. An omitted option uses
-    /// the default.
+    /// Applies the `--replicas` and `--durability` options to all tables. An omitted option keeps
+    /// the value of table 0.
     pub fn with_class(
         mut self,
         replicas: Option<u8>,
         durability: Option<Durability>,
     ) -> Result<Config> {
-        let mut class = Class::default_for(self.nodes.len());
+        if replicas.is_none() && durability.is_none() {
+            return Ok(self);
+        }
+        let mut class = self.table(TableIndex::default()).class;
         if let Some(replicas) = replicas {
             class.replicas = Class::check_replicas(replicas.into(), self.nodes.len())
                 .map_err(|problem| Error::Arguments(format!("--replicas: {problem}")))?;
@@ -307,7 +327,7 @@ impl Config {
         let class = class
             .check()
             .map_err(|problem| Error::Arguments(format!("--durability: {problem}")))?;
-        self.tables = tables_of(class);
+        self.tables.iter_mut().for_each(|table| table.class = class);
         self.classes = Classes::of(&self.tables);
         Ok(self)
     }

@@ -25,7 +25,8 @@ pub struct Limits {
     /// The maximum size of a command, or of a transaction's commands, that spans several
     /// partitions. Default: 128 MiB.
     pub transaction: usize,
-    /// The maximum memory, in bytes, for a node's tables. Default: 0, which means unlimited.
+    /// The maximum memory, in bytes, for a node's tables, or 0 for no limit. Default: half of the
+    /// available memory.
     pub memory: usize,
     /// The maximum number of client connections per node. Default: 10,000.
     pub connections: usize,

@@ -7,6 +7,7 @@ use super::{
     HEARTBEATS_PER_ELECTION, Limits, Mode, NODES_MAX, Node, PARTITIONS, PARTITIONS_MAX,
     Replication, SENTINEL_MASTER, Service, Table, WORKER_THREADS_MAX, tables_of,
 };
+use crate::{Environment, Size, UnixSocket};
 use log::LevelFilter;
 use quorate_base::ids::{NodeId, TABLES, TableIndex};
 use std::net::IpAddr;
@@ -28,11 +29,20 @@ const TIMEOUT_SECONDS_MAX: u64 = 24 * 86_400;
 /// The maximum length of a cluster or table name.
 const NAME_MAX: usize = 64;
 
-/// Parses and validates the whole file.
-pub(super) fn config(text: &str) -> Result<Config, YamlError> {
+/// The default of `limits.memory`. The rest is for the allocator's overhead, buffers, and the log,
+/// which a starting node holds in memory beside its tables.
+const MEMORY: Size = Size::Percent(50);
+
+/// Parses and validates the whole file, for a process that runs `sharing` of its nodes.
+pub(super) fn config(
+    text: &str,
+    environment: &Environment,
+    sharing: u16,
+) -> Result<Config, YamlError> {
     let tree = Tree::parse(text)?;
     let root = Section::root(
         &tree,
+        &environment.overrides,
         &[
             "cluster",
             "nodes",
@@ -44,8 +54,11 @@ pub(super) fn config(text: &str) -> Result<Config, YamlError> {
             "sentinel_master",
             "replication",
             "limits",
+            "process_memory",
             "threads",
             "bind",
+            "unixsocket",
+            "unixsocketperm",
             "log",
             "users",
             "requirepass",
@@ -58,7 +71,8 @@ pub(super) fn config(text: &str) -> Result<Config, YamlError> {
     )?;
     let cluster = root.require("cluster", "give the cluster a name")?;
     let cluster = name(&cluster)?;
-    let nodes = nodes(&root.require("nodes", "list at least one node")?)?;
+    let unix_socket = unix_socket(&root)?;
+    let nodes = nodes(&root.require("nodes", "list at least one node")?, unix_socket.is_some())?;
     let data = match root.get("data") {
         Some(field) => data(&field)?,
         None => PathBuf::from(DATA),
@@ -81,13 +95,17 @@ pub(super) fn config(text: &str) -> Result<Config, YamlError> {
         Some(field) => name(&field)?,
         None => SENTINEL_MASTER.to_owned(),
     };
+    let process_memory = root.get("process_memory").map(|field| field.size()).transpose()?;
+    let process_memory = process_memory.unwrap_or(Size::Percent(100)).bytes(environment.memory);
+    let memory = process_memory / u64::from(sharing);
     let replication = match root.get("replication") {
         Some(field) => replication(field)?,
         None => Replication::default(),
     };
+    let replication = replication.fitted_to(memory);
     let limits = match root.get("limits") {
-        Some(field) => limits(field)?,
-        None => Limits::default(),
+        Some(field) => limits(field, memory)?,
+        None => Limits { memory: MEMORY.bytes(memory) as usize, ..Limits::default() },
     };
     let threads = match root.get("threads") {
         Some(field) => field.number(1..=WORKER_THREADS_MAX)?,
@@ -106,13 +124,13 @@ pub(super) fn config(text: &str) -> Result<Config, YamlError> {
         }
         None => None,
     };
-    let log_level = match root.get("log") {
-        Some(field) => match field.section(&["level"])?.get("level") {
-            Some(field) => field.word(&LEVELS)?,
-            None => LevelFilter::Info,
-        },
-        None => LevelFilter::Info,
-    };
+    let log = root.get("log").map(|field| field.section(&["level", "format"])).transpose()?;
+    let log = |name| log.as_ref().and_then(|section| section.get(name));
+    let log_level = log("level").map_or(Ok(LevelFilter::Info), |field| field.word(&LEVELS))?;
+    let formats = [("text", false), ("json", true)];
+    let log_is_json = log("format").map_or(Ok(false), |field| field.word(&formats))?;
+    let sources = environment.overrides.iter().map(|one| &one.source);
+    let variables = sources.map(|source| (source.clone(), root.uses(source))).collect();
     let security = super::security::security(&root, &nodes)?;
     let classes = Classes::of(&tables);
     let max_partitions = u16::MAX / classes.count() as u16;
@@ -138,12 +156,32 @@ pub(super) fn config(text: &str) -> Result<Config, YamlError> {
         limits,
         security,
         log_level,
+        log_is_json,
+        unix_socket,
+        process_memory,
+        variables,
         skip_unreadable_keys: false,
         file: None,
     })
 }
 
-fn nodes(list: &Field<'_>) -> Result<Vec<Node>, YamlError> {
+fn unix_socket(root: &Section<'_>) -> Result<Option<UnixSocket>, YamlError> {
+    let mode = match root.get("unixsocketperm") {
+        Some(field) => {
+            let digits = field.text().map(str::to_owned);
+            let digits = digits.or_else(|_| field.number(0..=u32::MAX).map(|n| n.to_string()))?;
+            // Without the owner's rights, the value is probably an octal number shown in decimal.
+            let mode = u32::from_str_radix(&digits, 8).ok();
+            mode.filter(|mode| (0o600..=0o777).contains(mode))
+                .ok_or_else(|| field.error("expected three octal digits from 600 to 777"))?
+        }
+        None => 0o700,
+    };
+    let path = root.get("unixsocket").map(|field| data(&field)).transpose()?;
+    Ok(path.map(|path| UnixSocket { path: path.display().to_string(), mode }))
+}
+
+fn nodes(list: &Field<'_>, has_unix_socket: bool) -> Result<Vec<Node>, YamlError> {
     let entries = list.list()?;
     if entries.is_empty() {
         return Err(list.error("is empty; list at least one node"));
@@ -154,6 +192,7 @@ fn nodes(list: &Field<'_>) -> Result<Vec<Node>, YamlError> {
         );
     }
     let mut nodes: Vec<Node> = Vec::with_capacity(entries.len());
+    let is_alone = entries.len() == 1;
     for entry in entries {
         let section = entry.section(&[
             "id",
@@ -165,7 +204,11 @@ fn nodes(list: &Field<'_>) -> Result<Vec<Node>, YamlError> {
             "sentinel",
             "advertise",
         ])?;
-        let node = node(&section, &nodes)?;
+        let node = node(&section, &nodes, is_alone)?;
+        if let Some(field) = section.get("client").filter(|_| node.client == 0 && !has_unix_socket)
+        {
+            return Err(field.error("0 leaves clients no way to connect; also set unixsocket"));
+        }
         nodes.push(node);
     }
     nodes.sort_by_key(|node| node.id);
@@ -173,7 +216,8 @@ fn nodes(list: &Field<'_>) -> Result<Vec<Node>, YamlError> {
 }
 
 /// Reads one node. `earlier` holds the nodes listed before it, to detect duplicate IDs and ports.
-fn node(section: &Section<'_>, earlier: &[Node]) -> Result<Node, YamlError> {
+/// A node that `is_alone` in its cluster may leave ports closed.
+fn node(section: &Section<'_>, earlier: &[Node], is_alone: bool) -> Result<Node, YamlError> {
     let field = section.require("id", "set a unique node id, starting at 1")?;
     let id = NodeId(field.number(1..=u16::MAX)?);
     if earlier.iter().any(|node| node.id == id) {
@@ -200,7 +244,11 @@ fn node(section: &Section<'_>, earlier: &[Node]) -> Result<Node, YamlError> {
         ports.push(port);
         Ok(port)
     };
-    let mut needed = |service: Service| port(section.require(service.name(), "set a port number")?);
+    let mut needed = |service: Service| match section.get(service.name()) {
+        None if is_alone && service != Service::Client => Ok(0),
+        Some(field) if is_alone && field.number(0..=0).is_ok() => Ok(0),
+        _ => port(section.require(service.name(), "set a port number")?),
+    };
     let (client, peer, http) =
         (needed(Service::Client)?, needed(Service::Peer)?, needed(Service::Http)?);
     let mut optional = |name| section.get(name).map(&mut port).transpose();
@@ -353,7 +401,8 @@ fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<
 
 /// Reads a reference to a table, given by name or by index.
 fn table_reference(field: &Field<'_>, tables: &[Table]) -> Result<TableIndex, YamlError> {
-    let Ok(name) = field.text() else {
+    // A variable's number also reads as text, but a name starts with a letter.
+    let Some(name) = field.text().ok().filter(|text| text.parse::<u8>().is_err()) else {
         let number = field.number(0..=TABLES as u8 - 1)?;
         return TableIndex::new(number).ok_or_else(|| field.error("no such table"));
     };
@@ -447,7 +496,8 @@ fn replication(field: Field<'_>) -> Result<Replication, YamlError> {
     Ok(replication)
 }
 
-fn limits(field: Field<'_>) -> Result<Limits, YamlError> {
+/// Reads the limits of a node that has `memory` bytes available.
+fn limits(field: Field<'_>, memory: u64) -> Result<Limits, YamlError> {
     let section = field.section(&[
         "key",
         "value",
@@ -496,9 +546,8 @@ fn limits(field: Field<'_>) -> Result<Limits, YamlError> {
     if let Some(field) = section.get("transaction") {
         limits.transaction = field.bytes(1 << 10..=1 << 30)?;
     }
-    if let Some(field) = section.get("memory") {
-        limits.memory = field.bytes(0..=1 << 50)?;
-    }
+    let size = section.get("memory").map_or(Ok(MEMORY), |field| field.size())?;
+    limits.memory = size.bytes(memory).min(1 << 50) as usize;
     if let Some(field) = section.get("idle") {
         limits.idle = field.duration(Duration::ZERO..=Duration::from_secs(TIMEOUT_SECONDS_MAX))?;
     }

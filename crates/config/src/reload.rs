@@ -55,6 +55,9 @@ impl Config {
         compare!("cluster", NeedsRestart, cluster);
         compare!("nodes", NeedsRestart, nodes);
         compare!("bind", NeedsRestart, bind);
+        compare!("unixsocket or unixsocketperm", NeedsRestart, unix_socket);
+        compare!("process_memory", NeedsRestart, process_memory);
+        compare!("log.format", NeedsRestart, log_is_json);
         compare!("data", NeedsRestart, data);
         compare!("partitions", NeedsRestart, partitions);
         compare!("threads", NeedsRestart, threads);

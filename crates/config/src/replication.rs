@@ -27,6 +27,26 @@ pub struct Replication {
     pub retain: u64,
 }
 
+impl Replication {
+    /// Shrinks the log sizes for a node with less than 2 GiB of `memory`, unless one of them is
+    /// configured. A starting node reads its whole log into memory.
+    pub(crate) fn fitted_to(self, memory: u64) -> Replication {
+        let sizes = |of: Replication| (of.segment, of.snapshot_after, of.retain);
+        if memory == 0 || sizes(self) != sizes(Replication::default()) {
+            return self;
+        }
+        let mebibytes = (memory >> 20).clamp(64, 2048);
+        let fit = |default: u64| (default * mebibytes / 2048) >> 20 << 20;
+        let (segment, snapshot_after, retain) = sizes(self);
+        Replication {
+            segment: fit(segment),
+            snapshot_after: fit(snapshot_after),
+            retain: fit(retain),
+            ..self
+        }
+    }
+}
+
 impl Default for Replication {
     fn default() -> Replication {
         Replication {

@@ -37,7 +37,7 @@ fn commented_sample_settings_equal_the_defaults() {
     let uncommented: String = [head, tail]
         .concat()
         .lines()
-        .filter(|line| *line != "# tables:")
+        .filter(|line| *line != "# tables:" && !line.starts_with("# unixsocket:"))
         .filter(|line| !line.starts_with("# bind") && !line.starts_with("# threads"))
         .map(|line| match line.strip_prefix("# ") {
             Some(rest) if setting(rest) => format!("{rest}\n"),
@@ -49,6 +49,18 @@ fn commented_sample_settings_equal_the_defaults() {
     }
     let sample = Config::parse("cluster.yaml", text).expect("valid");
     assert_eq!(Config::parse("uncommented", &uncommented).expect("valid"), sample);
+}
+
+#[test]
+fn unix_socket_has_a_path_per_node_and_octal_permissions() {
+    let socket = |more: &str| {
+        let text = "cluster: a\nnodes: [{ id: 1, host: a, client: 0 }]\nunixsocket: 'q{id}.sock'\n";
+        Config::parse("c.yaml", &[text, more].concat()).ok()?.unix_socket
+    };
+    assert_eq!(socket("").expect("valid").path(NodeId(1)), "q1.sock");
+    let mode = |digits| socket(&format!("unixsocketperm: {digits}")).map(|socket| socket.mode);
+    assert_eq!(["", "770", "'0660'"].map(mode), [0o700, 0o770, 0o660].map(Some));
+    assert_eq!(["780", "0o770", "rw"].map(mode), [None; 3]);
 }
 
 #[test]

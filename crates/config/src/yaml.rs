@@ -4,8 +4,12 @@
 //! message. Each message gives the location, the field's full path and the valid values. Deriving
 //! `Deserialize` for the settings would produce the YAML crate's wording, and locations only where
 //! that crate preserves them.
+//!
+//! An [`Override`] is passed down from the root to the field that it names, and replaces that
+//! field's value. The readers of the settings cannot tell the difference.
 
 use crate::Size;
+use crate::environment::{Override, below};
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{MessageFormatter, Spanned, UserMessageFormatter};
 use std::fmt;
@@ -32,17 +36,20 @@ impl YamlLocation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct YamlError {
     place: YamlLocation,
+    /// The variable or option that supplied the value. It replaces `place` in the message.
+    source: Option<String>,
     /// The field's full path. Empty if the text is not valid YAML.
     path: String,
     problem: String,
 }
 
 impl YamlError {
-    /// Formats the error for the operator, as `source:line:column: path: problem`.
-    pub(super) fn render(&self, source: &str) -> String {
-        let YamlError { place: YamlLocation { line, column }, path, problem } = self;
+    /// Formats the error for the operator, as `file:line:column: path: problem`.
+    pub(super) fn render(&self, file: &str) -> String {
+        let YamlError { place: YamlLocation { line, column }, source, path, problem } = self;
+        let source = source.clone().unwrap_or_else(|| format!("{file}:{line}:{column}"));
         let colon = if path.is_empty() { "" } else { ": " };
-        format!("{source}:{line}:{column}: {path}{colon}{problem}")
+        format!("{source}: {path}{colon}{problem}")
     }
 }
 
@@ -51,7 +58,12 @@ impl YamlError {
 pub(super) struct Tree {
     value: Value,
     place: YamlLocation,
+    /// The text of a scalar from a variable or an option. Such a value needs no quotes to be text.
+    raw: Option<String>,
 }
+
+/// The value of a field that the file omits.
+static ABSENT: Tree = Tree { value: Value::Null, place: YamlLocation::START, raw: None };
 
 #[derive(Debug)]
 enum Value {
@@ -70,8 +82,29 @@ impl Tree {
         serde_saphyr::from_str(text).map_err(|error| {
             let place = error.location().map_or(YamlLocation::START, YamlLocation::of);
             let problem = UserMessageFormatter.format_message(error.without_snippet()).into_owned();
-            YamlError { place, path: String::new(), problem }
+            YamlError { place, source: None, path: String::new(), problem }
         })
+    }
+
+    /// Returns the value of a variable: a list or a mapping in flow style, or else a scalar.
+    pub(super) fn of_variable(text: &str) -> Tree {
+        let collection = text.starts_with(['[', '{']).then(|| Tree::parse(text).ok());
+        collection.flatten().unwrap_or_else(|| Tree::scalar(text))
+    }
+
+    /// Returns a scalar that reads as `text`, and also as a number or a boolean if it is one.
+    pub(super) fn scalar(text: &str) -> Tree {
+        let value = match (text.parse(), text.parse()) {
+            (Ok(number), _) => Value::Number(number),
+            (_, Ok(flag)) => Value::Bool(flag),
+            _ => Value::Text(text.to_owned()),
+        };
+        Tree { value, place: YamlLocation::START, raw: Some(text.to_owned()) }
+    }
+
+    /// Returns the text of a [`Tree::scalar`].
+    pub(super) fn into_raw(self) -> Option<String> {
+        self.raw
     }
 
     fn kind(&self) -> String {
@@ -90,7 +123,7 @@ impl Tree {
 impl<'de> Deserialize<'de> for Tree {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Tree, D::Error> {
         let Spanned { value, referenced, .. } = Spanned::<Value>::deserialize(deserializer)?;
-        Ok(Tree { value, place: YamlLocation::of(referenced) })
+        Ok(Tree { value, place: YamlLocation::of(referenced), raw: None })
     }
 }
 
@@ -168,41 +201,56 @@ fn current_name(key: &str) -> &str {
     ALIASES.iter().find(|(old, _)| *old == key).map_or(key, |(_, new)| new)
 }
 
+/// An override on its way to its field, with the part of its key that is still to be matched.
+type Pending<'a> = (&'a str, &'a Override);
+
 /// A YAML mapping that contains only known field names.
 pub(super) struct Section<'a> {
-    path: String,
-    place: YamlLocation,
+    mapping: Field<'a>,
     fields: &'a [(Spanned<String>, Tree)],
-    is_secret: bool,
+    /// The overrides, each with the name of the field that it belongs to.
+    overrides: Vec<(String, Pending<'a>)>,
 }
 
 impl<'a> Section<'a> {
-    /// Returns the document's top-level mapping.
-    pub(super) fn root(tree: &'a Tree, known: &[&str]) -> Result<Section<'a>, YamlError> {
-        Field { path: String::new(), tree, is_secret: false }.section(known)
+    /// Returns the document's top-level mapping. Overrides of unknown fields are ignored here,
+    /// because other programs may use variables with the same prefix.
+    pub(super) fn root(
+        tree: &'a Tree,
+        overrides: &'a [Override],
+        known: &[&str],
+    ) -> Result<Section<'a>, YamlError> {
+        let nested = overrides.iter().map(|one| (one.key.as_str(), one)).collect();
+        Field { path: String::new(), tree, is_secret: false, source: None, nested }.section(known)
+    }
+
+    /// Returns whether the override from `source` names a field of this mapping.
+    pub(super) fn uses(&self, source: &str) -> bool {
+        self.overrides.iter().any(|(_, (_, one))| one.source == source)
     }
 
     /// Returns the named field. A field with a null value counts as absent.
     pub(super) fn get(&self, name: &str) -> Option<Field<'a>> {
-        let (key, tree) = self.fields.iter().find(|(key, _)| current_name(&key.value) == name)?;
-        if matches!(tree.value, Value::Null) {
-            return None;
-        }
-        Some(Field { path: join(&self.path, &key.value), tree, is_secret: self.is_secret })
+        let written = self.fields.iter().find(|(key, _)| current_name(&key.value) == name);
+        let (key, tree) = written.map_or((name, &ABSENT), |(key, tree)| (&key.value, tree));
+        let overrides = self.overrides.iter().filter(|(field, _)| field == name);
+        let path = join(&self.mapping.path, key);
+        let field = self.mapping.child(path, tree, overrides.map(|(_, one)| *one).collect());
+        (!matches!(field.tree.value, Value::Null) || !field.nested.is_empty()).then_some(field)
     }
 
     /// Returns whether the field is present, even with a null value.
     pub(super) fn contains(&self, name: &str) -> bool {
-        self.fields.iter().any(|(key, _)| current_name(&key.value) == name)
+        self.get(name).is_some()
+            || self.fields.iter().any(|(key, _)| current_name(&key.value) == name)
     }
 
     /// Returns a required field. If it is missing or null, the error ends with `hint`, which tells
     /// the operator what to set.
     pub(super) fn require(&self, name: &str, hint: &str) -> Result<Field<'a>, YamlError> {
         self.get(name).ok_or_else(|| YamlError {
-            place: self.place,
-            path: join(&self.path, name),
-            problem: format!("is missing; {hint}"),
+            path: join(&self.mapping.path, name),
+            ..self.mapping.error(format!("is missing; {hint}"))
         })
     }
 }
@@ -214,12 +262,44 @@ pub(super) struct Field<'a> {
     /// Whether error messages must omit this value and everything nested in it.
     is_secret: bool,
     tree: &'a Tree,
+    /// The variable or option that supplied the value, unless it comes from the file.
+    source: Option<&'a str>,
+    /// The overrides of fields within this value.
+    nested: Vec<Pending<'a>>,
 }
 
 impl<'a> Field<'a> {
+    /// Returns a field or an element of this value, after applying its overrides.
+    fn child(&self, path: String, tree: &'a Tree, overrides: Vec<Pending<'a>>) -> Field<'a> {
+        let (whole, nested): (Vec<_>, Vec<_>) =
+            overrides.into_iter().partition(|(rest, _)| rest.is_empty());
+        let (mut tree, mut source) = match whole.last() {
+            Some(&(_, one)) => (&one.value, Some(one.source.as_str())),
+            None => (tree, self.source),
+        };
+        // A nested override replaces a scalar: `QUORATE_SECRET_FILE` replaces `secret: text`.
+        if let Some(&(_, one)) = nested.first()
+            && !matches!(tree.value, Value::List(_) | Value::Map(_))
+        {
+            (tree, source) = (&ABSENT, Some(one.source.as_str()));
+        }
+        Field { path, tree, is_secret: self.is_secret, source, nested }
+    }
+
     /// Creates an error located at this value.
     pub(super) fn error(&self, problem: impl Into<String>) -> YamlError {
-        YamlError { place: self.tree.place, path: self.path.clone(), problem: problem.into() }
+        let (place, source) = (self.tree.place, self.source.map(str::to_owned));
+        YamlError { place, source, path: self.path.clone(), problem: problem.into() }
+    }
+
+    /// Creates an error located at an override within this value.
+    fn error_of(&self, one: &Override, problem: impl Into<String>) -> YamlError {
+        YamlError { source: Some(one.source.clone()), ..self.error(problem) }
+    }
+
+    /// Returns whether the value comes from the file.
+    pub(super) fn is_in_file(&self) -> bool {
+        self.source.is_none()
     }
 
     /// Marks the value as possibly containing secrets, so that error messages omit it and
@@ -234,7 +314,11 @@ impl<'a> Field<'a> {
     }
 
     fn found(&self) -> String {
-        if self.is_secret { "another value (hidden)".to_owned() } else { self.tree.kind() }
+        match self.tree.value {
+            Value::Null if !self.nested.is_empty() => "a nested field".to_owned(),
+            _ if self.is_secret => "another value (hidden)".to_owned(),
+            _ => self.tree.kind(),
+        }
     }
 
     fn expected(&self, description: &str) -> YamlError {
@@ -243,16 +327,15 @@ impl<'a> Field<'a> {
 
     /// Reads the value as a mapping, rejecting any field not in `known`.
     pub(super) fn section(self, known: &[&str]) -> Result<Section<'a>, YamlError> {
-        let Value::Map(fields) = &self.tree.value else {
-            return Err(self.expected("fields of the form `name: value`"));
+        let fields: &'a [_] = match &self.tree.value {
+            Value::Map(fields) => fields,
+            Value::Null if !self.nested.is_empty() => &[],
+            _ => return Err(self.expected("fields of the form `name: value`")),
         };
         for (key, _) in fields {
             let name = current_name(&key.value);
             let problem = if !known.contains(&name) {
-                match nearest(&key.value, known) {
-                    Some(name) => format!("unknown field; did you mean \"{name}\"?"),
-                    None => format!("unknown field; expected one of: {}", known.join(", ")),
-                }
+                unknown_field(&key.value, known)
             } else if name != key.value && fields.iter().any(|(other, _)| other.value == name) {
                 format!("is the former name of \"{name}\", which is also set; remove one of them")
             } else {
@@ -260,28 +343,51 @@ impl<'a> Field<'a> {
             };
             return Err(YamlError {
                 place: YamlLocation::of(key.referenced),
-                path: if self.is_secret { self.path } else { join(&self.path, &key.value) },
-                problem,
+                path: if self.is_secret { self.path.clone() } else { join(&self.path, &key.value) },
+                ..self.error(problem)
             });
         }
-        Ok(Section { path: self.path, place: self.tree.place, fields, is_secret: self.is_secret })
+        let mut overrides = Vec::new();
+        for &(key, one) in &self.nested {
+            // The longest name wins, so `CLIENT_CERTIFICATES` is not a field of `client`.
+            let matches = known.iter().filter_map(|name| Some((name, below(key, name)?)));
+            match matches.max_by_key(|(name, _)| name.len()) {
+                Some((name, rest)) => overrides.push(((*name).to_owned(), (rest, one))),
+                None if self.path.is_empty() => {}
+                None => return Err(self.error_of(one, unknown_field(&key.to_lowercase(), known))),
+            }
+        }
+        Ok(Section { mapping: self, fields, overrides })
     }
 
-    /// Reads the value as a list.
+    /// Reads the value as a list. Overrides can change its elements, and append to it.
     pub(super) fn list(&self) -> Result<Vec<Field<'a>>, YamlError> {
-        let Value::List(list) = &self.tree.value else {
-            return Err(self.expected("a list"));
+        let list: &'a [Tree] = match &self.tree.value {
+            Value::List(list) => list,
+            Value::Null if !self.nested.is_empty() => &[],
+            _ => return Err(self.expected("a list")),
         };
-        let field = |(index, tree)| Field {
-            path: format!("{}[{index}]", self.path),
-            tree,
-            is_secret: self.is_secret,
-        };
-        Ok(list.iter().enumerate().map(field).collect())
+        let (mut fields, mut pending) = (Vec::new(), self.nested.clone());
+        for index in 0.. {
+            let (position, mut own) = (index.to_string(), Vec::new());
+            pending.retain(|&(key, one)| {
+                below(key, &position).inspect(|rest| own.push((*rest, one))).is_none()
+            });
+            if index >= list.len() && own.is_empty() {
+                break;
+            }
+            let path = format!("{}[{index}]", self.path);
+            fields.push(self.child(path, list.get(index).unwrap_or(&ABSENT), own));
+        }
+        let Some((_, one)) = pending.first() else { return Ok(fields) };
+        Err(self.error_of(one, format!("expected a position in the list, 0 to {}", fields.len())))
     }
 
     /// Reads the value as a string.
     pub(super) fn text(&self) -> Result<&'a str, YamlError> {
+        if let Some(raw) = &self.tree.raw {
+            return Ok(raw);
+        }
         match &self.tree.value {
             Value::Text(text) => Ok(text),
             Value::Bool(_) | Value::Number(_) | Value::Fraction(_) => {
@@ -394,6 +500,14 @@ fn join(path: &str, name: &str) -> String {
     match path {
         "" => name.to_owned(),
         _ => format!("{path}.{name}"),
+    }
+}
+
+/// Returns the error text for an unknown field.
+fn unknown_field(name: &str, known: &[&str]) -> String {
+    match nearest(name, known) {
+        Some(name) => format!("unknown field; did you mean \"{name}\"?"),
+        None => format!("unknown field; expected one of: {}", known.join(", ")),
     }
 }
 

@@ -6,6 +6,9 @@
 //! 2024-12-31T23:59:59.999Z WARN  node 2 peer: peer 3 lost, retrying
 //! ```
 //!
+//! In [`Format::Json`], a line is an object with the fields `time`, `level`, `node` (if any),
+//! `component` and `message`.
+//!
 //! Several nodes can run in one process and share the logger. Each worker thread belongs to one
 //! node, and labels its lines with that node's id ([`set_node`]).
 //!
@@ -17,7 +20,7 @@
 #![forbid(unsafe_code)]
 
 use log::LevelFilter;
-use quorate_base::ids::NodeId;
+use quorate_base::ids::{Millis, NodeId};
 use std::cell::Cell;
 use std::fmt;
 use std::fs::File;
@@ -32,8 +35,8 @@ use std::time::Duration;
 /// The capacity of the queue, in lines.
 const LINES_MAX: usize = 4096;
 
-/// The maximum length of a line, in bytes. Longer lines are truncated.
-const LINE_BYTES_MAX: usize = 8 << 10;
+/// The maximum length of a message, in bytes. Longer messages are truncated.
+const MESSAGE_BYTES_MAX: usize = 8 << 10;
 
 /// How long an exiting process waits for its last lines to be written. It polls every
 /// `FLUSH_POLL_INTERVAL`.
@@ -47,6 +50,18 @@ thread_local! {
 /// The queue to the writer thread, set by `init`.
 static QUEUE: OnceLock<Queue> = OnceLock::new();
 
+/// The clock for the final line, set by `init` if lines are JSON.
+static JSON_CLOCK: OnceLock<fn() -> Millis> = OnceLock::new();
+
+/// The format of log lines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    /// Text for people.
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
 /// Labels all further log lines from this thread with `node`.
 pub fn set_node(node: NodeId) {
     NODE.set(Some(node));
@@ -57,15 +72,19 @@ pub fn set_node(node: NodeId) {
 ///
 /// # Errors
 /// Fails if the process already has a logger, or if the writer thread cannot start.
-pub fn init(level: LevelFilter, clock: fn() -> quorate_base::ids::Millis) -> Result<(), String> {
+pub fn init(level: LevelFilter, format: Format, clock: fn() -> Millis) -> Result<(), String> {
+    if format == Format::Json {
+        JSON_CLOCK.get_or_init(|| clock);
+    }
     let (queue, lines) = Queue::new(LINES_MAX);
     let drop_notice: DropNotice = Box::new(move |dropped| {
         let message = format_args!("{dropped} log lines were dropped");
-        line(clock().0, log::Level::Warn, None, "logging", &message)
+        line(format, clock().0, log::Level::Warn, None, "logging", &message)
     });
     fern::Dispatch::new()
         .format(move |out, message, record| {
-            let line = line(clock().0, record.level(), NODE.get(), record.target(), message);
+            let line =
+                line(format, clock().0, record.level(), NODE.get(), record.target(), message);
             out.finish(format_args!("{line}"));
         })
         .chain(fern::Output::call(|record| {
@@ -113,8 +132,12 @@ pub fn dropped() -> u64 {
 /// Logs the final line of an exiting process, after all queued lines. Later lines are dropped.
 /// Waits at most [`FLUSH_TIMEOUT`] for the line to be written.
 pub fn log_final_line(text: &str) {
+    let text = JSON_CLOCK.get().map_or(text.to_owned(), |clock| {
+        let message = format_args!("{text}");
+        line(Format::Json, clock().0, log::Level::Error, NODE.get(), "exit", &message)
+    });
     match QUEUE.get() {
-        Some(queue) => queue.close(text.to_owned()),
+        Some(queue) => queue.close(text),
         // Ignore errors, because standard error may be closed.
         None => drop(writeln!(io::stderr(), "{text}")),
     }
@@ -146,13 +169,9 @@ impl Queue {
     }
 
     /// Queues a line, or drops it if the queue is full or closed. Never blocks.
-    fn offer(&self, mut line: String) {
+    fn offer(&self, line: String) {
         if self.closed.load(Ordering::Relaxed) {
             return self.drop_one();
-        }
-        if line.len() > LINE_BYTES_MAX {
-            line.truncate(line.floor_char_boundary(LINE_BYTES_MAX));
-            line += "…";
         }
         if self.put(line).is_err() {
             self.drop_one();
@@ -253,21 +272,35 @@ impl<W: Write> Writer<W> {
 /// Formats one log line. Control characters are escaped, so that input from clients or peers cannot
 /// forge a line or move the terminal's cursor.
 fn line(
+    format: Format,
     millis: u64,
     level: log::Level,
     node: Option<NodeId>,
     part: &str,
     message: &fmt::Arguments<'_>,
 ) -> String {
-    let node = node.map(|node| format!("node {node} ")).unwrap_or_default();
-    let mut line = format!("{} {level:5} {node}{part}: ", timestamp(millis));
-    for c in message.to_string().chars() {
-        match c.is_control() {
-            true => line.extend(c.escape_default()),
-            false => line.push(c),
+    let (time, mut message) = (timestamp(millis), message.to_string());
+    if message.len() > MESSAGE_BYTES_MAX {
+        message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
+        message += "…";
+    }
+    let mut escaped = String::with_capacity(message.len());
+    for c in message.chars() {
+        match (format, c) {
+            (Format::Text, c) if c.is_control() => escaped.extend(c.escape_default()),
+            (Format::Json, c) if c.is_control() => escaped += &format!("\\u{:04x}", u32::from(c)),
+            (Format::Json, '"' | '\\') => escaped.extend(['\\', c]),
+            _ => escaped.push(c),
         }
     }
-    line
+    if format == Format::Text {
+        let node = node.map(|node| format!("node {node} ")).unwrap_or_default();
+        return format!("{time} {level:5} {node}{part}: {escaped}");
+    }
+    let level = level.as_str().to_ascii_lowercase();
+    let node = node.map(|node| format!(r#""node":{node},"#)).unwrap_or_default();
+    let origin = format!(r#""level":"{level}",{node}"component":"{part}""#);
+    format!(r#"{{"time":"{time}",{origin},"message":"{escaped}"}}"#)
 }
 
 /// Formats milliseconds since the Unix epoch as an RFC 3339 timestamp in UTC.
@@ -348,10 +381,9 @@ mod tests {
 
         // Once the stream recovers, the notice starts on a new line.
         stream.set_capacity(1 << 20);
-        queue.offer("x".repeat(LINE_BYTES_MAX + 1));
+        queue.offer("five".to_owned());
         writer.run(lines.try_iter(), &queue, &drop_notice);
-        let cut = "x".repeat(LINE_BYTES_MAX);
-        assert_eq!(stream.text(), format!("1 dropped\none\ntw\n2 dropped\n{cut}…\n"));
+        assert_eq!(stream.text(), "1 dropped\none\ntw\n2 dropped\nfive\n");
     }
 
     #[test]
@@ -391,14 +423,45 @@ mod tests {
     }
 
     #[test]
+    fn json_lines_stay_valid_when_escaped_or_truncated() {
+        let json = |node, text: &str| {
+            line(Format::Json, 7, log::Level::Warn, node, "peer", &format_args!("{text}"))
+        };
+        let start = r#"{"time":"1970-01-01T00:00:00.007Z","level":"warn","#;
+        assert_eq!(
+            json(Some(NodeId(2)), "\"a\\\né"),
+            [start, r#""node":2,"component":"peer","message":"\"a\\\u000aé"}"#].concat()
+        );
+        let cut = "x".repeat(MESSAGE_BYTES_MAX);
+        assert_eq!(
+            json(None, &format!("{cut}x")),
+            format!(r#"{start}"component":"peer","message":"{cut}…"}}"#)
+        );
+    }
+
+    #[test]
     fn a_line_names_its_node_and_cannot_be_forged() {
         let warn = log::Level::Warn;
         assert_eq!(
-            line(7, warn, Some(NodeId(2)), "peer", &format_args!("peer 3 lost, retrying")),
+            line(
+                Format::Text,
+                7,
+                warn,
+                Some(NodeId(2)),
+                "peer",
+                &format_args!("peer 3 lost, retrying")
+            ),
             "1970-01-01T00:00:00.007Z WARN  node 2 peer: peer 3 lost, retrying"
         );
         assert_eq!(
-            line(7, warn, None, "peer", &format_args!("hello from '{}'", "x\nERROR\u{1b}[0m é")),
+            line(
+                Format::Text,
+                7,
+                warn,
+                None,
+                "peer",
+                &format_args!("hello from '{}'", "x\nERROR\u{1b}[0m é")
+            ),
             "1970-01-01T00:00:00.007Z WARN  peer: hello from 'x\\nERROR\\u{1b}[0m é'"
         );
     }

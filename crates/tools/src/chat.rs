@@ -215,7 +215,8 @@ fn settings_with_access(options: &Chat, config: &Config) -> Result<Settings> {
 
 fn serve(options: &Chat) -> Result<()> {
     let config = Config::load(&options.config)?;
-    quorate_logging::init(options.log_level, wall_clock).map_err(Error::Arguments)?;
+    quorate_logging::init(options.log_level, quorate_logging::Format::Text, wall_clock)
+        .map_err(Error::Arguments)?;
     let settings = Settings {
         advertise: options.advertise.clone(),
         calls: options.calls,

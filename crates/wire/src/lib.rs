@@ -149,6 +149,9 @@ pub enum Packet {
     /// Whether clients may be sent to the sender. Sent on each new link and after every change, if
     /// the cluster has a Sentinel port.
     Available(bool),
+    /// The sender is about to run out of memory. The receiver rejects writes that need memory, for
+    /// as long as the sender repeats this packet.
+    LowMemory,
 }
 
 /// The data from which a receiver decides whether a prepare's Coordinator still waits for the vote.
@@ -415,6 +418,7 @@ impl Packet {
             | Packet::Users(_)
             | Packet::Keepalive
             | Packet::Available(_)
+            | Packet::LowMemory
             | Packet::Busy(_) => Ok(()),
         }
     }

@@ -29,6 +29,8 @@ pub struct Report {
     pub core: core::BucketCounts,
     /// The size of the Bucket's tables, in bytes.
     pub bytes: usize,
+    /// The memory limit of the node's tables in bytes, or 0 for no limit.
+    pub memory_limit: usize,
     /// The number of keys under `WATCH`.
     pub watched: usize,
     /// For each table, the number of items and the number of items with an expiry.
@@ -205,6 +207,7 @@ impl Handler<Observe> for Bucket {
         let mut report = Report { core: self.core.counts(), ..Report::default() };
         if let Some(local) = &self.local {
             report.counts = local.session_stats();
+            report.memory_limit = local.memory_max();
         }
         report.is_loading = !self.local.as_ref().is_some_and(|local| local.serves());
         report.met = self.core.liveness().incarnations.keys().copied().collect();

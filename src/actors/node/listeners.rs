@@ -5,7 +5,8 @@ use crate::actors::metrics::RejectedConnections;
 use crate::actors::router::Router;
 use crate::net::credentials::LatestCredentials;
 use crate::net::http;
-use crate::net::listen::{Acceptor, TcpListener, listen};
+use crate::net::listen::{Acceptor, Listener, TcpListener, listen};
+use crate::net::unix::SocketFile;
 use futures::future::join_all;
 use quorate_base::error::{Error, ListenError, Result};
 use quorate_config::{Config, Conflict, Encryption, Service, Table};
@@ -24,7 +25,7 @@ pub(super) const HTTP_QUEUE: usize = 64;
 
 /// A listener for Redis clients.
 pub(super) struct ClientPort {
-    listener: TcpListener,
+    listener: Listener,
     encryption: Encryption,
     is_sentinel: bool,
 }
@@ -32,11 +33,11 @@ pub(super) struct ClientPort {
 /// A node's listeners.
 pub(super) struct Ports {
     pub(super) clients: Vec<ClientPort>,
-    pub(super) peers: TcpListener,
-    pub(super) http: TcpListener,
+    pub(super) peers: Option<TcpListener>,
+    pub(super) http: Option<TcpListener>,
 }
 
-/// Opens the client, peer and HTTP ports.
+/// Opens the client, peer and HTTP ports, and the Unix socket.
 pub(super) async fn open_all(config: &Config, node: &quorate_config::Node) -> Result<Ports> {
     let usual = config.security.encryption(node);
     // With separate data ports for TLS and plaintext, one Sentinel port serves the clients of both.
@@ -48,21 +49,33 @@ pub(super) async fn open_all(config: &Config, node: &quorate_config::Node) -> Re
         (node.sentinel, either, true),
     ] {
         let Some(port) = port else { continue };
-        let listener = open(config, node, Service::Client, port).await?;
-        clients.push(ClientPort { listener, encryption, is_sentinel });
+        let Some(listener) = open(config, node, Service::Client, port).await? else { continue };
+        clients.push(ClientPort { listener: listener.into(), encryption, is_sentinel });
     }
     let peers = open(config, node, Service::Peer, node.peer).await?;
-    Ok(Ports { clients, peers, http: open(config, node, Service::Http, node.http).await? })
+    let http = open(config, node, Service::Http, node.http).await?;
+    if let Some(socket) = &config.unix_socket {
+        let path = socket.path(node.id);
+        let file = SocketFile::listen(path.as_ref(), socket.mode).await;
+        let file = file.map_err(|cause| Error::Io(format!("cannot listen on {path}"), cause))?;
+        let listener = Listener::Unix(file);
+        clients.push(ClientPort { listener, encryption: Encryption::Off, is_sentinel: false });
+    }
+    Ok(Ports { clients, peers, http })
 }
 
+/// Opens a port, unless its number is 0.
 async fn open(
     config: &Config,
     node: &quorate_config::Node,
     service: Service,
     port: u16,
-) -> Result<TcpListener> {
+) -> Result<Option<TcpListener>> {
+    if port == 0 {
+        return Ok(None);
+    }
     let (host, _) = config.bind(node, service);
-    listen(&host, port).await.map_err(|cause| {
+    listen(&host, port).await.map(Some).map_err(|cause| {
         Error::ListenError(ListenError {
             node: node.id,
             service: service.name(),
@@ -97,6 +110,7 @@ async fn accept_at(
     limiter: &ConnectionLimiter,
     last: &Cell<u64>,
 ) {
+    let is_tcp = matches!(listener, Listener::Tcp(_));
     let mut listener = Acceptor::new(listener, TOO_MANY_CLIENTS);
     loop {
         let stream = match listener.accept().await {
@@ -119,8 +133,8 @@ async fn accept_at(
             listener.reject(stream);
             continue;
         }
-        let handed = stream.set_nodelay(true).and_then(|()| stream.into_std());
-        match handed {
+        let tuned = if is_tcp { stream.set_nodelay(true) } else { Ok(()) };
+        match tuned.and_then(|()| stream.into_std()) {
             Ok(stream) => {
                 let bucket = &router.buckets[last.get() as usize % router.buckets.len()];
                 last.set(last.get() + 1);

@@ -6,6 +6,7 @@ use super::{Node, NodeEnv, NodeSecurity, ThreadLayout};
 use crate::actors::bucket::{self, Bucket};
 use crate::actors::coordinator::{self, Coordinator, LoggedReplica, ReplicaFactory, Replicas};
 use crate::actors::lock_manager::{self, LockManager};
+use crate::actors::memory_alarm;
 use crate::actors::metrics::{self, Metrics, RejectedConnections};
 use crate::actors::peer::{self, Peer};
 use crate::actors::recovery::{self, RecoveredState, is_logged};
@@ -163,20 +164,17 @@ pub async fn start(
         ConnectionLimiter { connected: connected.clone(), refused: refused.clone(), limit };
     let (http_sender, http_requests) = mpsc::channel(HTTP_QUEUE);
     let clients = actix_rt::spawn(accept_clients(clients, router.clone(), limiter));
-    actix_rt::spawn(peer::accept(
-        peers,
-        router.clone(),
-        plan.config.clone(),
-        credentials.clone(),
-        refused,
-    ));
-    actix_rt::spawn(serve_web(
-        web,
-        http_sender,
-        plan.config.clone(),
-        plan.own.host.clone(),
-        credentials,
-    ));
+    let config = &plan.config;
+    if let Some(peers) = peers {
+        let credentials = credentials.clone();
+        actix_rt::spawn(peer::accept(peers, router.clone(), config.clone(), credentials, refused));
+    }
+    if let Some(web) = web {
+        let host = plan.own.host.clone();
+        actix_rt::spawn(serve_web(web, http_sender, config.clone(), host, credentials));
+    }
+    let table_bytes = plan.setup.table_bytes.clone();
+    actix_rt::spawn(memory_alarm::monitor(config.clone(), env, router.clone(), table_bytes));
     actix_rt::spawn(metrics::answer(http_requests, metrics.clone(), router.clone()));
     let log = actors.disk.map(|(log, _)| log);
     Ok(Node { router, connected, clients, log, metrics, formed: Some(formed) })

@@ -156,6 +156,15 @@ impl Peer {
             Packet::Available(is_available) => {
                 router.notify_sentinel(AvailabilityEvent::Reported(self.other, is_available));
             }
+            Packet::LowMemory => {
+                if router.memory_alarm.raise((self.clock)().mono) {
+                    log::warn!(
+                        target: "peer",
+                        "memory alarm: node {} is short of memory, rejecting writes that need memory",
+                        self.other
+                    );
+                }
+            }
             Packet::Ready => {
                 if let Some(incarnation) = self.link.incarnation() {
                     router.coordinator.do_send(coordinator::NodeReady(self.other, incarnation));

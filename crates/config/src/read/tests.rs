@@ -1,5 +1,9 @@
 use super::*;
 
+fn config(text: &str) -> Result<Config, YamlError> {
+    super::config(text, &Environment::default(), 1)
+}
+
 #[track_caller]
 fn problem(text: &str) -> String {
     Config::parse("c.yaml", text).expect_err("must be rejected").to_string()
@@ -95,7 +99,7 @@ fn errors_give_location_and_remedy() {
         ),
         (
             with("zzz: 12"),
-            "c.yaml:5:1: zzz: unknown field; expected one of: cluster, nodes, data, partitions, defaults, tables, http_table, sentinel_master, replication, limits, threads, bind, log, users, requirepass, acl_file, tls, secret, http_token, insecure",
+            "c.yaml:5:1: zzz: unknown field; expected one of: cluster, nodes, data, partitions, defaults, tables, http_table, sentinel_master, replication, limits, process_memory, threads, bind, unixsocket, unixsocketperm, log, users, requirepass, acl_file, tls, secret, http_token, insecure",
         ),
         (
             with("limits: { zzz: 1GiB }"),
@@ -417,7 +421,7 @@ fn omitted_settings_use_defaults() {
     assert_eq!(config.replication, Replication::default());
     assert_eq!(config.data_dir(NodeId(7)).to_str(), Some("./data/node-7"));
     // An empty section counts as absent, because all its lines may be commented out.
-    let empty = super::config(&with("data:\ntables:\nreplication:\nlimits:\nlog:\nbind:\n"));
+    let empty = self::config(&with("data:\ntables:\nreplication:\nlimits:\nlog:\nbind:\n"));
     assert_eq!(empty, Ok(config));
 }
 

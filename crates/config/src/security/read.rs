@@ -69,7 +69,7 @@ impl Security {
                 .text()
                 .is_ok_and(|text| text.split_ascii_whitespace().any(|rule| rule.starts_with(sign)))
         };
-        if has('>') {
+        if has('>') && rules.is_in_file() {
             self.plaintext_fields.push(rules.path().to_owned());
         }
         let user = user(named.name(), rules.text()?, &rules)?;
@@ -114,7 +114,7 @@ impl Security {
 
     fn read_secret(&mut self, field: Field<'_>) -> Result<Secret, YamlError> {
         if let Ok(text) = field.text() {
-            self.plaintext_fields.push(field.path().to_owned());
+            self.plaintext_fields.extend(field.is_in_file().then(|| field.path().to_owned()));
             return Ok(Secret::Plain(text.to_owned()));
         }
         let wrong = field.error("expected { file: PATH }, { env: NAME }, or text in quotes");

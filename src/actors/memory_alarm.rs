@@ -1,0 +1,97 @@
+//! The memory alarm, which rejects writes before the kernel kills a node.
+//!
+//! `limits.memory` covers only the tables, and only leaders enforce it. A process can still outgrow
+//! its cgroup through buffers, through fragmentation, or as the follower of a leader with more
+//! memory. Each node therefore samples its resident memory:
+//!
+//! | Share of the available memory | Action |
+//! | --- | --- |
+//! | 75% | Returns cached free memory to the kernel, once a second. |
+//! | 85% | Raises the alarm, so that its Buckets reject commands that may need memory. |
+//!
+//! A follower cannot reject a log entry. If replicated data is a likely cause, the node therefore
+//! raises the alarm on all nodes. An alarm expires unless it is renewed, so a node that crashes or
+//! is cut off blocks nobody.
+
+use super::node::NodeEnv;
+use super::peer::SendPacket;
+use super::router::Router;
+use quorate_config::Config;
+use quorate_sys::memory::release_free_memory;
+use quorate_wire::Packet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::time::sleep;
+
+const RELEASE_PERCENT: u64 = 75;
+const RELEASE_INTERVAL_MS: u64 = 1_000;
+const ALARM_PERCENT: u64 = 85;
+
+/// How long an alarm lasts after its last renewal, in milliseconds.
+const ALARM_MS: u64 = 2_000;
+
+/// The interval between samples. `SLOW_PERIOD` applies while the alarm is more than `AMPLE_BYTES`
+/// away.
+const PERIOD: Duration = Duration::from_millis(25);
+const SLOW_PERIOD: Duration = Duration::from_secs(1);
+const AMPLE_BYTES: u64 = 4 << 30;
+
+/// A node's alarm: the time at which it expires, in milliseconds of the monotonic clock.
+#[derive(Debug, Default)]
+pub struct MemoryAlarm(AtomicU64);
+
+impl MemoryAlarm {
+    /// Returns whether the node must reject commands that may need memory.
+    #[inline]
+    pub fn is_raised(&self, mono: u64) -> bool {
+        mono < self.0.load(Ordering::Relaxed)
+    }
+
+    /// Raises or renews the alarm. Returns whether it was off.
+    pub fn raise(&self, mono: u64) -> bool {
+        self.0.fetch_max(mono + ALARM_MS, Ordering::Relaxed) <= mono
+    }
+}
+
+/// Samples the process's resident memory for as long as the node runs.
+pub(super) async fn monitor(
+    config: Arc<Config>,
+    env: NodeEnv,
+    router: Arc<Router>,
+    table_bytes: Arc<AtomicUsize>,
+) {
+    let share = |percent| match config.process_memory {
+        0 => u64::MAX,
+        available => available / 100 * percent,
+    };
+    let sample = || (env.usage)().map_or(0, |usage| usage.resident);
+    let is_replicated = config.classes().iter().any(|class| class.replicas > 1);
+    let (alarm, mut was_raised, mut next_release) = (&router.memory_alarm, false, 0);
+    loop {
+        let (mut resident, mono) = (sample(), (env.clock)().mono);
+        if resident >= share(RELEASE_PERCENT) && mono >= next_release {
+            release_free_memory();
+            (resident, next_release) = (sample(), mono + RELEASE_INTERVAL_MS);
+        }
+        if resident >= share(ALARM_PERCENT) {
+            if alarm.raise(mono) {
+                log::warn!(
+                    target: "node",
+                    "memory alarm: the process uses {} of {} MiB, rejecting writes that need \
+                     memory; delete keys or add memory",
+                    resident >> 20, config.process_memory >> 20
+                );
+            }
+            // Other nodes need not stop for memory that this node's clients hold in buffers.
+            if is_replicated && table_bytes.load(Ordering::Relaxed) as u64 >= resident / 3 {
+                router.peers.values().for_each(|peer| peer.do_send(SendPacket(Packet::LowMemory)));
+            }
+        }
+        if std::mem::replace(&mut was_raised, alarm.is_raised(mono)) && !was_raised {
+            log::info!(target: "node", "the memory alarm has ended");
+        }
+        let is_ample = share(ALARM_PERCENT).saturating_sub(resident) > AMPLE_BYTES;
+        sleep(if is_ample { SLOW_PERIOD } else { PERIOD }).await;
+    }
+}

@@ -1,0 +1,128 @@
+//! The `server` role, settings from the environment, the Unix socket, and the memory limits.
+
+use crate::harness::{
+    Client, Cluster, Process, Protocol, TIMEOUT, eventually, free_port, http, run,
+};
+use std::fs;
+use std::io::{Read, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use tempfile::TempDir;
+
+const OOM: &str = "-OOM command not allowed when used memory > 'maxmemory'.";
+
+/// Starts `quorate server` in `dir` with the log file `log`, and waits until it is ready.
+fn serve(dir: &Path, log: &str, line: &str, variables: &[(&str, &str)]) -> Process {
+    let (args, log): (Vec<&str>, _) = (line.split(' ').collect(), dir.join(log));
+    let process = Process::start_customised(&[&["server"], &args[..]].concat(), &log, |command| {
+        command.current_dir(dir).envs(variables.iter().copied());
+    });
+    wait_for(&log, "Ready to accept connections");
+    process
+}
+
+#[track_caller]
+fn wait_for(log: &Path, words: &str) {
+    eventually(words, TIMEOUT, || fs::read_to_string(log).ok().filter(|log| log.contains(words)));
+}
+
+fn connect(port: u16) -> Client {
+    Client::connect(port, Protocol::Resp2).unwrap()
+}
+
+/// Sends inline commands over a Unix socket, and returns all replies.
+fn call_unix(socket: &Path, commands: &str) -> String {
+    let (mut stream, mut replies) = (UnixStream::connect(socket).unwrap(), String::new());
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.write_all(format!("{commands}\nQUIT\n").as_bytes()).unwrap();
+    stream.read_to_string(&mut replies).unwrap();
+    replies
+}
+
+/// Writes values of 100 kB to `keys` until one is rejected for lack of memory.
+#[track_caller]
+fn fill(client: &mut Client, mut keys: impl Iterator<Item = String>) {
+    let value = "x".repeat(100_000);
+    assert!(
+        keys.any(|key| client.call(&format!("SET {key} {value}")) == OOM),
+        "nothing was rejected"
+    );
+}
+
+#[track_caller]
+fn assert_metric(port: u16, sample: &str) {
+    let (_, metrics) = http(port, "/metrics").unwrap();
+    assert!(metrics.lines().any(|line| line == sample), "{metrics}");
+}
+
+#[test]
+fn two_servers_run_side_by_side_with_options_and_variables() {
+    let temporary = TempDir::new().unwrap();
+    let (dir, [a, b, web]) = (temporary.path(), [(); 3].map(|()| free_port()));
+    let socket = dir.join("a.sock");
+    let options = format!("--port {a} --unixsocket a.sock --requirepass");
+    let mut first = serve(dir, "a.log", &format!("{options} 1234"), &[]);
+    let (port, http_port) = (b.to_string(), web.to_string());
+    let variables = [
+        ("QUORATE_PORT", port.as_str()),
+        ("QUORATE_HTTP_PORT", &http_port),
+        ("QUORATE_LIMITS_MEMORY", "1mb"),
+        ("QUORATE_LOG_FORMAT", "json"),
+        ("QUORATE_TLS_SERVICE_HOST", "10.0.0.1"),
+    ];
+    let _second = serve(dir, "b.log", "--durability none", &variables);
+
+    assert_eq!(connect(a).call("GET k"), "-NOAUTH Authentication required.");
+    let replies = call_unix(&socket, "GET k\nAUTH 1234\nSET k v\nCLIENT INFO");
+    assert!(replies.starts_with("-NOAUTH Authentication required.\r\n+OK\r\n+OK\r\n"), "{replies}");
+    assert!(replies.contains(" addr=a.sock:0 laddr=a.sock:0 "), "{replies}");
+    assert_eq!(fs::metadata(&socket).unwrap().permissions().mode() & 0o777, 0o700);
+
+    let mut client = connect(b);
+    assert_eq!(client.call("EXISTS k"), "0");
+    assert_metric(web, "quorate_memory_limit_bytes 1048576");
+    assert_metric(web, "quorate_memory_limit_reached 0");
+    fill(&mut client, (0..5_000).map(|number| number.to_string()));
+    wait_for(&dir.join("b.log"), "reached the memory limit of 1048576 bytes");
+    assert_metric(web, "quorate_memory_limit_reached 1");
+    for line in fs::read_to_string(dir.join("b.log")).unwrap().lines() {
+        assert!(serde_json::from_str::<serde_json::Value>(line).unwrap()["message"].is_string());
+    }
+
+    // A socket in use is not taken over, but the socket of a killed server is.
+    let (code, _, error) =
+        run(&["server", "--port", "0", "--unixsocket", socket.to_str().unwrap()]);
+    assert!(code == Some(1) && error.contains("a.sock: Address already in use"), "{error}");
+    first.kill();
+    let mut first = serve(dir, "again.log", &format!("{options} new"), &[]);
+    assert_eq!(call_unix(&socket, "AUTH new\nGET k"), "+OK\r\n$1\r\nv\r\n+OK\r\n");
+    first.signal("TERM");
+    assert!(first.wait().success() && !socket.exists());
+
+    let (code, _, error) = run(&["server", "--bind", "0.0.0.0"]);
+    assert!(code == Some(2) && error.contains("set QUORATE_REQUIREPASS"), "{error}");
+}
+
+#[test]
+fn follower_that_is_short_of_memory_stops_the_leaders_writes() {
+    let mut cluster = Cluster::start();
+    cluster.kill(3);
+    cluster.spawn_customised(3, |command| {
+        command.env("QUORATE_PROCESS_MEMORY", "128mb");
+    });
+    cluster.wait_ready(3);
+    assert_metric(cluster.ports(3).http, "quorate_memory_limit_bytes 67108864");
+
+    let tag = cluster.key_on(1, "k");
+    let mut client = cluster.connect(1);
+    fill(&mut client, (0..2_000).map(|number| format!("{{{tag}}}{number}")));
+    cluster.wait_log(3, &["memory alarm", "of 128 MiB"]);
+    cluster.wait_log(1, &["memory alarm", "node 3"]);
+
+    eventually("the keys are deleted", TIMEOUT, || (client.call("FLUSHALL") == "OK").then_some(()));
+    eventually("writes resume", TIMEOUT, || {
+        (client.call(&format!("SET {tag} v")) == "OK").then_some(())
+    });
+    cluster.wait_log(1, &["memory alarm has ended"]);
+}
