@@ -80,6 +80,13 @@ jobs:
             --label "org.opencontainers.image.licenses=MIT OR Apache-2.0" .
       - name: Smoke-test the image
         run: .ci/smoke docker run --rm --network host "quorate:$ARCH"
+      - name: Test the default command and the health check
+        timeout-minutes: 2
+        run: |
+          id=$(docker run --detach --publish 6379:6379 --env QUORATE_REQUIREPASS=secret "quorate:$ARCH")
+          until [[ $(docker inspect --format '{{.State.Health.Status}}' "$id") == healthy ]]; do sleep 1; done
+          docker run --rm --network host --env QUORATE_PASSWORD=secret "quorate:$ARCH" client --port 6379 set a 1
+          docker stop "$id"
       - name: Package the image and the binary
         run: |
           name=quorate-$VERSION-linux-$ARCH
