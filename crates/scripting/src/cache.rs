@@ -1,10 +1,10 @@
 //! A worker thread's leased cache of the script catalog.
 //!
 //! A catalog response is valid for [`LEASE_MS`] from the time of the request. After `SCRIPT FLUSH`
-//! or a library change has committed, its node asks all nodes to *revoke* their leases. The change
-//! is acknowledged when all nodes have done so, or else when every lease has expired. Either way, no
-//! node then uses a removed script or function. Adding a script needs no wait, because a cache miss
-//! queries the catalog.
+//! or a library change has committed, its node sends all nodes a request to *revoke* their leases.
+//! The change is acknowledged when all nodes have done so, or else when every lease has expired.
+//! Either way, no node then uses a removed script or function. Adding a script needs no wait,
+//! because a cache miss queries the catalog.
 //!
 //! A request that was sent before a revocation may have read the catalog before the change, so its
 //! response grants no lease.
