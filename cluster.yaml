@@ -77,14 +77,17 @@ partitions: 12
 #                (the greatest wins), last-write, or merge (counters, sets and hashes are merged)
 #   read, write  replicas that an eventual table's read or write must reach before the client gets a
 #                reply (1 and 1)
+#   eviction     the keys to delete when memory is full (docs/using/caching.md): noeviction, or a
+#                policy of Redis such as allkeys-lru
 defaults: { mode: strong, replicas: 3, durability: sync }
 
 # Named tables, and tables that override the defaults. Tables with the same mode, replicas and
 # durability (a storage class) share partitions. By default all 16 tables are strong and durable. This
-# example adds a volatile cache and an eventual table. Decide before the first start, because the
+# example adds a cache and an eventual table. `memory` is the cache's budget on each node. With
+# `failover`, the keys of a failed node become misses. Decide before the first start, because the
 # layout is fixed once a node has data.
 # tables:
-#   - { index: 1, name: cache, replicas: 1, durability: none }
+#   - { index: 1, name: cache, replicas: 1, durability: none, failover: true, eviction: allkeys-lru, memory: 25% }
 #   - { index: 2, name: carts, mode: eventual, replicas: 3, durability: interval, conflict: siblings }
 
 # The table for HTTP /get and /put, by name or number. /tables/TABLE/keys/KEY works on any table.

@@ -49,6 +49,7 @@
 //! | [`session`] | One task per client connection. |
 //! | [`worker`], [`submission`] | The state and the queue that a thread's Sessions share with its Bucket. |
 //! | [`bucket`] | A worker thread's partitions and their raft groups. |
+//! | [`node_memory`] | The memory usage of the node's tables, summed over its Buckets. |
 //! | [`coordinator`] | Transactions and the startup barrier. |
 //! | [`lock_manager`] | Wait queues for contended keys. |
 //! | [`peer`] | The two connections to another node. |
@@ -72,6 +73,7 @@ pub mod lock_manager;
 pub mod memory_alarm;
 pub mod metrics;
 pub mod node;
+pub mod node_memory;
 pub mod peer;
 pub mod recovery;
 pub mod router;

@@ -162,6 +162,8 @@ pub struct Snapshot {
     pub lock_waits: u64,
     /// Keys removed because they expired.
     pub expired: u64,
+    /// Keys removed to free memory.
+    pub evicted: u64,
     /// Key lookups that found the key.
     pub hits: u64,
     /// Key lookups that did not find the key.
@@ -324,6 +326,7 @@ pub(crate) fn prometheus(snapshot: &Snapshot) -> String {
         "Keys removed because they expired.",
         &one(snapshot.expired),
     );
+    metric("evicted_total", "counter", "Keys removed to free memory.", &one(snapshot.evicted));
     let lookups = [("{found=\"yes\"}", snapshot.hits), ("{found=\"no\"}", snapshot.misses)];
     metric("key_reads_total", "counter", "Key lookups by read commands.", &lookups);
     metric(

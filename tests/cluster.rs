@@ -39,6 +39,8 @@ mod disks;
 mod durability;
 #[path = "cluster/eventual.rs"]
 mod eventual;
+#[path = "cluster/eviction.rs"]
+mod eviction;
 #[path = "cluster/expiry.rs"]
 mod expiry;
 #[path = "cluster/failover.rs"]

@@ -13,7 +13,7 @@ from .servers import Fleet
 from .suite import Bench, Versus, names, numbers, positive
 from .system import REPOSITORY, Failure
 
-SUBCOMMANDS = ["strings", "types", "pubsub", "scripts", "security", "durable", "eventual",
+SUBCOMMANDS = ["strings", "types", "pubsub", "scripts", "security", "durable", "eventual", "cache",
                "amplification", "keys", "chat", "instructions", "budgets"]
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGALRM)
 

@@ -55,6 +55,11 @@ class Client:
         self.stream.sendall(encode(*arguments))
         return self.read()
 
+    def pipeline(self, commands):
+        """Sends all commands in one write and returns their replies."""
+        self.stream.sendall(b"".join(encode(*command) for command in commands))
+        return [self.read() for _ in commands]
+
     def read(self):
         line = self.replies.readline().rstrip(b"\r\n")
         kind, rest = line[:1], line[1:]

@@ -6,6 +6,7 @@
 mod access;
 mod leader_history;
 mod linger;
+mod memory;
 mod messages;
 mod quorum;
 mod replication;
@@ -17,14 +18,15 @@ pub use self::messages::{
     AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, Connect,
     DeliverMessages, DiskBusy, Drain, Execute, Failure, FlushPubSub, ForPartitions, Granted,
     HandOver, Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp, Observe, Outcome, PubSubAck,
-    QuorumLost, Raft, Rejoin, ReplicaGenerations, ReplyTo, ResolveReplicas, RunHttpCommand, Serve,
-    ServingLease, SetMetrics, SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, Snapshot,
-    SnapshotEvent, Wake, Wire, not_executed,
+    QuorumLost, Raft, Rejoin, RemoteCacheRooms, ReplicaGenerations, ReplyTo, ResolveReplicas,
+    RunHttpCommand, Serve, ServingLease, SetMetrics, SetReadiness, SetSettings, SetStats, SetUsers,
+    ShowDenials, Snapshot, SnapshotEvent, Wake, Wire, not_executed,
 };
 pub use self::report::{PartitionReport, Report};
 
 use self::leader_history::LeaderHistory;
 use self::linger::Linger;
+use self::memory::MemoryMeter;
 use self::quorum::{PartialBatch, QuorumReads};
 use super::interval::run_interval;
 use crate::actors::coordinator;
@@ -48,12 +50,10 @@ use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
 use quorate_partition::QUEUED_MAX_MS;
 use quorate_partition::bucket::{self as core, Executed, Outbox, Parked};
 use quorate_pubsub::updates::UpdateRecipient;
-use quorate_sys::memory::{self, IdleDetector};
 use quorate_wire::Packet;
 use smallvec::SmallVec;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -79,15 +79,13 @@ pub struct Bucket {
     epoch: u64,
     log: Option<WalHandle>,
     setup: WorkerSetup,
-    /// The table bytes that this Bucket last added to the node's total.
-    counted: usize,
+    memory: MemoryMeter,
     local: Option<Rc<WorkerState>>,
     /// This Bucket's address, for tasks that report the replies of other replicas. Set only if the
     /// Bucket holds replicas of eventual tables; `None` skips replication and quorum checks.
     own: Option<Addr<Bucket>>,
     quorum_reads: QuorumReads,
     leader_history: LeaderHistory,
-    idle: IdleDetector,
     failpoint: Failpoint,
 }
 
@@ -142,12 +140,11 @@ impl Bucket {
             epoch: clock().mono,
             log: None,
             setup,
-            counted: 0,
+            memory: MemoryMeter::default(),
             local: None,
             own: None,
             quorum_reads: QuorumReads::default(),
             leader_history: LeaderHistory::default(),
-            idle: IdleDetector::default(),
             failpoint,
         }
     }
@@ -180,44 +177,10 @@ impl Bucket {
         self.core.note_deadline(parked, deadline.mono.saturating_sub(self.epoch));
     }
 
-    /// Updates this Bucket's contribution to the node's total of table bytes.
-    fn update_table_bytes(&mut self) {
-        let bytes = self.core.bytes();
-        let all = &self.setup.table_bytes;
-        all.fetch_add(bytes, Ordering::Relaxed);
-        all.fetch_sub(self.counted, Ordering::Relaxed);
-        self.counted = bytes;
-    }
-
     /// Enables keyspace events in the core only while some client needs them.
     fn update_keyspace_events(&mut self) {
         let needs_events = self.local.as_ref().is_some_and(|local| local.needs_key_events());
         self.core.set_events_enabled(needs_events);
-    }
-
-    /// Returns memory left over from a burst to the OS when the Bucket is idle. At the memory
-    /// limit, does so periodically even while the Bucket is busy.
-    fn release_memory(&mut self, mono: u64) {
-        let scarce = self.core.is_full();
-        if self.idle.is_due(mono, scarce) {
-            let counts = self.core.counts();
-            if self.idle.check(mono, counts.operations + counts.expired, scarce) {
-                memory::release_free_memory();
-            }
-        }
-    }
-
-    /// Updates the core's memory budget, which other Buckets may have consumed, and returns the
-    /// current time.
-    fn refresh_budget(&mut self) -> Now {
-        let now = self.now();
-        let budget = match &self.local {
-            Some(local) if local.router.memory_alarm.is_raised(self.epoch + now.mono) => 0,
-            Some(local) => local.memory_budget(),
-            None => usize::MAX,
-        };
-        self.core.allow_growth(budget);
-        now
     }
 
     /// Flushes the partitions and dispatches their effects. Runs once each time the mailbox is
@@ -329,6 +292,9 @@ impl ActorFuture<Bucket> for Drained {
     ) -> Poll<()> {
         if !self.get_mut().0.waits(bucket.core.has_open_entry(), task) {
             bucket.flush();
+            if bucket.core.is_evicting() {
+                task.waker().wake_by_ref();
+            }
         }
         Poll::Pending
     }
@@ -344,7 +310,8 @@ impl Actor for Bucket {
             bucket.reply_to_completed();
             bucket.maintain_replicas();
             bucket.leader_history.log_changes();
-            bucket.update_table_bytes();
+            bucket.measure_memory();
+            bucket.send_cache_rooms();
             bucket.release_memory(now.mono);
             if let Some(local) = &bucket.local {
                 local.tick(now.wall);
@@ -599,10 +566,10 @@ impl Handler<SetSettings> for Bucket {
 
     fn handle(&mut self, SetSettings(settings, limits): SetSettings, _: &mut Context<Self>) {
         self.core.set_thresholds(settings.collections());
+        self.set_memory_limits(&settings);
         if let Some(local) = &self.local {
             local.configure(settings, limits);
         }
-        self.update_table_bytes();
         self.update_keyspace_events();
     }
 }

@@ -14,13 +14,14 @@
 //! is cut off blocks nobody.
 
 use super::node::NodeEnv;
+use super::node_memory::NodeMemory;
 use super::peer::SendPacket;
 use super::router::Router;
 use quorate_config::Config;
 use quorate_sys::memory::release_free_memory;
 use quorate_wire::Packet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -59,7 +60,7 @@ pub(super) async fn monitor(
     config: Arc<Config>,
     env: NodeEnv,
     router: Arc<Router>,
-    table_bytes: Arc<AtomicUsize>,
+    memory: Arc<NodeMemory>,
 ) {
     let share = |percent| match config.process_memory {
         0 => u64::MAX,
@@ -84,7 +85,7 @@ pub(super) async fn monitor(
                 );
             }
             // Other nodes need not stop for memory that this node's clients hold in buffers.
-            if is_replicated && table_bytes.load(Ordering::Relaxed) as u64 >= resident / 3 {
+            if is_replicated && memory.total() as u64 >= resident / 3 {
                 router.peers.values().for_each(|peer| peer.do_send(SendPacket(Packet::LowMemory)));
             }
         }

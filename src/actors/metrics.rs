@@ -81,6 +81,7 @@ pub struct RejectedConnections {
 #[derive(Clone, Copy, Debug, Default)]
 struct CounterBaseline {
     expired: u64,
+    evicted: u64,
     hits: u64,
     misses: u64,
     clients_rejected: u64,
@@ -88,8 +89,8 @@ struct CounterBaseline {
 
 impl CounterBaseline {
     fn of(snapshot: &Snapshot) -> CounterBaseline {
-        let &Snapshot { expired, hits, misses, clients_rejected, .. } = snapshot;
-        CounterBaseline { expired, hits, misses, clients_rejected }
+        let &Snapshot { expired, evicted, hits, misses, clients_rejected, .. } = snapshot;
+        CounterBaseline { expired, evicted, hits, misses, clients_rejected }
     }
 }
 
@@ -264,6 +265,7 @@ impl Metrics {
             memory_resident: usage.map(|usage| usage.resident),
             cpu_seconds: usage.map(|usage| (usage.kernel_seconds, usage.user_seconds)),
             expired_total: Some(snapshot.expired.saturating_sub(baseline.expired)),
+            evicted_total: snapshot.evicted.saturating_sub(baseline.evicted),
             hits_total: Some(snapshot.hits.saturating_sub(baseline.hits)),
             misses_total: Some(snapshot.misses.saturating_sub(baseline.misses)),
             clients_blocked: details.blocked,
@@ -351,8 +353,9 @@ impl Metrics {
         let stats = |class: &Class| StorageClassInfo {
             tables: self.tables_of(*class),
             is_eventual: class.is_eventual(),
-            replicas: usize::from(class.replicas),
-            durability: class.durability.name(),
+            has_failover: class.mode == Mode::LeaderOnly,
+            replicas: usize::from(class.of_keys().replicas),
+            durability: class.of_keys().durability.name(),
         };
         let is_first = |class: &&Class| !matches!(class.mode, Mode::Eventual { copy: 1.. });
         self.config.classes().iter().filter(is_first).map(stats).collect()
@@ -361,7 +364,7 @@ impl Metrics {
     /// Returns the indexes of the tables with the same mode, replica count and durability as
     /// `class`. All replicas of an eventual class give the same tables.
     fn tables_of(&self, class: Class) -> Vec<u8> {
-        let key = |class: Class| (class.is_eventual(), class.replicas, class.durability);
+        let key = |class: Class| (class.mode.name(), class.replicas, class.durability);
         let tables = self.config.tables().iter().filter(|table| key(table.class) == key(class));
         tables.map(|table| table.index.into()).collect()
     }
@@ -485,6 +488,7 @@ impl Metrics {
                 "crdt_tables": class.tables.iter().filter(|table| self.merges(**table)).collect::<Vec<_>>(),
                 "replicas": class.replicas,
                 "durability": class.durability,
+                "failover": class.has_failover,
             })).collect::<Vec<_>>(),
             "replicas": details.partitions,
             "leader_changes": details.leader_changes,
@@ -506,7 +510,7 @@ impl Metrics {
 
 /// Returns the guarantee that an acknowledged write to `table` has.
 fn guarantee(table: &Table) -> WriteGuarantee {
-    let Class { replicas, durability, .. } = table.class;
+    let Class { replicas, durability, .. } = table.class.of_keys();
     let copies = if table.class.is_eventual() { table.write } else { replicas / 2 + 1 };
     WriteGuarantee {
         followers: copies.saturating_sub(1),
@@ -620,6 +624,7 @@ async fn collect(
         snapshot.operations += report.core.operations;
         snapshot.lock_waits += report.core.waits;
         snapshot.expired += report.core.expired;
+        snapshot.evicted += report.core.evicted;
         snapshot.hits += report.core.hits;
         snapshot.misses += report.core.misses;
         snapshot.conflicts += report.core.conflicts;

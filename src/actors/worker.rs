@@ -38,6 +38,7 @@ use self::tracking::Trackers;
 
 use crate::actors::bucket::Bucket;
 use crate::actors::metrics::Metrics;
+use crate::actors::node_memory::NodeMemory;
 use crate::actors::router::Router;
 use crate::actors::runner::RunnerPool;
 use crate::actors::submission::SubmissionQueue;
@@ -47,7 +48,7 @@ use crate::net::credentials::LatestCredentials;
 use actix::Addr;
 use log::LevelFilter;
 use quorate_acl::users::Users;
-use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
+use quorate_base::ids::{Millis, Now, PartitionId, TableIndex, TableSet};
 use quorate_cluster::availability::AvailabilityEvent;
 use quorate_cluster::barrier::Readiness;
 use quorate_cluster::slots::SlotMap;
@@ -89,8 +90,8 @@ pub struct WorkerSetup {
     pub clients_max: Arc<AtomicUsize>,
     /// The id of the next slow log entry on this node.
     pub slow: Arc<AtomicU64>,
-    /// The size of the node's tables in bytes, as last measured by its Buckets.
-    pub table_bytes: Arc<AtomicUsize>,
+    /// The memory usage of the node's tables, as last measured by its Buckets.
+    pub memory: Arc<NodeMemory>,
     /// Whether each partition has a log.
     pub logged: Arc<[bool]>,
     /// The partition that stores scripts, functions and ACL users.
@@ -166,6 +167,8 @@ pub struct WorkerState {
     slow: SlowCommands,
     thresholds: Cell<Thresholds>,
     limits: Cell<Limits>,
+    /// The tables that have no memory left on this node, according to this thread's Bucket.
+    pub full_tables: Cell<TableSet>,
     /// The number of changes to the settings. Sessions use it as a version, to detect that they
     /// must reload their limits.
     changes: Cell<u64>,
@@ -189,7 +192,6 @@ struct Thresholds {
     slow_len: usize,
     spike: Option<u64>,
     idle: Duration,
-    memory: usize,
     stream_block: BlockSize,
 }
 
@@ -231,6 +233,7 @@ impl WorkerState {
             trackers,
             slow: SlowCommands::default(),
             thresholds: Cell::new(thresholds),
+            full_tables: Cell::default(),
             changes: Cell::new(1),
             routes: RefCell::new(routes),
         })
@@ -402,31 +405,11 @@ impl WorkerState {
         self.changes.get()
     }
 
-    /// Returns the memory limit of the node's tables in bytes, or 0 for no limit.
-    pub fn memory_max(&self) -> usize {
-        self.thresholds.get().memory
-    }
-
     /// Returns a copy of a stream command's arguments with this node's stream block size added, so
     /// that the size travels with the operation. Returns `None` if the command does not need it.
     pub fn with_block_size(&self, spec: &Spec, argv: Argv<'_>) -> Option<ArgvBuf> {
         let size = self.thresholds.get().stream_block;
         (spec.flags & STREAM_BLOCKS != 0).then(|| quorate_commands::with_block_size(argv, size))?
-    }
-
-    /// Returns whether the node's tables have reached the memory limit.
-    #[inline]
-    pub fn is_full(&self) -> bool {
-        self.memory_budget() == 0
-    }
-
-    /// Returns the number of bytes by which the node's tables may still grow.
-    #[inline]
-    pub fn memory_budget(&self) -> usize {
-        match self.memory_max() {
-            0 => usize::MAX,
-            max => max.saturating_sub(self.setup.table_bytes.load(Ordering::Relaxed)),
-        }
     }
 
     /// Logs a rate-limited warning that a client has sent an HTTP request to the Redis port.
@@ -477,7 +460,6 @@ impl Thresholds {
             slow_len: settings.size("slowlog-max-len"),
             spike: (spike > 0).then_some(spike as u64 * 1000),
             idle,
-            memory: settings.size("maxmemory"),
             stream_block: settings.collections().stream_block(),
         }
     }
@@ -493,11 +475,12 @@ fn unread_limit(settings: &Settings) -> OutputLimit {
 pub(super) fn settings(config: &Config, node: &Node) -> Settings {
     let (mut settings, limits) = (Settings::default(), &config.limits);
     // Like INFO, these describe table 0.
-    let (appendonly, appendfsync) = match config.table(TableIndex::default()).class.durability {
-        Durability::Sync => ("yes", "always"),
-        Durability::Interval => ("yes", "everysec"),
-        Durability::None => ("no", "everysec"),
-    };
+    let (appendonly, appendfsync) =
+        match config.table(TableIndex::default()).class.of_keys().durability {
+            Durability::Sync => ("yes", "always"),
+            Durability::Interval => ("yes", "everysec"),
+            Durability::None => ("no", "everysec"),
+        };
     settings.init("appendonly", appendonly.to_owned());
     settings.init("appendfsync", appendfsync.to_owned());
     settings.init("bind", config.bind(node, Service::Client).0);
@@ -516,6 +499,16 @@ pub(super) fn settings(config: &Config, node: &Node) -> Settings {
     settings.init("maxclients", limits.connections.to_string());
     settings.limit_clients(limits.connections_max);
     settings.init("maxmemory", limits.memory.to_string());
+    settings.init("maxmemory-policy", config.eviction.name().to_owned());
+    for table in config.tables() {
+        let (index, bytes) = (table.index, table.memory.bytes(limits.memory as u64));
+        settings.init(&format!("maxmemory.{index}"), bytes.min(i64::MAX as u64).to_string());
+        if table.class.is_eventual() {
+            settings.forbid_eviction(index);
+        } else if let Some(policy) = table.eviction {
+            settings.init(&format!("maxmemory-policy.{index}"), policy.name().to_owned());
+        }
+    }
     settings.init("proto-max-bulk-len", limits.value.to_string());
     settings.init("client-query-buffer-limit", limits.query_buffer.to_string());
     settings.init("timeout", limits.idle.as_millis().div_ceil(1000).to_string());

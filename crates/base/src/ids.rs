@@ -69,6 +69,7 @@ impl TableSet {
     }
 
     /// Returns whether the table is in the set.
+    #[inline]
     pub fn contains(self, table: TableIndex) -> bool {
         self.0 & (1 << table.0) != 0
     }

@@ -32,12 +32,14 @@
 //!
 //! - [`error`] has the errors that an operator must resolve, such as an invalid configuration or a
 //!   corrupt file.
+//! - [`eviction`] names the eviction policies.
 //! - [`rules`] lists the protocol rules. A test can disable one rule to prove that the simulator
 //!   detects the resulting failure.
 
 #![forbid(unsafe_code)]
 
 pub mod error;
+pub mod eviction;
 pub mod ids;
 pub mod rules;
 

@@ -45,9 +45,9 @@ pub trait KeySource {
         false
     }
 
-    /// Returns the number of bytes by which the tables may grow, as far as this is known before the
+    /// Returns the number of bytes by which a table may grow, as far as this is known before the
     /// commit.
-    fn memory_budget(&self) -> usize {
+    fn memory_budget(&self, _: TableIndex) -> usize {
         usize::MAX
     }
 

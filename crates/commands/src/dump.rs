@@ -45,6 +45,7 @@ pub use payload::sealed;
 use payload::{PayloadReader, PayloadWriter};
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
+use quorate_store::access_stats::AccessStats;
 use quorate_store::item::VALUE_BYTES_MAX;
 use quorate_store::large::Large;
 use quorate_store::number::parse_int;
@@ -223,7 +224,7 @@ struct RestoreOptions {
     replace: bool,
     absolute: bool,
     idle: Option<u64>,
-    freq: bool,
+    freq: Option<u8>,
 }
 
 fn options(call: &Call<'_>, mut at: usize) -> Result<RestoreOptions, &'static str> {
@@ -235,7 +236,7 @@ fn options(call: &Call<'_>, mut at: usize) -> Result<RestoreOptions, &'static st
         match () {
             () if is(b"replace") => options.replace = true,
             () if is(b"absttl") => options.absolute = true,
-            () if is(b"idletime") && more && !options.freq => {
+            () if is(b"idletime") && more && options.freq.is_none() => {
                 let idle = parse_int(args.get(at + 1)).ok_or(NOT_AN_INTEGER)?;
                 let error = "ERR Invalid IDLETIME value, must be >= 0";
                 options.idle = Some(u64::try_from(idle).map_err(|_| error)?);
@@ -243,10 +244,8 @@ fn options(call: &Call<'_>, mut at: usize) -> Result<RestoreOptions, &'static st
             }
             () if is(b"freq") && more && options.idle.is_none() => {
                 let freq = parse_int(args.get(at + 1)).ok_or(NOT_AN_INTEGER)?;
-                if !(0..=255).contains(&freq) {
-                    return Err("ERR Invalid FREQ value, must be >= 0 and <= 255");
-                }
-                options.freq = true;
+                let error = "ERR Invalid FREQ value, must be >= 0 and <= 255";
+                options.freq = Some(u8::try_from(freq).map_err(|_| error)?);
                 at += 1;
             }
             () => return Err(SYNTAX),
@@ -301,9 +300,9 @@ fn restore_from(call: &mut Call<'_>, formats: Formats) {
         Expires::At(moment) if moment <= call.now => drop(call.remove()),
         expires => call.tables.put_value(call.key(), value, expires),
     }
-    if let Some(idle) = options.idle {
-        let used = (call.now.0 / 1000).saturating_sub(idle) as u32;
-        call.tables.set_last_access(call.table, call.hash, call.args.get(0), used);
+    if let Some(item) = call.tables.peek(call.table, call.hash, call.args.get(0)) {
+        let (idle, freq) = (options.idle.unwrap_or(0), options.freq.unwrap_or(0));
+        item.set_access_stats(AccessStats::restored((call.now.0 / 1000) as u32, idle, freq));
     }
     call.reply.ok();
 }

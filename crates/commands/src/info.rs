@@ -131,8 +131,7 @@ fn stats(node_stats: &NodeStats, section: &mut InfoSection) {
     section.measured("total_net_output_bytes", node_stats.output_bytes);
     section.field("rejected_connections", node_stats.connections_rejected);
     section.measured("expired_keys", node_stats.expired_total);
-    // Keys are never evicted. A node at its memory limit rejects writes that need more memory.
-    section.field("evicted_keys", 0);
+    section.field("evicted_keys", node_stats.evicted_total);
     section.measured("keyspace_hits", node_stats.hits_total);
     section.measured("keyspace_misses", node_stats.misses_total);
     section.field("pubsub_channels", node_stats.messages.channels);
@@ -179,6 +178,7 @@ fn replication(stats: &NodeStats, section: &mut InfoSection) {
         let tables = runs(class.tables.iter().map(|table| u16::from(*table))).replace(", ", " ");
         let (replicas, durability) = (class.replicas, class.durability);
         let mode = if class.is_eventual { "mode=eventual," } else { "" };
+        let mode = if class.has_failover { "failover=yes," } else { mode };
         let text = format!("{mode}replicas={replicas},durability={durability},tables={tables}");
         section.field(&format!("quorate_class{number}"), text);
     }

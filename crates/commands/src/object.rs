@@ -1,4 +1,4 @@
-//! `OBJECT`: reports a value's encoding, idle time and reference count.
+//! `OBJECT`: reports a value's encoding, idle time, access frequency and reference count.
 
 use super::Call;
 use super::argv::Argv;
@@ -31,7 +31,7 @@ const OBJECT: &[Spec] = &[
     Spec { name: "encoding", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(62, encoding, Split::Single),
         doc: doc("2.2.3", "Returns the encoding that Redis would use for a value.", "key") },
     Spec { name: "freq", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(63, freq, Split::Single),
-        doc: doc("4.0.0", "Fails for an existing key, because access frequency is not tracked.", "key") },
+        doc: doc("4.0.0", "Returns the logarithmic access counter of a key in a table that has an eviction policy.", "key") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("6.2.0", "Lists the subcommands.", "") },
     Spec { name: "idletime", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(64, idletime, Split::Single),
@@ -87,13 +87,16 @@ fn refcount(call: &mut Call<'_>) {
 fn idletime(call: &mut Call<'_>) {
     let seconds = (call.now.0 / 1000) as u32;
     match call.tables.peek(call.table, call.hash, call.args.get(1)) {
-        Some(item) => call.reply.int(i64::from(seconds.saturating_sub(item.last_access()))),
+        Some(item) => call.reply.int(i64::from(item.access_stats().idle_seconds(seconds))),
         None => call.reply.nil(),
     }
 }
 
 fn freq(call: &mut Call<'_>) {
+    let (seconds, is_tracked) =
+        ((call.now.0 / 1000) as u32, call.tables.tracks_accesses(call.table));
     match call.tables.peek(call.table, call.hash, call.args.get(1)) {
+        Some(item) if is_tracked => call.reply.int(item.access_stats().frequency(seconds).into()),
         Some(_) => call.reply.error(
             "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please \
              note that when switching between policies at runtime LRU and LFU data will take some \

@@ -11,6 +11,8 @@
 //! accepts only the value that describes Quorate's behaviour, and that value is never stored.
 
 use super::unsupported::{self, DURABILITY, NO_RDB, NO_REPLICAS};
+use quorate_base::eviction::EvictionPolicy;
+use quorate_base::ids::TableIndex;
 use quorate_store::collection::Thresholds;
 use quorate_store::events::EventClasses;
 use quorate_store::glob;
@@ -52,12 +54,14 @@ use SettingKind::{
 };
 
 const INT: i64 = i32::MAX as i64;
-const NO_EVICTION: &str = "keys are not evicted";
+const ADAPTIVE: &str = "eviction tunes itself: set only maxmemory and maxmemory-policy";
 const NO_HZ: &str = "background tasks have fixed timers: leave this setting unchanged";
 const LAZY_FREE: &str = "large values are always freed in the background: use yes";
 
-/// Redis's eviction policies.
-const POLICIES: &[&str] = &[
+/// The values of `maxmemory-policy.N`: `default`, which follows `maxmemory-policy`, and then Redis's
+/// eviction policies.
+const TABLE_POLICIES: &[&str] = &[
+    "default",
     "volatile-lru",
     "volatile-lfu",
     "volatile-random",
@@ -68,8 +72,22 @@ const POLICIES: &[&str] = &[
     "noeviction",
 ];
 
+/// Builds the table of settings from the given rows, followed by the rows of each client table.
+macro_rules! settings {
+    ($($row:expr),* $(,)?) => {
+        settings!(@tables [$($row),*] 0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15)
+    };
+    (@tables [$($row:expr),*] $($table:literal)*) => {
+        &[
+            $($row,)*
+            $((concat!("maxmemory.", $table), "0", Bytes(0, i64::MAX)),)*
+            $((concat!("maxmemory-policy.", $table), "default", Choice(TABLE_POLICIES)),)*
+        ]
+    };
+}
+
 /// The name, default value and kind of each setting.
-const SETTINGS: &[(&str, &str, SettingKind)] = &[
+const SETTINGS: &[(&str, &str, SettingKind)] = settings![
     (
         "acl-pubsub-default",
         "resetchannels",
@@ -114,8 +132,8 @@ const SETTINGS: &[(&str, &str, SettingKind)] = &[
     ("lazyfree-lazy-server-del", "yes", Fixed(LAZY_FREE, &Switch)),
     ("lazyfree-lazy-user-del", "yes", Fixed(LAZY_FREE, &Switch)),
     ("lazyfree-lazy-user-flush", "yes", Fixed(LAZY_FREE, &Switch)),
-    ("lfu-decay-time", "1", Number(0, INT)),
-    ("lfu-log-factor", "10", Number(0, INT)),
+    ("lfu-decay-time", "1", Fixed(ADAPTIVE, &Number(0, INT))),
+    ("lfu-log-factor", "10", Fixed(ADAPTIVE, &Number(0, INT))),
     ("list-compress-depth", "0", Fixed("lists are never compressed: use 0", &Number(0, INT))),
     ("list-max-listpack-size", "-2", Number(i32::MIN as i64, INT)),
     ("list-max-ziplist-size", "-2", Number(i32::MIN as i64, INT)),
@@ -131,8 +149,8 @@ const SETTINGS: &[(&str, &str, SettingKind)] = &[
     ("masterauth", "", Fixed(NO_REPLICAS, &Text)),
     ("maxclients", "10000", UpTo(&Number(1, u32::MAX as i64), 1_000_000)),
     ("maxmemory", "0", Bytes(0, i64::MAX)),
-    ("maxmemory-policy", "noeviction", Fixed(NO_EVICTION, &Choice(POLICIES))),
-    ("maxmemory-samples", "5", Number(1, INT)),
+    ("maxmemory-policy", "noeviction", Choice(TABLE_POLICIES.split_at(1).1)),
+    ("maxmemory-samples", "5", Fixed(ADAPTIVE, &Number(1, INT))),
     ("min-replicas-to-write", "0", Fixed(NO_REPLICAS, &Number(0, INT))),
     ("notify-keyspace-events", "", Events),
     ("port", "0", Immutable),
@@ -251,6 +269,8 @@ pub struct Settings {
     /// The number of clients that the operating system's limits allow, if known. `CONFIG SET`
     /// rejects a higher `maxclients`.
     clients_max: Option<i64>,
+    /// The names of the eviction policies of eventual tables, which `CONFIG SET` cannot change.
+    fixed_policies: Vec<String>,
 }
 
 impl Settings {
@@ -286,6 +306,14 @@ impl Settings {
             stream_block_bytes: self.size("stream-node-max-bytes"),
             stream_block_entries: self.size("stream-node-max-entries"),
         }
+    }
+
+    /// Returns a table's memory budget in bytes, or 0 if it has none, and its eviction policy.
+    pub fn table_memory(&self, table: TableIndex) -> (usize, EvictionPolicy) {
+        let policy = |name: &str| EvictionPolicy::named(self.get(name)?);
+        let own = policy(&format!("maxmemory-policy.{table}"));
+        let bytes = self.size(&format!("maxmemory.{table}"));
+        (bytes, own.or_else(|| policy("maxmemory-policy")).unwrap_or_default())
     }
 
     /// Returns the classes of keyspace events that are published.
@@ -342,6 +370,13 @@ impl Settings {
         if let Some((name, ..)) = row {
             self.configured.insert(canonical_name(name), value);
         }
+    }
+
+    /// Fixes the eviction policy of an eventual table at `noeviction`.
+    pub fn forbid_eviction(&mut self, table: TableIndex) {
+        let name = format!("maxmemory-policy.{table}");
+        self.init(&name, EvictionPolicy::NoEviction.name().to_owned());
+        self.fixed_policies.push(name);
     }
 
     /// Sets the highest `maxclients` value that `CONFIG SET` accepts.
@@ -406,6 +441,13 @@ impl Settings {
         }
         // Check the values only after all names have been validated.
         let validated = rows.iter().zip(pairs).map(|((row, _, kind), (_, value))| {
+            let kind = match self.fixed_policies.iter().any(|name| name == row) {
+                true => &Fixed(
+                    "eventual tables cannot evict: use a strong table",
+                    &Choice(TABLE_POLICIES),
+                ),
+                false => kind,
+            };
             let value = validate(*kind, value, self.get(row).unwrap_or_default());
             let value = value.and_then(|value| match self.exceeded_clients_max(row, &value) {
                 // This is Redis's wording.
@@ -632,7 +674,7 @@ mod tests {
         for (name, value, why) in [
             ("appendonly", "yes", DURABILITY),
             ("save", "900 1", NO_RDB),
-            ("maxmemory-policy", "allkeys-lru", "keys are not evicted"),
+            ("maxmemory-samples", "9", ADAPTIVE),
             ("port", "1", "can't set immutable config: change cluster.yaml, and restart"),
             ("hz", "100", NO_HZ),
             ("lazyfree-lazy-user-del", "no", LAZY_FREE),

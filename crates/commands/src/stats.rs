@@ -61,6 +61,8 @@ pub struct NodeStats {
     pub errors_total: Option<u64>,
     /// The number of keys removed by expiry since startup.
     pub expired_total: Option<u64>,
+    /// The number of keys removed by eviction since startup.
+    pub evicted_total: u64,
     /// The number of reads that found their key since startup.
     pub hits_total: Option<u64>,
     /// The number of reads that did not find their key since startup.
@@ -170,6 +172,8 @@ pub struct StorageClassInfo {
     pub tables: Vec<u8>,
     /// Whether the tables are eventual. Each replica then has its own partition numbers.
     pub is_eventual: bool,
+    /// Whether another node takes over a failed node's partitions, without their keys.
+    pub has_failover: bool,
     /// The number of replicas of each partition.
     pub replicas: usize,
     /// The durability mode of acknowledged writes: `sync`, `interval` or `none`.

@@ -171,7 +171,7 @@ impl Workspace {
         };
         if spec.access() == Access::Write && self.kind.is_none() {
             let grows = spec.flags & DENYOOM != 0;
-            if grows && source.memory_budget() == 0 {
+            if grows && source.memory_budget(place.table) == 0 {
                 return refuse(&refusal_text(&Refusal::OutOfMemory));
             }
             self.kind = Some(if grows { GROWING_EFFECT } else { EFFECT });
@@ -222,7 +222,7 @@ impl Workspace {
             }
         }
         let stamp = self.copy(op.head.partition, key, access, source)?;
-        if self.run(spec, op, stamp, source.memory_budget(), reply)? {
+        if self.run(spec, op, stamp, source.memory_budget(op.head.table), reply)? {
             self.record_effect(op, stamp)?;
         }
         Ok(())

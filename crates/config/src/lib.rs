@@ -69,6 +69,7 @@ pub(crate) use table::{EVENTUAL_REPLICAS_MAX, REPLICAS};
 use log::LevelFilter;
 use placement::Classes;
 use quorate_base::error::{Error, Result};
+use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::{NodeId, TABLES, TableIndex};
 use std::fmt::{self, Write as _};
 use std::fs::File;
@@ -109,6 +110,8 @@ pub struct Config {
     classes: Classes,
     /// The table used by the HTTP endpoints `/get` and `/put`.
     pub http_table: TableIndex,
+    /// The eviction policy of the strong tables that have none of their own.
+    pub eviction: EvictionPolicy,
     /// The master name that clients ask the Sentinel ports for.
     pub sentinel_master: String,
     /// The parent of the nodes' data directories ([`Config::data_dir`]). A relative path is
@@ -318,7 +321,7 @@ impl Config {
         if replicas.is_none() && durability.is_none() {
             return Ok(self);
         }
-        let mut class = self.table(TableIndex::default()).class;
+        let mut class = self.table(TableIndex::default()).class.of_keys();
         if let Some(replicas) = replicas {
             class.replicas = Class::check_replicas(replicas.into(), self.nodes.len())
                 .map_err(|problem| Error::Arguments(format!("--replicas: {problem}")))?;
@@ -492,6 +495,8 @@ fn tables_of(class: Class) -> Vec<Table> {
             conflict: Conflict::Siblings,
             read: 1,
             write: 1,
+            eviction: None,
+            memory: Size::Bytes(0),
         })
         .collect()
 }

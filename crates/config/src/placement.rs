@@ -130,7 +130,12 @@ impl Config {
     pub fn catalog(&self) -> PartitionId {
         let durability_rank = |id: &PartitionId| {
             let class = self.class_of(*id);
-            (!class.is_eventual(), class.durability != Durability::None, class.replicas)
+            (
+                !class.is_eventual(),
+                class.durability != Durability::None,
+                class.replicas,
+                class.mode == Mode::Strong,
+            )
         };
         (0..self.groups())
             .rev()

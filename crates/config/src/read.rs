@@ -5,10 +5,11 @@ use super::yaml::{Field, Section, Tree, YamlError};
 use super::{
     Advertise, Class, Config, Conflict, DATA, Durability, EVENTUAL_REPLICAS_MAX,
     HEARTBEATS_PER_ELECTION, Limits, Mode, NODES_MAX, Node, PARTITIONS, PARTITIONS_MAX,
-    Replication, SENTINEL_MASTER, Service, Table, WORKER_THREADS_MAX, tables_of,
+    Replication, SENTINEL_MASTER, Service, Size, Table, WORKER_THREADS_MAX, tables_of,
 };
 use crate::{Environment, Size, UnixSocket};
 use log::LevelFilter;
+use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::{NodeId, TABLES, TableIndex};
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -82,9 +83,11 @@ pub(super) fn config(
         None => PARTITIONS,
     };
     let mut defaults = Class::default_for(nodes.len());
+    let mut default_eviction = None;
     if let Some(field) = root.get("defaults") {
-        let section = field.section(&["mode", "replicas", "durability"])?;
+        let section = field.section(&["mode", "replicas", "durability", "eviction"])?;
         defaults = class(&section, defaults, nodes.len())?;
+        default_eviction = eviction(&section, defaults)?;
     }
     let tables = tables(root.get("tables"), defaults, nodes.len())?;
     let http_table = match root.get("http_table") {
@@ -148,6 +151,7 @@ pub(super) fn config(
         classes,
         tables,
         http_table,
+        eviction: default_eviction.unwrap_or_default(),
         sentinel_master,
         data,
         replication,
@@ -356,6 +360,9 @@ fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<
             "conflict",
             "read",
             "write",
+            "eviction",
+            "memory",
+            "failover",
         ])?;
         let field = section.require("index", "set a table number from 0 to 15")?;
         let number = field.number(0..=TABLES as u8 - 1)?;
@@ -394,9 +401,42 @@ fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<
             Some(field) => field.number(1..=class.replicas),
         };
         let (read, write) = (copies("read")?, copies("write")?);
-        tables[index.index()] = Table { index, name, class, conflict, read, write };
+        let eviction = eviction(&section, class)?;
+        let memory = section.get("memory").map_or(Ok(Size::Bytes(0)), |field| field.size())?;
+        let class = with_failover(&section, class, nodes)?;
+        tables[index.index()] =
+            Table { index, name, class, conflict, read, write, eviction, memory };
     }
     Ok(tables)
+}
+
+/// Reads the eviction policy for tables of `class`, if there is one.
+fn eviction(section: &Section<'_>, class: Class) -> Result<Option<EvictionPolicy>, YamlError> {
+    let Some(field) = section.get("eviction") else { return Ok(None) };
+    let policy = field.word(&EvictionPolicy::NAMED)?;
+    if class.is_eventual() && policy != EvictionPolicy::NoEviction {
+        return Err(field.error("eventual tables cannot evict; set mode: strong"));
+    }
+    Ok(Some(policy))
+}
+
+/// Returns the class of a table whose other settings give `class`, after its `failover` setting.
+fn with_failover(section: &Section<'_>, class: Class, nodes: usize) -> Result<Class, YamlError> {
+    let Some(field) = section.get("failover") else { return Ok(class) };
+    if !field.flag()? {
+        return Ok(class);
+    }
+    if class != Class::IN_MEMORY {
+        return Err(field.error(
+            "applies only to strong tables in one node's memory; set replicas: 1 and durability: none",
+        ));
+    }
+    if nodes < usize::from(Class::LEADER_ONLY.replicas) {
+        return Err(
+            field.error(format!("needs at least 3 nodes, but the cluster has {nodes}; remove it"))
+        );
+    }
+    Ok(Class::LEADER_ONLY)
 }
 
 /// Reads a reference to a table, given by name or by index.

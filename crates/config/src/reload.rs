@@ -40,6 +40,7 @@ impl Config {
 
         compare!("log.level", Applied(None), log_level);
         compare!("limits.memory", setting("maxmemory"), limits.memory);
+        compare!("defaults.eviction", setting("maxmemory-policy"), eviction);
         compare!("limits.connections", setting("maxclients"), limits.connections);
         compare!("limits.idle", setting("timeout"), limits.idle);
         compare!("limits.query_buffer", setting("client-query-buffer-limit"), limits.query_buffer);
@@ -65,6 +66,12 @@ impl Config {
         compare!("http_table", NeedsRestart, http_table);
         for at in 0..new.tables.len() {
             let of = |field: &str| format!("{field} of table {at}");
+            compare!(
+                of("eviction"),
+                setting(&format!("maxmemory-policy.{at}")),
+                tables[at].eviction
+            );
+            compare!(of("memory"), setting(&format!("maxmemory.{at}")), tables[at].memory);
             compare!(of("name"), NeedsRestart, tables[at].name);
             compare!(of("mode"), NeedsRestart, tables[at].class.mode);
             compare!(of("replicas"), NeedsRestart, tables[at].class.replicas);

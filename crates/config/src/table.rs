@@ -1,5 +1,7 @@
 //! Tables and their consistency and durability guarantees.
 
+use crate::Size;
+use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::TableIndex;
 use std::fmt;
 
@@ -26,6 +28,11 @@ pub struct Table {
     /// The number of replicas that must store a write, with the class's durability, before it is
     /// acknowledged. Only for eventual tables.
     pub write: u8,
+    /// The table's own eviction policy. Without one, it follows [`crate::Config::eviction`].
+    pub eviction: Option<EvictionPolicy>,
+    /// The memory budget for the table's replicas on each node, or 0 bytes for none. A percentage
+    /// is relative to `limits.memory`.
+    pub memory: Size,
 }
 
 /// A storage class. Tables of the same class share partitions.
@@ -84,6 +91,9 @@ pub enum Mode {
         /// The 0-based index of the replica.
         copy: u8,
     },
+    /// Strong consistency for keys that exist only in the leader's memory: the mode of a table with
+    /// `failover`. The class's replicas and durability describe the group that elects the leader.
+    LeaderOnly,
 }
 
 /// The failures that an acknowledged write survives, ordered from weakest to strongest.
@@ -104,6 +114,7 @@ impl Mode {
         match self {
             Mode::Strong => "strong",
             Mode::Eventual { .. } => "eventual",
+            Mode::LeaderOnly => "failover",
         }
     }
 }
@@ -128,6 +139,14 @@ impl Durability {
 }
 
 impl Class {
+    /// The class of a table with one replica and no durability.
+    pub(super) const IN_MEMORY: Class =
+        Class { mode: Mode::Strong, replicas: 1, durability: Durability::None };
+
+    /// The class of such a table with `failover`.
+    pub(super) const LEADER_ONLY: Class =
+        Class { mode: Mode::LeaderOnly, replicas: 3, durability: Durability::Interval };
+
     /// Returns the default class for a cluster of `nodes` nodes: strong and synced, with three
     /// replicas if there are enough nodes and one otherwise.
     pub(super) fn default_for(nodes: usize) -> Class {
@@ -175,11 +194,16 @@ impl Class {
         matches!(self.mode, Mode::Eventual { .. })
     }
 
+    /// Returns the class that describes the keys themselves, which clients and operators see.
+    pub fn of_keys(self) -> Class {
+        if self.mode == Mode::LeaderOnly { Class::IN_MEMORY } else { self }
+    }
+
     /// Returns one class per replica for an eventual class, or only the class itself for a strong
     /// one.
     pub(super) fn replica_classes(self) -> impl Iterator<Item = Class> {
         (0..if self.is_eventual() { self.replicas } else { 1 }).map(move |copy| match self.mode {
-            Mode::Strong => self,
+            Mode::Strong | Mode::LeaderOnly => self,
             Mode::Eventual { .. } => Class { mode: Mode::Eventual { copy }, ..self },
         })
     }

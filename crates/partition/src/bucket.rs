@@ -9,9 +9,11 @@
 //! work. Requests that arrived together are therefore proposed, logged and sent together.
 
 pub mod anti_entropy;
+mod eviction;
 mod failback;
 mod in_place;
 mod leadership;
+pub mod memory;
 mod nodes;
 mod parking;
 pub mod quorum;
@@ -23,7 +25,9 @@ use replication::EventualReplicas;
 pub use self::in_place::InPlace;
 pub use self::parking::Parked;
 
+use self::eviction::Evictor;
 use self::leadership::LeaderBalancer;
+use self::memory::MemoryBudget;
 use self::parking::{ParkedBatch, Parking};
 use crate::proposals::{OpOutcome, OpWaiter, ReadyOutput};
 use crate::replica::REPLY_BYTES_RETAINED;
@@ -138,6 +142,8 @@ pub struct BucketCounts {
     pub waits: u64,
     /// Items removed because they expired.
     pub expired: u64,
+    /// Items removed to free memory.
+    pub evicted: u64,
     /// Keys that reads found.
     pub hits: u64,
     /// Keys that reads did not find.
@@ -163,10 +169,12 @@ pub struct Bucket<M> {
     timeout_clock: TimeoutClock,
     copies: EventualReplicas,
     reply_bytes_max: usize,
-    /// The memory budget: the number of bytes by which the node's tables may grow. At zero,
-    /// operations that need memory are rejected. An operation that enlarges a value by more than
-    /// the budget is rejected too.
-    memory_budget: usize,
+    /// The number of bytes by which each table may grow. At zero, operations that need memory are
+    /// rejected. An operation that enlarges a value by more than the budget is rejected too.
+    budget: MemoryBudget,
+    evictor: Evictor,
+    /// The cluster's partitions whose keys exist only in their leader's memory.
+    leader_only: BTreeSet<PartitionId>,
     /// Whether expired items are removed in the background, rather than only on access.
     expires_actively: bool,
     /// Whether any client subscribes to keyspace events.
@@ -226,7 +234,9 @@ impl<M: StateMachine> Bucket<M> {
             timeout_clock: TimeoutClock::default(),
             copies: EventualReplicas::default(),
             reply_bytes_max: REPLY_BYTES_MAX,
-            memory_budget: usize::MAX,
+            budget: MemoryBudget::of(usize::MAX),
+            evictor: Evictor::default(),
+            leader_only: BTreeSet::new(),
             expires_actively: true,
             events_enabled: false,
             thresholds: Thresholds::default(),
@@ -264,16 +274,12 @@ impl<M: StateMachine> Bucket<M> {
         let mut counts = self.counts;
         for tables in self.partitions().map(|partition| partition.replica().tables()) {
             counts.expired += tables.expirations();
+            counts.evicted += tables.evictions();
             counts.hits += tables.hits();
             counts.misses += tables.misses();
             counts.conflicts += tables.eventual().map_or(0, |copy| copy.conflicts);
         }
         counts
-    }
-
-    /// Sets the number of bytes by which the node's tables may grow.
-    pub fn allow_growth(&mut self, memory_budget: usize) {
-        self.memory_budget = memory_budget;
     }
 
     /// Sets the reply size in bytes at which a batch stops, overriding [`REPLY_BYTES_MAX`].
@@ -316,10 +322,10 @@ impl<M: StateMachine> Bucket<M> {
         partitions.for_each(|partition| partition.replica.set_thresholds(thresholds));
     }
 
-    /// Returns whether the memory budget is exhausted. Operations that need memory are then
-    /// rejected.
+    /// Returns whether the node's memory is exhausted. Operations that need memory are then
+    /// rejected in all tables.
     pub fn is_full(&self) -> bool {
-        self.memory_budget == 0
+        self.budget.node_room() == Some(0)
     }
 
     /// Sets the log growth in bytes after which a partition takes a snapshot.
@@ -344,11 +350,6 @@ impl<M: StateMachine> Bucket<M> {
             log::warn!(target: "backup", "backup aborted: {held} bytes buffered, limit is {max}");
             self.partitions.iter_mut().flatten().for_each(Partition::abandon_backup);
         }
-    }
-
-    /// Returns the memory usage of the Bucket's tables in bytes.
-    pub fn bytes(&self) -> usize {
-        self.partitions().map(|partition| partition.replica().tables().bytes()).sum()
     }
 
     /// Returns the Bucket's view of the other nodes.
@@ -389,10 +390,8 @@ impl<M: StateMachine> Bucket<M> {
             let waiter = OpWaiter { parked, index: index as u32 };
             match self.partitions.get_mut(id.index()) {
                 Some(Some(partition))
-                    if self.memory_budget < usize::MAX
-                        && M::grows(op.head.code)
-                        && partition.is_led_here()
-                        && !try_reserve_memory(&mut self.memory_budget, partition, &op) =>
+                    if M::grows(op.head.code)
+                        && !try_reserve_memory(&mut self.budget, partition, &op) =>
                 {
                     M::refuse(&Refusal::OutOfMemory, &mut replies.bytes);
                 }
@@ -506,12 +505,9 @@ impl<M: StateMachine> Bucket<M> {
             if let Some(answer) = partition.fail_fast_reply(&message) {
                 return out.effects.push(answer);
             }
-            if self.memory_budget < usize::MAX && partition.is_led_here() {
-                match partition.needs_memory(&message, self.memory_budget, now) {
-                    // Reserve the bytes until the next measurement. Leave at least 1, because 0
-                    // means that memory is full.
-                    Ok(0) => {}
-                    Ok(bytes) => self.memory_budget = (self.memory_budget - bytes).max(1),
+            if partition.is_led_here() {
+                match partition.needs_memory(&message, &self.budget, now) {
+                    Ok(bytes) => self.budget.reserve(bytes),
                     Err(txn) => {
                         let full = ToCoordinator::OutOfMemory { txn };
                         out.effects.push(PartitionEffect::Coordinator(txn.node, full));
@@ -645,6 +641,9 @@ impl<M: StateMachine> Bucket<M> {
     /// Runs ready cycles until no partition has pending work. The number of cycles is limited so
     /// that other messages are not starved; remaining work continues in the next flush.
     pub fn flush(&mut self, now: Now, out: &mut Outbox) {
+        if !self.evictor.tracked().is_empty() {
+            self.evict(now);
+        }
         for _ in 0..READY_CYCLES_EACH_MAX * self.partitions.len() {
             let Some(id) = self.dirty.pop() else { return };
             self.is_dirty[id.index()] = false;
@@ -768,17 +767,22 @@ impl<M: StateMachine> Bucket<M> {
     /// Runs periodic maintenance, including retries, snapshots, expiry and the timeouts of lock
     /// waits.
     pub fn tick(&mut self, now: Now, out: &mut Outbox) {
+        let is_full = self.is_full();
         for index in 0..self.partitions.len() {
             let Some(partition) = &mut self.partitions[index] else { continue };
             partition.tick(now, &self.liveness, &mut out.effects);
             // A replica that was restored from a snapshot starts without these settings.
             partition.replica.set_thresholds(self.thresholds);
+            partition.replica.tables_mut().track_accesses(self.evictor.tracked());
             partition.set_events_enabled(self.events_enabled);
+            if partition.is_leader_only && !partition.is_led_here() {
+                partition.discard_keys();
+            }
             let id = partition.id();
             let of_it = (id, NodeId(0))..=(id, NodeId(u16::MAX));
             let generations = self.generations.range(of_it);
             partition.replace_members(generations.map(|((_, node), number)| (*node, *number)));
-            if partition.snapshot_is_due(self.snapshot_after, now.mono, self.memory_budget == 0) {
+            if partition.snapshot_is_due(self.snapshot_after, now.mono, is_full) {
                 partition.request_snapshot(&mut self.snapshot_requests);
                 let orders = self.snapshot_requests.drain(..);
                 out.snapshot_requests
@@ -872,21 +876,23 @@ impl<M: StateMachine> Bucket<M> {
 
 /// Returns whether the memory budget allows an operation, and reserves its growth if so. Operations
 /// that add no more than their own arguments reserve nothing; memory usage is measured ten times
-/// per second.
+/// per second. A follower allows everything, because it redirects the operation to the leader.
+#[inline]
 fn try_reserve_memory<M: StateMachine>(
-    memory_budget: &mut usize,
+    budget: &mut MemoryBudget,
     partition: &Partition<M>,
     op: &Op<'_>,
 ) -> bool {
-    if *memory_budget > 0 && M::max_growth(op) > 0 {
-        let growth = partition.growth(op);
-        if growth > *memory_budget {
-            return false;
-        }
-        // Leave at least 1, because 0 means that memory is full.
-        *memory_budget = (*memory_budget - growth).max(1);
+    let is_full = budget.is_full(op.head.table);
+    if !is_full && M::max_growth(op) == 0 || !partition.is_led_here() {
+        return true;
     }
-    *memory_budget > 0
+    let growth = partition.growth(op);
+    let fits = !is_full && growth <= budget.room(op.head.table);
+    if fits {
+        budget.reserve(growth);
+    }
+    fits
 }
 
 #[cfg(test)]

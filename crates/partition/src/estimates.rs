@@ -1,6 +1,7 @@
 //! Estimates of an operation's memory growth, processing cost and reply size, made before it runs.
 
 use super::Partition;
+use super::bucket::memory::MemoryBudget;
 use super::pending::PendingValue;
 use quorate_base::ids::{Now, TableIndex, TxnId};
 use quorate_batch::machine::{
@@ -163,7 +164,7 @@ impl<M: StateMachine> Partition<M> {
             > TXN_REPLY_BYTES_MAX / prepare.participants.len().max(1)
     }
 
-    /// Estimates how many bytes of the memory budget `budget` a message needs for operations that
+    /// Estimates how many bytes of the memory budget a message needs for operations that
     /// enlarge values.
     ///
     /// # Errors
@@ -173,14 +174,20 @@ impl<M: StateMachine> Partition<M> {
     pub fn needs_memory(
         &mut self,
         message: &ToPartition,
-        budget: usize,
+        budget: &MemoryBudget,
         now: Now,
     ) -> Result<usize, TxnId> {
         let grows = |part: &TxnPart, txn: TxnId| {
-            let growing = part.batch.iter().filter(|op| M::max_growth(op) > 0);
-            let bytes = growing.map(|op| self.growth(&op)).fold(0, usize::saturating_add);
-            let is_missing = budget == 0 && part.batch.heads().any(|head| M::grows(head.code));
-            if is_missing || bytes > budget { Err(txn) } else { Ok(bytes) }
+            let mut bytes = 0_usize;
+            for op in part.batch.iter().filter(|op| M::grows(op.head.code)) {
+                if M::max_growth(&op) > 0 {
+                    bytes = bytes.saturating_add(self.growth(&op));
+                }
+                if bytes.max(1) > budget.room(op.head.table) {
+                    return Err(txn);
+                }
+            }
+            Ok(bytes)
         };
         match message {
             ToPartition::Lock(lock) => grows(&lock.part, lock.txn),
@@ -193,6 +200,8 @@ impl<M: StateMachine> Partition<M> {
                     let held = images.iter().filter_map(|image| image.held.as_ref());
                     held.map(|held| held.value.bytes()).sum()
                 };
+                let written = images.iter().filter(|image| image.held.is_some());
+                let budget = written.map(|image| budget.room(image.table)).min().unwrap_or(0);
                 if bytes(images) <= budget {
                     return Ok(0);
                 }

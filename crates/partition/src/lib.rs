@@ -53,6 +53,7 @@
 //! | [`snapshot`], [`snapshots`] | The snapshot format; creating and installing snapshots |
 //! | `clock` | The hybrid clock that drives expiry |
 //! | `estimates`, `pending` | Cost estimates; values of proposed but unapplied writes |
+//! | `eviction`, `leader_only` | The removal of evicted keys; caches that are not replicated |
 //! | `replace`, `backups` | Replica replacement; backup timeouts |
 
 #![forbid(unsafe_code)]
@@ -62,6 +63,8 @@ pub mod bucket;
 mod clock;
 mod commit;
 mod estimates;
+mod eviction;
+mod leader_only;
 mod pending;
 mod proposals;
 pub mod record;
@@ -74,6 +77,7 @@ mod status_query;
 pub use self::estimates::ReplySizeEstimator;
 
 use crate::clock::HybridClock;
+use crate::eviction::ProposedEvictions;
 use crate::replica::{Applied, Mutation, Replica};
 use commit::{Deferred, SentReplies, VoteExchange};
 use proposals::{Completion, OpWaiter, ProposalPipeline};
@@ -348,6 +352,9 @@ pub struct Partition<M> {
     snapshots: snapshots::Snapshots<M>,
     /// The monotonic time in ms at which a client was last seen reading this partition's backup.
     backup_pulled: u64,
+    evictions: ProposedEvictions,
+    /// Whether the keys exist only in the leader's memory. See [`leader_only`].
+    is_leader_only: bool,
 }
 
 impl<M: StateMachine> Partition<M> {
@@ -431,6 +438,8 @@ impl<M: StateMachine> Partition<M> {
             tombstone_sweep: SweepCursor::default(),
             snapshots: snapshots::Snapshots::default(),
             backup_pulled: 0,
+            evictions: ProposedEvictions::default(),
+            is_leader_only: false,
         }
     }
 
@@ -529,6 +538,10 @@ impl<M: StateMachine> Partition<M> {
     ) -> ExecuteStatus {
         let reads = M::access(op.head.code) == Access::Read;
         let stamp = self.timestamp(now);
+        if self.is_leader_only && !reads && self.may_skip_log(op, now, waiter, may_overtake) {
+            self.replica.run(op, stamp, reply);
+            return ExecuteStatus::Done;
+        }
         let Some(pipeline) = &mut self.pipeline else {
             match reads {
                 true => self.replica.read(op, stamp, reply),
@@ -857,6 +870,9 @@ impl<M: StateMachine> Partition<M> {
     /// votes, and resets the watches and blocked clients.
     fn become_leader(&mut self, term: Term, now: Now) {
         self.term = term;
+        if self.is_leader_only {
+            self.discard_keys();
+        }
         if self.replica.tables().eventual().is_some() {
             // Other replicas may have received writes that a power failure removed from this log.
             // Their version numbers derive from timestamps, so skip past those timestamps
@@ -908,6 +924,7 @@ impl<M: StateMachine> Partition<M> {
         self.replica.tables_mut().record_events(false);
         self.replica.abandon_backup();
         *self.replica.waiters_mut() = Waiters::default();
+        self.evictions = ProposedEvictions::default();
         self.tickets.clear();
         self.exchange = VoteExchange::default();
         self.status_queries.clear();
@@ -974,6 +991,9 @@ impl<M: StateMachine> Partition<M> {
             self.cancel(ticket, effects);
         }
         if let Some(held) = self.held.remove(&txn) {
+            if self.is_leader_only && self.inherited.contains(&txn) {
+                self.discard_inherited_writes(&held.claims);
+            }
             self.release_claims(held.claims, txn, effects);
         }
     }

@@ -286,6 +286,9 @@ impl ProposalPipeline {
         match mutation {
             Mutation::Run(op) => self.writer.run(&op),
             Mutation::Expire(table, key) => self.writer.expire(table, key),
+            Mutation::Evict { table, key, only_expiring } => {
+                self.writer.evict(table, key, only_expiring)
+            }
             Mutation::Prepare(prepare, claims) => self.writer.prepare(&prepare, claims),
             Mutation::Decide(txn, decision) => self.writer.decide(txn, decision),
             Mutation::Applied(txns, from) => self.writer.applied(&txns, from),

@@ -85,6 +85,7 @@ enum SectionKind {
     Part = 7,
     CommitMarkers = 8,
     Watermarks = 9,
+    Evict = 10,
 }
 
 /// A builder that collects mutations for the next entry. It is reusable: [`EntryWriter::take`]
@@ -160,6 +161,14 @@ impl EntryWriter {
     pub fn expire(&mut self, table: TableIndex, key: &[u8]) {
         self.section(SectionKind::Expire, |out| {
             out.push(table.into());
+            out.extend_from_slice(key);
+        });
+    }
+
+    /// Appends the eviction of a key. See [`crate::replica::Mutation::Evict`].
+    pub fn evict(&mut self, table: TableIndex, key: &[u8], only_expiring: bool) {
+        self.section(SectionKind::Evict, |out| {
+            out.extend_from_slice(&[table.into(), only_expiring.into()]);
             out.extend_from_slice(key);
         });
     }
@@ -288,6 +297,8 @@ pub enum Section<'a> {
     Runs(EncodedOps<'a>),
     /// The removal of an expired item.
     Expire(TableIndex, &'a [u8]),
+    /// The eviction of a key, and whether it applies only to a key with an expiry.
+    Evict(TableIndex, &'a [u8], bool),
     /// A prepared transaction part that consists of operations, with the keys that it locks.
     Part(PreparedPart<'a>),
     /// A prepare that carries computed key values, with the keys that it locks.
@@ -353,6 +364,7 @@ impl<'a> Entry<'a> {
                 EncodedOps::read(content, at).map(Section::Runs)
             }
             kind if kind == SectionKind::Expire as u8 => read_expire(content),
+            kind if kind == SectionKind::Evict as u8 => read_evict(content),
             kind if kind == SectionKind::Prepare as u8 => read_prepare(content),
             kind if kind == SectionKind::Decide as u8 => {
                 read_outcome(content).map(|(txn, decision)| Section::Decide(txn, decision))
@@ -377,6 +389,11 @@ impl<'a> Entry<'a> {
 fn read_expire(content: &[u8]) -> Option<Section<'_>> {
     let (table, key) = content.split_first()?;
     Some(Section::Expire(TableIndex::new(*table)?, key))
+}
+
+fn read_evict(content: &[u8]) -> Option<Section<'_>> {
+    let [table, only_expiring @ (0 | 1), key @ ..] = content else { return None };
+    Some(Section::Evict(TableIndex::new(*table)?, key, *only_expiring == 1))
 }
 
 fn read_prepare(content: &[u8]) -> Option<Section<'_>> {

@@ -55,6 +55,15 @@ pub enum Mutation<'a> {
     Run(Op<'a>),
     /// Removes an expired item.
     Expire(TableIndex, &'a [u8]),
+    /// Removes a key to free memory, unless an intent locks it.
+    Evict {
+        /// The key's table.
+        table: TableIndex,
+        /// The key.
+        key: &'a [u8],
+        /// Whether the key stays if it has no expiry by the time that the mutation is applied.
+        only_expiring: bool,
+    },
     /// Turns a transaction part into an intent that locks the given keys. A part whose partition is
     /// the only participant and a voter commits at once instead.
     Prepare(Box<Prepare>, &'a [LockRequest]),
@@ -444,6 +453,9 @@ impl<M: StateMachine> Replica<M> {
                     continue;
                 }
                 Section::Expire(table, key) => Mutation::Expire(table, key),
+                Section::Evict(table, key, only_expiring) => {
+                    Mutation::Evict { table, key, only_expiring }
+                }
                 Section::Part(part) => {
                     let ops = part.ops.decode(&mut answers.layout)?;
                     if !M::knows_all(ops.heads(0, ops.len())) {
@@ -575,6 +587,14 @@ impl<M: StateMachine> Replica<M> {
                     return Applied::Refused;
                 }
                 self.tables.expire(table, key, stamp);
+                Applied::Done
+            }
+            Mutation::Evict { table, key, only_expiring } => {
+                let is_locked = !self.intents.is_empty() && self.locks_key(table, key);
+                if is_locked || self.tables.rule(table).is_some() {
+                    return Applied::Refused;
+                }
+                self.tables.evict(table, key, only_expiring, stamp);
                 Applied::Done
             }
             Mutation::Prepare(prepare, claims) => self.prepare(*prepare, claims),

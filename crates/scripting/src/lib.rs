@@ -216,7 +216,7 @@ impl Evaluator {
         let Some(call) = ScriptCall::read(op) else {
             return self.fail(b"ERR malformed script call", out);
         };
-        if call.needs_memory() && source.memory_budget() == 0 {
+        if call.needs_memory() && source.memory_budget(op.head.table) == 0 {
             return self.fail(host::NO_MEMORY.as_bytes(), out);
         }
         let rights = Some(ScriptCall::restrictions(op))

@@ -3,7 +3,7 @@
 //! ```text
 //! 0        4          8       12                 12 or 20     + key
 //! | flags, | value's  | access | expiry, 8 bytes, | key        | value      | spare    |
-//! | key    | length   | clock  | if the item has  |            |            | capacity |
+//! | key    | length   | stats  | if the item has  |            |            | capacity |
 //! | length |          |        | one              |            |            |          |
 //! ```
 //!
@@ -22,6 +22,7 @@
 //! allocation that its header describes accurately. Every access uses the raw pointer from the
 //! allocator. A reference to the header would not permit access to the bytes after it.
 
+use crate::access_stats::AccessStats;
 use crate::large::Large;
 use crate::table::prefetch;
 use crate::value::{ENCODING_BITS, Encoding, Value, ValueBuf};
@@ -39,8 +40,8 @@ pub const VALUE_BYTES_MAX: usize = (512 << 20) + 8;
 
 /// The offset of the value's length.
 const VALUE_LEN: usize = 4;
-/// The offset of the last-access time, in seconds since the Unix epoch. It wraps in 2106.
-const CLOCK: usize = 8;
+/// The offset of the item's [`AccessStats`].
+const ACCESS: usize = 8;
 /// The offset of the expiry, or of the key if the item has no expiry.
 const BODY: usize = 12;
 /// The size of the expiry in bytes.
@@ -230,11 +231,19 @@ impl<'a> ItemRef<'a> {
         self.shape().encoding
     }
 
-    /// Returns the last-access time, in seconds since the Unix epoch.
+    /// Returns the last-access time and the hit counter.
     #[inline]
-    pub fn last_access(&self) -> u32 {
-        // SAFETY: the last-access word is aligned and always initialised.
-        unsafe { self.raw.add(CLOCK).cast::<u32>().read() }
+    pub fn access_stats(&self) -> AccessStats {
+        // SAFETY: the word is aligned and always initialised.
+        AccessStats(unsafe { self.raw.add(ACCESS).cast::<u32>().read() })
+    }
+
+    /// Replaces the access statistics. They behave like a `Cell`, so a shared borrow suffices.
+    #[inline]
+    pub fn set_access_stats(&self, stats: AccessStats) {
+        // SAFETY: the word is aligned, and no reference ever covers it. No other thread can access
+        // it, because `Item` is not `Sync` and `ItemRef` is not `Send`.
+        unsafe { self.raw.add(ACCESS).cast::<u32>().write(stats.0) }
     }
 
     /// Returns whether the item is expired at `now`, that is, whether its expiry is at or before
@@ -328,9 +337,9 @@ impl Item {
         let Some(raw) = NonNull::new(unsafe { alloc(layout) }) else { handle_alloc_error(layout) };
         let mut item = Item { raw };
         // SAFETY: the header and key fit in the new, exclusively owned allocation, and the
-        // last-access word is aligned.
+        // word of the access statistics is aligned.
         unsafe {
-            raw.add(CLOCK).cast::<u32>().write(0);
+            raw.add(ACCESS).cast::<u32>().write(0);
             ptr::copy_nonoverlapping(key.as_ptr(), raw.add(shape.key_at()).as_ptr(), key.len());
         }
         item.write_shape(shape);
@@ -427,16 +436,13 @@ impl Item {
         }
     }
 
-    /// Sets the last-access time of the item at `raw`, in seconds.
-    ///
-    /// # Safety
-    /// `raw` must be the pointer of a live item that no other code reads, modifies or drops during
-    /// the call.
+    /// Replaces the item with a new allocation for the same key, which inherits the access
+    /// statistics. Returns the old item.
     #[inline]
-    pub(super) unsafe fn set_last_access(raw: NonNull<u8>, second: u32) {
-        // SAFETY: the caller guarantees exclusive access to a live item, and the last-access word
-        // is aligned.
-        unsafe { raw.add(CLOCK).cast::<u32>().write(second) }
+    pub(crate) fn replace(&mut self, value: &[u8], expires: Option<Millis>) -> Item {
+        let new = Item::new(self.as_ref().key(), value, expires);
+        new.as_ref().set_access_stats(self.as_ref().access_stats());
+        std::mem::replace(self, new)
     }
 
     /// Replaces the expiry and sets the value to a plain string.
@@ -444,7 +450,7 @@ impl Item {
     pub fn set(&mut self, value: &[u8], expires: Option<Millis>) {
         if !self.overwrite(value, expires) {
             // Allocate a new item, because `realloc` would copy the old value.
-            *self = Item::new(self.as_ref().key(), value, expires);
+            self.replace(value, expires);
         }
     }
 

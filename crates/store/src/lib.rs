@@ -44,12 +44,15 @@
 //! | Collection types | [`hash`], [`list`], [`set`], [`sorted_set`], [`stream`] |
 //! | Snapshot blocks and backup images | [`pages`], [`image`] |
 //! | `WATCH`, blocked clients and keyspace events | [`watches`], [`waiters`], [`events`] |
+//! | Eviction | [`eviction`], [`access_stats`] |
 //! | Eventually consistent tables | [`eventual`] |
 //! | Utilities | [`glob`], [`number`], [`varint`] |
 
+pub mod access_stats;
 pub mod collection;
 pub mod events;
 pub mod eventual;
+pub mod eviction;
 pub mod fields;
 pub mod glob;
 pub mod hash;

@@ -185,7 +185,7 @@ impl<'a> ItemsWriter<'a> {
         head[0..4].copy_from_slice(&(key.len() as u32).to_le_bytes());
         head[3] = flags | item.encoding().number() << ENCODING_SHIFT;
         head[4..8].copy_from_slice(&(value.len() as u32).to_le_bytes());
-        head[8..12].copy_from_slice(&item.last_access().to_le_bytes());
+        head[8..12].copy_from_slice(&item.access_stats().last_access().to_le_bytes());
         self.out.extend_from_slice(&head);
         if let Some(Millis(expires)) = expires {
             self.out.extend_from_slice(&expires.to_le_bytes());
@@ -247,7 +247,7 @@ pub struct PagedItem<'a> {
     pub value: Value<'a>,
     /// The expiry time, if any.
     pub expires: Option<Millis>,
-    /// The last-access time, in seconds since the Unix epoch.
+    /// The last-access time, in seconds since the Unix epoch. Only the low 24 bits are significant.
     pub last_access: u32,
 }
 

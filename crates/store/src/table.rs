@@ -103,6 +103,27 @@ pub(crate) struct CellPosition {
     cell: u32,
 }
 
+/// An item's contribution to the totals of its table.
+#[derive(Clone, Copy)]
+struct Weight {
+    bytes: usize,
+    /// Whether the key or one of its hash fields has an expiry.
+    is_volatile: bool,
+    key_expires: bool,
+}
+
+impl Weight {
+    #[inline]
+    fn of(item: &Item) -> Weight {
+        let item = item.as_ref();
+        Weight {
+            bytes: item.bytes(),
+            is_volatile: item.earliest_expiry().is_some(),
+            key_expires: item.expires().is_some(),
+        }
+    }
+}
+
 /// A hash table of items, indexed by key.
 pub(crate) struct Table {
     /// The segment index for each value of the hash's top `depth` bits.
@@ -116,6 +137,8 @@ pub(crate) struct Table {
     volatile: usize,
     /// The total memory usage of the items, in bytes.
     item_bytes: usize,
+    /// The part of `item_bytes` that belongs to keys with an expiry.
+    expiring_bytes: usize,
     /// The copies in progress, at most one per purpose.
     copies: Vec<TableCopy>,
     /// The current copy epoch, one bit per purpose. A segment whose bit matches needs no copying.
@@ -151,6 +174,7 @@ impl Table {
             len: 0,
             volatile: 0,
             item_bytes: 0,
+            expiring_bytes: 0,
             copies: Vec::new(),
             epochs: 0,
         }
@@ -168,8 +192,19 @@ impl Table {
         self.volatile
     }
 
-    /// Returns the memory usage in bytes of the items, cells, segments, directory and buffered copy
-    /// data.
+    /// Returns the memory usage of the items in bytes.
+    #[inline]
+    pub(crate) fn item_bytes(&self) -> usize {
+        self.item_bytes
+    }
+
+    /// Returns the memory usage in bytes of the items whose key has an expiry.
+    #[inline]
+    pub(crate) fn expiring_bytes(&self) -> usize {
+        self.expiring_bytes
+    }
+
+    /// Returns the memory usage in bytes of the items, cells, segments and directory.
     #[inline]
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Table>()
@@ -177,7 +212,6 @@ impl Table {
             + self.cells * size_of::<Cell>()
             + self.segments.capacity() * size_of::<Segment>()
             + self.directory.capacity() * size_of::<u32>()
-            + self.all_copied_ahead()
     }
 
     /// Returns the directory index for `hash`.
@@ -201,9 +235,13 @@ impl Table {
         Some(CellPosition { segment: segment as u32, cell: cell as u32 })
     }
 
-    /// Returns whether an item with this hash has a key that satisfies `matches`.
-    pub(crate) fn holds(&self, hash: u64, matches: impl Fn(&[u8]) -> bool) -> bool {
-        self.segments[self.route(hash)].holds(hash, matches)
+    /// Returns an item that may have this hash and whose key satisfies `matches`.
+    pub(crate) fn find_by_hash(
+        &self,
+        hash: u64,
+        matches: impl Fn(&[u8]) -> bool,
+    ) -> Option<ItemRef<'_>> {
+        self.segments[self.route(hash)].find_by_hash(hash, matches)
     }
 
     /// Returns the item at `place`, which must still be valid.
@@ -225,14 +263,32 @@ impl Table {
         self.about_to_change(place);
         let cell = self.segments[place.segment as usize].at_mut(place.cell as usize);
         let edited = cell.edit(|item| {
-            let before = (item.bytes(), item.as_ref().earliest_expiry().is_some());
+            let before = Weight::of(item);
             let result = change(item);
-            (result, before, (item.bytes(), item.as_ref().earliest_expiry().is_some()))
+            (result, before, Weight::of(item))
         });
         let Some((result, before, after)) = edited else { stale(place) };
-        self.item_bytes = self.item_bytes - before.0 + after.0;
-        self.volatile = self.volatile - usize::from(before.1) + usize::from(after.1);
+        self.subtract(before);
+        self.add(after);
         result
+    }
+
+    #[inline]
+    fn add(&mut self, weight: Weight) {
+        self.item_bytes += weight.bytes;
+        if weight.is_volatile {
+            self.volatile += 1;
+            self.expiring_bytes += if weight.key_expires { weight.bytes } else { 0 };
+        }
+    }
+
+    #[inline]
+    fn subtract(&mut self, weight: Weight) {
+        self.item_bytes -= weight.bytes;
+        if weight.is_volatile {
+            self.volatile -= 1;
+            self.expiring_bytes -= if weight.key_expires { weight.bytes } else { 0 };
+        }
     }
 
     /// Calls [`Item::overwrite`] on the item at `place`. That leaves the table's totals unchanged,
@@ -247,12 +303,6 @@ impl Table {
         self.about_to_change(place);
         let cell = self.segments[place.segment as usize].at_mut(place.cell as usize);
         cell.edit(|item| item.overwrite(value, expires)).unwrap_or_else(|| stale(place))
-    }
-
-    /// Sets the last-access time of the item at `place`, in seconds.
-    #[inline]
-    pub(crate) fn set_last_access(&mut self, place: CellPosition, second: u32) {
-        self.segments[place.segment as usize].at_mut(place.cell as usize).set_last_access(second);
     }
 
     /// Returns the value bytes of the item at `place` for writing.
@@ -283,8 +333,7 @@ impl Table {
             segment = self.route(hash);
         }
         self.len += 1;
-        self.item_bytes += item.bytes();
-        self.volatile += usize::from(item.as_ref().earliest_expiry().is_some());
+        self.add(Weight::of(&item));
         let cell = self.segments[segment].insert(Cell::new(hash as u16, item));
         CellPosition { segment: segment as u32, cell: cell as u32 }
     }
@@ -294,13 +343,12 @@ impl Table {
         self.about_to_change(place);
         let segment = &mut self.segments[place.segment as usize];
         let Some(item) = segment.remove(place.cell as usize) else { stale(place) };
-        self.len -= 1;
-        self.item_bytes -= item.bytes();
-        self.volatile -= usize::from(item.as_ref().earliest_expiry().is_some());
         if segment.is_sparse() {
             self.cells -= segment.capacity() / 2;
             segment.set_capacity(segment.capacity() / 2);
         }
+        self.len -= 1;
+        self.subtract(Weight::of(&item));
         item
     }
 

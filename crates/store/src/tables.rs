@@ -14,11 +14,13 @@
 //! key, and neither sees an expired field.
 
 mod backup;
+mod eviction;
 mod expiries;
 mod restore;
 mod scratch;
 mod verification;
 
+use crate::access_stats::AccessStats;
 use crate::collection::{Draft, Form, Thresholds, expect};
 use crate::events::{CHANGED, EventCode, KeyEventLog};
 use crate::eventual::record::SiblingRule;
@@ -40,6 +42,8 @@ use crate::waiters::{WaitTarget, Waiters};
 use crate::watches::Watches;
 pub use backup::BackupStarted;
 use backup::Backups;
+use eviction::AccessTracker;
+pub use eviction::TableUsage;
 pub use expiries::Expiries;
 use foldhash::SharedSeed;
 use foldhash::quality::FoldHasher;
@@ -133,9 +137,9 @@ pub struct Tables {
     tables: [Option<Box<Table>>; STORED_TABLES],
     hasher: KeyHasher,
     now: Millis,
-    /// `now` in seconds. It is stored as the last-access time of the items that the current
-    /// operation uses.
-    second: u32,
+    accesses: AccessTracker,
+    /// The number of items removed to free memory.
+    evictions: u64,
     /// The number of items removed because they expired.
     expirations: u64,
     /// The number of keys that reads found. `misses` counts the keys that they did not find.
@@ -170,6 +174,8 @@ pub struct Tables {
     verification: Option<Verification>,
     verified: Option<ContentDigest>,
     replays_legacy_entry: bool,
+    /// Whether snapshots and digests leave out the client tables.
+    is_ephemeral: bool,
 }
 
 /// The maximum number of items for which a cleared table is freed immediately. A larger table is
@@ -195,7 +201,9 @@ impl Tables {
             tables: [const { None }; STORED_TABLES],
             hasher,
             now: Millis(0),
-            second: 0,
+            accesses: AccessTracker::default(),
+            evictions: 0,
+            is_ephemeral: false,
             expirations: 0,
             hits: 0,
             misses: 0,
@@ -435,7 +443,7 @@ impl Tables {
     #[inline]
     pub fn begin(&mut self, now: Millis, access: Access) {
         self.now = now;
-        self.second = (now.0 / 1000) as u32;
+        self.accesses.set_time(now);
         self.access = access;
     }
 
@@ -453,12 +461,12 @@ impl Tables {
     /// Returns the table and position of the key if it exists and is not expired. A write removes
     /// an expired key, and a read records it for removal. A read also counts a hit or miss.
     #[inline]
-    fn live(
+    fn lookup(
         &mut self,
         table: TableIndex,
         hash: u64,
         key: &[u8],
-    ) -> Option<(&mut Table, CellPosition)> {
+    ) -> Option<(&mut Table, CellPosition, &mut AccessTracker)> {
         let reads = u64::from(self.access == Access::Read);
         let is_eventual = self.events.is_some() && self.rule(table).is_some();
         let found = self.tables[table.index()].as_deref_mut().and_then(|items| {
@@ -479,7 +487,7 @@ impl Tables {
         };
         if !items.at(place).is_due(self.now) {
             self.hits += reads;
-            return Some((items, place));
+            return Some((items, place, &mut self.accesses));
         }
         let left = match self.access {
             Access::Write => {
@@ -509,7 +517,32 @@ impl Tables {
         };
         self.hits += if left { reads } else { 0 };
         self.misses += if left { 0 } else { reads };
-        left.then_some((items, place))
+        left.then_some((items, place, &mut self.accesses))
+    }
+
+    /// Like [`Tables::lookup`], for a caller that does not count as an access to the item.
+    #[inline]
+    fn live(
+        &mut self,
+        table: TableIndex,
+        hash: u64,
+        key: &[u8],
+    ) -> Option<(&mut Table, CellPosition)> {
+        self.lookup(table, hash, key).map(|(items, place, _)| (items, place))
+    }
+
+    /// Like [`Tables::live_mut`], but also updates the item's access statistics.
+    #[inline]
+    fn hit_mut(
+        &mut self,
+        table: TableIndex,
+        hash: u64,
+        key: &[u8],
+    ) -> Option<(&mut Table, CellPosition)> {
+        assert!(self.access == Access::Write, "a read-only operation must not write");
+        let (items, place, accesses) = self.lookup(table, hash, key)?;
+        accesses.on_hit(table, items.at(place));
+        Some((items, place))
     }
 
     /// Like [`Tables::live`], but asserts that the current operation may write.
@@ -530,21 +563,21 @@ impl Tables {
         let items = self.tables[table.index()].get_or_insert_default();
         let hasher = self.hasher;
         let place = items.insert(hash, item, |key| hasher.hash(key));
-        items.set_last_access(place, self.second);
+        self.accesses.on_insert(table, hash, items.at(place));
         (items, place)
     }
 
-    /// Returns the key's item and updates its last-access time. This time is the only state that
-    /// reads change, so it differs between replicas.
+    /// Returns the key's item and updates its access statistics. They are the only state that reads
+    /// change, so they differ between replicas.
     #[inline]
     pub fn get(&mut self, table: TableIndex, hash: u64, key: &[u8]) -> Option<ItemRef<'_>> {
-        let second = self.second;
-        let (items, place) = self.live(table, hash, key)?;
-        items.set_last_access(place, second);
-        Some(items.at(place))
+        let (items, place, accesses) = self.lookup(table, hash, key)?;
+        let item = items.at(place);
+        accesses.on_hit(table, item);
+        Some(item)
     }
 
-    /// Returns the key's item without updating its last-access time, as `OBJECT` requires.
+    /// Returns the key's item without updating its access statistics, as `OBJECT` requires.
     #[inline]
     pub fn peek(&mut self, table: TableIndex, hash: u64, key: &[u8]) -> Option<ItemRef<'_>> {
         let (items, place) = self.live(table, hash, key)?;
@@ -583,14 +616,6 @@ impl Tables {
         }
     }
 
-    /// Sets the key's last-access time, in seconds since the Unix epoch, for `RESTORE`. Does
-    /// nothing if the key is absent.
-    pub fn set_last_access(&mut self, table: TableIndex, hash: u64, key: &[u8], second: u32) {
-        if let Some((items, place)) = self.live(table, hash, key) {
-            items.set_last_access(place, second);
-        }
-    }
-
     /// Swaps two tables. A watched key counts as changed if it exists in either table.
     pub fn swap(&mut self, one: TableIndex, other: TableIndex) {
         assert!(self.access == Access::Write, "a read-only operation must not write");
@@ -611,8 +636,7 @@ impl Tables {
 
     /// Returns whether the table has a key with this hash.
     fn holds(&self, table: TableIndex, hash: u64) -> bool {
-        let is_it = |key: &[u8]| self.hasher.hash(key) == hash;
-        self.table(table).is_some_and(|items| items.holds(hash, is_it))
+        self.item_by_hash(table, hash).is_some()
     }
 
     /// Returns the number of items removed because they expired.
@@ -648,8 +672,7 @@ impl Tables {
             Expires::Never | Expires::Keep => None,
             Expires::At(moment) => Some(moment),
         };
-        let second = self.second;
-        let Some((items, place)) = self.live_mut(table, hash, key) else {
+        let Some((items, place)) = self.hit_mut(table, hash, key) else {
             self.insert(table, hash, Item::new(key, value, fresh));
             return;
         };
@@ -658,12 +681,9 @@ impl Tables {
             Expires::Never | Expires::At(_) => fresh,
         };
         if items.overwrite(place, value, expires) {
-            items.set_last_access(place, second);
             return;
         }
-        let item = Item::new(key, value, expires);
-        let mut old = items.edit(place, |old| std::mem::replace(old, item));
-        items.set_last_access(place, second);
+        let mut old = items.edit(place, |old| old.replace(value, expires));
         Tables::lazy_free(&mut self.garbage, old.take_large());
     }
 
@@ -677,8 +697,7 @@ impl Tables {
     ) {
         let KeyRef { table, hash, name } = key;
         self.touch(table, hash);
-        let second = self.second;
-        let Some((items, place)) = self.live_mut(table, hash, name) else {
+        let Some((items, place)) = self.hit_mut(table, hash, name) else {
             let mut item = Item::new(name, value, expires);
             item.set_encoding(encoding);
             self.insert(table, hash, item);
@@ -688,7 +707,6 @@ impl Tables {
             item.set(value, expires);
             item.set_encoding(encoding);
         });
-        items.set_last_access(place, second);
     }
 
     /// Sets the key to a value of any type.
@@ -826,16 +844,34 @@ impl Tables {
     /// Returns the memory usage in bytes: item allocations, hash table structures, watches, blocked
     /// clients and data that has not been freed yet.
     pub fn bytes(&self) -> usize {
-        let garbage: usize = self.garbage.iter().map(|large| large.bytes()).sum();
-        self.all_in_memory().map(Table::bytes).sum::<usize>()
+        self.tables.iter().flatten().map(|table| table.bytes()).sum::<usize>()
             + self.watches.bytes()
             + self.waiters.bytes()
-            + garbage
+            + self.garbage_bytes()
+    }
+
+    /// Returns the bytes that will be freed without further deletions: deleted collections, cleared
+    /// tables, and the data that snapshots and backups have buffered.
+    pub fn garbage_bytes(&self) -> usize {
+        let collections = self.garbage.iter().map(|large| large.bytes());
+        let copies = self.all_in_memory().map(Table::all_copied_ahead);
+        collections.chain(self.retired.iter().map(Table::bytes)).chain(copies).sum()
     }
 
     /// Iterates over all tables in memory, including cleared ones.
     fn all_in_memory(&self) -> impl Iterator<Item = &Table> {
         self.tables.iter().flatten().map(Box::as_ref).chain(&self.retired)
+    }
+
+    /// Sets whether snapshots and digests leave out the client tables, because their keys exist
+    /// only in the leader's memory.
+    pub fn set_ephemeral(&mut self, is_ephemeral: bool) {
+        self.is_ephemeral = is_ephemeral;
+    }
+
+    /// Returns the number of items of the table that a snapshot would contain.
+    pub fn snapshot_len(&self, table: TableIndex) -> usize {
+        if self.is_ephemeral && table != TableIndex::CATALOG { 0 } else { self.len(table) }
     }
 
     /// Starts a snapshot of the current contents, abandoning any snapshot in progress.
@@ -847,7 +883,10 @@ impl Tables {
         self.abandon_copy(purpose);
         for (index, table) in TableIndex::stored().zip(&mut self.tables) {
             // A backup stores functions separately, so it skips the catalog.
-            let is_wanted = index != TableIndex::CATALOG || !matches!(purpose, CopyPurpose::Backup);
+            let is_wanted = match purpose {
+                CopyPurpose::Backup => index != TableIndex::CATALOG,
+                _ => index == TableIndex::CATALOG || !self.is_ephemeral,
+            };
             if let Some(table) = table.as_mut().filter(|_| is_wanted) {
                 table.begin_copy(purpose, index);
             }
@@ -906,7 +945,7 @@ impl Tables {
         }
         let item = Item::of(key, value.into(), expires);
         let place = items.insert(hash, item, |key| hasher.hash(key));
-        items.set_last_access(place, last_access);
+        items.at(place).set_access_stats(AccessStats::at(last_access));
         true
     }
 
@@ -1062,7 +1101,7 @@ impl Tables {
                     }
                     large
                 });
-                items.set_last_access(place, self.second);
+                self.accesses.on_hit(table, items.at(place));
                 large
             }
         };
@@ -1221,10 +1260,9 @@ impl Tables {
     ) -> Result<R, WrongType> {
         let KeyRef { table, hash, name } = key;
         let frame = (self.thresholds, self.hasher, self.now);
-        let second = self.second;
         let mut packed = std::mem::take(&mut self.packed);
         packed.clear();
-        let Some((items, place)) = self.live_mut(table, hash, name) else {
+        let Some((items, place)) = self.hit_mut(table, hash, name) else {
             let (draft, result) = change(Draft::new(Form::Packed(initial, &mut packed), frame));
             if draft.changed && !draft.is_empty() {
                 let item = match draft.form {
@@ -1244,7 +1282,6 @@ impl Tables {
         };
         let found = items.at(place);
         expect(found.encoding(), wanted)?;
-        items.set_last_access(place, second);
         let (changed, is_empty, result);
         let mut garbage = Vec::new();
         match items.at(place).value() {

@@ -16,6 +16,7 @@
 #![forbid(unsafe_code)]
 
 use quorate_acl::lease::UsersGossip;
+use quorate_base::ids::TABLES;
 use quorate_base::ids::Term;
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_batch::{Batch, Replies};
@@ -24,6 +25,7 @@ use quorate_cluster::link::BusyStamp;
 use quorate_cluster::topology::Placement;
 use quorate_pubsub::PublishedMessage;
 use quorate_pubsub::updates::SubscriptionUpdate;
+use quorate_store::eviction::CacheRoom;
 use quorate_store::waiters::Waiter;
 use quorate_txn::protocol::{ToCoordinator, ToPartition};
 use serde::{Deserialize, Serialize};
@@ -152,6 +154,8 @@ pub enum Packet {
     /// The sender is about to run out of memory. The receiver rejects writes that need memory, for
     /// as long as the sender repeats this packet.
     LowMemory,
+    /// The room in each of the sender's replicated tables that evict. Sent ten times per second.
+    CacheRooms(Vec<CacheRoom>),
 }
 
 /// The data from which a receiver decides whether a prepare's Coordinator still waits for the vote.
@@ -383,6 +387,7 @@ impl Packet {
                 extent.node(*to)?;
                 extent.relayed(relayed)
             }
+            Packet::CacheRooms(rooms) if rooms.len() > TABLES => Err(format!("a report on {} tables", rooms.len())),
             Packet::Raft(messages) => extent.partitions(messages.iter().map(|(id, _)| id)),
             Packet::Leads(id, node, term) => {
                 extent.holds(*id, *node)?;
@@ -419,6 +424,7 @@ impl Packet {
             | Packet::Keepalive
             | Packet::Available(_)
             | Packet::LowMemory
+            | Packet::CacheRooms(_)
             | Packet::Busy(_) => Ok(()),
         }
     }

@@ -237,6 +237,11 @@ pub struct NodeDown {
 #[rtype(result = "()")]
 pub struct NodeBusy(pub NodeId);
 
+/// Another node's report of the room in its replicated caches.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct RemoteCacheRooms(pub NodeId, pub Vec<quorate_store::eviction::CacheRoom>);
+
 /// The watchdog's notification that this node's disk is busy with a large write, so the disk gets
 /// more time before it counts as hung.
 #[derive(Message)]

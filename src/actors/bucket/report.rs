@@ -207,7 +207,7 @@ impl Handler<Observe> for Bucket {
         let mut report = Report { core: self.core.counts(), ..Report::default() };
         if let Some(local) = &self.local {
             report.counts = local.session_stats();
-            report.memory_limit = local.memory_max();
+            report.memory_limit = local.stats().settings.size("maxmemory");
         }
         report.is_loading = !self.local.as_ref().is_some_and(|local| local.serves());
         report.met = self.core.liveness().incarnations.keys().copied().collect();

@@ -173,8 +173,8 @@ pub async fn start(
         let host = plan.own.host.clone();
         actix_rt::spawn(serve_web(web, http_sender, config.clone(), host, credentials));
     }
-    let table_bytes = plan.setup.table_bytes.clone();
-    actix_rt::spawn(memory_alarm::monitor(config.clone(), env, router.clone(), table_bytes));
+    let memory = plan.setup.memory.clone();
+    actix_rt::spawn(memory_alarm::monitor(config.clone(), env, router.clone(), memory));
     actix_rt::spawn(metrics::answer(http_requests, metrics.clone(), router.clone()));
     let log = actors.disk.map(|(log, _)| log);
     Ok(Node { router, connected, clients, log, metrics, formed: Some(formed) })
@@ -290,7 +290,7 @@ fn setup(
         connected: Arc::new(AtomicUsize::new(0)),
         clients_max: Arc::new(AtomicUsize::new(users.settings().size("maxclients"))),
         slow: Arc::default(),
-        table_bytes: Arc::default(),
+        memory: Arc::default(),
         revocations: Arc::default(),
     }
 }
@@ -356,6 +356,11 @@ impl StartupContext {
             hasher,
             first_ticket,
             wait,
+        );
+        core.set_slot_map(self.setup.slot_map.clone());
+        core.set_leader_only(
+            self.partitions()
+                .filter(|id| config.class_of(*id).mode == quorate_config::Mode::LeaderOnly),
         );
         for partition in logged {
             let Some(recovered) = &mut persisted.recovered else { continue };

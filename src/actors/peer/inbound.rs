@@ -156,6 +156,15 @@ impl Peer {
             Packet::Available(is_available) => {
                 router.notify_sentinel(AvailabilityEvent::Reported(self.other, is_available));
             }
+            Packet::CacheRooms(rooms) => {
+                for bucket in &router.buckets {
+                    // A stalled Bucket's mailbox must not grow, and the sender repeats the report.
+                    let _ = bucket.try_send(crate::actors::bucket::RemoteCacheRooms(
+                        self.other,
+                        rooms.clone(),
+                    ));
+                }
+            }
             Packet::LowMemory => {
                 if router.memory_alarm.raise((self.clock)().mono) {
                     log::warn!(

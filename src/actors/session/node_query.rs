@@ -34,7 +34,7 @@ pub(super) fn limits(local: &WorkerState) -> Limits {
     }
 }
 
-/// Returns whether a command must be refused as out of memory: it may allocate, the node is at its
+/// Returns whether a command must be refused as out of memory: it may allocate, the table is at its
 /// limit, and one of its keys has a replica here. Keys without a local replica are checked by their
 /// leader.
 pub(super) fn grows_when_full(
@@ -47,7 +47,9 @@ pub(super) fn grows_when_full(
         let partition = local.setup.slot_map.partition_of_key(table, argv.get(at));
         local.router.placed.get(partition.index()).is_some_and(Option::is_some)
     };
-    spec.flags & DENYOOM != 0 && local.is_full() && spec.keys.positions(argv.len()).any(here)
+    spec.flags & DENYOOM != 0
+        && local.full_tables.get().contains(table)
+        && spec.keys.positions(argv.len()).any(here)
 }
 
 /// Returns an error text if a multi-partition command exceeds `limits.transaction`.

@@ -46,7 +46,7 @@ impl Workspace {
         let are_together = keys.iter().all(|((table, key), stamp)| {
             *stamp == latest && place.slot_map.partition_of_key(*table, key) == op.head.partition
         });
-        let budget = source.memory_budget();
+        let budget = source.memory_budget(op.head.table);
         if spec.access() == Access::Read || are_together && !Redis::has_dynamic_keys(op) {
             if self.run_across(spec, op, &keys, budget, reply)? && !keys.is_empty() {
                 self.record_effect(op, latest)?;

@@ -533,3 +533,28 @@ limits:
 fn key_limit_cannot_exceed_the_longest_storable_key() {
     assert!(problem(&three("limits: { key: 16MiB }")).contains("out of range"));
 }
+
+#[test]
+fn tables_have_their_own_eviction_policy_and_budget() {
+    let text = three(
+        "defaults: { eviction: volatile-ttl }\ntables:\n  - { index: 1, eviction: allkeys-lru, \
+         memory: 25%, replicas: 1, durability: none, failover: true }",
+    );
+    let config = Config::parse("c.yaml", &text).expect("valid");
+    let [plain, cache, ..] = config.tables() else { panic!("16 tables") };
+    assert_eq!((config.eviction.name(), plain.eviction), ("volatile-ttl", None));
+    assert_eq!(
+        (cache.eviction, cache.memory),
+        (EvictionPolicy::named("allkeys-lru"), Size::Percent(25))
+    );
+    assert_eq!((cache.class, cache.class.of_keys()), (Class::LEADER_ONLY, Class::IN_MEMORY));
+    assert_eq!(config.class_of(config.catalog()), plain.class);
+
+    for (text, expected) in [
+        (three("tables: [{ index: 1, mode: eventual, eviction: allkeys-lru }]"), "cannot evict"),
+        (three("tables: [{ index: 1, failover: true }]"), "set replicas: 1 and durability: none"),
+        (with("tables: [{ index: 1, durability: none, failover: true }]"), "at least 3 nodes"),
+    ] {
+        assert!(problem(&text).contains(expected), "{}", problem(&text));
+    }
+}

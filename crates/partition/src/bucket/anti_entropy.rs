@@ -104,7 +104,7 @@ impl<M: StateMachine> Bucket<M> {
             // they may be short of memory when this node is not.
             let collected_at = self.copies.collectors.get(from).and_then(|one| one.collected_at);
             let deletes = collected_at.is_some_and(|at| now.mono < at + BUSY_ROUND_MS);
-            let is_urgent = is_short || deletes && self.memory_budget < usize::MAX;
+            let is_urgent = is_short || deletes && self.budget.node_room().is_some();
             let longest = if is_urgent { ROUND_MS } else { BUSY_ROUND_MS };
             for to in others {
                 let between = (*from, *to);

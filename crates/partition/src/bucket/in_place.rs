@@ -12,7 +12,7 @@ use crate::Partition;
 use crate::pending::PendingValue;
 use crate::proposals::{Completion, OpWaiter};
 use crate::replica::Mutation;
-use quorate_base::ids::{Millis, Now, PartitionId};
+use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::source::KeySource;
 use quorate_batch::{Batch, Op, Replies};
@@ -40,6 +40,9 @@ pub struct InPlace<'a, M> {
     is_ahead: bool,
     /// The timestamp of the running script. A partition whose clock differs cannot be opened.
     stamp: Option<Millis>,
+    /// The table and hash of the keys that scripts have opened in a leader-only partition. Writes
+    /// to them must not skip the log before the scripts' entry is applied.
+    opened: Vec<(TableIndex, u64)>,
 }
 
 impl<M: StateMachine> Bucket<M> {
@@ -56,6 +59,7 @@ impl<M: StateMachine> Bucket<M> {
             is_unlogged: false,
             is_ahead: false,
             stamp: None,
+            opened: Vec::new(),
         }
     }
 }
@@ -96,13 +100,25 @@ impl<M: StateMachine> InPlace<'_, M> {
             pipeline.propose(Mutation::Run(op), Completion::Reply(waiter));
             self.holes += usize::from(is_last);
         }
+        if !self.opened.is_empty() {
+            self.mark_opened_keys();
+        }
+    }
+
+    #[cold]
+    fn mark_opened_keys(&mut self) {
+        let opened = std::mem::take(&mut self.opened);
+        let pipeline = self.partition(self.home).and_then(Partition::pipeline_mut);
+        if let Some((pending, proposed)) = pipeline.and_then(|pipeline| pipeline.pending()) {
+            opened
+                .into_iter()
+                .for_each(|(table, hash)| pending.mark_unknown(table, hash, proposed));
+        }
     }
 
     /// Reserves the bytes by which a script enlarges values, until the next memory measurement.
     pub fn reserve_memory(&mut self, bytes: usize) {
-        if (1..usize::MAX).contains(&self.bucket.memory_budget) {
-            self.bucket.memory_budget = self.bucket.memory_budget.saturating_sub(bytes).max(1);
-        }
+        self.bucket.budget.reserve(bytes);
     }
 
     /// Records the value that the effects just proposed will leave in a key, so that later scripts
@@ -159,6 +175,9 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
             PendingValue::Known(_) => self.is_ahead = true,
             PendingValue::Unknown => return None,
         }
+        if partition.is_leader_only {
+            self.opened.push((key.table, key.hash));
+        }
         (self.logged, self.is_unlogged) = (is_logged.then_some(id), !is_logged);
         let stamp = partition.timestamp(self.now);
         (*self.stamp.get_or_insert(stamp) == stamp).then_some(stamp)
@@ -187,7 +206,7 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
         is_applied
     }
 
-    fn memory_budget(&self) -> usize {
-        self.bucket.memory_budget
+    fn memory_budget(&self, table: TableIndex) -> usize {
+        self.bucket.budget.room(table)
     }
 }

@@ -10,9 +10,16 @@ use quorate_consensus::{GroupConfig, ReplicaId};
 use std::collections::BTreeMap;
 
 impl<M: StateMachine> Bucket<M> {
+    /// Selects the cluster's partitions whose keys exist only in their leader's memory. Call this
+    /// before [`Bucket::place`].
+    pub fn set_leader_only(&mut self, partitions: impl Iterator<Item = PartitionId>) {
+        self.leader_only = partitions.collect();
+    }
+
     /// Adds a replicated partition to this Bucket.
     pub fn place(&mut self, mut partition: Partition<M>) {
         let id = partition.id();
+        partition.is_leader_only = self.leader_only.contains(&id);
         self.copies.begin(&mut partition, self.incarnation);
         if !is_voter(&partition) {
             self.unverified.insert(id);

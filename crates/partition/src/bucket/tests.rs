@@ -612,3 +612,49 @@ fn value_growth_accumulates_against_the_memory_budget() {
     bucket.allow_growth(1 << 20);
     assert_eq!(set(&mut bucket, "c"), ":0\r\n");
 }
+
+/// Returns a Bucket whose table 0 has a budget of 1 MiB, with `keys` keys of 1 KiB in partition 0.
+fn cache(policy: &str, keys: usize) -> (Bucket<Redis>, KeyHasher) {
+    let (mut bucket, hasher) = bucket();
+    let mut limits = memory::MemoryLimits::default();
+    let policy = quorate_base::eviction::EvictionPolicy::named(policy).unwrap();
+    limits.tables[0] = memory::TableLimit { bytes: 1 << 20, policy };
+    bucket.set_memory_limits(limits);
+    bucket.measure_memory();
+    (0..keys).for_each(|key| write_to_cache(&mut bucket, hasher, &[&format!("{key:06}")]));
+    (bucket, hasher)
+}
+
+/// Sets the key `args[0]` to 990 bytes, with the remaining arguments as options, and flushes.
+fn write_to_cache(bucket: &mut Bucket<Redis>, hasher: KeyHasher, args: &[&str]) {
+    let value = "v".repeat(990);
+    assert_eq!(run(bucket, hasher, SET, &[&[args[0], &value], &args[1..]].concat(), 5), "+OK\r\n");
+    bucket.flush(at(5), &mut Outbox::default());
+}
+
+/// A write during a snapshot copies the keys around it, and so does an eviction.
+#[test]
+fn snapshot_buffers_cause_no_evictions() {
+    let (mut bucket, hasher) = cache("allkeys-lru", 2_000);
+    let before = held(&bucket);
+    assert!((950..1_024).contains(&before), "{before}");
+    bucket.partition_mut(PartitionId(0)).unwrap().replica.begin_snapshot(&mut Vec::new());
+    for key in 2_000..2_050 {
+        write_to_cache(&mut bucket, hasher, &[&format!("{key:06}")]);
+        bucket.measure_memory();
+    }
+    assert!(held(&bucket) >= before - 10, "{} of {before} keys are left", held(&bucket));
+}
+
+/// Another Bucket holds 800 KiB that cannot be evicted, which is more than its share.
+#[test]
+fn shares_exclude_the_keys_that_cannot_be_evicted() {
+    let (mut bucket, hasher) = cache("volatile-lru", 0);
+    let mut others = memory::MemoryUsage { total: 800 << 10, ..Default::default() };
+    others.tables[0].bytes = others.total;
+    bucket.set_other_usage(others);
+    for key in 0..1_000 {
+        write_to_cache(&mut bucket, hasher, &[&format!("{key:06}"), "EX", "100"]);
+    }
+    assert!((190..224).contains(&held(&bucket)), "{}", held(&bucket));
+}

@@ -122,9 +122,8 @@ impl<M: StateMachine> Bucket<M> {
     /// replicas.
     pub(super) fn is_short_of_memory(&self) -> bool {
         let copies = self.copies.others.keys().filter_map(|id| self.partition(*id));
-        self.memory_budget < usize::MAX
-            && self.memory_budget
-                <= copies.map(|one| one.replica.tables().bytes()).sum::<usize>() / RESERVE_PART
+        let bytes: usize = copies.map(|one| one.replica.tables().bytes()).sum();
+        self.budget.node_room().is_some_and(|room| room <= bytes / RESERVE_PART)
     }
 
     fn collect_replica(

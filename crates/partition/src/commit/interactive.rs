@@ -97,7 +97,8 @@ impl<M: StateMachine> Partition<M> {
     /// Returns the index that the replica on the Coordinator's node must apply to serve this grant,
     /// or `None` if the leader should serve it.
     pub(super) fn follower_read_index(&mut self, lock: &Lock) -> Option<u64> {
-        let may_refer = lock.mode == Mode::Interactive { allows_follower_reads: true };
+        let may_refer =
+            lock.mode == Mode::Interactive { allows_follower_reads: true } && !self.is_leader_only;
         if !may_refer || lock.txn.node == self.node || !lock.part.batch.is_empty() {
             return None;
         }

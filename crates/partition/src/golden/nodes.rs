@@ -8,9 +8,11 @@ use super::{
     DecisionArg, Failure, TxnArg, TxnStatusArg, Versions, age, contents, effect, format_op,
     is_operation, name, part, part_from, prepare_from, push,
 };
+use crate::bucket::memory::{MemoryLimits, TableLimit};
 use crate::bucket::{Bucket, Executed, Outbox, Parked};
 use crate::replica::Replica;
 use crate::{Partition, PartitionEffect};
+use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::Term;
 use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId};
 use quorate_batch::{Batch, Replies};
@@ -58,6 +60,8 @@ pub(crate) struct Script {
     /// The blocked clients, by ID.
     pub(super) clients: BTreeMap<u64, BlockedCall>,
     batches: usize,
+    /// Whether the replicated partitions keep their keys only on the leader.
+    is_leader_only: bool,
     output: String,
 }
 
@@ -71,6 +75,7 @@ impl Script {
             versions: Versions::new(),
             clients: BTreeMap::new(),
             batches: 0,
+            is_leader_only: false,
             output: String::new(),
         }
     }
@@ -95,6 +100,7 @@ impl Script {
             let topology = Arc::new(Topology::new(placement.clone()));
             let mut bucket =
                 Bucket::new(node, incarnation, topology, &owned, self.hasher, 0, 1_000);
+            bucket.set_leader_only(partitions.iter().copied().filter(|_| self.is_leader_only));
             for &id in partitions.iter().filter(|_| logged) {
                 let voters = ids.iter().map(|node| ReplicaId::new(*node, 1)).collect();
                 let setup = GroupConfig::new(ReplicaId::new(node, 1), voters, u64::from(id.0));
@@ -437,6 +443,11 @@ impl goldenscript::Runner for Script {
             // - `memory [partitions=N]`: one node with unreplicated in-memory partitions.
             // - `log`: one node with single-replica logs.
             // - `replicated`: three nodes, each with a replica of every partition.
+            // - `leader_only`: three nodes that elect the leader of one unreplicated partition.
+            "leader_only" => {
+                self.is_leader_only = true;
+                self.start(3, 1, true)?;
+            }
             "memory" => self.start(1, args.key("partitions", 1)?, false)?,
             "log" => self.start(1, args.key("partitions", 1)?, true)?,
             "replicated" => self.start(3, args.key("partitions", 1)?, true)?,
@@ -533,6 +544,16 @@ impl goldenscript::Runner for Script {
             "allow_growth" => {
                 let bytes = args.next()?;
                 self.node(on)?.bucket.allow_growth(bytes);
+            }
+            // `limit BYTES POLICY`: sets the memory budget and eviction policy of table 0.
+            "limit" => {
+                let (bytes, policy): (usize, String) = (args.next()?, args.next()?);
+                let policy = EvictionPolicy::named(&policy).ok_or("unknown policy")?;
+                let mut limits = MemoryLimits::default();
+                limits.tables[0] = TableLimit { bytes, policy };
+                let bucket = &mut self.node(on)?.bucket;
+                bucket.set_memory_limits(limits);
+                bucket.measure_memory();
             }
             "replies" => {
                 let bytes = args.next()?;

@@ -17,7 +17,7 @@ impl<M: StateMachine> Replica<M> {
     pub fn begin_snapshot(&mut self, out: &mut Vec<u8>) {
         let mut items = [0; STORED_TABLES];
         for table in TableIndex::stored() {
-            items[table.index()] = self.tables.len(table) as u64;
+            items[table.index()] = self.tables.snapshot_len(table) as u64;
         }
         snapshot::put_head(out, &SnapshotHead { partition: self.id, stamp: self.stamp, items });
         self.intents.iter().for_each(|intent| snapshot::put_intent(out, &intent));

@@ -144,7 +144,12 @@ fn snapshot_preserves_expiry_and_access_times() {
         let mut used = Vec::new();
         for table in TableIndex::all() {
             replica.tables().for_each(table, &mut |item| {
-                used.push((table, item.key().to_vec(), item.last_access(), item.expires()));
+                used.push((
+                    table,
+                    item.key().to_vec(),
+                    item.access_stats().last_access(),
+                    item.expires(),
+                ));
             });
         }
         used.sort_unstable();

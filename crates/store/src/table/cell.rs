@@ -87,15 +87,6 @@ impl Cell {
         Some(result)
     }
 
-    /// Sets the item's last-access time, in seconds.
-    #[inline]
-    pub(super) fn set_last_access(&mut self, second: u32) {
-        if let Some(raw) = self.raw() {
-            // SAFETY: the cell owns the item and is exclusively borrowed.
-            unsafe { Item::set_last_access(raw, second) }
-        }
-    }
-
     /// Returns the item's value bytes for writing, or an empty slice if the cell is empty.
     #[inline]
     pub(super) fn value_mut(&mut self) -> &mut [u8] {

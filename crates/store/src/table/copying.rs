@@ -140,7 +140,7 @@ impl Table {
     }
 
     /// Returns the number of bytes that were copied early and not yet emitted, over all purposes.
-    pub(super) fn all_copied_ahead(&self) -> usize {
+    pub(crate) fn all_copied_ahead(&self) -> usize {
         self.copies.iter().map(|copying| copying.ahead_bytes).sum()
     }
 

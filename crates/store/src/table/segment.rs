@@ -89,17 +89,21 @@ impl Segment {
         }
     }
 
-    /// Returns whether an item with this hash's tag has a key that satisfies `matches`.
-    pub(super) fn holds(&self, hash: u64, matches: impl Fn(&[u8]) -> bool) -> bool {
+    /// Returns an item with this hash's tag whose key satisfies `matches`.
+    pub(super) fn find_by_hash(
+        &self,
+        hash: u64,
+        matches: impl Fn(&[u8]) -> bool,
+    ) -> Option<ItemRef<'_>> {
         let tag = hash as u16;
         let mut at = self.home(tag);
         while let Some(item) = self.cells[at].item() {
             if self.cells[at].tag() == tag && matches(item.key()) {
-                return true;
+                return Some(item);
             }
             at = self.after(at);
         }
-        false
+        None
     }
 
     /// Returns the cell at index `at`.

@@ -36,7 +36,7 @@ fn remove(table: &mut Table, key: &[u8]) -> bool {
 impl Table {
     /// Asserts the table's invariants. Every key must start with its hash.
     fn check(&self) {
-        let (mut items, mut bytes, mut volatile, mut cells) = (0, 0, 0, 0);
+        let (mut items, mut bytes, mut volatile, mut expiring, mut cells) = (0, 0, 0, 0, 0);
         assert_eq!(self.directory.len(), 1 << self.depth);
         for (index, segment) in self.segments.iter().enumerate() {
             let depth = u32::from(segment.depth);
@@ -47,6 +47,7 @@ impl Table {
                 assert_eq!(self.route(hash), index, "item in the wrong segment");
                 bytes += item.bytes();
                 volatile += usize::from(item.expires().is_some());
+                expiring += item.expires().map_or(0, |_| item.bytes());
                 prefixes.insert(hash >> 1 >> (63 - depth));
             });
             assert!(prefixes.len() <= 1);
@@ -56,8 +57,8 @@ impl Table {
         }
         assert!(self.directory.len() <= self.segments.len() * DIRECTORY_SLACK);
         assert_eq!(
-            (items, bytes, volatile, cells),
-            (self.len, self.item_bytes, self.volatile, self.cells)
+            (items, bytes, volatile, expiring, cells),
+            (self.len, self.item_bytes, self.volatile, self.expiring_bytes, self.cells)
         );
     }
 

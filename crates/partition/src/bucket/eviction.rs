@@ -1,0 +1,375 @@
+//! Eviction in the partitions that a Bucket leads. [`super::memory`] explains how much is evicted,
+//! and [`quorate_store::eviction`] explains which keys.
+//!
+//! A round of eviction runs at the start of every flush, so the removals share their log entry with
+//! the writes that arrived together with them.
+
+use super::Bucket;
+use super::memory::{MemoryBudget, MemoryLimits, MemoryUsage};
+use crate::Partition;
+use quorate_base::eviction::EvictionPolicy;
+use quorate_base::ids::{NodeId, Now, PartitionId, TABLES, TableIndex, TableSet};
+use quorate_batch::machine::StateMachine;
+use quorate_cluster::slots::SlotMap;
+use quorate_store::eviction::{CacheRoom, PartitionPool, VictimSelector};
+use quorate_store::tables::{TableUsage, Tables};
+use std::collections::BTreeMap;
+
+/// The number of steps after which a round ends, provided that the pool is no larger than after the
+/// previous round. This takes about a millisecond. A round also ends after twice as many steps
+/// without a victim, because the remaining keys are probably locked.
+const STEPS: usize = 4096;
+
+/// The maximum number of steps in a round that must make room for new data. One large value can
+/// displace this many small keys.
+const STEPS_MAX: usize = 64 * STEPS;
+
+/// The time in ms for which another node's report of its room is valid.
+const REPORT_MS: u64 = 1_000;
+
+/// A Bucket's memory limits and eviction state.
+#[derive(Debug, Default)]
+pub(super) struct Evictor {
+    limits: MemoryLimits,
+    /// The usage of the node's other Buckets, at their last measurement.
+    others: MemoryUsage,
+    /// This Bucket's usage. A round updates the tables that evict, and a tick updates everything.
+    own: MemoryUsage,
+    /// The tables that have a policy.
+    tracked: TableSet,
+    caches: Vec<Cache>,
+    /// The partitions that this Bucket led at the start of the round, in order.
+    led: Vec<PartitionId>,
+    /// The mapping from tables to partitions. Without it, the Bucket has each table to itself.
+    slot_map: Option<SlotMap>,
+    /// Whether the last round ended before it had evicted enough.
+    is_behind: bool,
+    key: Vec<u8>,
+}
+
+/// The eviction state of one table that has a policy.
+#[derive(Debug)]
+struct Cache {
+    table: TableIndex,
+    selector: VictimSelector,
+    /// The table's usage in the pool, without the keys whose removal is already proposed.
+    pool: TableUsage,
+    /// The pool's bytes at the end of the previous round.
+    previous: usize,
+    /// The number of the table's partitions on this node, as of the last tick.
+    held: usize,
+    /// The limits that follow from the room on the pool's followers.
+    reports: BTreeMap<NodeId, Report>,
+    /// Whether the last round made no progress. The next waits for a tick or for new data.
+    is_stuck: bool,
+}
+
+/// A limit on a pool of `led` partitions, valid until the monotonic time `expires`.
+#[derive(Clone, Copy, Debug)]
+struct Report {
+    allowed: usize,
+    led: usize,
+    expires: u64,
+}
+
+impl Cache {
+    /// Returns the bytes that a node with this room allows a pool of `led` partitions: its share,
+    /// or more if the node has free memory.
+    fn allowed(&self, room: CacheRoom, led: usize) -> usize {
+        let share = room.share.saturating_mul(led).saturating_add(self.pool.pinned());
+        share.max(self.pool.bytes.saturating_add_signed(room.free))
+    }
+
+    /// Returns the usage of the selector, which shrinks with the keys.
+    fn selector_usage(&self) -> TableUsage {
+        let bytes = self.selector.bytes();
+        TableUsage { bytes, evictable: if self.pool.evictable > 0 { bytes } else { 0 }, keys: 0 }
+    }
+}
+
+impl Evictor {
+    pub(super) fn tracked(&self) -> TableSet {
+        self.tracked
+    }
+
+    /// Returns the table's partitions that this Bucket led at the start of the last round.
+    fn pool_of(&self, table: TableIndex) -> impl Iterator<Item = PartitionId> {
+        let ids = self.slot_map.as_ref().map(|map| map.partitions_of(table));
+        self.led.iter().copied().filter(move |id| ids.is_none_or(|ids| ids.contains(*id)))
+    }
+
+    fn node_usage(&self) -> MemoryUsage {
+        let mut node = self.others;
+        node += &self.own;
+        node
+    }
+}
+
+struct Pool<'a, M> {
+    partitions: &'a [Option<Partition<M>>],
+    led: &'a [PartitionId],
+}
+
+impl<M: StateMachine> PartitionPool for Pool<'_, M> {
+    #[inline]
+    fn tables(&self, id: PartitionId) -> Option<&Tables> {
+        let partition = self.partitions.get(id.index())?.as_ref()?;
+        partition.is_led_here().then(|| partition.replica.tables())
+    }
+
+    fn after(&self, id: PartitionId) -> PartitionId {
+        let next = self.led.partition_point(|led| *led <= id);
+        self.led.get(next).or(self.led.first()).copied().unwrap_or(id)
+    }
+}
+
+impl<M: StateMachine> Bucket<M> {
+    /// Sets the mapping from tables to partitions, which determines this Bucket's share of a
+    /// table's memory.
+    pub fn set_slot_map(&mut self, slot_map: SlotMap) {
+        self.evictor.slot_map = Some(slot_map);
+    }
+
+    /// Sets the memory limits and eviction policies. Eventual tables never evict, because a removal
+    /// there needs a tombstone. The limits apply from the next [`Bucket::measure_memory`].
+    pub fn set_memory_limits(&mut self, mut limits: MemoryLimits) {
+        let evictor = &mut self.evictor;
+        let is_eventual =
+            |table| evictor.slot_map.as_ref().is_some_and(|map| map.is_eventual(table));
+        for table in TableIndex::all().filter(|table| is_eventual(*table)) {
+            limits.tables[table.index()].policy = EvictionPolicy::NoEviction;
+        }
+        let policy = |table: TableIndex| limits.tables[table.index()].policy;
+        if std::mem::replace(&mut evictor.limits, limits) != limits {
+            // The other nodes receive the same change, so their reports are outdated.
+            evictor.caches.iter_mut().for_each(|cache| cache.reports.clear());
+        }
+        evictor.caches.retain(|cache| cache.selector.policy() == policy(cache.table));
+        (evictor.tracked, evictor.is_behind) = (TableSet::default(), false);
+        for table in TableIndex::all().filter(|table| policy(*table).order().is_some()) {
+            evictor.tracked.insert(table);
+            if evictor.caches.iter().all(|cache| cache.table != table) {
+                evictor.caches.push(Cache {
+                    table,
+                    selector: VictimSelector::new(table, policy(table)),
+                    pool: TableUsage::default(),
+                    previous: usize::MAX,
+                    held: 0,
+                    reports: BTreeMap::new(),
+                    is_stuck: false,
+                });
+            }
+        }
+        for partition in self.partitions.iter_mut().flatten() {
+            partition.replica.tables_mut().track_accesses(evictor.tracked);
+        }
+    }
+
+    /// Measures this Bucket's memory usage and updates the budget. Call it on every tick, and pass
+    /// the result to the node's other Buckets.
+    pub fn measure_memory(&mut self) -> MemoryUsage {
+        let mut own = MemoryUsage::default();
+        for tables in self.partitions().map(|partition| partition.replica.tables()) {
+            own.total += tables.bytes();
+            own.garbage += tables.garbage_bytes();
+            for (table, limit) in TableIndex::all().zip(&self.evictor.limits.tables) {
+                own.tables[table.index()] += tables.usage(table, limit.policy).unwrap_or_default();
+            }
+        }
+        for at in 0..self.evictor.caches.len() {
+            let held = self.partitions_held(self.evictor.caches[at].table);
+            let cache = &mut self.evictor.caches[at];
+            (cache.held, cache.is_stuck) = (held, false);
+            own.total += cache.selector.bytes();
+            own.tables[cache.table.index()] += cache.selector_usage();
+        }
+        self.evictor.own = own;
+        self.update_budget();
+        own
+    }
+
+    /// Sets the total usage of the node's other Buckets, and updates the budget.
+    pub fn set_other_usage(&mut self, others: MemoryUsage) {
+        self.evictor.others = others;
+        self.update_budget();
+    }
+
+    fn update_budget(&mut self) {
+        self.budget = self.evictor.limits.budget(&self.evictor.node_usage());
+    }
+
+    /// Returns the number of bytes by which each table may grow.
+    pub fn budget(&self) -> &MemoryBudget {
+        &self.budget
+    }
+
+    /// Drops the reservations that operations have made for the growth of their values.
+    #[inline]
+    pub fn release_reservations(&mut self) {
+        self.budget.release();
+    }
+
+    /// Lets every table grow by `bytes` until the next measurement, regardless of the limits.
+    pub fn allow_growth(&mut self, bytes: usize) {
+        self.budget = MemoryBudget::of(bytes);
+    }
+
+    /// Returns whether the last flush left keys to evict, so that another one should follow soon.
+    #[inline]
+    pub fn is_evicting(&self) -> bool {
+        self.evictor.is_behind
+    }
+
+    /// Returns the number of the table's partitions whose keys are on this node.
+    fn partitions_held(&self, table: TableIndex) -> usize {
+        let (Some(slot_map), Some(own)) = (&self.evictor.slot_map, self.partitions().next()) else {
+            return self.partitions().count();
+        };
+        let topology = &self.liveness.topology;
+        let is_held = |id: &PartitionId| match self.leader_only.contains(id) {
+            true => topology.leader(*id) == Some(own.node()),
+            false => topology.placement().replicas(*id).contains(&own.node()),
+        };
+        slot_map.partitions_of(table).iter().filter(is_held).count()
+    }
+
+    /// Returns this node's room in each replicated table that evicts, for the other nodes.
+    pub fn cache_rooms(&self) -> Vec<CacheRoom> {
+        let Evictor { caches, limits, slot_map, .. } = &self.evictor;
+        let is_replicated = |cache: &&Cache| {
+            let first = slot_map
+                .as_ref()
+                .map_or(PartitionId(0), |map| map.partitions_of(cache.table).first());
+            self.liveness.topology.placement().is_replicated(first)
+                && !self.leader_only.contains(&first)
+        };
+        let node = self.evictor.node_usage();
+        let caches = caches.iter().filter(|cache| node.tables[cache.table.index()].bytes > 0);
+        caches
+            .filter(is_replicated)
+            .filter_map(|cache| limits.room(cache.table, &node, cache.held))
+            .collect()
+    }
+
+    /// Records another node's room in a table. It limits this Bucket's pool if that node replicates
+    /// part of the pool.
+    pub fn on_cache_room(&mut self, node: NodeId, room: CacheRoom, now: Now) {
+        let placement = self.liveness.topology.placement();
+        let follows =
+            self.evictor.pool_of(room.table).any(|id| placement.replicas(id).contains(&node));
+        let led = self.evictor.pool_of(room.table).count();
+        let cache = self.evictor.caches.iter_mut().find(|cache| cache.table == room.table);
+        if let Some(cache) = cache.filter(|_| follows) {
+            let report =
+                Report { allowed: cache.allowed(room, led), led, expires: now.mono + REPORT_MS };
+            cache.reports.insert(node, report);
+        }
+    }
+
+    /// Runs one round of eviction.
+    #[inline(never)]
+    pub(super) fn evict(&mut self, now: Now) {
+        self.measure_caches();
+        let mut caches = std::mem::take(&mut self.evictor.caches);
+        let node = self.evictor.node_usage();
+        self.evictor.is_behind = false;
+        for cache in caches.iter_mut().filter(|cache| cache.pool.keys > 0 || cache.previous > 0) {
+            let led = self.evictor.pool_of(cache.table).count();
+            // A report no longer fits a pool that has gained or lost partitions.
+            cache.reports.retain(|_, report| now.mono < report.expires && report.led == led);
+            let own = self.evictor.limits.room(cache.table, &node, cache.held.max(led));
+            let allowed = cache.reports.values().map(|report| report.allowed);
+            let allowed = allowed.chain(own.map(|room| cache.allowed(room, led))).min();
+            cache.selector.set_keys(cache.pool.keys);
+            if let Some(allowed) = allowed.filter(|allowed| cache.pool.bytes > *allowed)
+                && (!cache.is_stuck || cache.pool.bytes > cache.previous)
+            {
+                self.shrink(cache, allowed, now);
+            }
+            cache.selector.trim();
+            cache.previous = if cache.pool.keys > 0 { cache.pool.bytes } else { 0 };
+        }
+        self.evictor.caches = caches;
+    }
+
+    /// Measures the tables that evict, and reports their new keys to the selectors.
+    fn measure_caches(&mut self) {
+        let Evictor { own, caches, led, .. } = &mut self.evictor;
+        let mut positions = [0; TABLES];
+        for (position, cache) in caches.iter_mut().enumerate() {
+            positions[cache.table.index()] = position;
+            let usage = &mut own.tables[cache.table.index()];
+            own.total = own.total.saturating_sub(usage.bytes);
+            (cache.pool, *usage) = Default::default();
+        }
+        led.clear();
+        for partition in self.partitions.iter_mut().flatten() {
+            let (id, leads) = (partition.id(), partition.is_led_here());
+            led.extend(leads.then_some(id));
+            let proposed = partition.evictions.unapplied(partition.pipeline.as_deref());
+            let tables = partition.replica.tables_mut();
+            for cache in caches.iter_mut() {
+                let Some(mut usage) = tables.usage(cache.table, cache.selector.policy()) else {
+                    continue;
+                };
+                let doomed = proposed[cache.table.index()].min(usage.evictable);
+                (usage.bytes, usage.evictable) = (usage.bytes - doomed, usage.evictable - doomed);
+                own.tables[cache.table.index()] += usage;
+                if leads {
+                    cache.pool += usage;
+                }
+            }
+            for (table, hash) in tables.take_inserted().filter(|_| leads) {
+                let cache = caches.get_mut(positions[table.index()]);
+                if let Some(cache) = cache.filter(|cache| cache.table == table) {
+                    cache.selector.on_insert(id, hash);
+                }
+            }
+        }
+        for cache in caches {
+            let (selector, usage) = (cache.selector_usage(), &mut own.tables[cache.table.index()]);
+            cache.pool += selector;
+            *usage += selector;
+            own.total += usage.bytes;
+        }
+    }
+
+    /// Evicts keys until the pool has at most `allowed` bytes, or the round's work is used up.
+    fn shrink(&mut self, cache: &mut Cache, allowed: usize, now: Now) {
+        let mut key = std::mem::take(&mut self.evictor.key);
+        // While the log is behind, only new data is compensated, so that the backlog stays bounded.
+        let is_paused = self.partitions().any(Partition::has_long_backlog);
+        let (mut steps, mut last_victim) = (if is_paused { STEPS } else { 0 }, 0);
+        let (aged, mut met_lock) = (cache.selector.aged(), false);
+        while cache.pool.bytes > allowed && cache.pool.evictable > 0 {
+            if steps >= if cache.pool.bytes > cache.previous { STEPS_MAX } else { STEPS } {
+                break;
+            }
+            steps += 1;
+            let pool = Pool { partitions: &self.partitions, led: &self.evictor.led };
+            if let Some((id, item)) = cache.selector.step(&pool) {
+                let bytes = item.bytes();
+                key.clear();
+                key.extend_from_slice(item.key());
+                let only_expiring = cache.selector.policy().is_volatile();
+                let Some(partition) = self.partition_mut(id) else { continue };
+                if partition.evict(cache.table, &key, only_expiring, bytes, now) {
+                    let freed = bytes.min(cache.pool.evictable);
+                    cache.pool.bytes -= freed;
+                    cache.pool.evictable -= freed;
+                    last_victim = steps;
+                } else {
+                    met_lock = true;
+                }
+            }
+            if steps - last_victim > 2 * STEPS {
+                break;
+            }
+        }
+        let has_progressed = last_victim > 0 || cache.selector.aged() > aged && !met_lock;
+        cache.is_stuck = !has_progressed && !is_paused;
+        self.evictor.is_behind |= has_progressed && !is_paused && cache.pool.bytes > allowed;
+        key.shrink_to(1 << 10);
+        self.evictor.key = key;
+    }
+}

@@ -1,0 +1,217 @@
+//! Memory accounting: how far each table may grow, and how much a Bucket must evict.
+//!
+//! There are two limits: one for all tables of the node, and optionally one for each table. Both
+//! count every replica on the node. A write is rejected only if the memory that *cannot be evicted*
+//! has reached one of them. A full cache therefore never causes an error in another table; it
+//! shrinks instead.
+//!
+//! Only a leader can evict, so each Bucket is responsible for the partitions that it leads: its
+//! *pool*. A pool's fair share of a table's budget is proportional to its number of partitions.
+//! Without shares, the node that reaches its limit first would empty its own partitions to make
+//! room for those that it follows. Every node reports its room to the others, and a pool stays
+//! within the room of the fullest node that replicates it.
+//!
+//! # Example
+//!
+//! Three nodes each hold all 12 partitions of a table with a budget of 900 MB, and lead four. The
+//! share of a pool is 300 MB. If the other pools use 200 MB each, a pool may borrow their unused
+//! memory and grow to 500 MB. Once they grow too, it evicts until it is back at 300 MB.
+
+use quorate_base::eviction::EvictionPolicy;
+use quorate_base::ids::{STORED_TABLES, TABLES, TableIndex};
+use quorate_store::eviction::CacheRoom;
+use quorate_store::tables::TableUsage;
+
+/// The memory limits of a node and its tables.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MemoryLimits {
+    /// The limit for all tables of the node in bytes, or 0 for none.
+    pub node: usize,
+    /// The limit and policy of each client table.
+    pub tables: [TableLimit; TABLES],
+}
+
+/// The memory limit of one table, and the policy that enforces it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TableLimit {
+    /// The limit for the table's replicas on one node in bytes, or 0 for none.
+    pub bytes: usize,
+    /// The eviction policy.
+    pub policy: EvictionPolicy,
+}
+
+/// The memory usage of a Bucket or a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MemoryUsage {
+    /// The bytes that count towards the node's limit: all tables, the catalog, watches, blocked
+    /// clients and data that is being freed.
+    pub total: usize,
+    /// The part of `total` that is being freed, or that a snapshot or backup has buffered. Evicting
+    /// keys would increase it.
+    pub garbage: usize,
+    /// The usage of each client table.
+    pub tables: [TableUsage; TABLES],
+}
+
+impl std::ops::AddAssign<&MemoryUsage> for MemoryUsage {
+    fn add_assign(&mut self, other: &MemoryUsage) {
+        self.total += other.total;
+        self.garbage += other.garbage;
+        self.tables.iter_mut().zip(other.tables).for_each(|(own, other)| *own += other);
+    }
+}
+
+impl MemoryUsage {
+    /// Returns the bytes that the policies of all tables may evict.
+    pub fn evictable(&self) -> usize {
+        self.tables.iter().map(|table| table.evictable).sum()
+    }
+}
+
+impl MemoryLimits {
+    /// Returns how far each table may grow on a node with this usage.
+    pub(super) fn budget(&self, node: &MemoryUsage) -> MemoryBudget {
+        let room = |limit: usize, used: usize, evictable: usize| match limit {
+            0 => usize::MAX,
+            _ => limit.saturating_sub(used.saturating_sub(evictable)),
+        };
+        // Evicted collections become garbage, which must not make the node look full.
+        let evicts = self.tables.iter().any(|table| table.policy != EvictionPolicy::NoEviction);
+        let reclaimable = node.evictable() + if evicts { node.garbage } else { 0 };
+        let mut budget = MemoryBudget::of(room(self.node, node.total, reclaimable));
+        for (index, (limit, usage)) in self.tables.iter().zip(&node.tables).enumerate() {
+            let own = room(limit.bytes, usage.bytes, usage.evictable);
+            budget.rooms[index] = own.min(budget.rooms[index]);
+        }
+        budget
+    }
+
+    /// Returns the bytes that a table's replicas on a node with this usage may occupy. If the node
+    /// is over its limit, each table sheds the same fraction of its evictable bytes.
+    fn allowance(&self, table: TableIndex, node: &MemoryUsage) -> usize {
+        let (usage, used) = (node.tables[table.index()], node.total.saturating_sub(node.garbage));
+        let within_node = match self.node.checked_sub(used) {
+            _ if self.node == 0 => usize::MAX,
+            Some(free) => usage.bytes + free,
+            None => {
+                let excess = scale(used - self.node, usage.evictable, node.evictable());
+                usage.bytes.saturating_sub(excess)
+            }
+        };
+        match self.tables[table.index()].bytes {
+            0 => within_node,
+            own => own.min(within_node),
+        }
+    }
+
+    /// Returns the room of a table on a node that has this usage and holds `partitions` of the
+    /// table's partitions, or `None` if there is no limit.
+    pub(super) fn room(
+        &self,
+        table: TableIndex,
+        node: &MemoryUsage,
+        partitions: usize,
+    ) -> Option<CacheRoom> {
+        let allowance = Some(self.allowance(table, node)).filter(|bytes| *bytes < usize::MAX)?;
+        let usage = node.tables[table.index()];
+        let share = allowance.saturating_sub(usage.pinned()) / partitions.max(1);
+        Some(CacheRoom { table, share, free: allowance.wrapping_sub(usage.bytes) as isize })
+    }
+}
+
+/// Returns `bytes * part / whole` without overflow, or 0 if `whole` is 0.
+fn scale(bytes: usize, part: usize, whole: usize) -> usize {
+    let scaled = (bytes as u128 * part as u128).checked_div(whole as u128).unwrap_or(0);
+    usize::try_from(scaled).unwrap_or(usize::MAX)
+}
+
+/// The number of bytes by which each table may grow. Operations that need memory are rejected at 0.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemoryBudget {
+    /// The bytes for each table at the last measurement. The catalog has only the node's limit.
+    rooms: [usize; STORED_TABLES],
+    /// The growth of values that has been admitted since then.
+    reserved: usize,
+}
+
+impl MemoryBudget {
+    /// Returns a budget in which every table may grow by `bytes`.
+    pub(super) fn of(bytes: usize) -> MemoryBudget {
+        MemoryBudget { rooms: [bytes; STORED_TABLES], reserved: 0 }
+    }
+
+    /// Returns whether the table had no room at the last measurement.
+    #[inline]
+    pub fn is_full(&self, table: TableIndex) -> bool {
+        self.rooms[table.index()] == 0
+    }
+
+    /// Returns the bytes by which the table may grow. Reservations alone never reduce it to 0.
+    #[inline]
+    pub fn room(&self, table: TableIndex) -> usize {
+        let room = self.rooms[table.index()];
+        room.saturating_sub(self.reserved).max(room.min(1))
+    }
+
+    /// Returns the bytes by which the node's tables may grow, or `None` if the node has no limit.
+    pub(super) fn node_room(&self) -> Option<usize> {
+        Some(self.rooms[TableIndex::CATALOG.index()]).filter(|room| *room < usize::MAX)
+    }
+
+    /// Reserves bytes for values that are about to grow.
+    #[inline]
+    pub(super) fn reserve(&mut self, bytes: usize) {
+        self.reserved = self.reserved.saturating_add(bytes);
+    }
+
+    /// Drops all reservations.
+    #[inline]
+    pub(super) fn release(&mut self) {
+        self.reserved = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a node with a limit of 1,000 bytes. Table 0 never evicts, and tables 1 and 2 do.
+    fn node(bytes: [usize; 3]) -> (MemoryLimits, MemoryUsage) {
+        let mut limits = MemoryLimits { node: 1_000, ..MemoryLimits::default() };
+        let mut usage = MemoryUsage { total: bytes.iter().sum(), ..MemoryUsage::default() };
+        for (index, bytes) in bytes.into_iter().enumerate() {
+            let evictable = if index == 0 { 0 } else { bytes };
+            usage.tables[index] = TableUsage { bytes, evictable, keys: 1 };
+        }
+        limits.tables[1].policy = EvictionPolicy::named("allkeys-lru").unwrap();
+        limits.tables[2].policy = limits.tables[1].policy;
+        (limits, usage)
+    }
+
+    fn table(index: u8) -> TableIndex {
+        TableIndex::new(index).unwrap()
+    }
+
+    #[test]
+    fn caches_shrink_in_proportion_and_leave_room_for_other_tables() {
+        let (limits, usage) = node([400, 600, 300]);
+        assert_eq!(limits.budget(&usage).room(table(0)), 600);
+        assert_eq!([1, 2].map(|index| limits.allowance(table(index), &usage)), [400, 200]);
+    }
+
+    #[test]
+    fn node_is_full_only_of_bytes_that_cannot_be_evicted() {
+        let (limits, usage) = node([1_000, 50, 0]);
+        assert!([0, 1].iter().all(|index| limits.budget(&usage).is_full(table(*index))));
+        assert_eq!(limits.allowance(table(1), &usage), 0);
+    }
+
+    #[test]
+    fn limit_of_a_table_affects_only_that_table() {
+        let (mut limits, usage) = node([100, 200, 0]);
+        (limits.tables[0].bytes, limits.tables[1].bytes) = (100, 150);
+        let budget = limits.budget(&usage);
+        assert_eq!([0, 1, 2].map(|index| budget.room(table(index))), [0, 150, 900]);
+        assert_eq!([1, 2].map(|index| limits.allowance(table(index), &usage)), [150, 700]);
+    }
+}

@@ -1,0 +1,77 @@
+//! Partitions whose keys exist only in the leader's memory: those of a table with `failover`.
+//!
+//! Such a partition has an ordinary raft group, which elects the leader and logs transactions. A
+//! single write skips the log, and every leader starts with empty tables. To a client, a failover
+//! looks like the eviction of all the partition's keys.
+//!
+//! A client never reads a value that a later acknowledged write has replaced:
+//!
+//! 1. A write skips the log only under the leader lease. Like a local read, it therefore precedes
+//!    everything that a later leader does.
+//! 2. A new leader clears its tables after it has applied all entries of earlier terms. They may
+//!    hold logged writes that were overwritten later, or its own keys from an earlier term.
+//! 3. A write skips the log only if no unapplied entry and no intent names its keys. Such an entry
+//!    depends on the values that the write would change. A script names every key that it read.
+//! 4. An inherited intent was prepared on keys that are gone, so replaying `INCR` would produce a
+//!    value that never existed. Its keys are evicted before they are unlocked.
+//! 5. Followers serve no reads.
+
+use crate::Partition;
+use crate::pending::PendingValue;
+use crate::proposals::OpWaiter;
+use quorate_base::ids::{Now, TableIndex};
+use quorate_batch::Op;
+use quorate_batch::machine::{Scope, StateMachine};
+use quorate_store::tables::Access;
+use quorate_txn::protocol::{LockKey, LockRequest};
+
+impl<M: StateMachine> Partition<M> {
+    /// Returns whether a write on unlocked keys may run without a log entry. `may_overtake` is as
+    /// for a read: see [`Partition::run`].
+    #[inline(never)]
+    pub(crate) fn may_skip_log(
+        &mut self,
+        op: &Op<'_>,
+        now: Now,
+        waiter: OpWaiter,
+        may_overtake: bool,
+    ) -> bool {
+        let mut may_skip = M::scope(op.head.code) == Scope::Keys
+            && op.head.table != TableIndex::CATALOG
+            && self.pipeline_mut().is_some_and(|pipeline| {
+                (may_overtake || pipeline.backlog() == 0) && pipeline.may_read(now, waiter)
+            });
+        M::keys(op, &mut |table, key| may_skip = may_skip && self.is_absent_from_log(table, key));
+        may_skip
+    }
+
+    /// Returns whether no unapplied proposal and no intent names the key.
+    pub(crate) fn is_absent_from_log(&mut self, table: TableIndex, key: &[u8]) -> bool {
+        let Some(pipeline) = &mut self.pipeline else { return true };
+        let pending = pipeline.pending_value(self.replica.tables().key(table, key));
+        matches!(pending, PendingValue::Applied) && !self.replica.locks_key(table, key)
+    }
+
+    /// Removes all keys of the client tables.
+    pub(crate) fn discard_keys(&mut self) {
+        let stamp = self.replica.last_timestamp();
+        let tables = self.replica.tables_mut();
+        tables.set_ephemeral(true);
+        tables.begin(stamp, Access::Write);
+        tables.clear_all();
+    }
+
+    /// Removes the keys that an inherited intent may have written.
+    pub(crate) fn discard_inherited_writes(&mut self, claims: &[LockRequest]) {
+        let stamp = self.replica.last_timestamp();
+        for claim in claims.iter().filter(|claim| claim.access == Access::Write) {
+            match &claim.key {
+                LockKey::Key(TableIndex::CATALOG, _) => {}
+                LockKey::Key(table, key) => {
+                    self.replica.tables_mut().evict(*table, key, false, stamp)
+                }
+                LockKey::Whole => self.discard_keys(),
+            }
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! The Bucket's part in the node's memory accounting. The core decides when to reject or evict.
+
+use super::Bucket;
+use super::messages::RemoteCacheRooms;
+use crate::actors::peer::SendPacket;
+use crate::actors::worker::WorkerState;
+use actix::{Context, Handler};
+use quorate_base::ids::{Now, TableIndex, TableSet};
+use quorate_commands::settings::Settings;
+use quorate_partition::bucket::memory::{MemoryLimits, MemoryUsage, TableLimit};
+use quorate_sys::memory::{IdleDetector, release_free_memory};
+use quorate_wire::Packet;
+use std::rc::Rc;
+
+/// The state of a Bucket's exchange of measurements with the node's other Buckets.
+#[derive(Debug, Default)]
+pub(super) struct MemoryMeter {
+    /// The usage that this Bucket last added to the node's total.
+    published: MemoryUsage,
+    /// The version of the node's total on which the core's budget is based.
+    version: u64,
+    idle: IdleDetector,
+}
+
+impl Bucket {
+    /// Applies the memory limits and eviction policies in `settings`.
+    pub(super) fn set_memory_limits(&mut self, settings: &Settings) {
+        let mut limits = MemoryLimits { node: settings.size("maxmemory"), ..Default::default() };
+        for (table, limit) in TableIndex::all().zip(&mut limits.tables) {
+            let (bytes, policy) = settings.table_memory(table);
+            *limit = TableLimit { bytes, policy };
+        }
+        self.core.set_memory_limits(limits);
+        self.measure_memory();
+    }
+
+    /// Updates this Bucket's contribution to the node's total.
+    pub(super) fn measure_memory(&mut self) {
+        let usage = self.core.measure_memory();
+        self.setup.memory.update(&self.memory.published, &usage);
+        self.memory.published = usage;
+        self.read_other_usage();
+    }
+
+    /// Sends the room in this node's replicated caches to the other nodes, whose leaders fill them.
+    /// Only the first Bucket does this.
+    pub(super) fn send_cache_rooms(&self) {
+        let Some(local) = self.local.as_ref().filter(|local| local.is_own(0)) else { return };
+        let rooms = self.core.cache_rooms();
+        for peer in local.router.peers.values().filter(|_| !rooms.is_empty()) {
+            // The next tick replaces a report that does not fit in the mailbox.
+            let _ = peer.try_send(SendPacket(Packet::CacheRooms(rooms.clone())));
+        }
+    }
+
+    /// Updates the core's memory budget, which other Buckets may have consumed, and returns the
+    /// current time.
+    #[inline]
+    pub(super) fn refresh_budget(&mut self) -> Now {
+        if self.setup.memory.version() != self.memory.version {
+            self.read_other_usage();
+        }
+        self.core.release_reservations();
+        let now = self.now();
+        let is_alarmed =
+            |local: &Rc<WorkerState>| local.router.memory_alarm.is_raised(self.epoch + now.mono);
+        if self.local.as_ref().is_some_and(is_alarmed) {
+            self.core.allow_growth(0);
+            // The next call must restore the budget if the alarm has ended.
+            self.memory.version = u64::MAX;
+        }
+        now
+    }
+
+    fn read_other_usage(&mut self) {
+        self.memory.version = self.setup.memory.version();
+        self.core.set_other_usage(self.setup.memory.without(&self.memory.published));
+        let mut full = TableSet::default();
+        let is_full = |table: &TableIndex| self.core.budget().is_full(*table);
+        TableIndex::all().filter(is_full).for_each(|table| full.insert(table));
+        if let Some(local) = &self.local {
+            local.full_tables.set(full);
+        }
+    }
+
+    /// Returns memory left over from a burst to the OS when the Bucket is idle. At the memory
+    /// limit, does so periodically even while the Bucket is busy.
+    pub(super) fn release_memory(&mut self, mono: u64) {
+        let scarce = self.core.is_full();
+        if self.memory.idle.is_due(mono, scarce) {
+            let counts = self.core.counts();
+            let work = counts.operations + counts.expired + counts.evicted;
+            if self.memory.idle.check(mono, work, scarce) {
+                release_free_memory();
+            }
+        }
+    }
+}
+
+impl Handler<RemoteCacheRooms> for Bucket {
+    type Result = ();
+
+    fn handle(&mut self, RemoteCacheRooms(node, rooms): RemoteCacheRooms, _: &mut Context<Self>) {
+        let now = self.now();
+        rooms.into_iter().for_each(|room| self.core.on_cache_room(node, room, now));
+    }
+}

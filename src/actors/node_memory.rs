@@ -1,0 +1,95 @@
+//! The memory usage of a node's tables, summed over its Buckets.
+//!
+//! Each Bucket adds the change in its own usage on every tick. A reader may see part of an update,
+//! so the bytes that cannot be evicted have their own counters: a cache that grows must not make the
+//! node look full for an instant.
+
+use quorate_base::ids::TABLES;
+use quorate_partition::bucket::memory::MemoryUsage;
+use quorate_store::tables::TableUsage;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+/// The number of counters: the evictable and the other bytes of each table, then the garbage, then
+/// all bytes that are neither garbage nor evictable.
+const COUNTERS: usize = 2 * TABLES + 2;
+
+/// The counters that a node's Buckets share.
+#[derive(Debug)]
+pub struct NodeMemory {
+    counters: [AtomicUsize; COUNTERS],
+    /// The number of completed updates.
+    version: AtomicU64,
+}
+
+impl Default for NodeMemory {
+    fn default() -> NodeMemory {
+        NodeMemory {
+            counters: [const { AtomicUsize::new(0) }; COUNTERS],
+            version: AtomicU64::new(0),
+        }
+    }
+}
+
+impl NodeMemory {
+    /// Replaces a Bucket's contribution `old` by `new`.
+    pub fn update(&self, old: &MemoryUsage, new: &MemoryUsage) {
+        for ((counter, old), new) in self.counters.iter().zip(split(old)).zip(split(new)) {
+            counter.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
+        }
+        self.version.fetch_add(1, Ordering::Release);
+    }
+
+    /// Returns a number that changes with every update.
+    #[inline]
+    pub fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// Returns the size of the node's tables in bytes.
+    pub fn total(&self) -> usize {
+        self.without(&MemoryUsage::default()).total
+    }
+
+    /// Returns the node's usage without a Bucket's contribution `own`. Keys are not counted.
+    pub fn without(&self, own: &MemoryUsage) -> MemoryUsage {
+        let own = split(own);
+        let load = |at: usize| self.counters[at].load(Ordering::Relaxed).saturating_sub(own[at]);
+        let tables: [TableUsage; TABLES] = std::array::from_fn(|table| {
+            let evictable = load(table);
+            TableUsage { bytes: evictable + load(TABLES + table), evictable, keys: 0 }
+        });
+        let mut usage = MemoryUsage { total: 0, garbage: load(2 * TABLES), tables };
+        usage.total = usage.evictable() + usage.garbage + load(2 * TABLES + 1);
+        usage
+    }
+}
+
+fn split(usage: &MemoryUsage) -> [usize; COUNTERS] {
+    let mut counters = [0; COUNTERS];
+    for (table, usage) in usage.tables.iter().enumerate() {
+        (counters[table], counters[TABLES + table]) =
+            (usage.evictable, usage.bytes - usage.evictable);
+    }
+    counters[2 * TABLES] = usage.garbage;
+    counters[2 * TABLES + 1] = usage.total - usage.garbage - usage.evictable();
+    counters
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bucket_sees_the_latest_usage_of_the_other_buckets() {
+        let usage = |bytes: usize| {
+            let mut usage = MemoryUsage { total: 3 * bytes, garbage: bytes, ..Default::default() };
+            usage.tables[5] = TableUsage { bytes, evictable: bytes / 2, keys: 0 };
+            usage
+        };
+        let node = NodeMemory::default();
+        node.update(&usage(0), &usage(100));
+        node.update(&usage(0), &usage(70));
+        node.update(&usage(70), &usage(40));
+        assert_eq!(node.without(&usage(100)), usage(40));
+    }
+}
