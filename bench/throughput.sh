@@ -38,9 +38,17 @@ trap 'exit 130' INT
 trap 'exit 143' TERM
 
 start_server() {
+    local node
+    # Otherwise the health check would accept that server, and the load would overwrite its keys.
+    for node in 1 2 3; do
+        if (: <>"/dev/tcp/127.0.0.1/$((base + node))") 2>/dev/null; then
+            echo "port $((base + node)) is in use: stop that server, set BASE to another port," \
+                "or pass --target to write the benchmark's keys to it" >&2
+            exit 1
+        fi
+    done
     "$quorate" --role local --port "$base" >"$results/server.log" 2>&1 &
     server=$!
-    local node
     for node in 1 2 3; do
         until [ "$(health $((base + 200 + node)))" = 200 ]; do
             if ! kill -0 "$server" 2>/dev/null; then
@@ -60,24 +68,32 @@ start_server() {
 mkdir -p "$results"
 cargo build --release --locked
 
-asks=(--prefill --mix 'get:45,set:45,multiput:10')
+declare -A defaults=(
+    [--prefill]=--prefill
+    [--mix]='--mix=get:45,set:45,multiput:10'
+    [--csv]=--csv=$results/throughput.csv
+    [--svg]=--svg=$results/throughput.svg
+)
 local_cluster=yes
 for option in "$@"; do
-    case $option in
-        --target | --target=* | --host | --host=* | --port | --port=*) local_cluster=no ;;
-        # The generator rejects an option that is given twice.
-        --mix | --mix=*) asks=(--prefill) ;;
+    case ${option%%=*} in
+        --target | --host | --port) local_cluster=no ;;
+        # The generator rejects an option that is given twice, and a command together with a mix.
+        --prefill | --mix | --csv | --svg) unset "defaults[${option%%=*}]" ;;
+        --command) unset 'defaults[--mix]' 'defaults[--prefill]' ;;
         -h | --help) exec "$quorate" --role bench --help ;;
     esac
 done
+arguments=("${defaults[@]}")
 if [ $local_cluster = yes ]; then
     ready_by=$((SECONDS + ready_within))
     start_server
     for node in 1 2 3; do
-        asks+=(--target "127.0.0.1:$((base + node))")
+        arguments+=(--target "127.0.0.1:$((base + node))")
     done
 fi
 
-"$quorate" --role bench "${asks[@]}" \
-    --csv "$results/throughput.csv" --svg "$results/throughput.svg" "$@"
-echo "seconds in $results/throughput.csv, drawn in $results/throughput.svg"
+"$quorate" --role bench "${arguments[@]}" "$@"
+for output in --csv --svg; do
+    [ -z "${defaults[$output]:-}" ] || echo "wrote ${defaults[$output]#*=}"
+done
