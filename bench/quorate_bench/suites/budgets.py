@@ -2,7 +2,7 @@
 
 The exit status is 1 if a count exceeds its budget by more than the tolerance plus the margin, in
 three attempts out of three. The margin is the measurement error due to timers. It is small on an
-idle machine and grows when the machine is overloaded.
+idle machine and grows when the machine is overloaded, but never exceeds the tolerance.
 """
 
 import configparser
@@ -42,7 +42,7 @@ class Budget:
 
     def margin(self, count):
         """Returns the measurement error of `count`, in percent of the budget."""
-        return count.timers * TIMER_ERROR * 100 / self.instructions
+        return min(count.timers * TIMER_ERROR * 100 / self.instructions, self.tolerance)
 
     def outcome(self, count):
         """Returns "over" or "under" if `count` is outside tolerance plus margin, else "ok"."""

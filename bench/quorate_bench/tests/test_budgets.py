@@ -55,6 +55,9 @@ class BudgetTest(unittest.TestCase):
         self.assertEqual((status, text), (1, FILE))
         self.assertIn("+3.00%", output)
 
+    def test_margin_never_exceeds_the_tolerance(self):
+        self.assertEqual(check([1041] * 3, timers=10_000)[0], 1)
+
     def test_one_disturbed_attempt_does_not_fail(self):
         self.assertEqual(check([1100, 1001])[0], 0)
 
@@ -68,7 +71,7 @@ class BudgetTest(unittest.TestCase):
         self.assertEqual((status, text), (0, FILE.replace("1000", "1200")))
 
     def test_overloaded_machine_widens_the_margin_and_cannot_record_a_budget(self):
-        self.assertEqual(check([1060], timers=200)[0], 0)
+        self.assertEqual(check([1030], timers=200)[0], 0)
         self.assertEqual(check([1080] * 3, timers=200)[0], 1)
         self.assertRaises(Failure, check, [1000] * 3, update=True, timers=200)
 
