@@ -31,8 +31,20 @@ const CORES: &[&str] = &[
 ];
 
 /// Dependencies that would give a core I/O, a clock or randomness.
-const NOT_FOR_CORES: &[&str] =
-    &["actix", "fastrand", "getrandom", "libc", "mio", "quorate-config", "quorate-logging", "quorate-sys", "quorate-transport", "quorate-wal", "rand", "tokio"];
+const NOT_FOR_CORES: &[&str] = &[
+    "actix",
+    "fastrand",
+    "getrandom",
+    "libc",
+    "mio",
+    "quorate-config",
+    "quorate-logging",
+    "quorate-sys",
+    "quorate-transport",
+    "quorate-wal",
+    "rand",
+    "tokio",
+];
 
 /// The crates that contain `unsafe`. Every other crate forbids it.
 const UNSAFE: &[&str] = &["lua", "store", "sys"];

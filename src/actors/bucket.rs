@@ -187,6 +187,11 @@ impl Bucket {
     /// drained, so requests that arrive together are logged, sent and answered together.
     fn flush(&mut self) {
         let now = self.now();
+        if self.core.has_caches() {
+            // The settings share the lease of the users.
+            let is_current = self.local.as_ref().is_some_and(|local| local.are_users_confirmed());
+            self.core.suspend_eviction(!is_current);
+        }
         self.core.flush(now, &mut self.out);
         let Some(local) = &self.local else { return };
         let router = local.router.clone();

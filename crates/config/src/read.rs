@@ -5,7 +5,7 @@ use super::yaml::{Field, Section, Tree, YamlError};
 use super::{
     Advertise, Class, Config, Conflict, DATA, Durability, EVENTUAL_REPLICAS_MAX,
     HEARTBEATS_PER_ELECTION, Limits, Mode, NODES_MAX, Node, PARTITIONS, PARTITIONS_MAX,
-    Replication, SENTINEL_MASTER, Service, Size, Table, WORKER_THREADS_MAX, tables_of,
+    Replication, SENTINEL_MASTER, Service, Table, WORKER_THREADS_MAX, tables_of,
 };
 use crate::{Environment, Size, UnixSocket};
 use log::LevelFilter;

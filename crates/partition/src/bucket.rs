@@ -641,7 +641,7 @@ impl<M: StateMachine> Bucket<M> {
     /// Runs ready cycles until no partition has pending work. The number of cycles is limited so
     /// that other messages are not starved; remaining work continues in the next flush.
     pub fn flush(&mut self, now: Now, out: &mut Outbox) {
-        if !self.evictor.tracked().is_empty() {
+        if self.has_caches() {
             self.evict(now);
         }
         for _ in 0..READY_CYCLES_EACH_MAX * self.partitions.len() {

@@ -24,6 +24,10 @@ const STEPS: usize = 4096;
 /// displace this many small keys.
 const STEPS_MAX: usize = 64 * STEPS;
 
+/// While eviction is suspended, a cache rejects writes once 1/n of it is over the limit. A short
+/// suspension therefore causes no errors.
+const SUSPENDED_EXCESS_PART: usize = 8;
+
 /// The time in ms for which another node's report of its room is valid.
 const REPORT_MS: u64 = 1_000;
 
@@ -44,6 +48,8 @@ pub(super) struct Evictor {
     slot_map: Option<SlotMap>,
     /// Whether the last round ended before it had evicted enough.
     is_behind: bool,
+    /// Whether the limits may be outdated, so that nothing may be evicted.
+    is_suspended: bool,
     key: Vec<u8>,
 }
 
@@ -195,7 +201,27 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     fn update_budget(&mut self) {
-        self.budget = self.evictor.limits.budget(&self.evictor.node_usage());
+        let (Evictor { limits, is_suspended, tracked, .. }, node) =
+            (&self.evictor, self.evictor.node_usage());
+        self.budget = limits.budget(&node);
+        for table in tracked.iter().filter(|_| *is_suspended) {
+            let bytes = node.tables[table.index()].bytes;
+            if bytes - bytes / SUSPENDED_EXCESS_PART > limits.allowance(table, &node) {
+                self.budget.exhaust(table);
+            }
+        }
+    }
+
+    /// Returns whether any table has an eviction policy.
+    #[inline]
+    pub fn has_caches(&self) -> bool {
+        !self.evictor.tracked.is_empty()
+    }
+
+    /// Suspends or resumes eviction. A node that may have missed a change to `noeviction` must not
+    /// evict. Its caches then reject writes once they are well over their limits.
+    pub fn suspend_eviction(&mut self, is_suspended: bool) {
+        self.evictor.is_suspended = is_suspended;
     }
 
     /// Returns the number of bytes by which each table may grow.
@@ -282,6 +308,7 @@ impl<M: StateMachine> Bucket<M> {
             let allowed = allowed.chain(own.map(|room| cache.allowed(room, led))).min();
             cache.selector.set_keys(cache.pool.keys);
             if let Some(allowed) = allowed.filter(|allowed| cache.pool.bytes > *allowed)
+                && !self.evictor.is_suspended
                 && (!cache.is_stuck || cache.pool.bytes > cache.previous)
             {
                 self.shrink(cache, allowed, now);

@@ -88,7 +88,7 @@ impl MemoryLimits {
 
     /// Returns the bytes that a table's replicas on a node with this usage may occupy. If the node
     /// is over its limit, each table sheds the same fraction of its evictable bytes.
-    fn allowance(&self, table: TableIndex, node: &MemoryUsage) -> usize {
+    pub(super) fn allowance(&self, table: TableIndex, node: &MemoryUsage) -> usize {
         let (usage, used) = (node.tables[table.index()], node.total.saturating_sub(node.garbage));
         let within_node = match self.node.checked_sub(used) {
             _ if self.node == 0 => usize::MAX,
@@ -156,6 +156,11 @@ impl MemoryBudget {
     /// Returns the bytes by which the node's tables may grow, or `None` if the node has no limit.
     pub(super) fn node_room(&self) -> Option<usize> {
         Some(self.rooms[TableIndex::CATALOG.index()]).filter(|room| *room < usize::MAX)
+    }
+
+    /// Leaves the table no room.
+    pub(super) fn exhaust(&mut self, table: TableIndex) {
+        self.rooms[table.index()] = 0;
     }
 
     /// Reserves bytes for values that are about to grow.

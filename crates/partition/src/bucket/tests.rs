@@ -658,3 +658,20 @@ fn shares_exclude_the_keys_that_cannot_be_evicted() {
     }
     assert!((190..224).contains(&held(&bucket)), "{}", held(&bucket));
 }
+
+#[test]
+fn suspended_cache_keeps_its_keys_and_rejects_writes_when_far_over_its_limit() {
+    let (mut bucket, hasher) = cache("allkeys-lru", 1_000);
+    bucket.suspend_eviction(true);
+    let before = held(&bucket);
+    for key in 1_000..1_250 {
+        write_to_cache(&mut bucket, hasher, &[&format!("{key:06}")]);
+    }
+    bucket.measure_memory();
+    assert_eq!(held(&bucket), before + 250);
+    assert!(run(&mut bucket, hasher, SET, &["more", "1"], 5).starts_with("-OOM"));
+    bucket.suspend_eviction(false);
+    bucket.flush(at(5), &mut Outbox::default());
+    bucket.measure_memory();
+    assert_eq!(run(&mut bucket, hasher, SET, &["more", "1"], 5), "+OK\r\n");
+}
