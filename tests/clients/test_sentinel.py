@@ -31,6 +31,10 @@ def test_sentinels_send_clients_to_available_nodes():
             assert wire.call("PSUBSCRIBE +*") == ["psubscribe", "+*", ":1"]
             return wire
 
+        for port in cluster.sentinel_ports:
+            wire = dial(port)
+            eventually("all nodes report", lambda: "3 of 3" in wire.call("SENTINEL ckquorum mymaster"))
+
         # All Sentinels give a host the same node, and different hosts get different nodes.
         sources = {}
         for source in (f"127.0.0.{host}" for host in range(1, 13)):
@@ -66,6 +70,7 @@ def test_sentinels_send_clients_to_available_nodes():
         assert unmoved.reply()[2] == "+sdown"
         assert unmoved.call("PING") == ["pong", ""]
         assert cluster.processes.pop(1).wait(TIMEOUT) == 0
+        assert subscriber(2, sources[1]).reply()[2] == "+sdown"
 
         # Without a quorum, node 2 offers no master and disconnects its clients.
         client = dial(cluster.client_ports[1])
@@ -106,3 +111,15 @@ def test_logins_tls_and_advertised_addresses(protected):
     assert sentinel.discover_master("shop")[0] == "localhost"
     with sentinel.master_for("shop") as client:
         assert client.set("a", 1)
+
+
+def test_replies_match_the_transport_if_nodes_have_a_tls_port(protected):
+    cluster = protected("")
+    ports, tls_ports = free_ports(3), free_ports(3)
+    for node, port, tls_port in zip(NODES, ports, tls_ports):
+        fields = f"sentinel: {port}, tls_client: {tls_port}"
+        cluster.head = cluster.head.replace(f"id: {node},", f"id: {node}, {fields},")
+    cluster.configure("tls: { dir: certs, client_certificates: false }")
+    cluster.start_all()
+    for context, expected in [(None, cluster.client_ports), (cluster.context(), tls_ports)]:
+        assert int(Wire(cluster.dial(ports[0], context)).call(MASTER)[1]) in expected

@@ -23,6 +23,9 @@
 //! When a node becomes unavailable, all subscribers receive `+sdown`. Only those that may be using
 //! the node receive `+switch-master`, because it makes a client reconnect. The return of a node is
 //! not published: `-sdown` would make some clients abandon a working connection.
+//!
+//! A node can fail between a client's question and its subscription. A new subscriber therefore
+//! also receives `+sdown` for the nodes that are already unavailable.
 
 use super::acl::AclCommand;
 use super::argv::Argv;
@@ -90,7 +93,7 @@ pub struct SentinelNode {
 #[derive(Debug, Default)]
 pub struct SentinelConnection {
     topics: Subscriptions,
-    /// The nodes that were available at the last [`SentinelConnection::publish_changes`].
+    /// The nodes that are available as far as the client knows from events.
     available: BTreeSet<NodeId>,
     /// The nodes that the client may be using: each of its masters that has not failed since. A
     /// client stays on its second choice after its first choice has returned, until it asks again.
@@ -145,6 +148,9 @@ impl SentinelConnection {
                 }
                 Run::Acl(command) => return SentinelAction::LogIn(command),
                 Run::PubSub(call) => {
+                    if !client.topics.any() {
+                        self.available.extend(view.nodes.iter().map(|node| node.id));
+                    }
                     self.change_topics(call, argv, reply);
                     client.topics = self.topics.counts();
                 }
@@ -160,8 +166,12 @@ impl SentinelConnection {
         SentinelAction::Continue
     }
 
-    /// Writes the events for the nodes that have become unavailable since the previous call. The
-    /// first call only records the view.
+    /// Returns whether the client has yet to receive an event about an unavailable node.
+    pub fn has_changes(&self, view: &SentinelView) -> bool {
+        view.nodes.iter().any(|node| !node.is_available && self.available.contains(&node.id))
+    }
+
+    /// Writes the events for the nodes that have become unavailable since the previous call.
     pub fn publish_changes(&mut self, view: &SentinelView, client: &Client, reply: &mut Reply<'_>) {
         let (name, master) = (&view.name, view.master(client));
         let words = |node: &SentinelNode| format!("{} {}", node.host, node.port_for(client));

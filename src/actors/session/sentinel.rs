@@ -41,6 +41,9 @@ impl Session {
                     if !is_open? || !self.answer_requests(&mut connection, &view).await? {
                         return self.finish().await;
                     }
+                    if connection.has_changes(&view) {
+                        events_due.get_or_insert(Instant::now() + EVENT_DELAY);
+                    }
                 }
             }
         }

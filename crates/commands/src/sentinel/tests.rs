@@ -119,6 +119,18 @@ fn isolated_sentinel_offers_no_master() {
 }
 
 #[test]
+fn late_subscriber_learns_of_a_failed_node_but_is_not_switched() {
+    let (state, client) = (&mut SentinelConnection::default(), &mut ascending_client());
+    let (view, mut out) = (&view(3, &[2, 3]), Vec::new());
+    state.publish_changes(view, client, &mut Reply::new(&mut out, false));
+    run(state, view, client, "subscribe +sdown +switch-master");
+    assert!(state.has_changes(view));
+    state.publish_changes(view, client, &mut Reply::new(&mut out, false));
+    assert_eq!(words(&out), "*3 message +sdown slave h1:7001 h1 7001 @ m h2 7002");
+    assert!(!state.has_changes(view));
+}
+
+#[test]
 fn only_possible_users_of_a_failed_node_are_switched() {
     let (state, client) = (&mut SentinelConnection::default(), &mut ascending_client());
     run(state, &view(3, &[]), client, "subscribe +switch-master");
