@@ -5,7 +5,8 @@
 #   ./test.sh all          also the five suites below
 #   ./test.sh redis        compares replies with redis-server 7.0
 #   ./test.sh clients      redis-py and two browsers; needs Python 3.11 with venv, and Chromium
-#   ./test.sh frameworks   Celery, BullMQ and others; needs Python 3.11 with venv, Node.js and Sidekiq
+#   ./test.sh frameworks   Celery, BullMQ and others; needs Python 3.11 with venv, Node.js, Sidekiq,
+#                          Go with go-redis, and HAProxy
 #   ./test.sh examples     the examples in the README and the tutorial; needs Python 3.11, redis-cli and curl
 #   ./test.sh memory       the store and the Lua binding under AddressSanitizer
 #
@@ -46,7 +47,7 @@ clients() {
 
 frameworks() {
     step "frameworks, with and without node failures"
-    require node npm ruby sidekiq
+    require node npm ruby sidekiq go haproxy
     python_tests frameworks
 }
 

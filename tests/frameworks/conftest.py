@@ -13,8 +13,8 @@ class ClusterScheduling(LoadScopeScheduling):
 
     def _split_scope(self, nodeid):
         module = nodeid.partition("::")[0]
-        if module.endswith("test_queues.py"):
-            return nodeid  # Each queue test has its own cluster.
+        if module.endswith(("test_failover.py", "test_queues.py")):
+            return nodeid  # Each of these tests has its own cluster.
         return f"{module}-kills" if "[kills" in nodeid else module
 
 

@@ -24,7 +24,9 @@ APPS = pathlib.Path(__file__).parent / "apps"
 NODES = (2, 3, 1)
 TIMEOUT = 60.0
 # The programs that an app needs, by file extension. The first is the interpreter.
-RUNTIMES = {".py": [sys.executable], ".js": ["node", "npm"], ".rb": ["ruby", "sidekiq"]}
+RUNTIMES = {".py": [sys.executable], ".js": ["node", "npm"], ".rb": ["ruby", "sidekiq"], ".go": ["go"]}
+# Debian installs Go libraries as sources in this directory, without modules.
+GO = {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode", "CGO_ENABLED": "0"}
 
 
 def runtime(app):
@@ -68,8 +70,8 @@ class Program:
         self.role = role
         self.node = node
         self.log = trial.directory / f"{self.name}.log"
-        self.command = [runtime(app)[0], APPS / app, role]
-        self.environment = os.environ | {
+        self.command = [runtime(app)[0], *["run"] * app.endswith(".go"), APPS / app, role]
+        self.environment = os.environ | GO | trial.environment | {
             "APP_PORTS": json.dumps(trial.cluster.client_ports),
             "APP_NODE": str(node),
             "APP_JOURNAL": str(trial.journal(app).path),
@@ -105,6 +107,7 @@ class Trial:
         self.directory = directory
         self.kills = kills
         self.killed = []
+        self.environment = {}
         self.programs = []
         self.journals = {}
 
@@ -167,21 +170,27 @@ class Trial:
 
 
 @contextlib.contextmanager
+def supervised(cluster, directory, kills):
+    """Yields a trial, and stops its programs afterwards. `directory` keeps its journals and logs."""
+    trial = Trial(cluster, directory, kills)
+    try:
+        yield trial
+    finally:
+        for program in trial.programs:
+            program.kill()
+        for log in sorted(directory.glob("*.log")):
+            print(f"--- {log}\n{log.read_text(errors='replace')[-3000:]}")
+        for app, journal in trial.journals.items():
+            errors = collections.Counter(note.text for note in journal["error"])
+            print(f"--- errors of {app}: {errors.most_common(10)}")
+
+
+@contextlib.contextmanager
 def begin(directory, kills):
-    """Yields a trial on a new cluster. Its journals and logs are kept in `directory`."""
-    with running(replicas=3, durability="sync") as cluster:
-        trial = Trial(cluster, directory, kills)
-        try:
-            yield trial
-            assert trial.killed == (list(NODES) if kills else [])
-        finally:
-            for program in trial.programs:
-                program.kill()
-            for log in sorted(directory.glob("*.log")):
-                print(f"--- {log}\n{log.read_text(errors='replace')[-3000:]}")
-            for app, journal in trial.journals.items():
-                errors = collections.Counter(note.text for note in journal["error"])
-                print(f"--- errors of {app}: {errors.most_common(10)}")
+    """Yields a trial on a new cluster."""
+    with running(replicas=3, durability="sync") as cluster, supervised(cluster, directory, kills) as trial:
+        yield trial
+        assert trial.killed == (list(NODES) if kills else [])
 
 
 def run_together(directory, kills, apps, has_worked):

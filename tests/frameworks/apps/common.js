@@ -6,6 +6,7 @@ const readline = require("node:readline");
 const { setTimeout: sleep } = require("node:timers/promises");
 
 const PORTS = JSON.parse(process.env.APP_PORTS);
+const SENTINELS = JSON.parse(process.env.APP_SENTINELS ?? "[]").map((port) => ({ host: "127.0.0.1", port }));
 const NODES = [1, 2, 3];
 const NODE = Number(process.env.APP_NODE);
 const PACE = 0.03;
@@ -103,6 +104,6 @@ function work(job) {
 }
 
 module.exports = {
-  LEASE, PACE, address, atEveryNode, broadcast, byNode, ioredis, main, nodeRedis, note, noteError,
-  now, produce, retryStrategy, sleep, work,
+  LEASE, PACE, SENTINELS, address, atEveryNode, broadcast, byNode, ioredis, main, nodeRedis, note,
+  noteError, now, produce, retryStrategy, sleep, work,
 };

@@ -13,6 +13,7 @@ import time
 
 HOST = "127.0.0.1"
 PORTS = dict(enumerate(json.loads(os.environ["APP_PORTS"]), 1))
+SENTINELS = [(HOST, port) for port in json.loads(os.environ.get("APP_SENTINELS", "[]"))]
 NODE = int(os.environ["APP_NODE"])
 JOURNAL = os.environ["APP_JOURNAL"]
 KILLS = json.loads(os.environ["APP_KILLS"])
@@ -60,6 +61,34 @@ def at_every_node(step):
         threads.map(client, PORTS)
         sys.stdin.read()
         ended.set()
+
+
+def repeat(step):
+    """Calls `step` until the process is killed, and records each success."""
+    while True:
+        time.sleep(0.1)
+        began = time.time()
+        with noting_errors():
+            step()
+            note("worked", began=began)
+
+
+def repeat_jobs(file, is_done):
+    """Enqueues one job after another, and records each result.
+
+    A failure can lose a job, so the next one is enqueued after at most a second.
+    """
+    pending = {}
+    while True:
+        time.sleep(0.1)
+        with noting_errors():
+            if (now := time.time()) > max(pending, default=0) + 1:
+                pending[now] = file()
+            for began in sorted(pending, reverse=True):
+                if is_done(pending[began]):
+                    note("worked", began=began)
+                    pending = {time: job for time, job in pending.items() if time > began}
+                    break
 
 
 def contend(lock_of, acquire):
