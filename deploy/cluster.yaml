@@ -3,9 +3,9 @@
 # every field.
 cluster: quorate
 nodes:
-  - { id: 1, host: quorate-1, client: 7001, peer: 7101, http: 7201 }
-  - { id: 2, host: quorate-2, client: 7001, peer: 7101, http: 7201 }
-  - { id: 3, host: quorate-3, client: 7001, peer: 7101, http: 7201 }
+  - { id: 1, host: quorate-1, client: 7001, peer: 7101, http: 7201, sentinel: 7301 }
+  - { id: 2, host: quorate-2, client: 7001, peer: 7101, http: 7201, sentinel: 7301 }
+  - { id: 3, host: quorate-3, client: 7001, peer: 7101, http: 7201, sentinel: 7301 }
 bind: 0.0.0.0
 data: /var/lib/quorate
 tls: { dir: certs }
