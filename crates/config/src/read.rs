@@ -172,12 +172,13 @@ pub(super) fn config(
 fn unix_socket(root: &Section<'_>) -> Result<Option<UnixSocket>, YamlError> {
     let mode = match root.get("unixsocketperm") {
         Some(field) => {
-            let digits = field.text().map(str::to_owned);
-            let digits = digits.or_else(|_| field.number(0..=u32::MAX).map(|n| n.to_string()))?;
+            let number = field.number(0..=u32::MAX).map(|number| number.to_string());
+            let digits = number.as_deref().or(field.text()).unwrap_or_default();
             // Without the owner's rights, the value is probably an octal number shown in decimal.
-            let mode = u32::from_str_radix(&digits, 8).ok();
-            mode.filter(|mode| (0o600..=0o777).contains(mode))
-                .ok_or_else(|| field.error("expected three octal digits from 600 to 777"))?
+            let mode = u32::from_str_radix(digits, 8).ok();
+            mode.filter(|mode| (0o600..=0o777).contains(mode)).ok_or_else(|| {
+                field.error("expected three octal digits from 600 to 777, without a leading 0")
+            })?
         }
         None => 0o700,
     };

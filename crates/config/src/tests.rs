@@ -60,7 +60,7 @@ fn unix_socket_has_a_path_per_node_and_octal_permissions() {
     assert_eq!(socket("").expect("valid").path(NodeId(1)), "q1.sock");
     let mode = |digits| socket(&format!("unixsocketperm: {digits}")).map(|socket| socket.mode);
     assert_eq!(["", "770", "'0660'"].map(mode), [0o700, 0o770, 0o660].map(Some));
-    assert_eq!(["780", "0o770", "rw"].map(mode), [None; 3]);
+    assert_eq!(["780", "0o770", "0770", "rw"].map(mode), [None; 4]);
 }
 
 #[test]
