@@ -114,7 +114,8 @@ const LOCK: &str = "lock";
 const LOG: &str = "log";
 const SNAPSHOTS: &str = "snapshots";
 const SYNCED: &str = "synced";
-const HEAD: &str = "# Node identity. Written by the node; do not edit.\n";
+/// The first line of the identity file. It is part of the format: older builds reject any other.
+const HEAD: &str = "# Whose data this directory holds. Kept by the node; do not edit.\n";
 
 /// The prefix of layout fields in the identity file.
 const LAYOUT: &str = "layout.";
@@ -729,8 +730,8 @@ impl IdentityFile {
             clean: word("stopped")? == "cleanly",
         };
         // Reject a file that does not round-trip, because the next write would drop its unknown
-        // fields.
-        let stays = |line: &&str| !line.starts_with("format: ") && !line.starts_with("crc: ");
+        // fields. Comments carry no state.
+        let stays = |line: &&str| !["#", "format: ", "crc: "].iter().any(|at| line.starts_with(at));
         record.text().lines().filter(stays).eq(text.lines().filter(stays)).then_some(record)
     }
 }

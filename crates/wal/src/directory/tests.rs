@@ -52,7 +52,7 @@ fn state_survives_power_loss() {
     let (fields, _) = text.split_once("crc: ").expect("a checksum");
     assert_eq!(
         fields,
-        "# Node identity. Written by the node; do not edit.\nformat: 6\n\
+        "# Whose data this directory holds. Kept by the node; do not edit.\nformat: 6\n\
          cluster: shop\nnode: 2\nlayout.partitions: 12\nlayout.nodes: 1 2 3\nlife: 6\npast: 5\n\
          replica: 1700000000\nready: yes\nformed: yes\n\
          boot: boot-2\nstopped: cleanly\n"
@@ -388,4 +388,35 @@ fn unknown_boot_id_counts_as_reboot() {
     assert_eq!(suspects("boot-1", false), 1);
     assert_eq!(suspects("boot-1", false), 0);
     assert_eq!(suspects("", false), 1);
+}
+
+/// An identity file from an earlier build. Never edit it: existing directories contain these bytes.
+const EARLIER_IDENTITY: &str = "\
+# Whose data this directory holds. Kept by the node; do not edit.
+format: 6
+cluster: shop
+node: 2
+layout.partitions: 12
+layout.nodes: 2
+layout.classes: strong,1,disk
+layout.tables: 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0 0
+layout.placement: 2 2 2 2 2 2 2 2 2 2 2 2
+life: 1798276050775
+segment: 1
+noted: yes
+replica: 1
+ready: yes
+formed: yes
+boot: 539a4067-42ed-4d35-b6c9-b4f87e677808
+stopped: cleanly
+crc: aa61775b
+";
+
+#[test]
+fn identity_file_of_an_earlier_build_is_read_and_rewritten_unchanged() {
+    assert!(has_valid_checksum(EARLIER_IDENTITY));
+    let record = IdentityFile::parse(EARLIER_IDENTITY).expect("an upgrade reads the file");
+    assert_eq!(record.text(), EARLIER_IDENTITY, "a rollback needs the same bytes");
+    assert!(IdentityFile::parse(&EARLIER_IDENTITY.replace("Whose", "Other")).is_some());
+    assert!(IdentityFile::parse(&format!("{EARLIER_IDENTITY}unknown: 1\n")).is_none());
 }
