@@ -437,8 +437,17 @@ tables: [ { index: 2, mode: eventual } ]";
         show(&client.query(&["EVAL", "redis.call('select', 2) return redis.call('flushdb')", "0"]));
     assert!(reply.contains("eventual tables"), "{reply}");
     assert_eq!((client.call("INCR key"), client.call("SELECT 2")), ("2".into(), "OK".into()));
-    let reply = show(&client.query(&["V.SET", "key", "", "x", "WRITE", "7"]));
-    assert!(reply.starts_with("-NOREPLICAS only 3 of 7"), "{reply}");
+    let reply = show(&client.query(&["V.SET", "key", "", "x", "WRITE", "3"]));
+    assert!(!reply.starts_with('-'), "{reply}");
+    // A quorum that can never be reached is rejected before the command runs.
+    for args in [
+        &["V.SET", "key", "", "y", "WRITE", "4"][..],
+        &["V.DEL", "key", "", "write", "4"],
+        &["V.GET", "key", "READ", "4"],
+    ] {
+        let reply = show(&client.query(args));
+        assert!(reply.starts_with("-ERR") && reply.ends_with("expected at most 3"), "{reply}");
+    }
     assert_eq!(client.call("GET key"), "\"x\"");
     // Together with its metadata, the value would exceed the maximum item size.
     for line in ["SETRANGE long 536870911 x", "SETBIT long 4294967295 1"] {

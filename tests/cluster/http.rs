@@ -362,7 +362,7 @@ fn invalid_requests_get_descriptive_errors() {
         (400, "DELETE", "/tables/carts/keys/x", &[(CONTEXT, "zz")], "invalid context"),
         (400, "PUT", "/tables/carts/keys/x?ttl=1", &[(CONTEXT, "")], "ttl"),
         (400, "GET", "/tables/0/keys/x?read=2", &[], "one value per key"),
-        (400, "GET", "/tables/carts/keys/x?read=8", &[], "replica count"),
+        (400, "GET", "/tables/carts/keys/x?read=4", &[], "replica count"),
         (400, "PUT", "/tables/carts/keys/x?write=2", &[], "write parameter requires"),
         (400, "GET", "/get", &[], "/get?key=K"),
         (

@@ -142,7 +142,8 @@ pub struct SlotMap {
     /// eventual table, where it is the first partition of the table's first replica.
     first_stored: [u16; TABLES],
     classes: u16,
-    eventual: [bool; TABLES],
+    /// For each eventual table, its number of replicas. It is 0 for a strong table.
+    eventual_replicas: [u8; TABLES],
 }
 
 impl SlotMap {
@@ -157,21 +158,22 @@ impl SlotMap {
             first[table.index()] = class * slot_ranges.partitions;
             classes = classes.max(class + 1);
         }
-        SlotMap { slot_ranges, first, first_stored: first, classes, eventual: [false; TABLES] }
+        SlotMap { slot_ranges, first, first_stored: first, classes, eventual_replicas: [0; TABLES] }
     }
 
-    /// Marks some tables as eventual. For such a table, `first_virtual_id` returns the first of the
-    /// virtual partition ids that requests use, which any replica can serve. `classes` counts each
-    /// replica of an eventual class as a separate class.
+    /// Marks some tables as eventual. For such a table, `describe` returns its number of replicas,
+    /// and the first of the virtual partition ids that requests use, which any replica can serve.
+    /// `classes` counts each replica of an eventual class as a separate class.
     pub fn with_eventual(
         mut self,
         classes: usize,
-        first_virtual_id: impl Fn(TableIndex) -> Option<u16>,
+        describe: impl Fn(TableIndex) -> Option<(u8, u16)>,
     ) -> SlotMap {
         self.classes = classes as u16;
         for table in TableIndex::all() {
-            if let Some(first) = first_virtual_id(table) {
-                (self.first[table.index()], self.eventual[table.index()]) = (first, true);
+            if let Some((replicas, first)) = describe(table) {
+                self.first[table.index()] = first;
+                self.eventual_replicas[table.index()] = replicas;
             }
         }
         self
@@ -180,7 +182,13 @@ impl SlotMap {
     /// Returns whether the table is eventual, which means that every replica accepts writes.
     #[inline]
     pub fn is_eventual(&self, table: TableIndex) -> bool {
-        self.eventual[table.index()]
+        self.eventual_replicas(table) > 0
+    }
+
+    /// Returns the number of replicas of an eventual table, or 0 for a strong table.
+    #[inline]
+    pub fn eventual_replicas(&self, table: TableIndex) -> u8 {
+        self.eventual_replicas[table.index()]
     }
 
     /// Returns the division of the slots, which is the same for every class.

@@ -7,6 +7,7 @@
 //! `V.GET` returns all siblings with a *context*, which identifies the writes that the client has
 //! seen. `V.SET` and `V.DEL` take a context and replace only the siblings that it covers.
 
+use super::argv::Argv;
 use super::reply::Reply;
 use super::spec::{
     ADMIN, CommandGroup, DENYOOM, Data, Doc, FAST, KEY, NO_KEYS, READONLY, Spec, Split, WRITE, data,
@@ -39,11 +40,11 @@ const SIBLINGS: &str = "O(N), where N is the number of values";
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "v.get", arity: -2, flags: READONLY, keys: KEY, run: data(450, fallible!(v_get), Split::Single),
+    Spec { name: "v.get", arity: -2, flags: READONLY, keys: KEY, run: data(450, fallible!(v_get), Split::Quorum),
         doc: doc(SIBLINGS, "Returns all concurrent values of a key in an eventual table, with their causal context.", "key [READ replicas]") },
-    Spec { name: "v.set", arity: -4, flags: WRITE | DENYOOM, keys: KEY, run: data(451, fallible!(v_set), Split::Single),
+    Spec { name: "v.set", arity: -4, flags: WRITE | DENYOOM, keys: KEY, run: data(451, fallible!(v_set), Split::Quorum),
         doc: doc(SIBLINGS, "Writes a value that supersedes the values covered by a causal context.", "key context value [WRITE replicas]") },
-    Spec { name: "v.del", arity: -3, flags: WRITE, keys: KEY, run: data(452, fallible!(v_del), Split::Single),
+    Spec { name: "v.del", arity: -3, flags: WRITE, keys: KEY, run: data(452, fallible!(v_del), Split::Quorum),
         doc: doc(SIBLINGS, "Deletes the values covered by a causal context.", "key context [WRITE replicas]") },
     Spec { name: "v.merge", arity: -3, flags: WRITE | DENYOOM | ADMIN, keys: KEY, run: data(459, fallible!(v_add), Split::Single),
         doc: Doc { group: CommandGroup::Cluster, ..doc(SIBLINGS, "Merges a backup record into a key of an eventual table.", "key record [MORE record ...] [PIECES]") } },
@@ -142,6 +143,26 @@ pub(super) fn refusal<'a>(spec: &Spec, args: impl Iterator<Item = &'a [u8]>) -> 
             "ERR {name} is not supported on eventual tables: it requires totally ordered writes"
         )
     })
+}
+
+/// Returns an error message if a command requires more than the table's number of `replicas`.
+///
+/// This check belongs to planning, not to the handler: the log may hold such commands from earlier
+/// versions, and they must replay unchanged.
+pub(super) fn quorum_refusal(spec: &Spec, argv: Argv<'_>, replicas: u8) -> Option<String> {
+    let (at, option) = match spec.name {
+        "v.get" => (2, "READ"),
+        "v.set" => (4, "WRITE"),
+        "v.del" => (3, "WRITE"),
+        _ => return None,
+    };
+    if argv.len() != at + 2 || !argv.get(at).eq_ignore_ascii_case(option.as_bytes()) {
+        return None;
+    }
+    let wanted = parse_int(argv.get(at + 1)).filter(|wanted| *wanted > i64::from(replicas))?;
+    Some(format!(
+        "ERR {option} {wanted} exceeds the table's replica count: expected at most {replicas}"
+    ))
 }
 
 /// Returns the read and write quorums of an operation. `V.GET key READ n`,

@@ -172,7 +172,9 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
     }
     if is_eventual
         && has_keys
-        && let Some(why) = eventual::refusal(spec, argv.from(1))
+        && let Some(why) = eventual::refusal(spec, argv.from(1)).or_else(|| {
+            eventual::quorum_refusal(spec, argv, place.slot_map.eventual_replicas(place.table))
+        })
     {
         return Plan::Rejected(why);
     }
@@ -235,7 +237,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
             };
         }
         Split::Streams => return streams(spec, data, argv, place),
-        Split::Single | Split::PerKey(_) | Split::Gather => {}
+        Split::Single | Split::Quorum | Split::PerKey(_) | Split::Gather => {}
     }
     if data.visit_keys.is_some() {
         return gather(spec, data, argv, place);

@@ -428,6 +428,8 @@ pub type VisitKeysFn = fn(TableIndex, Args<'_>, &mut dyn FnMut(TableIndex, &[u8]
 pub enum Split {
     /// The command has one key, so it is never split.
     Single,
+    /// Like [`Split::Single`], but planning must check the quorum that the command requests.
+    Quorum,
     /// The command becomes one operation per key, with the arguments up to the next key. The
     /// replies are merged.
     PerKey(Merge),
@@ -957,7 +959,7 @@ mod tests {
                 "{name} must be a read or a write"
             );
             match data.split {
-                Split::Single => assert_eq!(spec.keys.count(9), 1, "{name}"),
+                Split::Single | Split::Quorum => assert_eq!(spec.keys.count(9), 1, "{name}"),
                 Split::PerKey(_) => assert_eq!(spec.keys.last, -1, "{name}"),
                 Split::Gather => {
                     assert!(spec.keys.count(9) > 0 || data.visit_keys.is_some(), "{name}");

@@ -262,7 +262,10 @@ fn setup(
 ) -> WorkerSetup {
     let slot_map =
         SlotMap::new(SlotRanges::new(config.partitions()), |table| config.class_of_table(table))
-            .with_eventual(config.classes().len(), |table| config.first_virtual_partition(table));
+            .with_eventual(config.classes().len(), |table| {
+                let first = config.first_virtual_partition(table)?;
+                Some((config.tables()[table.index()].class.replicas, first))
+            });
     let hasher = KeyHasher::new(config.hash_seed());
     let Limits { script_memory: memory, transaction: written, key, value, .. } = config.limits;
     let scripts = ScriptLimits { memory, written, key, value };
