@@ -93,7 +93,7 @@ pub struct Peer {
     /// id.
     pending: BTreeMap<u64, (Batch, ReplyTo)>,
     /// Requests sent on links that have since broken. The other node may still execute them.
-    abandoned: Vec<(Batch, ReplyTo)>,
+    in_doubt: Vec<(Batch, ReplyTo)>,
     /// Commit protocol messages received from the other node, batched for delivery to this node's
     /// Buckets and Coordinator.
     dispatch: Dispatch,
@@ -191,7 +191,7 @@ impl Peer {
             next_stream: 0,
             lease: watch::Sender::default(),
             pending: BTreeMap::new(),
-            abandoned: Vec::new(),
+            in_doubt: Vec::new(),
             dispatch: Dispatch::default(),
             flushing: false,
             attempt: None,
@@ -352,12 +352,12 @@ impl Peer {
             LinkEffect::Down(why) => {
                 log::warn!(target: "peer", "lost node {other}: {why}");
                 self.revoke_lease();
-                self.abandoned.extend(std::mem::take(&mut self.pending).into_values());
+                self.in_doubt.extend(std::mem::take(&mut self.pending).into_values());
                 self.fail_abandoned();
                 self.notify_down(None, false);
             }
             LinkEffect::Final => {
-                for (batch, answer) in std::mem::take(&mut self.abandoned) {
+                for (batch, answer) in std::mem::take(&mut self.in_doubt) {
                     fail(answer, batch, Failure::Unknown(other));
                 }
             }

@@ -1,7 +1,7 @@
 //! Remote execution of batches: outgoing requests, incoming requests, and the replies given when
 //! the other node is suspected or disconnected.
 //!
-//! Each batch is answered exactly once. A batch whose link has broken is *abandoned*: the other node
+//! Each batch is answered exactly once. A batch whose link has broken is *in doubt*: the other node
 //! may still execute it, until the link reports that its outcome is final.
 
 use super::Peer;
@@ -42,7 +42,7 @@ impl Peer {
     pub(super) fn fail_abandoned(&mut self) {
         let Some(router) = self.router.clone() else { return };
         let other = self.other;
-        for (batch, _) in self.pending.values().chain(&self.abandoned) {
+        for (batch, _) in self.pending.values().chain(&self.in_doubt) {
             batch.heads().for_each(|head| router.avoid(other, head.partition));
         }
         let only_reads = |batch: &Batch| batch.heads().all(|head| reads(head.code));
@@ -55,7 +55,7 @@ impl Peer {
         }
         // Orphaned writes wait until the link reports them final, which happens soon.
         let settled = |batch: &Batch| only_reads(batch) && settled(batch);
-        for (batch, answer) in self.abandoned.extract_if(.., |(batch, _)| settled(batch)) {
+        for (batch, answer) in self.in_doubt.extract_if(.., |(batch, _)| settled(batch)) {
             fail(answer, batch, Failure::Unknown(other));
         }
     }
