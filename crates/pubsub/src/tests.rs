@@ -154,7 +154,7 @@ impl World {
         }
         let subscriber_counts = node.subscriptions.take_changes();
         let number = node.announcements.next_number();
-        let (begins, ends, flushes_invalidations, settings) = (false, false, false, None);
+        let (begins, ends, flushes_invalidations) = (false, false, false);
         let update = SubscriptionUpdate {
             worker: 0,
             number,
@@ -162,7 +162,6 @@ impl World {
             ends,
             flushes_invalidations,
             subscriber_counts,
-            settings,
         };
         for to in (0..NODES).filter(|to| *to != at) {
             self.send(at, to, NodeMessage::Announced(update.clone()));
