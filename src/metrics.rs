@@ -71,6 +71,31 @@ impl Counters {
     }
 }
 
+/// A mean time to live over several partitions, each weighted by its number of expiring keys.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TtlEstimate {
+    total_ms: f64,
+    keys: f64,
+}
+
+impl TtlEstimate {
+    /// Creates the estimate for `keys` keys that live for `mean_ms` on average.
+    pub fn new(mean_ms: u64, keys: usize) -> TtlEstimate {
+        TtlEstimate { total_ms: mean_ms as f64 * keys as f64, keys: keys as f64 }
+    }
+
+    /// Adds the keys of another estimate.
+    pub fn add(&mut self, other: TtlEstimate) {
+        self.total_ms += other.total_ms;
+        self.keys += other.keys;
+    }
+
+    /// Returns the mean in ms, or 0 if there are no keys.
+    pub fn mean_ms(&self) -> u64 {
+        (self.total_ms / self.keys.max(1.0)) as u64
+    }
+}
+
 /// The resource usage of a node's process, as reported by the operating system.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {

@@ -94,6 +94,8 @@ mod stalls;
 mod standalone;
 #[path = "cluster/survival.rs"]
 mod survival;
+#[path = "cluster/tools.rs"]
+mod tools;
 #[path = "cluster/transactions.rs"]
 mod transactions;
 #[path = "cluster/wire.rs"]

@@ -7,13 +7,15 @@ use crate::actors::coordinator;
 use crate::actors::lock_manager::CountWaiting;
 use crate::actors::node::NodeEnv;
 use crate::actors::router::Router;
-use crate::metrics::{Counters, LogCounts, LogUsage, Sample, Series, Snapshot, prometheus};
+use crate::metrics::{
+    Counters, LogCounts, LogUsage, Sample, Series, Snapshot, TtlEstimate, prometheus,
+};
 use crate::net::http::{Health, NodeRequest, UnavailablePartition};
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{
     Actor, Addr, AsyncContext, Context, Handler, Message, ResponseActFuture, ResponseFuture,
 };
-use quorate_base::ids::{Incarnation, NodeId, PartitionId};
+use quorate_base::ids::{Incarnation, NodeId, PartitionId, TABLES};
 use quorate_cluster::barrier::Readiness;
 use quorate_cluster::slots::SlotRanges;
 use quorate_commands::spec;
@@ -122,6 +124,8 @@ struct NodeDetails {
     met: BTreeSet<NodeId>,
     /// The number of keys under `WATCH` in the partitions that this node leads.
     watched: u64,
+    /// The estimated times to live of each table's keys.
+    ttls: [TtlEstimate; TABLES],
     unreachable: BTreeSet<NodeId>,
     /// The connected nodes that do not respond.
     suspected: BTreeSet<NodeId>,
@@ -238,7 +242,10 @@ impl Metrics {
         let (baseline, rates) = (&self.baseline, &self.rates);
         let (counters, tables) = (&details.counted, &snapshot.tables);
         let tables = (0..).zip(tables).filter(|(_, (keys, _))| *keys > 0);
-        let tables = tables.map(|(index, &(keys, volatile))| TableStats { index, keys, volatile });
+        let tables = tables.map(|(index, &(keys, volatile)): (u8, _)| {
+            let average_ttl = details.ttls[usize::from(index)].mean_ms();
+            TableStats { index, keys, volatile, average_ttl }
+        });
         NodeStats {
             now: (self.env.clock)().wall,
             started_at: self.env.started,
@@ -263,6 +270,7 @@ impl Metrics {
             commands_per_second: rates.commands,
             bytes_per_second: (rates.bytes_in, rates.bytes_out),
             memory_resident: usage.map(|usage| usage.resident),
+            memory_system: Some(self.config.process_memory).filter(|bytes| *bytes > 0),
             cpu_seconds: usage.map(|usage| (usage.kernel_seconds, usage.user_seconds)),
             expired_total: Some(snapshot.expired.saturating_sub(baseline.expired)),
             evicted_total: snapshot.evicted.saturating_sub(baseline.evicted),
@@ -290,7 +298,8 @@ impl Metrics {
                 details.partitions.iter().filter(|one| one.role == "leader").count(),
                 details.partitions.len(),
             ),
-            calls: details.calls.iter().map(|(name, calls)| (name.clone(), *calls)).collect(),
+            applied_entries: details.partitions.iter().map(|one| one.applied).sum(),
+            calls: details.calls.clone().into_iter().collect(),
             transactions: (snapshot.commits, snapshot.aborts, snapshot.wounds),
             lock_waiting: snapshot.lock_waiters,
             eventual: (snapshot.conflicts, snapshot.repairs, snapshot.queued_keys, snapshot.lag_ms),
@@ -599,7 +608,7 @@ async fn collect(
         peers_rejected: unauthenticated,
         ..Snapshot::default()
     };
-    snapshot.tables = vec![(0, 0); quorate_base::ids::TABLES];
+    snapshot.tables = vec![(0, 0); TABLES];
     let mut is_loading = false;
     for bucket in &router.buckets {
         let report = bucket.send(bucket::Observe).await.ok()?;
@@ -632,6 +641,7 @@ async fn collect(
         snapshot.memory_limit = report.memory_limit as u64;
         snapshot.unresolved += report.unresolved as u64;
         details.watched += report.watched as u64;
+        details.ttls.iter_mut().zip(report.ttls).for_each(|(sum, ttls)| sum.add(ttls));
         for (sum, (items, volatile)) in snapshot.tables.iter_mut().zip(report.tables) {
             sum.0 += items as u64;
             sum.1 += volatile as u64;

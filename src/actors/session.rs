@@ -62,6 +62,7 @@ use quorate_transport::stream::{Reader, Stream};
 use quorate_txn::protocol::TxnRequest;
 use std::future::poll_fn;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -109,7 +110,9 @@ pub async fn serve(
         None => address.map(|address| address.to_string()).unwrap_or_default(),
     };
     let now = local.setup.steady();
-    let client = Client::new(id, address(stream.peer_addr()), address(stream.local_addr()), now);
+    let mut client =
+        Client::new(id, address(stream.peer_addr()), address(stream.local_addr()), now);
+    (client.usage.descriptor, client.usage.thread) = (stream.as_raw_fd(), local.own() as u32);
     let place = local.register(&client);
     let received =
         Box::pin(guard::receive(stream, encryption, &client, &place.entry, &local)).await;
@@ -152,6 +155,9 @@ struct Session {
     spelling: Spelling,
     /// Whether the current reply is suppressed by `CLIENT REPLY`.
     mute: bool,
+    /// Whether the operations in flight are parts of one command, such as `DBSIZE`, which is timed
+    /// and counted as a whole.
+    runs_parts: bool,
     /// The version of the thread's settings from which `limits` was derived.
     settings: u64,
     limits: Limits,
@@ -290,6 +296,7 @@ impl Session {
             slowlog_args: SlowArgs::default(),
             spelling: Spelling::default(),
             mute: false,
+            runs_parts: false,
             settings: 0,
             limits,
             input: Vec::with_capacity(READ_BYTES),
@@ -451,6 +458,8 @@ impl Session {
         entry.awaits_request.set(false);
         let read = read?;
         self.local.counters.borrow_mut().bytes_in += read as u64;
+        self.state.client.usage.received += read as u64;
+        self.state.client.usage.reads += 1;
         Ok(read > 0)
     }
 
@@ -487,6 +496,7 @@ impl Session {
             }
             if bytes == 0 {
                 self.spelling.record(argv.name());
+                self.state.client.usage.rounds += 1;
             }
             bytes += argv.bytes();
             self.state.client.begin_reply();
@@ -572,6 +582,8 @@ impl Session {
         }
         self.check_output_limit(bytes.len())?;
         self.local.counters.borrow_mut().bytes_out += bytes.len() as u64;
+        let usage = &mut self.state.client.usage;
+        usage.reply_peak = usage.reply_peak.max(bytes.len());
         self.output.send(bytes)?;
         match self.output.unsent() > UNSENT_BYTES {
             true => self.wait_for_reader().await,
@@ -650,6 +662,7 @@ fn request(
         return answered(local, None, gathered);
     }
     local.count_call(spec);
+    state.client.usage.commands += 1;
     if state.client.tracking.is_on {
         note_reads(spec, argv, state);
     }

@@ -54,7 +54,7 @@ use quorate_cluster::barrier::Readiness;
 use quorate_cluster::slots::SlotMap;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::Client;
-use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
+use quorate_commands::node_query::{ShutdownMode, WorkerRequest, WorkerResponse};
 use quorate_commands::settings::Settings;
 use quorate_commands::spec::{STREAM_BLOCKS, Spec};
 use quorate_commands::stats::NodeStats;
@@ -67,6 +67,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 /// The configuration and shared handles that each worker thread starts with.
@@ -106,6 +107,8 @@ pub struct WorkerSetup {
     pub runners: RunnerPool,
     /// The users at startup.
     pub users: Arc<Users>,
+    /// The channel that stops the process. It is closed once the process is stopping.
+    pub shutdown: mpsc::Sender<ShutdownMode>,
     /// The node's certificates and secrets.
     pub credentials: LatestCredentials,
     /// Whether the configuration enables any security setting. If so, HTTP requests need
@@ -191,6 +194,7 @@ struct Thresholds {
     slow: Option<u64>,
     slow_len: usize,
     spike: Option<u64>,
+    tracks_latency: bool,
     idle: Duration,
     stream_block: BlockSize,
 }
@@ -459,6 +463,7 @@ impl Thresholds {
             slow: u64::try_from(slow).ok(),
             slow_len: settings.size("slowlog-max-len"),
             spike: (spike > 0).then_some(spike as u64 * 1000),
+            tracks_latency: settings.tracks_latency(),
             idle,
             stream_block: settings.collections().stream_block(),
         }

@@ -11,13 +11,14 @@ use actix_rt::{Arbiter, System};
 use futures::future::join_all;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{Millis, NodeId};
+use quorate_commands::node_query::ShutdownMode;
 use quorate_config::{Config, Service};
 use quorate_logging::Format;
 use quorate_sys::clock::{clocks, wall_clock};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 /// The time limit of an orderly shutdown. The process then exits as in a crash, which loses no
@@ -50,8 +51,8 @@ pub(super) fn init_logging(config: &Config) -> Result<()> {
     quorate_logging::init(config.log_level, format, wall_clock).map_err(Error::Arguments)
 }
 
-/// Runs the given nodes in this process until SIGINT or SIGTERM. Calls `ready` with the startup
-/// time in milliseconds once all of them are serving.
+/// Runs the given nodes in this process until SIGINT, SIGTERM or `SHUTDOWN`. Calls `ready` with the
+/// startup time in milliseconds once all of them are serving.
 ///
 /// SIGHUP calls `reread`. Without it, SIGHUP keeps its default meaning: the terminal has closed.
 pub(crate) fn run(
@@ -79,21 +80,24 @@ pub(crate) fn run(
     System::new().block_on(async {
         // Install the signal handlers first, so that signals are caught while the nodes recover
         // from disk.
-        let mut stopping = std::pin::pin!(stop_signal()?);
+        let (shutdown, requests) = mpsc::channel(1);
+        let mut stopping = std::pin::pin!(stop_signal(requests)?);
         let hangups = reloads.as_ref().map(|_| listen(SignalKind::hangup())).transpose()?;
         let mut arbiters = Vec::new();
         let mut running = Vec::new();
         let others_keep_running = nodes.len() < config.nodes().len();
         let served = async {
             for (&id, protection) in nodes.iter().zip(protections) {
-                running.push(launch(config.clone(), id, protection, started, &mut arbiters).await?);
+                let (config, shutdown) = (config.clone(), shutdown.clone());
+                running
+                    .push(launch(config, id, protection, shutdown, started, &mut arbiters).await?);
             }
             Ok(())
         };
         // Startup must be interruptible, because a node may wait a long time for free disk space.
         let served = tokio::select! {
             biased;
-            () = &mut stopping => None,
+            _ = &mut stopping => None,
             served = served => Some(served),
         };
         match served {
@@ -123,15 +127,15 @@ pub(crate) fn run(
         };
         tokio::select! {
             biased;
-            () = &mut stopping => {
-                stop(running, others_keep_running).await;
+            mode = &mut stopping => {
+                stop(running, others_keep_running && mode == ShutdownMode::HandOver).await;
                 return Ok(());
             }
             () = serving => ready(&config, wall_clock().0.saturating_sub(started.0)),
         }
         supervisor::notify("STATUS=serving");
-        stopping.await;
-        stop(running, others_keep_running).await;
+        let mode = stopping.await;
+        stop(running, others_keep_running && mode == ShutdownMode::HandOver).await;
         Ok(())
     })
 }
@@ -198,6 +202,7 @@ async fn launch(
     config: Arc<Config>,
     id: NodeId,
     protection: NodeSecurity,
+    shutdown: mpsc::Sender<ShutdownMode>,
     started: Millis,
     arbiters: &mut Vec<Arbiter>,
 ) -> Result<Running> {
@@ -226,7 +231,7 @@ async fn launch(
     let lost = || Error::Io("starting a node".into(), std::io::Error::other("its thread exited"));
     let Some(first) = handles.first() else { return Err(lost()) };
     first.spawn(async move {
-        let mut node: Node = match start(config, id, on, env, protection).await {
+        let mut node: Node = match start(config, id, on, env, protection, shutdown).await {
             Ok(node) => node,
             Err(error) => {
                 // The main thread is waiting on the receiver.
@@ -289,15 +294,20 @@ fn listen(kind: SignalKind) -> Result<Signal> {
 }
 
 /// Installs the SIGINT and SIGTERM handlers immediately, and returns a future that completes on
-/// either signal.
-fn stop_signal() -> Result<impl Future<Output = ()>> {
+/// either signal, or on a client's request.
+fn stop_signal(
+    mut requests: mpsc::Receiver<ShutdownMode>,
+) -> Result<impl Future<Output = ShutdownMode>> {
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
     Ok(async move {
-        tokio::select! {
+        let mode = tokio::select! {
             biased;
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
+            _ = interrupt.recv() => ShutdownMode::HandOver,
+            _ = terminate.recv() => ShutdownMode::HandOver,
+            Some(mode) = requests.recv() => mode,
+        };
+        requests.close();
+        mode
     })
 }

@@ -14,6 +14,8 @@ const AFTER_ALL_KEYS: RuleError = "Adding a pattern after the * pattern (or the 
     and does not have any effect. Try 'resetkeys' to start with an empty list of patterns";
 const AFTER_ALL_CHANNELS: RuleError = "Adding a pattern after the * pattern (or the 'allchannels' flag) is \
     not valid and does not have any effect. Try 'resetchannels' to start with an empty list of channels";
+const NO_TABLE_RULES: RuleError = "Restricting a user to some databases is not supported: use 'alldbs', \
+    and restrict the user with key patterns";
 
 /// A set of allowed commands, keys and channels. The default allows nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,6 +44,9 @@ impl Selector {
             b"resetchannels" => (self.all_channels, self.channels) = (false, Vec::new()),
             b"allcommands" | b"+@all" => self.reset_commands(true),
             b"nocommands" | b"-@all" => self.reset_commands(false),
+            // Valkey's database rules. Every selector applies to all tables, as `alldbs` requests.
+            b"alldbs" => {}
+            b"resetdbs" | [b'd', b'b', b'=', ..] => return Err(NO_TABLE_RULES),
             [b'~' | b'%', ..] if self.all_keys => return Err(AFTER_ALL_KEYS),
             [b'&', ..] if self.all_channels => return Err(AFTER_ALL_CHANNELS),
             [b'~' | b'%' | b'&', ..] if !is_one_word(rule) => return Err(SYNTAX),

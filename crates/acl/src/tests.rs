@@ -60,6 +60,18 @@ fn only_administrators_may_restore_native_formats() {
     }
 }
 
+#[test]
+fn valkey_database_rules_are_accepted_only_if_they_restrict_nothing() {
+    let parse = |rules: &str| User::parse(b"u", rules.as_bytes());
+    let plain = parse("on ~a* +get (~b* +set)");
+    assert!(plain.is_ok());
+    assert_eq!(parse("on ~a* alldbs +get (~b* ALLDBS +set)"), plain);
+    for rules in ["db=0", "DB=0,1", "resetdbs", "alldbs (+get db=1)"] {
+        let error = parse(rules).unwrap_err().reply();
+        assert!(error.contains("some databases is not supported"), "{rules}: {error}");
+    }
+}
+
 proptest! {
     #[test]
     fn user_rules_round_trip(

@@ -1,14 +1,14 @@
-//! Operator commands, such as `TIME`, `MEMORY`, `MONITOR`, `DEBUG` and `WAIT`.
+//! Operator commands, such as `TIME`, `MEMORY`, `MONITOR`, `SHUTDOWN` and `WAIT`.
 
 use super::argv::{Argv, ArgvBuf};
 use super::client::{Client, SessionAction};
-use super::node_query::{NodeQuery, NodeReplyFormat, WorkerRequest};
+use super::node_query::{NodeQuery, NodeReplyFormat, ShutdownMode, WorkerRequest};
 use super::reply::Reply;
 use super::spec::{
-    ADMIN, ADMINISTRATION, CONNECTION, CommandGroup, Doc, FAST, Keys, LOADING, NO_KEYS, NOSCRIPT,
-    READONLY, Run, STALE, Spec, Split, data,
+    ADMIN, ADMINISTRATION, ALLOW_BUSY, CONNECTION, CommandGroup, Doc, FAST, Keys, LOADING, NO_KEYS,
+    NO_MULTI, NOSCRIPT, READONLY, Run, STALE, Spec, Split, data,
 };
-use super::stats::NodeStats;
+use super::stats::{NodeStats, REDIS_VERSION, runs};
 use super::{Call, NOT_AN_INTEGER, SYNTAX};
 use quorate_store::number::parse_int;
 
@@ -25,12 +25,18 @@ pub(super) const COMMANDS: &[Spec] = &[
             "SLEEP seconds | SET-ACTIVE-EXPIRE 0 | 1") },
     Spec { name: "lastsave", arity: 1, flags: LOADING | STALE | FAST | ADMINISTRATION, keys: NO_KEYS, run: Run::Session(lastsave),
         doc: doc("1.0.0", "Returns the node's start time. Writes are logged continuously, so there is no last save.", "") },
+    Spec { name: "lolwut", arity: -1, flags: READONLY | FAST, keys: NO_KEYS, run: Run::Session(lolwut),
+        doc: doc("5.0.0", "Returns the versions of Quorate and of the Redis commands that it implements.", "[VERSION version]") },
     Spec { name: "memory", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: MEMORY, bare: None },
         doc: doc("4.0.0", "Groups the subcommands for memory usage.", "") },
+    Spec { name: "module", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: MODULE, bare: None },
+        doc: doc("4.0.0", "Groups the subcommands for modules.", "") },
     Spec { name: "monitor", arity: 1, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(monitor),
         doc: doc("1.0.0", "Streams the commands that this node receives from clients.", "") },
     Spec { name: "role", arity: 1, flags: NOSCRIPT | LOADING | STALE | FAST | ADMINISTRATION, keys: NO_KEYS, run: Run::Session(role),
         doc: doc("2.8.12", "Reports a master without replicas, because every node accepts writes.", "") },
+    Spec { name: "shutdown", arity: -1, flags: ADMIN | NOSCRIPT | LOADING | STALE | NO_MULTI | ALLOW_BUSY, keys: NO_KEYS, run: Run::Node(shutdown),
+        doc: doc("1.0.0", "Stops this node's process gracefully, as SIGTERM does.", "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]") },
     Spec { name: "time", arity: 1, flags: LOADING | STALE | FAST, keys: NO_KEYS, run: Run::Session(time),
         doc: doc("2.6.0", "Returns the node's current time.", "") },
     Spec { name: "wait", arity: 3, flags: NOSCRIPT | CONNECTION, keys: NO_KEYS, run: Run::Session(wait),
@@ -54,6 +60,83 @@ const MEMORY: &[Spec] = &[
     Spec { name: "usage", arity: -3, flags: READONLY, keys: SECOND, run: data(90, memory_usage, Split::Single),
         doc: doc("4.0.0", "Returns the memory usage of a key and its value.", "key [SAMPLES count]") },
 ];
+
+#[rustfmt::skip]
+const MODULE: &[Spec] = &[
+    Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(module_help),
+        doc: doc("5.0.0", "Lists the subcommands.", "") },
+    Spec { name: "list", arity: 2, flags: ADMIN | NOSCRIPT, keys: NO_KEYS, run: Run::Session(module_list),
+        doc: doc("4.0.0", "Returns an empty list, because modules are not supported.", "") },
+    Spec { name: "load", arity: -3, flags: ADMIN | NOSCRIPT, keys: NO_KEYS, run: Run::Session(no_modules),
+        doc: doc("4.0.0", "Always fails, because modules are not supported.", "path [arg [arg ...]]") },
+    Spec { name: "loadex", arity: -3, flags: ADMIN | NOSCRIPT, keys: NO_KEYS, run: Run::Session(no_modules),
+        doc: doc("7.0.0", "Always fails, because modules are not supported.", "path [CONFIG name value ...] [ARGS arg ...]") },
+    Spec { name: "unload", arity: 3, flags: ADMIN | NOSCRIPT, keys: NO_KEYS, run: Run::Session(no_modules),
+        doc: doc("4.0.0", "Always fails, because modules are not supported.", "name") },
+];
+
+fn module_help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
+    super::help("MODULE", MODULE, reply);
+    SessionAction::Continue
+}
+
+fn module_list(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
+    reply.array(0);
+    SessionAction::Continue
+}
+
+fn no_modules(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
+    reply.error("ERR modules are not supported: use FUNCTION LOAD to add Lua functions");
+    SessionAction::Continue
+}
+
+/// Implements `LOLWUT`. Clients look for `Redis ver.` in the reply. Redis draws a picture for some
+/// values of `VERSION`, and returns only the version line for the rest, as Quorate does for all.
+fn lolwut(_: &mut Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
+    let has_version = argv.len() >= 3 && argv.get(1).eq_ignore_ascii_case(b"version");
+    if has_version && parse_int(argv.get(2)).is_none() {
+        reply.error(NOT_AN_INTEGER);
+    } else {
+        let version = env!("CARGO_PKG_VERSION");
+        let text = format!("Quorate {version}, compatible with Redis ver. {REDIS_VERSION}\n");
+        reply.verbatim("txt", text.as_bytes());
+    }
+    SessionAction::Continue
+}
+
+/// Implements `SHUTDOWN`. A stopping node always syncs its log and never writes a snapshot, which
+/// satisfies both `SAVE` and `NOSAVE`. The exception is a table without a log: `SAVE` then fails,
+/// unless `FORCE` accepts the loss.
+fn shutdown(
+    _: &Client,
+    stats: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> Option<NodeQuery> {
+    const OPTIONS: [&[u8]; 5] = [b"nosave", b"save", b"now", b"force", b"abort"];
+    let is_known = |word: &[u8]| OPTIONS.iter().any(|option| word.eq_ignore_ascii_case(option));
+    let [no_save, save, now, force, abort] =
+        OPTIONS.map(|option| argv.from(1).any(|word| word.eq_ignore_ascii_case(option)));
+    if !argv.from(1).all(is_known) || no_save && save || abort && (no_save || save || now || force)
+    {
+        reply.error(SYNTAX);
+        return None;
+    }
+    let unlogged = (0..).zip(&stats.guarantees).filter(|(_, guarantee)| !guarantee.is_logged);
+    let unlogged = runs(unlogged.map(|(table, _)| table));
+    if save && !force && !unlogged.is_empty() {
+        reply.error(&format!(
+            "ERR Errors trying to SHUTDOWN. Tables with durability none ({unlogged}) cannot be \
+             saved: run admin backup, then SHUTDOWN NOSAVE"
+        ));
+        return None;
+    }
+    Some(match (abort, now) {
+        (true, _) => NodeQuery::AbortShutdown,
+        (false, true) => NodeQuery::Shutdown(ShutdownMode::Now),
+        (false, false) => NodeQuery::Shutdown(ShutdownMode::HandOver),
+    })
+}
 
 fn lastsave(
     _: &mut Client,

@@ -58,6 +58,17 @@ pub struct Client {
     pub micros: u64,
     /// The most recent command, shown as `cmd` in `CLIENT LIST`.
     pub last: Option<&'static Spec>,
+    /// The connection's resources and traffic.
+    pub usage: ClientUsage,
+}
+
+/// The resources that a connection holds and the traffic that it has had, for `CLIENT LIST`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ClientUsage {
+    /// The socket's file descriptor.
+    pub descriptor: i32,
+    /// The index of the worker thread that serves the connection.
+    pub thread: u32,
     /// The number of unprocessed bytes in the input buffer.
     pub query_bytes: usize,
     /// The free space in the input buffer, in bytes.
@@ -66,6 +77,24 @@ pub struct Client {
     pub queued: Option<usize>,
     /// The number of reply bytes that are waiting to be sent.
     pub output_bytes: usize,
+    /// The size of the queued commands, in bytes.
+    pub queued_bytes: usize,
+    /// The number of keys under `WATCH`.
+    pub watched: usize,
+    /// The capacity of the buffer in which replies are assembled, in bytes.
+    pub reply_capacity: usize,
+    /// The most reply bytes that were written at once.
+    pub reply_peak: usize,
+    /// The total number of bytes received.
+    pub received: u64,
+    /// The total number of bytes sent or waiting to be sent.
+    pub sent: u64,
+    /// The total number of accepted commands.
+    pub commands: u64,
+    /// The total number of reads from the socket.
+    pub reads: u64,
+    /// The total number of groups of commands that were executed together.
+    pub rounds: u64,
 }
 
 /// The `CLIENT REPLY` mode, which determines the commands that get a reply.
@@ -109,10 +138,7 @@ impl Client {
             active_at: now,
             micros: now.0.saturating_mul(1000),
             last: None,
-            query_bytes: 0,
-            query_free: 0,
-            queued: None,
-            output_bytes: 0,
+            usage: ClientUsage::default(),
         }
     }
 
@@ -187,10 +213,7 @@ impl Client {
             connected_at: self.connected_at,
             active_at: self.active_at,
             last: self.last,
-            query_bytes: self.query_bytes,
-            query_free: self.query_free,
-            queued: self.queued,
-            output_bytes: self.output_bytes,
+            usage: self.usage,
         }
     }
 }
@@ -230,14 +253,8 @@ pub struct ClientInfo {
     pub active_at: Millis,
     /// The most recent command, shown as `cmd` in `CLIENT LIST`.
     pub last: Option<&'static Spec>,
-    /// The number of unprocessed bytes in the input buffer.
-    pub query_bytes: usize,
-    /// The free space in the input buffer, in bytes.
-    pub query_free: usize,
-    /// The number of commands queued since `MULTI`, or `None` outside a transaction.
-    pub queued: Option<usize>,
-    /// The number of reply bytes that are waiting to be sent.
-    pub output_bytes: usize,
+    /// The connection's resources and traffic.
+    pub usage: ClientUsage,
 }
 
 impl ClientInfo {
@@ -248,10 +265,7 @@ impl ClientInfo {
         self.blocked = client.blocked;
         self.active_at = client.active_at;
         self.last = client.last;
-        self.query_bytes = client.query_bytes;
-        self.query_free = client.query_free;
-        self.queued = client.queued;
-        self.output_bytes = client.output_bytes;
+        self.usage = client.usage;
     }
 
     /// Returns the `flags` field of `CLIENT LIST`: one letter per active state, or `N` if there is
@@ -260,7 +274,7 @@ impl ClientInfo {
         let flags = [
             (self.monitor, 'O'),
             (self.topics.any(), 'P'),
-            (self.queued.is_some(), 'x'),
+            (self.usage.queued.is_some(), 'x'),
             (self.blocked, 'b'),
             (self.tracking.is_on, 't'),
             (self.tracking.is_broadcast, 'B'),
@@ -269,17 +283,39 @@ impl ClientInfo {
         if flags.is_empty() { "N".to_owned() } else { flags }
     }
 
-    /// Formats the client's line in `CLIENT LIST`, with the subset of Redis's fields that a session
-    /// tracks.
+    /// Formats the client's line in `CLIENT LIST`, with the fields of Redis 8 and Valkey 9.
     ///
-    /// `argv-mem`, `obl` and `oll` are always 0, because arguments and replies use no memory beyond
-    /// the input and output buffers. They are included because redis-py requires them.
+    /// `argv-mem`, `obl`, `oll` and `omem-shared` are always 0, because arguments and replies use no
+    /// memory beyond the connection's own buffers. `capa` is empty, because `CLIENT CAPA` is not
+    /// supported.
     pub fn describe(&self, now: Millis) -> String {
         let seconds_since = |then: Millis| now.0.saturating_sub(then.0) / 1000;
+        let ClientUsage {
+            descriptor,
+            thread,
+            query_bytes,
+            query_free,
+            queued,
+            output_bytes,
+            queued_bytes,
+            watched,
+            reply_capacity,
+            reply_peak,
+            received,
+            sent,
+            commands,
+            reads,
+            rounds,
+        } = self.usage;
         format!(
-            "id={} addr={} laddr={} name={} age={} idle={} flags={} db={} sub={} psub={} ssub={} \
-             multi={} qbuf={} qbuf-free={} argv-mem=0 obl=0 oll=0 omem={} tot-mem={} cmd={} \
-             user={} redir={} resp={} lib-name={} lib-ver={}\n",
+            "id={} addr={} laddr={} fd={descriptor} name={} age={} idle={} flags={} capa= db={} \
+             sub={} psub={} ssub={} multi={} watch={watched} qbuf={query_bytes} \
+             qbuf-free={query_free} argv-mem=0 multi-mem={queued_bytes} rbs={reply_capacity} \
+             rbp={reply_peak} obl=0 oll=0 omem={output_bytes} omem-shared=0 \
+             omem-unshared={output_bytes} tot-mem={} events={} cmd={} user={} redir={} resp={} \
+             lib-name={} lib-ver={} io-thread={thread} tot-net-in={received} tot-net-out={sent} \
+             tot-cmds={commands} read-events={reads} avg-pipeline-len-sum={commands} \
+             avg-pipeline-len-cnt={rounds}\n",
             self.id,
             self.address,
             self.local_address,
@@ -291,11 +327,9 @@ impl ClientInfo {
             self.topics.channels,
             self.topics.patterns,
             self.topics.shards,
-            self.queued.map_or_else(|| "-1".into(), |count| count.to_string()),
-            self.query_bytes,
-            self.query_free,
-            self.output_bytes,
-            self.query_bytes + self.query_free + self.output_bytes,
+            queued.map_or_else(|| "-1".into(), |count| count.to_string()),
+            query_bytes + query_free + queued_bytes + reply_capacity + output_bytes,
+            if output_bytes > 0 { "rw" } else { "r" },
             self.last.map_or_else(|| "NULL".into(), spec::full_name),
             String::from_utf8_lossy(&self.user),
             redirection(&self.tracking),

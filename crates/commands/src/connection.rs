@@ -56,7 +56,7 @@ const CLIENT: &[Spec] = &[
     Spec { name: "info", arity: 2, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(client_info),
         doc: doc("6.2.0", "Describes the current connection.", "") },
     Spec { name: "kill", arity: -3, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Node(client_kill),
-        doc: doc("2.4.0", "Closes client connections on this node.", "ip:port | ID client-id | ADDR ip:port | LADDR ip:port | TYPE type | USER username | SKIPME YES | NO ...") },
+        doc: doc("2.4.0", "Closes client connections on this node.", "ip:port | ID client-id | ADDR ip:port | LADDR ip:port | TYPE type | USER username | MAXAGE seconds | SKIPME YES | NO ...") },
     Spec { name: "list", arity: -2, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Node(client_list),
         doc: doc("2.4.0", "Lists the client connections on this node.", "[TYPE NORMAL | MASTER | REPLICA | PUBSUB] [ID client-id [client-id ...]]") },
     Spec { name: "no-evict", arity: 3, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(client_switch),
@@ -356,6 +356,14 @@ fn client_kill(
             () if is("laddr") => selection.local_address = Some(value.to_vec()),
             () if is("type") => selection.of_type = Some(client_type(value, reply)?),
             () if is("user") => selection.user = Some(value.to_vec()),
+            () if is("maxage") => match parse_int(value) {
+                Some(seconds @ 1..) => {
+                    let age = seconds.unsigned_abs().saturating_mul(1000);
+                    selection.connected_by = Some(Millis(client.active_at.0.saturating_sub(age)));
+                }
+                Some(_) => return reject(reply, "ERR maxage should be greater than 0"),
+                None => return reject(reply, "ERR maxage is not an integer or out of range"),
+            },
             () if is("skipme") && value.eq_ignore_ascii_case(b"yes") => {
                 selection.except = Some(client.id);
             }

@@ -1,21 +1,22 @@
 //! The `INFO` command, which reports a node's statistics under Redis's section and field names.
 
 use super::argv::Argv;
-use super::stats::{CommandStats, NodeStats, REDIS_VERSION, runs};
+use super::stats::{CommandStats, NodeStats, REDIS_VERSION, TableStats, runs};
 use std::fmt::{Display, Write as _};
 
-/// Formats the requested sections. If none is named, formats all sections except `Commandstats`.
+/// Formats the requested sections. If none is named, formats all sections except the two that have
+/// a line per command.
 pub(super) fn report(node_stats: &NodeStats, requested: Argv<'_>) -> String {
     let is_requested = |section: &str| {
+        let is_default = !matches!(section, "Commandstats" | "Latencystats");
         let names = |word: &[u8]| {
             let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
-            let always = section != "Commandstats" && is("default");
-            is(section) || always || is("all") || is("everything")
+            is(section) || is_default && is("default") || is("all") || is("everything")
         };
-        requested.is_empty() && section != "Commandstats" || requested.from(0).any(names)
+        requested.is_empty() && is_default || requested.from(0).any(names)
     };
     type Lines = fn(&NodeStats, &mut InfoSection);
-    let sections: [(&str, Lines); 13] = [
+    let sections: &[(&str, Lines)] = &[
         ("Server", server),
         ("Clients", clients),
         ("Memory", memory),
@@ -23,15 +24,17 @@ pub(super) fn report(node_stats: &NodeStats, requested: Argv<'_>) -> String {
         ("Stats", stats),
         ("Replication", replication),
         ("CPU", cpu),
+        ("Modules", |_, _| {}),
         ("Commandstats", commandstats),
         ("Errorstats", errorstats),
+        ("Latencystats", latencystats),
         ("Transactions", transactions),
         ("Eventual", eventual),
         ("Cluster", cluster),
         ("Keyspace", keyspace),
     ];
     let mut report = String::new();
-    for (name, write) in sections {
+    for &(name, write) in sections {
         if !is_requested(name) {
             continue;
         }
@@ -112,11 +115,22 @@ fn clients(stats: &NodeStats, section: &mut InfoSection) {
 fn memory(stats: &NodeStats, section: &mut InfoSection) {
     section.bytes("used_memory", stats.memory_tables);
     section.bytes("used_memory_peak", stats.memory_peak);
+    let of_peak = stats.memory_tables as f64 / stats.memory_peak.max(1) as f64;
+    section.field("used_memory_peak_perc", format_args!("{:.2}%", of_peak * 100.0));
+    if let Some(system) = stats.memory_system {
+        section.bytes("total_system_memory", system);
+    }
     section.bytes("maxmemory", stats.settings.size("maxmemory") as u64);
     section.field("maxmemory_policy", stats.settings.get("maxmemory-policy").unwrap_or_default());
     section.field("mem_allocator", "mimalloc");
     if let Some(resident) = stats.memory_resident {
         section.bytes("used_memory_rss", resident);
+        let ratio = match stats.memory_tables {
+            0 => 0.0,
+            used => resident as f64 / used as f64,
+        };
+        section.field("mem_fragmentation_ratio", format_args!("{ratio:.2}"));
+        section.field("mem_fragmentation_bytes", resident as i64 - stats.memory_tables as i64);
     }
 }
 
@@ -170,6 +184,7 @@ fn replication(stats: &NodeStats, section: &mut InfoSection) {
     // To clients, the cluster appears as a single writable server.
     section.field("role", "master");
     section.field("connected_slaves", 0);
+    section.field("master_repl_offset", stats.applied_entries);
     let Some(class) = stats.classes.first() else { return };
     section.field("quorate_replicas", class.replicas);
     section.field("quorate_partitions_led", stats.led_and_held.0);
@@ -192,7 +207,7 @@ fn cpu(stats: &NodeStats, section: &mut InfoSection) {
 }
 
 fn commandstats(stats: &NodeStats, section: &mut InfoSection) {
-    for (name, CommandStats { calls, nanos, rejected, failed }) in &stats.calls {
+    for (name, CommandStats { calls, nanos, rejected, failed, .. }) in &stats.calls {
         let each = *nanos as f64 / 1000.0 / (*calls).max(1) as f64;
         let usec = nanos / 1000;
         let figures = format_args!(
@@ -200,6 +215,20 @@ fn commandstats(stats: &NodeStats, section: &mut InfoSection) {
              failed_calls={failed}"
         );
         section.field(&format!("cmdstat_{name}"), figures);
+    }
+}
+
+fn latencystats(stats: &NodeStats, section: &mut InfoSection) {
+    let percents = stats.settings.percentiles();
+    if !stats.settings.tracks_latency() || percents.is_empty() {
+        return;
+    }
+    for (name, command) in stats.calls.iter().filter(|(_, command)| command.durations.count() > 0) {
+        let figure = |percent: &f64| {
+            format!("p{percent}={:.3}", command.durations.percentile(*percent) as f64 / 1000.0)
+        };
+        let figures: Vec<String> = percents.iter().map(figure).collect();
+        section.field(&format!("latency_percentiles_usec_{name}"), figures.join(","));
     }
 }
 
@@ -231,8 +260,9 @@ fn cluster(_: &NodeStats, section: &mut InfoSection) {
 
 fn keyspace(stats: &NodeStats, section: &mut InfoSection) {
     for table in stats.tables.iter().filter(|table| table.keys > 0) {
-        let figures = format_args!("keys={},expires={}", table.keys, table.volatile);
-        section.field(&format!("db{}", table.index), figures);
+        let TableStats { index, keys, volatile, average_ttl } = table;
+        let figures = format_args!("keys={keys},expires={volatile},avg_ttl={average_ttl}");
+        section.field(&format!("db{index}"), figures);
     }
 }
 
@@ -240,7 +270,6 @@ fn keyspace(stats: &NodeStats, section: &mut InfoSection) {
 mod tests {
     use super::*;
     use crate::argv::ArgvBuf;
-    use crate::stats::TableStats;
     use quorate_base::ids::Millis;
 
     fn report_for(sections: &[&str]) -> String {
@@ -249,8 +278,8 @@ mod tests {
             commands_total: 12,
             hits_total: Some(7),
             tables: vec![
-                TableStats { index: 0, keys: 3, volatile: 1 },
-                TableStats { index: 1, keys: 0, volatile: 0 },
+                TableStats { index: 0, keys: 3, volatile: 1, average_ttl: 500 },
+                TableStats { index: 1, keys: 0, volatile: 0, average_ttl: 0 },
             ],
             ..NodeStats::default()
         };
@@ -263,13 +292,13 @@ mod tests {
         assert!(all.starts_with("# Server\r\nredis_version:7.0.15\r\nredis_mode:standalone\r\n"));
         assert!(all.contains("\r\nuptime_in_seconds:90061\r\nuptime_in_days:1\r\n"));
         assert!(all.ends_with(
-            "\r\n\r\n# Cluster\r\ncluster_enabled:0\r\n\r\n# Keyspace\r\ndb0:keys=3,expires=1\r\n"
+            "\r\n\r\n# Cluster\r\ncluster_enabled:0\r\n\r\n# Keyspace\r\ndb0:keys=3,expires=1,avg_ttl=500\r\n"
         ));
         assert!(
             !all.contains("Commandstats") && report_for(&["all"]).contains("# Commandstats\r\n")
         );
         let two = report_for(&["KEYSPACE", "replication"]);
-        let expected = "# Replication\r\nrole:master\r\nconnected_slaves:0\r\n\r\n# Keyspace\r\ndb0:keys=3,expires=1\r\n";
+        let expected = "# Replication\r\nrole:master\r\nconnected_slaves:0\r\nmaster_repl_offset:0\r\n\r\n# Keyspace\r\ndb0:keys=3,expires=1,avg_ttl=500\r\n";
         assert_eq!(two, expected);
         assert_eq!(report_for(&["nonsense"]), "");
     }

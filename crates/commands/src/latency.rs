@@ -8,15 +8,15 @@
 //! slow batch is logged under its first command, with the number of other commands in it. Each
 //! worker thread has its own log, but entry IDs are unique per node.
 
-use super::argv::Argv;
+use super::argv::{Argv, ArgvBuf};
 use super::client::{Client, SessionAction};
 use super::node_query::{NodeQuery, NodeReplyFormat, WorkerRequest};
 use super::reply::Reply;
 use super::spec::{ADMIN, CommandGroup, Doc, LOADING, NO_KEYS, NOSCRIPT, Run, STALE, Spec};
-use super::stats::NodeStats;
+use super::stats::{CommandStats, NodeStats};
 use quorate_base::ids::Millis;
 use quorate_store::number::parse_int;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The maximum number of arguments in a slow log entry, and of bytes per argument.
 const ARGS_MAX: usize = 32;
@@ -48,6 +48,8 @@ const LATENCY: &[Spec] = &[
         doc: doc("2.8.13", "Draws an event's latency samples as a text graph.", "event") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(latency_help),
         doc: doc("2.8.13", "Lists the subcommands.", "") },
+    Spec { name: "histogram", arity: -2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_histogram),
+        doc: doc("7.0.0", "Returns the distribution of each command's durations.", "[command [command ...]]") },
     Spec { name: "history", arity: 3, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_history),
         doc: doc("2.8.13", "Returns an event's latency samples.", "event") },
     Spec { name: "latest", arity: 2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_latest),
@@ -371,6 +373,32 @@ fn slowlog_help(
 
 fn latency_latest(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
     Some(NodeQuery::Broadcast(WorkerRequest::Spikes, NodeReplyFormat::Latest))
+}
+
+fn latency_histogram(
+    _: &Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    _: &mut Reply<'_>,
+) -> Option<NodeQuery> {
+    Some(NodeQuery::Collect(show_histograms, argv.from(2).collect::<ArgvBuf>()))
+}
+
+/// Writes the histograms of the named commands, or of all commands if none is named. A container
+/// such as `CONFIG` stands for all of its subcommands.
+fn show_histograms(stats: &NodeStats, names: Argv<'_>, reply: &mut Reply<'_>) {
+    let wanted: BTreeSet<String> =
+        names.from(0).filter_map(super::server::named).map(|(_, name)| name).collect();
+    let is_shown = |(name, command): &&(String, CommandStats)| {
+        let container = name.split('|').next().unwrap_or_default();
+        command.durations.count() > 0
+            && (names.is_empty() || wanted.contains(name) || wanted.contains(container))
+    };
+    reply.map(stats.calls.iter().filter(is_shown).count());
+    for (name, command) in stats.calls.iter().filter(is_shown) {
+        reply.bulk(name.as_bytes());
+        command.durations.write(reply);
+    }
 }
 
 fn latency_history(

@@ -49,7 +49,7 @@
 //! | Scripts | [`scripts`], [`workspace`], [`effects`], [`ttl`], [`catalog`] |
 //! | Notifications | [`pubsub`], [`tracking`], `events` |
 //! | Eventually consistent tables | [`eventual`] |
-//! | Connection and server | [`connection`], [`acl`], [`settings`], [`latency`], [`node_query`], [`sentinel`], `server`, `cluster` |
+//! | Connection and server | [`connection`], [`acl`], [`settings`], [`latency`], [`histogram`], [`node_query`], [`sentinel`], `server`, `cluster` |
 
 #![forbid(unsafe_code)]
 
@@ -74,6 +74,7 @@ mod geo;
 pub mod stats;
 
 mod hashes;
+pub mod histogram;
 mod hyperloglog;
 mod info;
 mod keys;

@@ -27,6 +27,19 @@ pub enum NodeQuery {
     Monitor,
     /// Sleeps for this many milliseconds, to simulate a slow command.
     Sleep(u64),
+    /// Stops the process, as `SIGTERM` does.
+    Shutdown(ShutdownMode),
+    /// Replies to `SHUTDOWN ABORT`, which depends on whether the process is stopping.
+    AbortShutdown,
+}
+
+/// The way in which a stopping node gives up its partitions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShutdownMode {
+    /// The node first transfers its leaderships to other nodes.
+    HandOver,
+    /// The node transfers nothing, so the other nodes must elect new leaders.
+    Now,
 }
 
 /// A function that writes a reply from freshly collected statistics and the command's arguments.
@@ -129,6 +142,8 @@ pub struct ClientFilter {
     pub user: Option<Vec<u8>>,
     /// The client type.
     pub of_type: Option<ClientType>,
+    /// The latest time at which the client connected.
+    pub connected_by: Option<Millis>,
     /// A client ID to exclude.
     pub except: Option<u64>,
 }
@@ -171,6 +186,7 @@ impl ClientFilter {
             && is(&self.address, &info.address)
             && is(&self.local_address, &info.local_address)
             && self.user.as_ref().is_none_or(|user| **user == *info.user)
+            && self.connected_by.is_none_or(|latest| info.connected_at <= latest)
             && self.except != Some(info.id)
     }
 }

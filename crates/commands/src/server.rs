@@ -305,7 +305,7 @@ fn command_info(
 
 /// Looks up a name of the form `command` or `container|subcommand`. Returns the spec and its full
 /// name.
-fn named(name: &[u8]) -> Option<(&'static Spec, String)> {
+pub(super) fn named(name: &[u8]) -> Option<(&'static Spec, String)> {
     let mut parts = name.splitn(2, |byte| *byte == b'|');
     let spec = spec::lookup(parts.next()?)?;
     let Some(second) = parts.next() else { return Some((spec, spec.name.to_string())) };

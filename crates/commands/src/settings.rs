@@ -37,6 +37,8 @@ enum SettingKind {
     OutputLimits,
     /// Keyspace event classes, one letter each.
     Events,
+    /// Numbers from 0 to 100, separated by spaces.
+    Percentiles,
     /// Any text.
     Text,
     /// A value of the given kind, with a maximum lower than Redis's. The value is first checked
@@ -50,7 +52,8 @@ enum SettingKind {
 }
 
 use SettingKind::{
-    Bytes, Choice, Events, Fixed, Immutable, Number, OutputLimits, Saves, Switch, Text, UpTo,
+    Bytes, Choice, Events, Fixed, Immutable, Number, OutputLimits, Percentiles, Saves, Switch,
+    Text, UpTo,
 };
 
 const INT: i64 = i32::MAX as i64;
@@ -126,7 +129,8 @@ const SETTINGS: &[(&str, &str, SettingKind)] = settings![
     ("hz", "10", Fixed(NO_HZ, &Number(0, INT))),
     ("io-threads", "1", Immutable),
     ("latency-monitor-threshold", "0", Number(0, i64::MAX)),
-    ("latency-tracking", "no", Fixed("latency percentiles are not tracked", &Switch)),
+    ("latency-tracking", "yes", Switch),
+    ("latency-tracking-info-percentiles", "50 99 99.9", Percentiles),
     ("lazyfree-lazy-eviction", "yes", Fixed(LAZY_FREE, &Switch)),
     ("lazyfree-lazy-expire", "yes", Fixed(LAZY_FREE, &Switch)),
     ("lazyfree-lazy-server-del", "yes", Fixed(LAZY_FREE, &Switch)),
@@ -316,6 +320,17 @@ impl Settings {
         (bytes, own.or_else(|| policy("maxmemory-policy")).unwrap_or_default())
     }
 
+    /// Returns whether the durations of commands are recorded in histograms.
+    pub fn tracks_latency(&self) -> bool {
+        self.get("latency-tracking") == Some("yes")
+    }
+
+    /// Returns the percentiles that `INFO latencystats` reports.
+    pub(crate) fn percentiles(&self) -> Vec<f64> {
+        let percents = self.get("latency-tracking-info-percentiles").unwrap_or_default();
+        percents.split(' ').filter_map(|percent| percent.parse().ok()).collect()
+    }
+
     /// Returns the classes of keyspace events that are published.
     pub fn events(&self) -> EventClasses {
         let classes = self.get("notify-keyspace-events").unwrap_or_default();
@@ -502,6 +517,23 @@ fn update_output_limits(value: &[u8], now: &str) -> Result<String, String> {
     Ok(limits.join(" "))
 }
 
+/// The maximum number of percentiles per command in `INFO latencystats`.
+const PERCENTILES_MAX: usize = 32;
+
+/// Validates a list of percentiles, and returns it with at most six decimals each.
+fn percentiles(value: &str) -> Result<String, String> {
+    const NAME: &str = "latency-tracking-info-percentiles";
+    if value.split_whitespace().count() > PERCENTILES_MAX {
+        return Err(format!("{NAME} takes at most {PERCENTILES_MAX} percentiles"));
+    }
+    let percent = |word: &str| match word.parse::<f64>() {
+        Ok(percent @ 0.0..=100.0) => Ok(((percent.abs() * 1e6).round() / 1e6).to_string()),
+        Ok(_) => Err(format!("{NAME} parameters should sit between [0.0,100.0]")),
+        Err(_) => Err(format!("Invalid {NAME} parameters")),
+    };
+    Ok(value.split_whitespace().map(percent).collect::<Result<Vec<_>, _>>()?.join(" "))
+}
+
 fn is_pattern(name: &[u8]) -> bool {
     name.iter().any(|byte| matches!(byte, b'[' | b'*' | b'?'))
 }
@@ -542,6 +574,7 @@ fn validate(kind: SettingKind, value: &[u8], now: &str) -> Result<String, String
             }
         }
         OutputLimits => update_output_limits(value, now),
+        Percentiles => percentiles(&text(value)),
         Events => match EventClasses::read(value) {
             Some(classes) => Ok(classes.to_string()),
             None => Err("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.".into()),

@@ -1,6 +1,7 @@
 //! Node statistics and cluster topology, which sessions report in `INFO`, `CLUSTER` and similar
 //! commands.
 
+use super::histogram::LatencyHistogram;
 use super::settings::Settings;
 use quorate_base::ids::{Millis, TABLES};
 use quorate_pubsub::MessageCounts;
@@ -43,6 +44,8 @@ pub struct NodeStats {
     pub memory_peak: u64,
     /// The resident memory of the whole process, in bytes.
     pub memory_resident: Option<u64>,
+    /// The memory available to the process in bytes, which defaults to that of its cgroup or machine.
+    pub memory_system: Option<u64>,
     /// The system and user CPU time of the process, in seconds.
     pub cpu_seconds: Option<(f64, f64)>,
     /// The number of connections accepted since startup.
@@ -85,6 +88,9 @@ pub struct NodeStats {
     /// The number of partitions that the node leads, and the number that it has a replica of,
     /// across all tables.
     pub led_and_held: (usize, usize),
+    /// The sum of the applied log indexes of the node's replicas, which `INFO` reports as the
+    /// replication offset.
+    pub applied_entries: u64,
     /// The statistics of each command, keyed by its full name, such as `client|list`.
     pub calls: Vec<(String, CommandStats)>,
     /// The number of error replies for each error prefix, such as `ERR`.
@@ -109,8 +115,8 @@ pub struct NodeStats {
     pub messages: MessageCounts,
 }
 
-/// The statistics of one command, for `INFO commandstats`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// The statistics of one command, for `INFO commandstats` and `INFO latencystats`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommandStats {
     /// The number of executed calls.
     pub calls: u64,
@@ -121,6 +127,8 @@ pub struct CommandStats {
     pub rejected: u64,
     /// The number of calls that returned an error.
     pub failed: u64,
+    /// The durations of the timed calls, while `latency-tracking` is on.
+    pub durations: LatencyHistogram,
 }
 
 impl CommandStats {
@@ -130,6 +138,7 @@ impl CommandStats {
         self.nanos += other.nanos;
         self.rejected += other.rejected;
         self.failed += other.failed;
+        self.durations.add(&other.durations);
     }
 }
 
@@ -240,4 +249,6 @@ pub struct TableStats {
     pub keys: u64,
     /// The number of keys with an expiry.
     pub volatile: u64,
+    /// The estimated mean time to live of the keys with an expiry in ms, or 0 if none was sampled.
+    pub average_ttl: u64,
 }

@@ -314,6 +314,11 @@ fn hashes() {
 }
 
 #[test]
+fn tools() {
+    script("tools");
+}
+
+#[test]
 fn field_expiry() {
     script("field_expiry");
 }

@@ -259,6 +259,11 @@ impl Queue {
         self.commands.len()
     }
 
+    /// Returns the total size of the queued commands' arguments, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Queues a command.
     ///
     /// # Errors

@@ -9,7 +9,7 @@
 
 use super::cache::Program;
 use quorate_acl::denials::DenialReason;
-use quorate_base::ids::PartitionId;
+use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::{Args, Batch, Op, OpHead};
 use quorate_commands::argv::Argv;
 use quorate_commands::plan::RoutingContext;
@@ -139,7 +139,19 @@ impl CallList {
     /// [`Notice::Changed`], for `CLIENT TRACKING ... NOLOOP`.
     #[inline]
     pub fn report_changes(&mut self, reports: bool) {
-        self.flags = if reports { REPORTS_CHANGES } else { ScriptFlags::default() };
+        self.set_flag(REPORTS_CHANGES, reports);
+    }
+
+    /// Sets whether calls that are appended from now on report their commands as
+    /// [`Notice::Command`], for `MONITOR`.
+    #[inline]
+    pub fn report_commands(&mut self, reports: bool) {
+        self.set_flag(REPORTS_COMMANDS, reports);
+    }
+
+    #[inline]
+    fn set_flag(&mut self, flag: ScriptFlags, is_set: bool) {
+        self.flags.0 = if is_set { self.flags.0 | flag.0 } else { self.flags.0 & !flag.0 };
     }
 
     /// Appends a client's call to `program`. `micros` is the call's time, and `seed` is its random
@@ -246,6 +258,12 @@ impl CallList {
 /// See [`CallList::report_changes`].
 pub(super) const REPORTS_CHANGES: ScriptFlags = ScriptFlags(1 << 7);
 
+/// An internal flag that makes a call report its commands. See [`CallList::report_commands`].
+pub(super) const REPORTS_COMMANDS: ScriptFlags = ScriptFlags(1 << 6);
+
+/// The tag byte of [`Notice::Command`].
+const COMMAND_NOTICE: u8 = u8::MAX - 1;
+
 /// The tag bytes of results that are not a plain reply. No RESP reply starts with one of them.
 pub(super) const NEEDS_LOCKS: u8 = 1;
 pub(super) const NEEDS_TEXT: u8 = 2;
@@ -294,22 +312,56 @@ pub enum Notice<'a> {
     Denied(DenialReason, &'a [u8]),
     /// For `CLIENT TRACKING ... NOLOOP`: one command of the script changed this key.
     Changed(&'a [u8]),
+    /// For `MONITOR`: the script executed this command, with this table selected.
+    Command(TableIndex, NoticeWords<'a>),
+}
+
+/// The name and arguments of a command, each encoded with a length prefix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NoticeWords<'a>(&'a [u8]);
+
+impl<'a> NoticeWords<'a> {
+    /// Returns the name, followed by the arguments.
+    pub fn iter(self) -> impl Iterator<Item = &'a [u8]> {
+        let mut rest = self.0;
+        std::iter::from_fn(move || {
+            let word;
+            (word, rest) = split_length_prefixed(rest)?;
+            Some(word)
+        })
+    }
 }
 
 impl Notice<'_> {
+    /// Returns the number of bytes that [`Notice::write_command`] appends.
+    pub(super) fn command_len(words: &[&[u8]]) -> usize {
+        // The tag, the table and two length prefixes precede the words.
+        10 + words.iter().map(|word| 4 + word.len()).sum::<usize>()
+    }
+
+    /// Appends a [`Notice::Command`].
+    pub(super) fn write_command(table: TableIndex, words: &[&[u8]], out: &mut Vec<u8>) {
+        let mut encoded = Vec::new();
+        words.iter().for_each(|word| push_length_prefixed(word, &mut encoded));
+        Notice::Command(table, NoticeWords(&encoded)).write(out);
+    }
+
     pub(super) fn write(self, out: &mut Vec<u8>) {
+        let index;
         let (kind, subject, text) = match &self {
             Notice::Publish(channel, message) => (0, *channel, *message),
             Notice::PublishToShard(channel, message) => (1, *channel, *message),
             Notice::Log(level, line) => (2, std::slice::from_ref(level), *line),
             Notice::Denied(reason, object) => (3 + *reason as u8, &[][..], *object),
             Notice::Changed(key) => (u8::MAX, *key, &[][..]),
+            Notice::Command(table, words) => {
+                index = [u8::from(*table)];
+                (COMMAND_NOTICE, &index[..], words.0)
+            }
         };
         out.push(kind);
-        for part in [subject, text] {
-            out.extend_from_slice(&(part.len() as u32).to_le_bytes());
-            out.extend_from_slice(part);
-        }
+        push_length_prefixed(subject, out);
+        push_length_prefixed(text, out);
     }
 }
 
@@ -331,6 +383,9 @@ impl<'a> Iterator for Notices<'a> {
             1 => Notice::PublishToShard(subject, text),
             2 => Notice::Log(*subject.first()?, text),
             &u8::MAX => Notice::Changed(subject),
+            &COMMAND_NOTICE => {
+                Notice::Command(TableIndex::new(*subject.first()?)?, NoticeWords(text))
+            }
             _ => Notice::Denied(*DenialReason::ALL.get(usize::from(kind - 3))?, text),
         })
     }
@@ -343,6 +398,11 @@ pub(super) fn prepend_notices(notices: &[u8], out: &mut Vec<u8>, begun: usize) {
         let length = (notices.len() as u32).to_le_bytes();
         out.splice(begun..begun, [&[HAS_NOTICES][..], &length, notices].concat());
     }
+}
+
+fn push_length_prefixed(bytes: &[u8], out: &mut Vec<u8>) {
+    out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
+    out.extend_from_slice(bytes);
 }
 
 /// Splits off a byte string with a 32-bit length prefix. Returns the string and the remaining

@@ -1,7 +1,8 @@
 //! The implementation of `redis.call`: checks whether a script may run a command, and dispatches
 //! it.
 
-use super::call::{CallKind, Notice, ScriptCall};
+use super::call::{CallKind, Notice, REPORTS_COMMANDS, ScriptCall};
+use super::tally::{CallCounts, CommandTally};
 use super::{RetryReason, RunContext, ScriptLimits};
 use quorate_acl::denials::Denial;
 use quorate_acl::rights::Rights;
@@ -34,6 +35,18 @@ const UNTIMED_WRITES_MAX: usize = 8;
 const LINES_MAX: u32 = 100;
 const LINE_BYTES_MAX: usize = 1 << 10;
 
+/// The maximum size of the commands that one run reports for `MONITOR`, in bytes.
+const MONITORED_BYTES_MAX: usize = 256 << 10;
+
+/// The buffers that a thread's runs reuse.
+#[derive(Debug, Default)]
+pub(super) struct HostBuffers {
+    /// The arguments of the current command.
+    words: ArgvBuf,
+    /// The commands of the latest run.
+    pub(super) tally: CommandTally,
+}
+
 /// The Lua host for one run of a script. It checks and executes the script's commands, and collects
 /// its notices.
 pub(super) struct ScriptHost<'a> {
@@ -45,8 +58,12 @@ pub(super) struct ScriptHost<'a> {
     limits: ScriptLimits,
     source: &'a mut dyn KeySource,
     context: &'a mut dyn RunContext,
-    words: &'a mut ArgvBuf,
+    buffers: &'a mut HostBuffers,
     notices: Vec<u8>,
+    /// The bytes of `notices` that are for `MONITOR`. They count towards no limit of the script.
+    monitored_bytes: usize,
+    /// The number of commands that did not fit in `MONITORED_BYTES_MAX`.
+    unmonitored: u64,
     calls: u32,
     lines: u32,
     /// The reason to retry a stopped run. `None` if the run was not stopped, or if it exceeded a
@@ -62,8 +79,9 @@ impl<'a> ScriptHost<'a> {
         limits: ScriptLimits,
         source: &'a mut dyn KeySource,
         context: &'a mut dyn RunContext,
-        words: &'a mut ArgvBuf,
+        buffers: &'a mut HostBuffers,
     ) -> ScriptHost<'a> {
+        buffers.tally.clear();
         let (notices, calls, lines, retry_reason) = (Vec::new(), 0, 0, None);
         ScriptHost {
             call,
@@ -73,8 +91,10 @@ impl<'a> ScriptHost<'a> {
             limits,
             source,
             context,
-            words,
+            buffers,
             notices,
+            monitored_bytes: 0,
+            unmonitored: 0,
             calls,
             lines,
             retry_reason,
@@ -82,7 +102,12 @@ impl<'a> ScriptHost<'a> {
     }
 
     /// Returns the reason to retry the run, if any, and its encoded notices.
-    pub(super) fn finish(self) -> (Option<RetryReason>, Vec<u8>) {
+    #[inline]
+    pub(super) fn finish(mut self) -> (Option<RetryReason>, Vec<u8>) {
+        if self.unmonitored > 0 {
+            let note = format!("... ({} more commands)", self.unmonitored);
+            Notice::write_command(self.place.table, &[note.as_bytes()], &mut self.notices);
+        }
         (self.retry_reason, self.notices)
     }
 
@@ -101,21 +126,55 @@ impl<'a> ScriptHost<'a> {
         if bytes > self.limits.written {
             return Err(Stop);
         }
-        let mut buffer = std::mem::take(self.words);
+        let mut buffer = std::mem::take(&mut self.buffers.words);
         buffer.clear();
         words.iter().for_each(|word| buffer.push(word));
         self.place.resp3 = resp3;
         let done = match self.admit(buffer.argv(), bytes) {
-            Ok(spec) => self.execute(spec, buffer.argv(), out),
+            Ok(spec) => {
+                let begun = out.len();
+                let done = self.execute(spec, buffer.argv(), out);
+                self.record(spec, words, out.get(begun) == Some(&b'-'));
+                done
+            }
             Err(error) => {
+                if let Some(spec) = spec::find(buffer.argv()) {
+                    let counts = CallCounts { rejected: 1, ..CallCounts::default() };
+                    self.buffers.tally.add(spec, counts);
+                }
                 Reply::new(out, resp3).error(&error);
                 Ok(())
             }
         };
         if bytes <= KEEP_BYTES_MAX {
-            *self.words = buffer;
+            self.buffers.words = buffer;
         }
         done
+    }
+
+    /// Counts an executed command, and reports it if the client's node has a monitor.
+    #[inline]
+    fn record(&mut self, spec: &'static Spec, words: &[&[u8]], has_failed: bool) {
+        // The Session has recorded the ordinary commands of a transaction when it queued them.
+        if self.call.kind == CallKind::Command {
+            return;
+        }
+        let counts = CallCounts { calls: 1, rejected: 0, failed: has_failed.into() };
+        self.buffers.tally.add(spec, counts);
+        if self.call.flags.has(REPORTS_COMMANDS) && spec.flags & ADMIN == 0 {
+            self.report_to_monitors(words);
+        }
+    }
+
+    #[cold]
+    fn report_to_monitors(&mut self, words: &[&[u8]]) {
+        let bytes = Notice::command_len(words);
+        if self.monitored_bytes + bytes > MONITORED_BYTES_MAX {
+            self.unmonitored += 1;
+            return;
+        }
+        self.monitored_bytes += bytes;
+        Notice::write_command(self.place.table, words, &mut self.notices);
     }
 
     /// Returns the command's spec if the script may call it, or the error reply otherwise.
@@ -216,7 +275,8 @@ impl<'a> ScriptHost<'a> {
                 if kind == TopicKind::Shard { Notice::PublishToShard } else { Notice::Publish };
             notice(argv.get(1), argv.get(2)).write(&mut self.notices);
         }
-        if self.notices.len() > self.limits.written { Err(Stop) } else { Ok(()) }
+        let bytes = self.notices.len() - self.monitored_bytes;
+        if bytes > self.limits.written { Err(Stop) } else { Ok(()) }
     }
 }
 

@@ -4,6 +4,7 @@
 //! remaining calls are not executed.
 
 use super::call::{NEEDS_LOCKS, NEEDS_TEXT, ScriptCall};
+use super::tally::CommandTally;
 use super::{Evaluator, RetryReason, RunContext};
 use quorate_base::ids::Now;
 use quorate_batch::{Batch, Replies};
@@ -16,13 +17,15 @@ const CALLS_PER_DEADLINE_CHECK: usize = 32;
 impl Evaluator {
     /// Runs a non-empty batch of calls in order inside `bucket`, without locks. Stops early at the
     /// first call that cannot run here, or when time or reply space runs out, and leaves the
-    /// remaining calls unanswered. `replies` is an empty buffer to reuse.
+    /// remaining calls unanswered. `replies` is an empty buffer to reuse. `count` receives the
+    /// commands of each answered call.
     pub fn run_in_place(
         &mut self,
         bucket: &mut Bucket<Redis>,
         (batch, mut replies): (Batch, Replies),
         now: Now,
         context: &mut dyn RunContext,
+        count: &dyn Fn(&CommandTally),
     ) -> Executed {
         bucket.prefetch(std::iter::once(&batch));
         let mut site = bucket.in_place(batch.head(0).partition, now);
@@ -54,6 +57,7 @@ impl Evaluator {
             }
             let is_expensive = self.workspace.replay().is_noticeable();
             self.commit(index, &mut site);
+            count(&self.buffers.tally);
             replies.end();
             let checks_deadline =
                 is_expensive || replies.len().is_multiple_of(CALLS_PER_DEADLINE_CHECK);

@@ -7,12 +7,12 @@
 use super::batching::{PREDICTED_KEYS_MAX, UndeclaredKeys};
 use super::call::{CallList, ScriptCall};
 use super::locked_keys::{KeyFetch, LockedKeySource, LockedKeys, OnMissingKey};
+use super::tally::CommandTally;
 use super::{Evaluator, RetryReason, RunContext, size_limit_error};
 use quorate_base::ids::{PartitionId, TableSet, TxnId};
 use quorate_batch::machine::{TxnCost, TxnReplyBytes};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, Replies};
-use quorate_commands::reply::Reply;
 use quorate_commands::scripts::CALL;
 use quorate_commands::ttl::ScriptTtls;
 use quorate_commands::workspace::{REPLAY_MAX, REPLAY_SHORT, ReplayTime};
@@ -81,6 +81,7 @@ struct DoneCalls {
     replay: ReplayTime,
     undeclared: Vec<UndeclaredKeys>,
     ttls: ScriptTtls,
+    commands: CommandTally,
     /// The number of times that the next call has needed missing keys.
     rounds: u32,
 }
@@ -216,10 +217,7 @@ impl Job {
         for index in (first..calls.ops().len()).take(calls_max) {
             let (op, out) = (calls.ops().op(index), &mut self.done.answers.bytes);
             let ran = match self.stopped.get(&index) {
-                Some(error) => {
-                    Reply::new(out, false).error(error);
-                    Ok(())
-                }
+                Some(error) => evaluator.fail(error.as_bytes(), out),
                 None => {
                     let on_missing = match (self.done.rounds >= GUESSING_ROUNDS_MAX, &mut fetch) {
                         (true, None) => return JobStep::MoreTime,
@@ -269,6 +267,7 @@ impl Job {
         }
         done.written += effects.encoded_len();
         evaluator.workspace.record_ttls(&mut done.ttls);
+        evaluator.buffers.tally.iter().for_each(|(spec, counts)| done.commands.add(spec, counts));
         done.rounds = 0;
         let is_undeclared = |name: &[u8]| !ScriptCall::declared(op).any(|key| key == name);
         let opened = self.locked.take_opened().take(4 * PREDICTED_KEYS_MAX);
@@ -313,6 +312,11 @@ impl Job {
             return JobStep::Refresh;
         }
         JobStep::Commit(std::mem::take(&mut self.done.writes))
+    }
+
+    /// Returns the commands of the calls that are done.
+    pub fn commands(&self) -> &CommandTally {
+        &self.done.commands
     }
 
     /// Returns the results of the committed calls, and the keys that they used but did not declare.

@@ -50,6 +50,7 @@
 //! | [`job`], `locked_keys` | Execution under locks, and the locked keys. |
 //! | [`batching`] | Group commit and key prediction. |
 //! | `host` | The implementation of `redis.call`. |
+//! | [`tally`] | The counts of the commands that a run has called. |
 //! | [`cache`], [`libraries`] | Cached scripts and function libraries. |
 //!
 //! `docs/internals/scripts.md` follows a call step by step.
@@ -65,15 +66,16 @@ pub mod job;
 pub mod libraries;
 mod locked_keys;
 pub mod route;
+pub mod tally;
 
 use self::call::{CallKind, ScriptCall};
-use self::host::ScriptHost;
+use self::host::{HostBuffers, ScriptHost};
 use quorate_acl::rights::Rights;
 use quorate_acl::user::{DEFAULT, User};
 use quorate_batch::Op;
 use quorate_batch::source::KeySource;
 use quorate_cluster::slots::SlotMap;
-use quorate_commands::argv::{Argv, ArgvBuf};
+use quorate_commands::argv::Argv;
 use quorate_commands::plan::RoutingContext;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::Spec;
@@ -144,8 +146,7 @@ pub struct Evaluator {
     slot_map: SlotMap,
     hasher: KeyHasher,
     limits: ScriptLimits,
-    /// A reused buffer for the arguments of the current command.
-    argv_buffer: ArgvBuf,
+    buffers: HostBuffers,
     /// The parsed permissions of recent callers, keyed by their ACL rules.
     callers: BTreeMap<Vec<u8>, Arc<Rights>>,
 }
@@ -164,8 +165,8 @@ impl Evaluator {
     ) -> Evaluator {
         let interpreter = Interpreter::new(limits.memory, lua_seed);
         let workspace = Workspace::new(hasher, limits.written);
-        let (argv_buffer, callers) = Default::default();
-        Evaluator { interpreter, workspace, slot_map, hasher, limits, argv_buffer, callers }
+        let (buffers, callers) = Default::default();
+        Evaluator { interpreter, workspace, slot_map, hasher, limits, buffers, callers }
     }
 
     /// Sets the size thresholds up to which collections use their compact encoding.
@@ -201,7 +202,7 @@ impl Evaluator {
     }
 
     /// Runs a call and appends its result ([`call::CallResult`]). The call's effects stay in the
-    /// workspace until the workspace is cleared.
+    /// workspace until the workspace is cleared, and its commands in the tally until the next run.
     ///
     /// If the script is not compiled yet, compiles `text`, provided that its digest matches the
     /// call.
@@ -222,7 +223,7 @@ impl Evaluator {
         let rights = Some(ScriptCall::restrictions(op))
             .filter(|rules| !rules.is_empty())
             .map(|rules| self.rights(rules));
-        let Evaluator { interpreter, workspace, slot_map, hasher, limits, argv_buffer, .. } = self;
+        let Evaluator { interpreter, workspace, slot_map, hasher, limits, buffers, .. } = self;
         let (table, resp3, begun) = (op.head.table, op.head.resp3, out.len());
         let place =
             RoutingContext { slot_map, hasher: *hasher, table, resp3, key_bytes_max: limits.key };
@@ -237,7 +238,7 @@ impl Evaluator {
             *limits,
             source,
             context,
-            argv_buffer,
+            buffers,
         );
         let all: SmallVec<[&[u8]; 16]> = ScriptCall::arguments(op).iter().collect();
         let (keys, args) = all.split_at(call.keys);
@@ -300,6 +301,7 @@ impl Evaluator {
 
     /// Appends the error reply for a call that had no effect.
     fn fail(&mut self, error: &[u8], out: &mut Vec<u8>) -> Result<(), RetryReason> {
+        self.buffers.tally.clear();
         Reply::new(out, false).error_bytes(error);
         Ok(())
     }

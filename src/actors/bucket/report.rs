@@ -2,6 +2,7 @@
 
 use super::{Bucket, LeaderChange, Observe, core};
 use crate::actors::worker::SessionStats;
+use crate::metrics::TtlEstimate;
 use actix::{Context, Handler, MessageResult};
 use quorate_base::ids::{NodeId, PartitionId, TABLES, TableIndex};
 use quorate_batch::machine::StateMachine;
@@ -35,6 +36,8 @@ pub struct Report {
     pub watched: usize,
     /// For each table, the number of items and the number of items with an expiry.
     pub tables: Vec<(usize, usize)>,
+    /// The estimated times to live of each table's items.
+    pub ttls: [TtlEstimate; TABLES],
     /// The number of unresolved intents and transaction outcomes.
     pub unresolved: usize,
     /// The state of each partition.
@@ -215,6 +218,7 @@ impl Handler<Observe> for Bucket {
         report.suspected = self.core.liveness().suspected.clone();
         report.leader_changes = self.leader_history.latest().collect();
         report.tables = vec![(0, 0); TABLES];
+        let now = self.now().wall;
         for partition in self.core.partitions() {
             let replica = partition.replica();
             report.bytes += replica.tables().bytes();
@@ -228,6 +232,10 @@ impl Handler<Observe> for Bucket {
                 let (items, volatile) = &mut report.tables[table.index()];
                 *items += replica.tables().len(table);
                 *volatile += replica.tables().volatile(table);
+                if let Some(mean) = replica.tables().average_ttl(table, now) {
+                    let estimate = TtlEstimate::new(mean, replica.tables().volatile(table));
+                    report.ttls[table.index()].add(estimate);
+                }
             }
         }
         MessageResult(report)

@@ -5,6 +5,7 @@ use quorate_base::ids::Now;
 use quorate_batch::{Batch, Replies};
 use quorate_commands::scripts::{CALL, KILL, READ_ONLY_CALL, REVOKE};
 use quorate_partition::bucket::Executed;
+use quorate_scripting::tally::CommandTally;
 use tokio::time::Instant;
 
 impl Bucket {
@@ -18,7 +19,8 @@ impl Bucket {
             (Some(CALL | READ_ONLY_CALL), Some(local)) => {
                 let mut evaluator = local.scripts.evaluator.borrow_mut();
                 let turn = &mut local.time_slice(Instant::now());
-                evaluator.run_in_place(&mut self.core, (batch, replies), now, turn)
+                let count = |tally: &CommandTally| local.count_script_commands(tally);
+                evaluator.run_in_place(&mut self.core, (batch, replies), now, turn, &count)
             }
             (Some(KILL | REVOKE), _) => self.control_scripts(batch, replies),
             _ => self.core.execute(batch, replies, now, &mut self.out),

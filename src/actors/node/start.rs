@@ -30,6 +30,7 @@ use quorate_cluster::link::Link;
 use quorate_cluster::slots::{SlotMap, SlotRanges};
 use quorate_cluster::topology::{Placement, Topology};
 use quorate_commands::Redis;
+use quorate_commands::node_query::ShutdownMode;
 use quorate_config::{Class, Config, Conflict, Durability, Limits, Table};
 use quorate_partition::bucket as core;
 use quorate_scripting::{Evaluator, ScriptLimits};
@@ -94,7 +95,8 @@ struct Actors {
     coordinator: Addr<Coordinator>,
 }
 
-/// Starts a node. Must be called on the node's first worker thread.
+/// Starts a node. Must be called on the node's first worker thread. The node sends its clients'
+/// `SHUTDOWN` commands to `shutdown`.
 ///
 /// # Errors
 /// When a port cannot be bound, or the data directory cannot be recovered.
@@ -104,6 +106,7 @@ pub async fn start(
     layout: ThreadLayout,
     env: NodeEnv,
     NodeSecurity { declared, credentials }: NodeSecurity,
+    shutdown: mpsc::Sender<ShutdownMode>,
 ) -> Result<Node> {
     let Some(own) = config.node(id).cloned() else {
         let known: Vec<String> = config.nodes().iter().map(|node| node.id.to_string()).collect();
@@ -116,7 +119,7 @@ pub async fn start(
     let users = UserStore::open(config.clone(), id, declared, env.clock, layout.for_files())?;
     let lua_seed = random().map_err(|error| Error::Io("seeding Lua's hash".into(), error))?;
     let lua_seed = u64::from_le_bytes(lua_seed);
-    let setup = setup(&config, &own, env, lua_seed, &users, credentials.clone());
+    let setup = setup(&config, &own, env, lua_seed, &users, credentials.clone(), shutdown);
     let plan =
         StartupContext { setup, config, own, id, layout, env, busy: watch::Sender::default() };
 
@@ -259,6 +262,7 @@ fn setup(
     lua_seed: u64,
     users: &UserStore,
     credentials: LatestCredentials,
+    shutdown: mpsc::Sender<ShutdownMode>,
 ) -> WorkerSetup {
     let slot_map =
         SlotMap::new(SlotRanges::new(config.partitions()), |table| config.class_of_table(table))
@@ -284,6 +288,7 @@ fn setup(
         lua_seed,
         runners,
         users: users.users(),
+        shutdown,
         credentials,
         is_protected: config.security.is_on(),
         limits: config.limits,

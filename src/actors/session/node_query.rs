@@ -11,10 +11,13 @@ use quorate_batch::{Batch, Replies};
 use quorate_commands::Redis;
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::latency::SlowArgs;
-use quorate_commands::node_query::{NodeQuery, NodeReplyFormat, StatsFn, WorkerRequest};
+use quorate_commands::node_query::{
+    NodeQuery, NodeReplyFormat, ShutdownMode, StatsFn, WorkerRequest,
+};
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{self, DENYOOM, Spec};
 use quorate_commands::tracking;
+use quorate_commands::transaction::Queue;
 use quorate_resp::Limits;
 use std::future::poll_fn;
 use std::io;
@@ -73,10 +76,14 @@ impl Session {
             self.limits = self.state.guard.limits(&self.local);
         }
         self.state.client.active_at = self.local.now();
-        self.state.client.query_bytes = self.input.len();
-        self.state.client.output_bytes = self.output.unsent();
-        self.state.client.query_free = self.input.capacity() - self.input.len();
-        self.state.client.queued = self.state.queue.as_ref().map(|queue| queue.count());
+        let (usage, queue) = (&mut self.state.client.usage, self.state.queue.as_ref());
+        usage.query_bytes = self.input.len();
+        usage.query_free = self.input.capacity() - self.input.len();
+        usage.output_bytes = self.output.unsent();
+        usage.sent = self.output.sent();
+        usage.reply_capacity = self.out.capacity();
+        usage.queued = queue.map(Queue::count);
+        usage.queued_bytes = queue.map_or(0, Queue::bytes);
         let mut info = self.entry.info.borrow_mut();
         match std::mem::take(&mut self.state.info_changed) {
             true => *info = self.state.client.info(),
@@ -87,7 +94,9 @@ impl Session {
     /// Records the statistics and duration of a completed batch.
     #[inline]
     pub(super) fn note_batch(&self, batch: &Batch, replies: &Replies, took: Duration) {
-        self.local.note_batch(took, batch, replies);
+        if !self.runs_parts {
+            self.local.note_batch(took, batch, replies);
+        }
         if self.state.reads.writing {
             self.confirm_writes(batch, replies);
         }
@@ -177,8 +186,30 @@ impl Session {
                 tokio::time::sleep(Duration::from_millis(ms)).await;
                 Reply::new(out, self.state.client.resp3).ok();
             }
+            NodeQuery::Shutdown(mode) => return self.shut_down(mode).await,
+            NodeQuery::AbortShutdown => {
+                Reply::new(out, false).error(match self.local.setup.shutdown.is_closed() {
+                    true => {
+                        "ERR the shutdown cannot be aborted: start the node again after it exits"
+                    }
+                    false => "ERR No shutdown in progress.",
+                });
+            }
         }
         Ok(())
+    }
+
+    /// Stops the process, and ends the Session without a reply. As in Redis, the connection closes
+    /// only when the process exits, so the client can then restart the node.
+    async fn shut_down(&mut self, mode: ShutdownMode) -> io::Result<()> {
+        let client = &self.state.client;
+        let (id, address, user) = (client.id, &client.address, client.user_name().escape_ascii());
+        log::warn!(target: "node", "client {id} at {address}, user {user}, requested a shutdown");
+        // The send fails only if the process is already stopping.
+        let _ = self.local.setup.shutdown.try_send(mode);
+        self.local.keep_open(self.output.clone());
+        self.finish().await?;
+        Err(stopping(()))
     }
 
     async fn monitor(&mut self, out: &mut Vec<u8>) -> io::Result<()> {

@@ -162,6 +162,7 @@ impl Session {
             return Ok(());
         }
         self.gathered.seal(self.local.setup.hasher);
+        self.runs_parts = matches!(sink, Sink::Callback(_));
         loop {
             match &mut sink {
                 Sink::Client => self.gathered.in_flight.collect_into(&mut self.out),

@@ -136,6 +136,7 @@ pub(super) async fn run(
             spent_by_all: Duration::ZERO,
         };
         let Err(ended) = driver.drive(parts).await else {
+            local.count_script_commands(driver.job.commands());
             let (results, learned) = driver.job.finish();
             learned.into_iter().for_each(|prediction| predictions.borrow_mut().learn(prediction));
             return Ok(results);

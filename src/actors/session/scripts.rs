@@ -35,7 +35,7 @@ use tokio::time::Instant;
 /// Replies are written once they reach this many bytes, and before waiting for a transaction.
 const WRITE_BYTES: usize = 64 << 10;
 
-/// The number of script messages that are published before yielding to other clients.
+/// The number of script notices that are processed before yielding to other clients.
 const NOTICES_PER_TURN: usize = 512;
 
 /// The gathered script calls. The value is reused, to keep its buffers.
@@ -129,6 +129,7 @@ impl Session {
         let (place, clocks) = (place(&self.state.client, &local), read_clocks(&local, begun).await);
         calls.list.restrict(self.state.guard.restrictions());
         calls.list.report_changes(self.state.reads.writing);
+        calls.list.report_commands(local.has_monitors());
         for index in 0..calls.len() {
             let GatheredCall { spec, callee, ref args, .. } = calls.gathered[index];
             let argv = calls.args.argv().part(args.clone());
@@ -143,7 +144,10 @@ impl Session {
         }
         self.run_list(&mut calls).await?;
         let (took, GatheredCall { spec, args, .. }) = (begun.elapsed(), &calls.gathered[0]);
-        local.record_time(spec, took);
+        let each = took.as_nanos() as u64 / calls.len() as u64;
+        for same in calls.gathered.chunk_by(|a, b| std::ptr::eq(a.spec, b.spec)) {
+            local.record_times(same[0].spec, each, same.len() as u64);
+        }
         local.record_latency(took, Some(spec), &self.state.client, || {
             slowlog_args(calls.args.argv().part(args.clone()))
         });
@@ -329,8 +333,8 @@ impl Session {
     }
 
     /// Processes the side effects that finished scripts report: publishes their messages, writes
-    /// their log lines, and records ACL denials and changed keys. All are processed, even if the
-    /// client has disconnected.
+    /// their log lines, feeds the monitors, and records ACL denials and changed keys. All are
+    /// processed, even if the client has disconnected.
     async fn publish_notices(&mut self, answers: &Replies) {
         let notices =
             (0..answers.len()).filter_map(|index| match CallResult::read(answers.get(index)) {
@@ -347,6 +351,14 @@ impl Session {
                 }
                 Notice::Changed(key) => {
                     self.local.confirm_write(self.state.client.id, key);
+                    continue;
+                }
+                Notice::Command(table, words) => {
+                    self.local.feed_monitors_from("lua", table, words.iter());
+                    // Let the monitors of this thread empty their queues.
+                    if count.is_multiple_of(NOTICES_PER_TURN) {
+                        tokio::task::yield_now().await;
+                    }
                     continue;
                 }
                 Notice::Log(level, line) => {
@@ -381,6 +393,7 @@ impl Session {
         let clocks = read_clocks(&local, Instant::now()).await;
         let (mut list, mut steps) = (CallList::default(), Vec::new());
         list.restrict(self.state.guard.restrictions());
+        list.report_commands(local.has_monitors());
         for (spec, args) in queue.into_commands() {
             let (argv, place, next) = (args.argv(), place(&client, &local), list.ops().len());
             let mut known = Vec::new();

@@ -147,6 +147,7 @@ impl Session {
                     let partition = slot_map.partition_of_key(table, key);
                     self.state.watching.watch(table, key, partition, version);
                 }
+                self.state.client.usage.watched = self.state.watching.len();
                 Reply::new(&mut self.out, false).ok();
             }
             None => self.out.append(&mut response),
@@ -161,6 +162,7 @@ pub(super) fn forget_watched(state: &mut State, local: &WorkerState) {
     if state.watching.is_empty() {
         return;
     }
+    state.client.usage.watched = 0;
     for (partition, batch) in state.watching.clear(local.setup.hasher) {
         let (answer, _) = oneshot::channel();
         let (replies, answer) = (Replies::default(), ReplyTo::Session(answer));

@@ -20,6 +20,8 @@ pub(super) struct Clients {
     pub(super) entries: RefCell<BTreeMap<u64, Rc<ClientEntry>>>,
     /// Whether the node is shutting down, so that all Sessions must close.
     draining: Cell<bool>,
+    /// The connections of the clients that sent `SHUTDOWN`, which stay open until the process exits.
+    kept_open: RefCell<Vec<Rc<OutputBuffer>>>,
 }
 
 /// A client's entry in the registry.
@@ -76,7 +78,8 @@ impl Clients {
         let shown = |entry: &Rc<ClientEntry>| {
             let mut info = entry.info.borrow().clone();
             if let Some(output) = entry.output.borrow().upgrade() {
-                info.output_bytes = output.unsent() + output.waiting();
+                info.usage.output_bytes = output.unsent() + output.waiting();
+                info.usage.sent = output.sent();
             }
             info
         };
@@ -146,6 +149,11 @@ impl WorkerState {
     /// Returns the output buffer of a client of this thread.
     pub(super) fn output_of(&self, client: u64) -> Option<Rc<OutputBuffer>> {
         self.clients.entries.borrow().get(&client)?.output.borrow().upgrade()
+    }
+
+    /// Keeps a connection open after its Session has ended, until the process exits.
+    pub fn keep_open(&self, output: Rc<OutputBuffer>) {
+        self.clients.kept_open.borrow_mut().push(output);
     }
 
     /// Returns whether the Sessions are being drained for shutdown.

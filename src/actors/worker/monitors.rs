@@ -2,6 +2,7 @@
 
 use super::WorkerState;
 use crate::actors::bucket::BucketQuery;
+use quorate_base::ids::TableIndex;
 use quorate_commands::argv::Argv;
 use quorate_commands::client::Client;
 use quorate_commands::node_query::{ClientFilter, WorkerRequest};
@@ -38,13 +39,24 @@ impl WorkerState {
         !self.monitors.0.borrow().is_empty()
     }
 
-    /// Sends a command to the monitors, and disconnects any whose queue is full.
+    /// Sends a client's command to the monitors.
     pub fn feed_monitors(&self, client: &Client, argv: Argv<'_>) {
+        self.feed_monitors_from(&client.address, client.table, argv.from(0));
+    }
+
+    /// Sends a command to the monitors, and disconnects any whose queue is full. `source` is the
+    /// client's address, or `lua` for a script.
+    pub fn feed_monitors_from<'w>(
+        &self,
+        source: &str,
+        table: TableIndex,
+        words: impl Iterator<Item = &'w [u8]>,
+    ) {
         let now = (self.setup.clock)().wall;
         let (secs, millis) = (now.0 / 1000, now.0 % 1000);
-        let begin = format!("+{secs}.{millis:03}000 [{} {}]", client.table, client.address);
+        let begin = format!("+{secs}.{millis:03}000 [{table} {source}]");
         let mut line = begin.into_bytes();
-        for word in argv.from(0) {
+        for word in words {
             line.extend_from_slice(b" \"");
             for &byte in word {
                 match byte {

@@ -37,6 +37,8 @@ pub struct OutputBuffer {
     /// The total number of bytes written from the buffer. Its growth shows that the client is still
     /// reading.
     taken: Cell<u64>,
+    /// The total number of bytes that were written or buffered.
+    sent: Cell<u64>,
     failed: Cell<Option<io::ErrorKind>>,
     messages: PushMessages,
 }
@@ -102,6 +104,7 @@ impl OutputBuffer {
             begun: Cell::default(),
             unsent: Cell::default(),
             taken: Cell::default(),
+            sent: Cell::default(),
             failed: Cell::default(),
             messages: PushMessages::default(),
         }
@@ -124,6 +127,12 @@ impl OutputBuffer {
         self.taken.get()
     }
 
+    /// Returns the total number of bytes that were written or buffered.
+    #[inline]
+    pub fn sent(&self) -> u64 {
+        self.sent.get()
+    }
+
     /// Writes `bytes`, and buffers the part that the socket does not accept.
     ///
     /// # Errors
@@ -132,6 +141,7 @@ impl OutputBuffer {
         if let Some(kind) = self.failed.get() {
             return Err(kind.into());
         }
+        self.sent.set(self.sent.get() + bytes.len() as u64);
         while self.unsent.get() == 0 && !bytes.is_empty() {
             match self.stream.try_write(bytes) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),

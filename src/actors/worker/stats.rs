@@ -6,6 +6,7 @@ use quorate_batch::{Batch, OpCode, Replies};
 use quorate_commands::spec::{self, Spec};
 use quorate_commands::stats::CommandStats;
 use quorate_pubsub::MessageCounts;
+use quorate_scripting::tally::CommandTally;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -103,12 +104,15 @@ impl WorkerState {
         let known = |calls: &CommandStats| *calls != CommandStats::default();
         let data = self.command_stats.data_calls.borrow();
         let data = (0..).zip(data.iter()).filter(|(_, calls)| known(calls));
-        let data = data.filter_map(|(code, calls)| Some((spec::by_code(OpCode(code))?.0, *calls)));
+        let data =
+            data.filter_map(|(code, calls)| Some((spec::by_code(OpCode(code))?.0, calls.clone())));
         let others = self.command_stats.calls.borrow();
         SessionStats {
             counters,
             since_reset: counters.since(&self.command_stats.baseline.get()),
-            calls: data.chain(others.iter().map(|(named, calls)| (named.0, *calls))).collect(),
+            calls: data
+                .chain(others.iter().map(|(named, calls)| (named.0, calls.clone())))
+                .collect(),
             errors: self.command_stats.errors.borrow().clone(),
             sessions: self.clients.count(),
             blocked: self.pauses.blocked() + self.blocked.waiting(),
@@ -139,9 +143,26 @@ impl WorkerState {
         self.note(spec, |calls| calls.rejected += 1);
     }
 
-    /// Adds to a command's total execution time.
+    /// Counts the commands of scripts that have run on this thread, or under its locks.
+    #[inline]
+    pub fn count_script_commands(&self, tally: &CommandTally) {
+        for (spec, counts) in tally.iter() {
+            self.note(spec, |calls| {
+                calls.calls += counts.calls;
+                calls.rejected += counts.rejected;
+                calls.failed += counts.failed;
+            });
+        }
+    }
+
+    /// Records the duration of a call.
     pub fn record_time(&self, spec: &'static Spec, took: Duration) {
-        self.note(spec, |calls| calls.nanos += took.as_nanos() as u64);
+        self.record_times(spec, took.as_nanos() as u64, 1);
+    }
+
+    /// Records `count` calls of a command that each took `nanos` nanoseconds.
+    pub fn record_times(&self, spec: &'static Spec, nanos: u64, count: u64) {
+        self.note(spec, |calls| self.add_time(Some(calls), nanos, count));
     }
 
     /// Counts a reply if it is an error, and also as a failed call of `spec`, if given.
@@ -172,18 +193,32 @@ impl WorkerState {
     /// among them, because a clock read costs more than many operations do.
     pub fn note_batch(&self, took: Duration, batch: &Batch, replies: &Replies) {
         let each = took.as_nanos() as u64 / replies.len().max(1) as u64;
-        let mut start = 0;
-        let mut calls = self.command_stats.data_calls.borrow_mut();
+        let mut all = self.command_stats.data_calls.borrow_mut();
+        // Consecutive operations usually have the same opcode, and are then recorded together.
+        let (mut code, mut count, mut start) = (OpCode(0), 0, 0);
         for (head, &end) in batch.heads().zip(&replies.ends) {
-            if let Some(calls) = calls.get_mut(usize::from(head.code.0)) {
-                calls.nanos += each;
-                let reply = replies.bytes.get(start..end as usize).unwrap_or_default();
-                if reply.first() == Some(&b'-') {
-                    calls.failed += 1;
-                    self.note_error(reply);
-                }
+            if head.code != code {
+                self.add_time(all.get_mut(usize::from(code.0)), each, count);
+                (code, count) = (head.code, 0);
+            }
+            count += 1;
+            let reply = replies.bytes.get(start..end as usize).unwrap_or_default();
+            if reply.first() == Some(&b'-') {
+                all.get_mut(usize::from(code.0)).into_iter().for_each(|calls| calls.failed += 1);
+                self.note_error(reply);
             }
             start = end as usize;
+        }
+        self.add_time(all.get_mut(usize::from(code.0)), each, count);
+    }
+
+    /// Records `count` calls that each took `nanos` nanoseconds.
+    #[inline]
+    fn add_time(&self, calls: Option<&mut CommandStats>, nanos: u64, count: u64) {
+        let Some(calls) = calls.filter(|_| count > 0) else { return };
+        calls.nanos += nanos * count;
+        if self.thresholds.get().tracks_latency {
+            calls.durations.record(nanos, count);
         }
     }
 }
