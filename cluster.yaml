@@ -14,14 +14,15 @@
 # The cluster name. Nodes with a different name are rejected. It also seeds key placement.
 cluster: quorate
 
-# The nodes, with their ports for Redis clients, peers, HTTP (health and metrics) and Sentinel
-# clients (optional). Nodes with different lists reject each other. Once a node has data, the ids are
-# fixed; hosts and ports may change. Behind NAT, add the addresses at which clients reach each node,
-# such as `advertise: { host: db.example.com, client: 17001, sentinel: 17301 }`.
+# The nodes, with their ports for Redis clients, peers, HTTP (health and metrics), Sentinel clients
+# (optional) and cluster-mode clients (optional). Nodes with different lists reject each other. Once a
+# node has data, the ids are fixed; hosts and ports may change. Behind NAT, add the addresses at which
+# clients reach each node, such as
+# `advertise: { host: db.example.com, client: 17001, sentinel: 17301 }`.
 nodes:
-  - { id: 1, host: 127.0.0.1, client: 7001, peer: 7101, http: 7201, sentinel: 7301 }
-  - { id: 2, host: 127.0.0.1, client: 7002, peer: 7102, http: 7202, sentinel: 7302 }
-  - { id: 3, host: 127.0.0.1, client: 7003, peer: 7103, http: 7203, sentinel: 7303 }
+  - { id: 1, host: 127.0.0.1, client: 7001, peer: 7101, http: 7201, sentinel: 7301, cluster_client: 7401 }
+  - { id: 2, host: 127.0.0.1, client: 7002, peer: 7102, http: 7202, sentinel: 7302, cluster_client: 7402 }
+  - { id: 3, host: 127.0.0.1, client: 7003, peer: 7103, http: 7203, sentinel: 7303, cluster_client: 7403 }
 
 # The master name that Sentinel clients ask for.
 # sentinel_master: mymaster

@@ -96,6 +96,8 @@ mod standalone;
 mod survival;
 #[path = "cluster/tools.rs"]
 mod tools;
+#[path = "cluster/tracking.rs"]
+mod tracking;
 #[path = "cluster/transactions.rs"]
 mod transactions;
 #[path = "cluster/wire.rs"]

@@ -16,11 +16,12 @@ mod scripts;
 pub use self::leader_history::LeaderChange;
 pub use self::messages::{
     AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, Connect,
-    DeliverMessages, DiskBusy, Drain, Execute, Failure, FlushPubSub, ForPartitions, Granted,
-    HandOver, Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp, Observe, Outcome, PubSubAck,
-    QuorumLost, Raft, Rejoin, RemoteCacheRooms, ReplicaGenerations, ReplyTo, ResolveReplicas,
-    RunHttpCommand, Serve, ServingLease, SetMetrics, SetReadiness, SetSettings, SetStats, SetUsers,
-    ShowDenials, Snapshot, SnapshotEvent, Wake, Wire, not_executed,
+    DeliverMessages, DiskBusy, Drain, Execute, Failure, FlushPubSub, FlushRedirected,
+    ForPartitions, Granted, HandOver, Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp,
+    Observe, Outcome, PortKind, PubSubAck, QuorumLost, Raft, Rejoin, RemoteCacheRooms,
+    ReplicaGenerations, ReplyTo, ResolveReplicas, RunHttpCommand, Serve, ServingLease, SetMetrics,
+    SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, Snapshot, SnapshotEvent, Wake,
+    Wire, not_executed,
 };
 pub use self::report::{PartitionReport, Report};
 
@@ -683,7 +684,7 @@ impl Handler<Connect> for Bucket {
                 actix_rt::spawn(session::serve(
                     stream,
                     connect.encryption,
-                    connect.is_sentinel,
+                    connect.kind,
                     connect.client,
                     local.clone(),
                 ));
@@ -771,7 +772,7 @@ impl Handler<DeliverMessages> for Bucket {
 
     fn handle(&mut self, message: DeliverMessages, _: &mut Context<Self>) {
         if let Some(local) = &self.local {
-            local.deliver(&message.messages);
+            local.deliver(&message.messages, message.is_remote);
         }
         // The sender may have gone.
         let _ = message.delivered.send(());
@@ -800,10 +801,21 @@ impl Handler<ApplySubscriptions> for Bucket {
 }
 
 impl Handler<Invalidate> for Bucket {
-    type Result = bool;
+    type Result = ();
 
-    fn handle(&mut self, request: Invalidate, _: &mut Context<Self>) -> bool {
-        self.local.as_ref().is_some_and(|local| local.deliver_redirected(&request))
+    fn handle(&mut self, Invalidate { client, keys, found }: Invalidate, _: &mut Context<Self>) {
+        let Some(local) = &self.local else { return };
+        let _ = found.send(local.deliver_redirected(client, keys.as_deref()));
+    }
+}
+
+impl Handler<FlushRedirected> for Bucket {
+    type Result = ();
+
+    fn handle(&mut self, FlushRedirected(target): FlushRedirected, _: &mut Context<Self>) {
+        if let Some(local) = &self.local {
+            local.flush_redirected(target);
+        }
     }
 }
 
@@ -817,8 +829,9 @@ impl Handler<PubSubAck> for Bucket {
             PubSubAck::RemoteUpdate(node, number) => {
                 local.on_update_ack(UpdateRecipient::Node(node), number)
             }
-            PubSubAck::Published(node, number) => local.on_batch_ack(node, number),
+            PubSubAck::Published(node, number) => return local.on_batch_ack(node, number),
         }
+        local.finish_gathering();
     }
 }
 

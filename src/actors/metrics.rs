@@ -326,10 +326,11 @@ impl Metrics {
         let stats = |node: &Node| NodeInfo {
             node: node.id.0,
             name: format!("{:016x}{:024x}", self.config.hash_seed(), node.id.0),
-            host: node.host.clone(),
-            port: node.client,
+            host: node.advertised(node.client).0.to_owned(),
+            port: node.advertised(node.client).1,
             peer_port: node.peer,
-            tls_port: node.tls_client,
+            tls_port: node.tls_client.map(|port| node.advertised(port).1),
+            cluster_port: node.cluster_client.map(|port| node.advertised(port).1),
             linked: !unreachable.contains(&node.id),
             slots: slots(node.id),
         };

@@ -266,6 +266,7 @@ impl Router {
         let is_for = |worker: u16| Some(worker) != from && workers & worker_bit(worker) != 0;
         await_acks(self.send_to_buckets(is_for, |delivered| DeliverMessages {
             messages: messages.clone(),
+            is_remote: from.is_none(),
             delivered,
         }))
     }

@@ -9,6 +9,7 @@
 mod acl;
 mod blocked;
 mod catalog;
+mod cluster_mode;
 mod fan_out;
 mod guard;
 mod http;
@@ -32,6 +33,7 @@ use self::pipeline::{
 use self::pubsub::{forget_topics, publish};
 use self::scripts::{Calls, is_call};
 use self::transaction::{control_transaction, enqueue, forget_watched, waits_for_exec};
+use crate::actors::bucket::PortKind;
 use crate::actors::worker::{ClientEntry, OutputBuffer, WorkerState};
 use crate::net::listen::{SocketAddr, TcpStream};
 use quorate_base::ids::{NodeId, PartitionId};
@@ -62,6 +64,7 @@ use quorate_transport::stream::{Reader, Stream};
 use quorate_txn::protocol::TxnRequest;
 use std::future::poll_fn;
 use std::io;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -98,7 +101,7 @@ const OUTPUT_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn serve(
     stream: TcpStream,
     encryption: Encryption,
-    is_sentinel: bool,
+    kind: PortKind,
     id: u64,
     local: Rc<WorkerState>,
 ) {
@@ -113,6 +116,8 @@ pub async fn serve(
     let mut client =
         Client::new(id, address(stream.peer_addr()), address(stream.local_addr()), now);
     (client.usage.descriptor, client.usage.thread) = (stream.as_raw_fd(), local.own() as u32);
+    let (is_sentinel, is_cluster_mode) = (kind == PortKind::Sentinel, kind == PortKind::Cluster);
+    client.is_cluster_mode = is_cluster_mode;
     let place = local.register(&client);
     let received =
         Box::pin(guard::receive(stream, encryption, &client, &place.entry, &local)).await;
@@ -186,6 +191,9 @@ struct State {
     guard: Guard,
     /// The client's registry entry, with its login and subscriptions.
     entry: Rc<ClientEntry>,
+    /// Whether the client uses tracking or cluster mode. One test for both keeps the path of other
+    /// clients short.
+    has_modes: bool,
     /// The keys that the gathered requests access, if tracking is enabled.
     reads: Reads,
     output: Rc<OutputBuffer>,
@@ -209,6 +217,8 @@ struct Reads {
     /// in flight.
     writes: ArgvBuf,
     writing: bool,
+    /// Whether any gathered request may write.
+    may_write: bool,
 }
 
 /// Requests that are executed together.
@@ -252,6 +262,8 @@ enum Next {
     NodeQuery(NodeQuery),
     /// A pub/sub command.
     PubSub(PubSubCall, ArgvBuf),
+    /// A tracking client's `PING` that follows its own writes.
+    Ping(&'static Spec, ArgvBuf),
     /// A command that is deferred until a pause ends.
     Paused,
     /// `RESET`, deferred until the client's subscriptions have been removed.
@@ -278,6 +290,7 @@ impl Session {
             output: output.clone(),
             stalled: None,
             state: State {
+                has_modes: client.is_cluster_mode,
                 client,
                 info_changed: false,
                 queue: None,
@@ -320,11 +333,9 @@ impl Session {
                     return Ok(());
                 }
                 let next = self.gather();
-                let reads = self.state.reads.any;
-                if reads {
-                    // Boxed, to keep the future small for connections that do not use tracking.
-                    Box::pin(self.begin_reads()).await?;
-                }
+                // Boxed, to keep the future small for connections that do not use tracking.
+                let reads = self.output.expects_invalidations()
+                    && Box::pin(self.begin_round(&next)).await?;
                 self.execute_gathered(Sink::Client).await?;
                 if self.gathered.calls() > 0 {
                     Box::pin(self.call_scripts()).await?;
@@ -390,8 +401,10 @@ impl Session {
                         self.note_last(begun);
                     }
                     Next::Catalog(command, argv_buf) => {
-                        let mut reply = Reply::new(&mut self.out, self.state.client.resp3);
-                        Box::pin(catalog::serve(&self.local, command, argv_buf.argv(), &mut reply))
+                        let Client { resp3, is_cluster_mode, .. } = self.state.client;
+                        let (argv, mut reply) = (argv_buf.argv(), Reply::new(&mut self.out, resp3));
+                        let local = &self.local;
+                        Box::pin(catalog::serve(local, command, argv, is_cluster_mode, &mut reply))
                             .await;
                         self.write_out().await?;
                         self.note_last(begun);
@@ -409,6 +422,10 @@ impl Session {
                     }
                     Next::Scan(walk) => {
                         Box::pin(self.scan(walk)).await?;
+                        self.note_last(begun);
+                    }
+                    Next::Ping(spec, argv_buf) => {
+                        Box::pin(self.ping_after_writes(spec, argv_buf.argv())).await?;
                         self.note_last(begun);
                     }
                     Next::Block(call, ms) => Box::pin(self.block(call, ms)).await?,
@@ -661,11 +678,13 @@ fn request(
         state.queue.as_mut().into_iter().for_each(Queue::mark_aborted);
         return answered(local, None, gathered);
     }
-    local.count_call(spec);
     state.client.usage.commands += 1;
-    if state.client.tracking.is_on {
-        note_reads(spec, argv, state);
+    if state.has_modes
+        && let Break(next) = apply_modes(spec, argv, state, local, &mut reply)
+    {
+        return next.or_else(|| answered(local, None, gathered));
     }
+    local.count_call(spec);
     if state.queue.is_some() && waits_for_exec(spec) {
         enqueue(spec, argv, state, local, &mut reply);
         return answered(local, Some(spec), gathered);
@@ -834,10 +853,34 @@ fn request(
     None
 }
 
-/// Records the keys that a tracking client's command accesses.
+/// Applies cluster mode and tracking to a request. Breaks with the request's action if it takes
+/// another path, or with `None` if it has been answered.
 #[cold]
+#[inline(never)]
+fn apply_modes(
+    spec: &'static Spec,
+    argv: Argv<'_>,
+    state: &mut State,
+    local: &WorkerState,
+    reply: &mut Reply<'_>,
+) -> ControlFlow<Option<Next>> {
+    if state.client.is_cluster_mode {
+        cluster_mode::intercept(spec, argv, state, local, reply)?;
+    }
+    if state.client.tracking.is_on {
+        if spec.name == "ping" && state.reads.may_write && state.queue.is_none() {
+            local.count_call(spec);
+            return Break(Some(Next::Ping(spec, argv.from(0).collect())));
+        }
+        note_reads(spec, argv, state);
+    }
+    Continue(())
+}
+
+/// Records the keys that a tracking client's command accesses.
 fn note_reads(spec: &Spec, argv: Argv<'_>, state: &mut State) {
     let State { client, queue, reads, .. } = state;
+    reads.may_write |= spec.may_write() || spec.is_exec();
     // A `CLIENT CACHING` inside a transaction applies to the whole transaction.
     let sets_caching = spec.is_exec() && queue.as_ref().is_some_and(Queue::has_client_caching);
     let notes = client.tracking.tracks_reads() || sets_caching && !client.tracking.is_broadcast;

@@ -388,6 +388,7 @@ impl WorkerState {
         self.pubsub.unread.set(unread_limit(settings));
         self.pubsub.events.set(settings.events());
         self.trackers.keys_max.set(settings.size("tracking-table-max-keys"));
+        self.shrink_tracked_keys();
         self.setup.clients_max.store(settings.size("maxclients"), Ordering::Relaxed);
         if thresholds.slow_len == 0 {
             self.slow.rounds.borrow_mut().clear();
@@ -441,6 +442,8 @@ impl WorkerState {
         self.pauses.expire(now);
         self.check_leaders();
         self.expire_logins();
+        self.shrink_tracked_keys();
+        self.finish_gathering();
         let idle = self.thresholds.get().idle.as_millis() as u64;
         let unread = self.limits().output_timeout.as_millis() as u64;
         self.clients.close_timed_out(now, idle, unread);

@@ -24,8 +24,8 @@ struct LocalOptions {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=NODES_MAX as i64))]
     nodes: u16,
-    /// Base port: node n serves clients on BASE+n, peers on BASE+100+n, HTTP on BASE+200+n and
-    /// Sentinel on BASE+300+n
+    /// Base port: node n serves clients on BASE+n, peers on BASE+100+n, HTTP on BASE+200+n,
+    /// Sentinel on BASE+300+n and cluster-mode clients on BASE+400+n
     #[arg(long, default_value_t = 7000, value_name = "BASE")]
     port: u16,
     /// Store node n's data in DIR/node-n, reusing any existing data; by default, a temporary
@@ -197,6 +197,11 @@ fn banner(config: &Config, took: u64, is_persistent: bool) -> String {
     if !sentinels.is_empty() {
         let (ports, name) = (sentinels.join(", "), &config.sentinel_master);
         let _ = writeln!(text, "\nSentinel ports: {ports} (master name {name})");
+    }
+    let ports = nodes.iter().filter_map(|node| node.cluster_client).map(|port| port.to_string());
+    let ports: Vec<String> = ports.collect();
+    if !ports.is_empty() {
+        let _ = writeln!(text, "Ports for cluster-mode clients: {}", ports.join(", "));
     }
     let access = match &config.bind {
         Some(address) => format!("Listening on {address}."),

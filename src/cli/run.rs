@@ -149,12 +149,14 @@ fn log_startup(config: &Config, node: &quorate_config::Node) {
         });
     let tls = node.tls_client.map(|port| format!(" (TLS port {port})")).unwrap_or_default();
     let sentinel = node.sentinel.map(|port| format!(", Sentinel port {port}")).unwrap_or_default();
+    let slots =
+        node.cluster_client.map(|port| format!(", cluster port {port}")).unwrap_or_default();
     let bind = config.bind.as_ref().map(|host| format!(", bound to {host}")).unwrap_or_default();
     let dir = config.data_dir(node.id);
     let dir = std::path::absolute(&dir).unwrap_or(dir);
     let (id, cluster) = (node.id, config.cluster());
     log::info!(target: "node", "starting Quorate {VERSION} as node {id} of cluster '{cluster}'");
-    log::info!(target: "node", "addresses: client {client}{tls}, peer {peer}, http {http}{sentinel}{bind}");
+    log::info!(target: "node", "addresses: client {client}{tls}, peer {peer}, http {http}{sentinel}{slots}{bind}");
     log::info!(target: "node", "data directory: {}", dir.display());
     if let Some(socket) = &config.unix_socket {
         log::info!(target: "node", "Unix socket: {}", socket.path(id));

@@ -87,13 +87,15 @@ def free_ports(count):
 class Cluster:
     """Three nodes, addressed by id."""
 
-    def __init__(self, directory, replicas, durability, sentinel=False):
+    def __init__(self, directory, replicas, durability, sentinel=False, cluster_mode=False):
         ports = free_ports(3 * NODES)
         client, peer, web = ports[:NODES], ports[NODES : 2 * NODES], ports[2 * NODES :]
         self.sentinel_ports = free_ports(NODES * sentinel)
+        self.cluster_ports = free_ports(NODES * cluster_mode)
         lines = ["cluster: clients", "nodes:"]
         for n in range(NODES):
             more = f", sentinel: {self.sentinel_ports[n]}" if sentinel else ""
+            more += f", cluster_client: {self.cluster_ports[n]}" if cluster_mode else ""
             lines.append(
                 f"  - {{ id: {n + 1}, host: 127.0.0.1, "
                 f"client: {client[n]}, peer: {peer[n]}, http: {web[n]}{more} }}"
@@ -176,10 +178,10 @@ def wait_ready(process, port):
 
 
 @contextlib.contextmanager
-def running(replicas, durability, sentinel=False):
+def running(replicas, durability, sentinel=False, cluster_mode=False):
     """Yields a ready cluster, and checks that its nodes exit cleanly afterwards."""
     with tempfile.TemporaryDirectory() as name:
-        cluster = Cluster(pathlib.Path(name), replicas, durability, sentinel)
+        cluster = Cluster(pathlib.Path(name), replicas, durability, sentinel, cluster_mode)
         try:
             for node in range(1, NODES + 1):
                 cluster.start(node)

@@ -836,6 +836,12 @@ impl Client {
         self.input.0.write_all(&command(words).get_packed_command()).expect("the request is sent");
     }
 
+    /// Sends all commands in one write, without waiting.
+    pub fn send_all(&mut self, lines: &[String]) {
+        let text: String = lines.iter().map(|line| format!("{line}\r\n")).collect();
+        self.input.0.write_all(text.as_bytes()).expect("the requests are sent");
+    }
+
     /// Sends one command and waits for its reply.
     pub fn query<S: AsRef<str>>(&mut self, words: &[S]) -> RedisResult<Value> {
         self.input.0.write_all(&command(words).get_packed_command())?;

@@ -30,9 +30,9 @@ pub fn free_port() -> u16 {
 }
 
 /// Returns a base for `--role local --port`. Node n listens on base + n, and at
-/// each multiple of 100 above that up to 300.
+/// each multiple of 100 above that up to 400.
 pub fn free_base() -> u16 {
-    reserve(&[0, 100, 200, 300])
+    reserve(&[0, 100, 200, 300, 400])
 }
 
 /// Returns true if nothing listens on this loopback port.

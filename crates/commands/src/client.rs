@@ -47,6 +47,10 @@ pub struct Client {
     pub is_encrypted: bool,
     /// Whether the client is connected to the Sentinel port.
     pub is_sentinel: bool,
+    /// Whether the client connected to the cluster port.
+    pub is_cluster_mode: bool,
+    /// Whether `READONLY` is in effect, so that reads on the cluster port are not redirected.
+    pub is_readonly: bool,
     /// Whether the client is blocked in a command such as `BLPOP`.
     pub blocked: bool,
     /// The time at which the client connected.
@@ -133,6 +137,8 @@ impl Client {
             local_address: local_address.into(),
             is_encrypted: false,
             is_sentinel: false,
+            is_cluster_mode: false,
+            is_readonly: false,
             blocked: false,
             connected_at: now,
             active_at: now,
@@ -170,6 +176,7 @@ impl Client {
             self.reply_mode = ReplyMode::On;
         }
         self.monitor = false;
+        self.is_readonly = false;
     }
 
     /// Activates a pending `CLIENT REPLY SKIP`. Call this before each command.
@@ -205,6 +212,8 @@ impl Client {
             table: self.table,
             resp3: self.resp3,
             monitor: self.monitor,
+            is_cluster_mode: self.is_cluster_mode,
+            is_readonly: self.is_readonly,
             topics: self.topics,
             tracking: self.tracking.clone(),
             address: self.address.clone(),
@@ -237,6 +246,10 @@ pub struct ClientInfo {
     pub resp3: bool,
     /// Whether the client is in `MONITOR` mode.
     pub monitor: bool,
+    /// Whether the client connected to the cluster port.
+    pub is_cluster_mode: bool,
+    /// Whether `READONLY` is in effect.
+    pub is_readonly: bool,
     /// The number of the client's pub/sub subscriptions, by kind.
     pub topics: TopicCounts,
     /// The client-side caching options set by `CLIENT TRACKING`.
@@ -278,6 +291,7 @@ impl ClientInfo {
             (self.blocked, 'b'),
             (self.tracking.is_on, 't'),
             (self.tracking.is_broadcast, 'B'),
+            (self.is_readonly, 'r'),
         ];
         let flags: String = flags.iter().filter(|(is, _)| *is).map(|(_, flag)| *flag).collect();
         if flags.is_empty() { "N".to_owned() } else { flags }

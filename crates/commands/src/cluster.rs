@@ -1,18 +1,18 @@
 //! The `CLUSTER` command: the slot map for cluster-aware clients, and backup and maintenance
 //! subcommands.
 //!
-//! Any node serves any request and never redirects a client, so `INFO` and `HELLO` report a
-//! standalone server. `CLUSTER` reports the real topology, which lets a client send requests
-//! directly to the leader of a slot.
+//! The slot map names the leaders of table 0. If the nodes have cluster ports, it directs clients
+//! to those ([`super::cluster_mode`]), whichever port they asked on. It is built from fresh
+//! statistics, because a client that follows `MOVED` expects the map to agree at once.
 
-use super::argv::Argv;
+use super::argv::{Argv, ArgvBuf};
 use super::client::{Client, SessionAction};
-use super::node_query::{NodeQuery, NodeReplyFormat, WorkerRequest};
+use super::node_query::{NodeQuery, NodeReplyFormat, StatsFn, WorkerRequest};
 use super::rename::table_index;
 use super::reply::Reply;
 use super::spec::{
-    ADMIN, CommandGroup, DANGEROUS, Doc, LOADING, Merge, NO_KEYS, NO_MULTI, READONLY, Run, STALE,
-    Spec, Split, TableScope, WRITE, data,
+    ADMIN, CONNECTION, CommandGroup, DANGEROUS, Doc, FAST, LOADING, Merge, NO_KEYS, NO_MULTI,
+    READONLY, Run, STALE, Spec, Split, TableScope, WRITE, data,
 };
 use super::stats::{NodeInfo, NodeStats, PartitionInfo};
 use super::{Call, NOT_AN_INTEGER, SYNTAX};
@@ -29,6 +29,10 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "cluster", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: CLUSTER, bare: None },
         doc: doc("3.0.0", "Groups the subcommands for cluster inspection and administration.", "") },
+    Spec { name: "readonly", arity: 1, flags: LOADING | STALE | FAST | CONNECTION, keys: NO_KEYS, run: Run::Session(set_readonly::<true>),
+        doc: Doc { complexity: "O(1)", ..doc("3.0.0", "Makes the cluster port forward reads to their leader instead of redirecting them.", "") } },
+    Spec { name: "readwrite", arity: 1, flags: LOADING | STALE | FAST | CONNECTION, keys: NO_KEYS, run: Run::Session(set_readonly::<false>),
+        doc: Doc { complexity: "O(1)", ..doc("3.0.0", "Ends the effect of READONLY.", "") } },
 ];
 
 /// The flags of the backup subcommands. A backup exposes all keys, so these are in the `@admin` and
@@ -49,15 +53,15 @@ const CLUSTER: &[Spec] = &[
         doc: doc("7.0.0", "Releases the snapshots held by the named backup.", "name [SKIP table [table ...]]") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "Lists the subcommands.", "") },
-    Spec { name: "info", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(info),
+    Spec { name: "info", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _, _, _| collect(info)),
         doc: doc("3.0.0", "Returns the cluster's status.", "") },
     Spec { name: "keyslot", arity: 3, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(keyslot),
         doc: doc("3.0.0", "Returns the hash slot of a key.", "key") },
     Spec { name: "myid", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(myid),
         doc: doc("3.0.0", "Returns this node's ID.", "") },
-    Spec { name: "nodes", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(nodes),
+    Spec { name: "nodes", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _, _, _| collect(nodes)),
         doc: doc("3.0.0", "Describes the cluster's nodes, one per line.", "") },
-    Spec { name: "shards", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(shards),
+    Spec { name: "shards", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _, _, _| collect(shards)),
         doc: doc("7.0.0", "Returns the slot ranges and their leaders, grouped by node.", "") },
     Spec { name: "snapshot", arity: 2, flags: ADMIN | DANGEROUS, keys: NO_KEYS, run: Run::Node(snapshot),
         doc: doc("7.0.0", "Triggers snapshots of this node's partitions and returns their count.", "") },
@@ -65,7 +69,7 @@ const CLUSTER: &[Spec] = &[
         doc: doc("7.0.0", "Requests a leadership transfer to a node and returns whether this node handed over the partition.", "partition node") },
     Spec { name: "verify", arity: 4, flags: WRITE | ADMIN | NO_MULTI, keys: NO_KEYS, run: data(96, verify, Split::Partition),
         doc: doc("7.0.0", "Makes every replica of a partition compute a digest of its data at the same log index.", "partition token") },
-    Spec { name: "slots", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(slots),
+    Spec { name: "slots", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _, _, _| collect(slots)),
         doc: doc("3.0.0", "Returns the leader of each slot range.", "") },
 ];
 
@@ -232,6 +236,21 @@ fn snapshot(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option
     Some(NodeQuery::Broadcast(WorkerRequest::Snapshot, NodeReplyFormat::Sum))
 }
 
+fn collect(show: StatsFn) -> Option<NodeQuery> {
+    Some(NodeQuery::Collect(show, ArgvBuf::default()))
+}
+
+fn set_readonly<const IS_ON: bool>(
+    client: &mut Client,
+    _: &NodeStats,
+    _: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
+    client.is_readonly = IS_ON;
+    reply.ok();
+    SessionAction::Continue
+}
+
 fn help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     super::help("CLUSTER", CLUSTER, reply);
     SessionAction::Continue
@@ -248,7 +267,7 @@ fn myid(_: &mut Client, stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -
     SessionAction::Continue
 }
 
-fn info(_: &mut Client, stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
+fn info(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
     let slots = |node: &NodeInfo| -> usize {
         node.slots.iter().map(|(first, last)| usize::from(last - first) + 1).sum()
     };
@@ -263,21 +282,15 @@ fn info(_: &mut Client, stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -
         stats.cluster.iter().filter(|node| !node.slots.is_empty()).count(),
     );
     reply.verbatim("txt", text.as_bytes());
-    SessionAction::Continue
 }
 
-/// Returns the port of `node` that matches the client's transport: the TLS port for a TLS
-/// connection, if the node has one.
-fn port_for(client: &Client, node: &NodeInfo) -> u16 {
-    node.tls_port.filter(|_| client.is_encrypted).unwrap_or(node.port)
+/// Returns the port of `node` for the client that asked: the cluster port, or else the TLS port for
+/// a TLS connection, or else the client port.
+fn port_for(stats: &NodeStats, node: &NodeInfo) -> u16 {
+    node.cluster_port.or(node.tls_port.filter(|_| stats.is_encrypted)).unwrap_or(node.port)
 }
 
-fn nodes(
-    client: &mut Client,
-    stats: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
+fn nodes(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
     let mut text = String::new();
     for node in &stats.cluster {
         let flags = match (node.node == stats.node, node.linked) {
@@ -286,7 +299,7 @@ fn nodes(
             (false, false) => "master,fail",
         };
         let link = if node.linked { "connected" } else { "disconnected" };
-        let (NodeInfo { name, host, peer_port, .. }, port) = (node, port_for(client, node));
+        let (NodeInfo { name, host, peer_port, .. }, port) = (node, port_for(stats, node));
         // Writing to a `String` cannot fail.
         let _ = write!(text, "{name} {host}:{port}@{peer_port} {flags} - 0 0 0 {link}");
         for (first, last) in &node.slots {
@@ -298,18 +311,24 @@ fn nodes(
         text.push('\n');
     }
     reply.verbatim("txt", text.as_bytes());
-    SessionAction::Continue
 }
 
 /// Returns the slot ranges, merging adjacent ranges that have the same leader and followers.
+///
+/// With cluster ports, followers are omitted. Clients give each address one role, and would skip a
+/// master in `SCAN` after seeing it listed as a replica.
 fn runs(stats: &NodeStats) -> Vec<PartitionInfo> {
+    let has_cluster_ports = stats.cluster.iter().any(|node| node.cluster_port.is_some());
     let mut runs: Vec<PartitionInfo> = Vec::new();
-    for one in &stats.partitions {
+    for mut one in stats.partitions.iter().cloned() {
+        if has_cluster_ports {
+            one.followers.clear();
+        }
         match runs.last_mut() {
             Some(last) if last.leader == one.leader && last.followers == one.followers => {
                 last.slots.1 = one.slots.1;
             }
-            _ => runs.push(one.clone()),
+            _ => runs.push(one),
         }
     }
     runs
@@ -321,12 +340,7 @@ fn replica_nodes<'a>(stats: &'a NodeStats, run: &PartitionInfo) -> Vec<&'a NodeI
     ids.filter_map(|id| stats.cluster.iter().find(|node| node.node == *id)).collect()
 }
 
-fn slots(
-    client: &mut Client,
-    stats: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
+fn slots(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
     let runs = runs(stats);
     reply.array(runs.len());
     for run in &runs {
@@ -337,22 +351,16 @@ fn slots(
         for node in nodes {
             reply.array(4);
             reply.bulk(node.host.as_bytes());
-            reply.int(port_for(client, node).into());
+            reply.int(port_for(stats, node).into());
             reply.bulk(node.name.as_bytes());
             reply.array(0);
         }
     }
-    SessionAction::Continue
 }
 
 /// Implements `CLUSTER SHARDS`. A shard consists of the slot ranges with the same leader and
 /// followers, so a node can belong to several shards.
-fn shards(
-    client: &mut Client,
-    stats: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
+fn shards(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
     let mut shards: Vec<(PartitionInfo, Vec<(u16, u16)>)> = Vec::new();
     for run in runs(stats) {
         let same = |shard: &&mut (PartitionInfo, Vec<_>)| {
@@ -380,7 +388,7 @@ fn shards(
             reply.bulk(b"id");
             reply.bulk(node.name.as_bytes());
             reply.bulk(b"port");
-            reply.int(port_for(client, node).into());
+            reply.int(port_for(stats, node).into());
             reply.bulk(b"ip");
             reply.bulk(node.host.as_bytes());
             reply.bulk(b"endpoint");
@@ -393,5 +401,4 @@ fn shards(
             reply.bulk(if node.linked { b"online" } else { b"fail" });
         }
     }
-    SessionAction::Continue
 }

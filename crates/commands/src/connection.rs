@@ -207,7 +207,11 @@ pub fn hello(client: &mut Client, options: HelloOptions<'_>, reply: &mut Reply<'
     reply.bulk(b"id");
     reply.int(client.id as i64);
     reply.bulk(b"mode");
-    reply.bulk(if client.is_sentinel { b"sentinel" } else { b"standalone" });
+    reply.bulk(match () {
+        () if client.is_sentinel => b"sentinel",
+        () if client.is_cluster_mode => b"cluster",
+        () => b"standalone",
+    });
     reply.bulk(b"role");
     reply.bulk(if client.is_sentinel { b"sentinel" } else { b"master" });
     reply.bulk(b"modules");

@@ -89,7 +89,7 @@ fn human(bytes: u64) -> String {
 fn server(stats: &NodeStats, section: &mut InfoSection) {
     let uptime = stats.now.0.saturating_sub(stats.started_at.0) / 1000;
     section.field("redis_version", REDIS_VERSION);
-    section.field("redis_mode", "standalone");
+    section.field("redis_mode", if stats.is_cluster_mode { "cluster" } else { "standalone" });
     section.field("quorate_version", env!("CARGO_PKG_VERSION"));
     section.field("quorate_node", stats.node);
     section.field("quorate_nodes", stats.nodes);
@@ -155,6 +155,8 @@ fn stats(node_stats: &NodeStats, section: &mut InfoSection) {
     section.field("pubsub_messages_delivered", node_stats.messages.delivered);
     section.field("pubsub_messages_lost", node_stats.messages.lost);
     section.field("tracking_total_keys", node_stats.messages.tracked);
+    section.field("tracking_total_items", node_stats.messages.tracked_items);
+    section.field("tracking_total_prefixes", node_stats.messages.tracked_prefixes);
     section.measured("total_error_replies", node_stats.errors_total);
 }
 
@@ -254,8 +256,8 @@ fn eventual(stats: &NodeStats, section: &mut InfoSection) {
     section.field("quorate_eventual_replication_lag_ms", behind);
 }
 
-fn cluster(_: &NodeStats, section: &mut InfoSection) {
-    section.field("cluster_enabled", 0);
+fn cluster(stats: &NodeStats, section: &mut InfoSection) {
+    section.field("cluster_enabled", u8::from(stats.is_cluster_mode));
 }
 
 fn keyspace(stats: &NodeStats, section: &mut InfoSection) {

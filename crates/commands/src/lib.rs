@@ -62,6 +62,7 @@ mod blocking;
 pub mod catalog;
 pub mod client;
 mod cluster;
+pub mod cluster_mode;
 pub mod connection;
 pub mod describe;
 mod double;

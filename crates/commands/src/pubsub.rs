@@ -107,13 +107,19 @@ fn help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> Se
     SessionAction::Continue
 }
 
-/// Writes the reply to a `PUBSUB` query.
+/// Writes the reply to a `PUBSUB` query. With `only_node`, it covers only this node's clients, as
+/// in Redis Cluster, whose clients add up the replies of all nodes.
 pub fn write_query_reply<L>(
     query: SubscriptionQuery,
     exchange: &SubscriptionTable<L>,
+    only_node: bool,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) {
+    let clients_of = |kind, channel: &[u8]| match only_node {
+        true => exchange.node_clients_of(kind, channel),
+        false => exchange.clients_of(kind, channel),
+    };
     match query {
         SubscriptionQuery::Channels(_) if argv.len() > 3 => {
             super::wrong_subcommand("pubsub", argv.get(1), reply);
@@ -125,7 +131,11 @@ pub fn write_query_reply<L>(
             let pattern = (argv.len() > 2).then(|| argv.get(2));
             let matches =
                 |name: &&[u8]| pattern.is_none_or(|pattern| glob::matches(pattern, name, false));
-            let channels: Vec<&[u8]> = exchange.channels(kind).filter(matches).collect();
+            let channels: Vec<&[u8]> = exchange
+                .channels(kind)
+                .filter(matches)
+                .filter(|name| clients_of(kind, name) > 0)
+                .collect();
             reply.array(channels.len());
             channels.iter().for_each(|name| reply.bulk(name));
         }
@@ -133,9 +143,10 @@ pub fn write_query_reply<L>(
             reply.array((argv.len() - 2) * 2);
             for channel in argv.from(2) {
                 reply.bulk(channel);
-                reply.int(exchange.clients_of(kind, channel).cast_signed());
+                reply.int(clients_of(kind, channel).cast_signed());
             }
         }
+        SubscriptionQuery::Patterns if only_node => reply.count(exchange.node_pattern_count()),
         SubscriptionQuery::Patterns => reply.count(exchange.pattern_count()),
     }
 }

@@ -14,8 +14,13 @@
 //! position in hash order that is valid on every replica ([`quorate_store::table`]). A cursor names
 //! no partition or node, so it stays valid if a partition moves. If a partition splits, the scan
 //! continues at `place` in the first half and then repeats some keys of the second half.
+//!
+//! On the cluster port, a scan covers only the node's [`NodeShare`]. Its cursor then has the
+//! share's digest added to `slot`, which still lies within the same partition. If the digest is
+//! outdated, ranges may have moved between shares, so the scan starts again and covers all ranges.
 
 use super::argv::{Argv, ArgvBuf};
+use super::cluster_mode::NodeShare;
 use super::plan::RoutingContext;
 use super::reply::Reply;
 use super::spec::{CommandGroup, DANGEROUS, Doc, NO_KEYS, READONLY, Spec, Split, data};
@@ -97,6 +102,14 @@ impl ScanCursor {
         }
         let slot = ring.slots_of(ring.partition_of(Slot(self.slot))).end() + 1;
         (slot < SLOTS).then_some(ScanCursor { slot, place })
+    }
+
+    /// Returns the first position from here on that `share` covers, if any.
+    fn within(mut self, share: &NodeShare, ring: SlotRanges) -> Option<ScanCursor> {
+        while !share.covers(ring.partition_of(Slot(self.slot))) {
+            self = self.advance(0, ring)?;
+        }
+        Some(self)
     }
 }
 
@@ -288,6 +301,8 @@ pub struct ClusterScan {
     table: TableIndex,
     ring: SlotRanges,
     partitions: Partitions,
+    /// The slot ranges to visit, or `None` for all.
+    share: Option<NodeShare>,
     kind: ScanKind,
 }
 
@@ -350,7 +365,35 @@ impl ClusterScan {
             table: place.table,
             ring: place.slot_map.slot_ranges(),
             partitions: place.partitions(),
+            share: None,
             kind,
+        }
+    }
+
+    /// Restricts `KEYS` or `SCAN` to a node's share of the table. Call this before the first step.
+    pub fn restrict(&mut self, share: NodeShare) {
+        let (ScanKind::Page { next: Some(cursor), .. } | ScanKind::Keys { next: Some(cursor), .. }) =
+            &mut self.kind
+        else {
+            return;
+        };
+        let first = *self.ring.slots_of(self.ring.partition_of(Slot(cursor.slot))).start();
+        let digest = cursor.slot - first;
+        if *cursor == ScanCursor::default() || digest == share.digest {
+            cursor.slot = first;
+            self.share = Some(share);
+            self.skip_other_shares();
+        } else if digest != 0 {
+            *cursor = ScanCursor::default();
+        }
+    }
+
+    /// Advances a restricted scan to the next partition of its share.
+    fn skip_other_shares(&mut self) {
+        if let Some(share) = &self.share
+            && let ScanKind::Page { next, .. } | ScanKind::Keys { next, .. } = &mut self.kind
+        {
+            *next = next.and_then(|cursor| cursor.within(share, self.ring));
         }
     }
 
@@ -435,6 +478,7 @@ impl ClusterScan {
                 }
             }
         }
+        self.skip_other_shares();
     }
 
     fn fail(&mut self, reply: &[u8]) {
@@ -460,6 +504,8 @@ impl ClusterScan {
             ScanKind::Random { answer: None, .. } => reply.nil(),
             ScanKind::Failed(error) => reply.raw(&error),
             ScanKind::Page { next, keys, count, .. } => {
+                let digest = self.share.map_or(0, |share| share.digest);
+                let next = next.map(|cursor| ScanCursor { slot: cursor.slot + digest, ..cursor });
                 write_scan_reply(reply, next.unwrap_or_default().encode(), count, &keys);
             }
             ScanKind::Keys { pages, count, .. } => {
@@ -571,6 +617,7 @@ const _: () =
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster_mode::tests::share;
     use quorate_cluster::slots::SlotMap;
 
     #[test]
@@ -598,6 +645,36 @@ mod tests {
         reply.array(keys.len());
         keys.iter().for_each(|key| reply.bulk(key.as_bytes()));
         out
+    }
+
+    /// Returns the partitions that node 1 visits in a scan with one partition per page, if the
+    /// leaders change from `before` to `after` after the first page.
+    fn visited(before: [u16; 6], after: [u16; 6]) -> Vec<u16> {
+        let slot_map = SlotMap::new(SlotRanges::new(6), |_| 0);
+        let (hasher, table) = (KeyHasher::new(3), TableIndex::default());
+        let place =
+            RoutingContext { slot_map: &slot_map, hasher, table, resp3: false, key_bytes_max: 9 };
+        let (mut cursor, mut visited) = (b"0".to_vec(), Vec::new());
+        while visited.is_empty() || cursor != b"0" {
+            let words: ArgvBuf = [&b"scan"[..], &cursor].iter().collect();
+            let mut walk = ClusterScan::new(OpCode(SCAN), words.argv(), &place);
+            walk.restrict(share(1, if visited.is_empty() { before } else { after }));
+            visited.push(walk.step(&mut Batch::new()).unwrap().0);
+            walk.on_reply(&found(0, &[]));
+            let mut out = Vec::new();
+            walk.finish(&mut Reply::new(&mut out, false));
+            cursor = page(&out).unwrap().0.to_vec();
+        }
+        visited
+    }
+
+    #[test]
+    fn restricted_scan_covers_everything_once_the_masters_change() {
+        let (settled, without_third) = ([1, 1, 2, 2, 3, 3], [1, 1, 2, 2, 1, 2]);
+        assert_eq!(visited(settled, [2, 3, 1, 1, 2, 3]), [0, 1]);
+        assert_eq!(visited(without_third, without_third), [0, 1, 4]);
+        assert_eq!(visited(settled, without_third), [0, 0, 1, 2, 3, 4, 5]);
+        assert_eq!(visited(without_third, settled), [0, 0, 1, 2, 3, 4, 5]);
     }
 
     #[test]

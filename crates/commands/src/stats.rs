@@ -31,6 +31,10 @@ pub struct NodeStats {
     pub process_id: u32,
     /// The port for client connections.
     pub port: u16,
+    /// Whether the client that requested these statistics connected to the cluster port.
+    pub is_cluster_mode: bool,
+    /// Whether the client that requested these statistics uses TLS.
+    pub is_encrypted: bool,
     /// The absolute path of the configuration file, or an empty string if there is none.
     pub config_file: String,
     /// The number of connected clients.
@@ -157,6 +161,8 @@ pub struct NodeInfo {
     pub peer_port: u16,
     /// The dedicated port for TLS client connections, if there is one.
     pub tls_port: Option<u16>,
+    /// The port for cluster-mode clients, if there is one.
+    pub cluster_port: Option<u16>,
     /// Whether the reporting node can currently reach this node.
     pub linked: bool,
     /// The inclusive slot ranges that the node leads.

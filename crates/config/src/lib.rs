@@ -177,6 +177,8 @@ pub struct Node {
     pub http: u16,
     /// The port on which the node emulates Redis Sentinel.
     pub sentinel: Option<u16>,
+    /// The port for cluster-mode clients. Either all nodes have one, or none.
+    pub cluster_client: Option<u16>,
     /// The addresses that clients are given instead of `host` and the ports above.
     pub advertise: Advertise,
 }
@@ -246,6 +248,7 @@ impl Node {
             ("client", Some(self.client)),
             ("tls_client", self.tls_client),
             ("sentinel", self.sentinel),
+            ("cluster_client", self.cluster_client),
         ]
     }
 
@@ -280,7 +283,8 @@ impl Config {
     /// Returns a loopback cluster of nodes 1 to `nodes`, each with one worker thread.
     ///
     /// Node `i` uses port `base + i` for clients, `base + 100 + i` for peers, `base + 200 + i` for
-    /// HTTP and `base + 300 + i` for Sentinel. All tables have the default class.
+    /// HTTP, `base + 300 + i` for Sentinel and `base + 400 + i` for cluster-mode clients. All
+    /// tables have the default class.
     pub fn local(nodes: u16, base: u16) -> Result<Config> {
         Config::local_in(nodes, base, &Environment::default())
     }
@@ -292,18 +296,24 @@ impl Config {
                 "--nodes {nodes} is out of range; expected 1 to {NODES_MAX}"
             )));
         }
-        let highest = u32::from(base) + 300 + u32::from(nodes);
+        let highest = u32::from(base) + 400 + u32::from(nodes);
         if highest > u32::from(u16::MAX) {
             return Err(Error::Arguments(format!(
                 "--port {base} is too high: {nodes} nodes use ports up to {highest}; the maximum \
                  is {}",
-                u16::MAX - 300 - nodes
+                u16::MAX - 400 - nodes
             )));
         }
         let mut text = "cluster: local\nthreads: 1\nlog: { level: warn }\nnodes:\n".to_owned();
         for id in 1..=nodes {
             text += &format!("  - id: {id}\n    host: 127.0.0.1\n");
-            for (name, offset) in [("client", 0), ("peer", 100), ("http", 200), ("sentinel", 300)] {
+            for (name, offset) in [
+                ("client", 0),
+                ("peer", 100),
+                ("http", 200),
+                ("sentinel", 300),
+                ("cluster_client", 400),
+            ] {
                 text += &format!("    {name}: {}\n", base + offset + id);
             }
         }

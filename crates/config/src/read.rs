@@ -207,6 +207,7 @@ fn nodes(list: &Field<'_>, has_unix_socket: bool) -> Result<Vec<Node>, YamlError
             "http",
             "tls_client",
             "sentinel",
+            "cluster_client",
             "advertise",
         ])?;
         let node = node(&section, &nodes, is_alone)?;
@@ -259,8 +260,16 @@ fn node(section: &Section<'_>, earlier: &[Node], is_alone: bool) -> Result<Node,
     let mut optional = |name| section.get(name).map(&mut port).transpose();
     let tls_client = optional("tls_client")?;
     let sentinel = optional("sentinel")?;
+    let cluster_client = optional("cluster_client")?;
+    if earlier.first().is_some_and(|one| one.cluster_client.is_some() != cluster_client.is_some()) {
+        return Err(host_field.error(format!(
+            "only some nodes have a `cluster_client` port; give one to all nodes or to none (see \
+             node {id})"
+        )));
+    }
     let advertise = Advertise::default();
-    let mut node = Node { id, host, client, tls_client, peer, http, sentinel, advertise };
+    let mut node =
+        Node { id, host, client, tls_client, peer, http, sentinel, cluster_client, advertise };
     let field = section.get("advertise");
     if let Some(field) = &field {
         node.advertise = self::advertise(field.clone(), &node)?;

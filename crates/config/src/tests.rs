@@ -73,10 +73,10 @@ fn local_cluster_derives_ports_from_the_base() {
     assert_eq!(refused(0, 7000), "--nodes 0 is out of range; expected 1 to 64");
     assert_eq!(refused(65, 7000), "--nodes 65 is out of range; expected 1 to 64");
     assert_eq!(
-        refused(3, 65233),
-        "--port 65233 is too high: 3 nodes use ports up to 65536; the maximum is 65232"
+        refused(3, 65133),
+        "--port 65133 is too high: 3 nodes use ports up to 65536; the maximum is 65132"
     );
-    assert!(Config::local(3, 65232).is_ok());
+    assert!(Config::local(3, 65132).is_ok());
 }
 
 #[test]

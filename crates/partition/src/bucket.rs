@@ -35,7 +35,7 @@ use crate::snapshots::{FromSnapshotStore, ToSnapshotStore};
 use crate::{ExecuteStatus, Liveness, Partition, PartitionEffect, ReplySizeEstimator};
 use bytes::Bytes;
 use quorate_base::ids::Term;
-use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId};
+use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, TableIndex};
 use quorate_batch::machine::{StateMachine, too_long};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, OpHead, Replies};
@@ -727,6 +727,11 @@ impl<M: StateMachine> Bucket<M> {
                 self.mark_dirty(id);
             }
             Some(false) => {
+                if self.events_enabled {
+                    // This replica has dropped its unsent events, and may still acknowledge writes
+                    // before the next leader reports the change.
+                    out.events.push(KeyEvent::table_change(TableIndex::default()));
+                }
                 let here = self.tickets.extract_if(.., |_, (_, at, _)| *at == id);
                 let waiters: Vec<OpWaiter> = here.map(|(_, (waiter, ..))| waiter).collect();
                 waiters.into_iter().for_each(|waiter| self.redirect_in_order(waiter, out));

@@ -88,7 +88,7 @@ use quorate_batch::Op;
 use quorate_batch::machine::{Scope, StateMachine};
 use quorate_cluster::topology::Topology;
 use quorate_consensus::Group;
-use quorate_store::events::{CHANGED, KeyEvent};
+use quorate_store::events::KeyEvent;
 use quorate_store::tables::Access;
 use quorate_store::tables::{EXPIRED_NOTED_MAX, KeyHasher};
 use quorate_store::waiters::{Waiter, Waiters};
@@ -610,19 +610,7 @@ impl<M: StateMachine> Partition<M> {
     /// Emits change notifications for keys that prepared transactions will write. The writes are
     /// not applied here yet, but their clients may already have a reply.
     pub fn notify_prepared_writes(&mut self) {
-        if !self.events_enabled || !self.is_led_here() || self.replica.intents().is_empty() {
-            return;
-        }
-        let intents = self.replica.intents().iter().filter(|(_, intent)| !intent.is_applied());
-        let claims: Vec<LockRequest> = intents.flat_map(|(_, intent)| intent.claims()).collect();
-        let Some(events) = self.replica.tables_mut().events_mut() else { return };
-        for LockRequest { key: lock_key, access } in claims {
-            match lock_key {
-                _ if access == Access::Read => {}
-                LockKey::Key(table, key) => events.record(table, &key, CHANGED),
-                LockKey::Whole => events.record_table_change(TableIndex::default()),
-            }
-        }
+        self.replica.announce_intents();
     }
 
     /// Appends to `events` the keyspace events recorded since the last call.

@@ -56,7 +56,7 @@ mod window;
 pub use self::batch::{PublishBatch, PublishedMessage, worker_bit};
 pub(crate) use self::patterns::pattern_cost;
 pub use self::subscriptions::{Subscriptions, TopicCounts};
-pub use self::table::{Recipients, SubscriptionTable};
+pub use self::table::{Recipients, SubscriptionTable, is_keyspace_topic};
 pub use self::tracking::{TrackedKeys, TrackingMode};
 pub use self::window::SendWindow;
 
@@ -146,6 +146,10 @@ pub struct MessageCounts {
     pub tracking: usize,
     /// The number of keys that these clients may have cached.
     pub tracked: usize,
+    /// The number of pairs of a tracked key and a client that may have cached it.
+    pub tracked_items: usize,
+    /// The number of distinct prefixes of the clients in broadcast mode.
+    pub tracked_prefixes: usize,
 }
 
 impl MessageCounts {
@@ -157,6 +161,8 @@ impl MessageCounts {
         self.lost += other.lost;
         self.tracking += other.tracking;
         self.tracked += other.tracked;
+        self.tracked_items += other.tracked_items;
+        self.tracked_prefixes += other.tracked_prefixes;
         let MessageCounts { channels, patterns, shards, .. } = *other;
         (self.channels, self.patterns, self.shards) = (channels, patterns, shards);
     }

@@ -87,6 +87,12 @@ impl<L> Subscribers<L> {
         self.local.len() as u64 + there
     }
 
+    /// Returns the number of subscribers on the same node as the worker thread `own`.
+    fn clients_on_node(&self, own: WorkerId) -> u64 {
+        let near = self.remote.iter().filter(|there| there.place.node == own.node);
+        self.local.len() as u64 + near.map(|there| u64::from(there.clients)).sum::<u64>()
+    }
+
     fn set_remote_count(&mut self, place: WorkerId, round: u32, clients: u32) {
         self.remote
             .retain(|there| there.place != place || !enabled(MessageRule::CountsAreAbsolute));
@@ -97,7 +103,7 @@ impl<L> Subscribers<L> {
 }
 
 /// Returns whether this topic can receive keyspace events.
-fn is_keyspace_topic(kind: TopicKind, name: &[u8]) -> bool {
+pub fn is_keyspace_topic(kind: TopicKind, name: &[u8]) -> bool {
     const BEGINNING: &[u8] = b"__key";
     match kind {
         TopicKind::Channel => name.starts_with(BEGINNING),
@@ -378,6 +384,16 @@ impl<L> SubscriptionTable<L> {
     /// Returns the number of clients in the cluster that subscribe to a channel by name.
     pub fn clients_of(&self, kind: TopicKind, channel: &[u8]) -> u64 {
         self.topics(kind).get(channel).map_or(0, Subscribers::clients)
+    }
+
+    /// Returns the number of clients of this node that subscribe to a channel by name.
+    pub fn node_clients_of(&self, kind: TopicKind, channel: &[u8]) -> u64 {
+        self.topics(kind).get(channel).map_or(0, |all| all.clients_on_node(self.own))
+    }
+
+    /// Returns the number of patterns that clients of this node subscribe to.
+    pub fn node_pattern_count(&self) -> usize {
+        self.patterns.iter().filter(|(_, all)| all.clients_on_node(self.own) > 0).count()
     }
 
     /// Returns the channels that have subscribers by name anywhere in the cluster.

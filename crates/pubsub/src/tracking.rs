@@ -2,13 +2,17 @@
 //! cached.
 //!
 //! A client receives a key's invalidation before the reply to any command that it sent after the
-//! write was acknowledged. To ensure this, a session:
+//! write was acknowledged, whichever nodes it and the writer use. Writers never wait for that.
+//! Instead, the session of a tracking client takes these steps for each round of requests:
 //!
-//! 1. Requests the pending invalidations from all other worker threads in the cluster.
-//! 2. Records the keys that its client is about to read.
-//! 3. Reads the keys.
+//! 1. It requests the pending invalidations from all worker threads in the cluster (a *sync*). Each
+//!    thread sends them ahead of its acknowledgement, on the same ordered link.
+//! 2. It sends the invalidations to its client. If a node did not answer, it invalidates all keys.
+//! 3. It records the keys that its client is about to read.
+//! 4. It executes the requests. Invalidations that arrive during reads follow the replies.
 //!
-//! Invalidations that arrive during the reads are sent to the client after the replies.
+//! A transaction can be acknowledged before every partition has applied it. A sync therefore also
+//! reports the keys that prepared transactions will write.
 
 use super::table::NameHasher;
 use foldhash::SharedSeed;
@@ -23,7 +27,7 @@ pub struct TrackingMode {
     /// Whether the client receives invalidations for all keys that match its prefixes, even keys
     /// that it has not read (`BCAST`).
     pub is_broadcast: bool,
-    /// The key prefixes for broadcast mode. An empty list matches every key.
+    /// The key prefixes for broadcast mode, sorted. The empty prefix matches every key.
     pub prefixes: Vec<Box<[u8]>>,
     /// Whether only keys read after `CLIENT CACHING YES` are tracked (`OPTIN`).
     pub opts_in: bool,
@@ -50,10 +54,10 @@ impl TrackingMode {
         self.is_on && !self.is_broadcast && is_wanted
     }
 
-    /// Returns whether the client is in broadcast mode and the key matches its prefixes.
-    pub fn broadcasts_key(&self, key: &[u8]) -> bool {
-        self.is_broadcast
-            && (self.prefixes.is_empty() || self.prefixes.iter().any(|one| key.starts_with(one)))
+    /// Returns the index of the client's first prefix that matches a key. Only a client in
+    /// broadcast mode has prefixes.
+    pub fn prefix_of(&self, key: &[u8]) -> Option<usize> {
+        self.prefixes.iter().position(|prefix| key.starts_with(prefix))
     }
 }
 
@@ -64,6 +68,8 @@ type ClientIds = SmallVec<[u64; 2]>;
 #[derive(Debug)]
 pub struct TrackedKeys {
     keys: HashMap<Box<[u8]>, ClientIds, NameHasher>,
+    /// The total length of the client lists.
+    items: usize,
 }
 
 impl TrackedKeys {
@@ -71,7 +77,7 @@ impl TrackedKeys {
     /// [`SubscriptionTable`](super::SubscriptionTable).
     pub fn new(seed: u64) -> TrackedKeys {
         let hasher = NameHasher::with_seed(seed, SharedSeed::global_fixed());
-        TrackedKeys { keys: HashMap::with_hasher(hasher) }
+        TrackedKeys { keys: HashMap::with_hasher(hasher), items: 0 }
     }
 
     /// Records that a client reads a key. If the table exceeds `max` keys (0 means no limit),
@@ -81,24 +87,42 @@ impl TrackedKeys {
         let clients = self.keys.entry_ref(key).or_default();
         if !clients.contains(&client) {
             clients.push(client);
+            self.items += 1;
         }
         if max == 0 || self.keys.len() <= max {
             return None;
         }
         // Evict any other key. The order of a seeded hash table is random enough.
         let other = self.keys.keys().find(|other| ***other != *key)?.clone();
-        let clients = self.keys.remove(&other)?;
+        let clients = self.take(&other);
         Some((other, clients))
+    }
+
+    /// Evicts up to `step` of the keys in excess of `max` (0 means no limit), and returns them with
+    /// their clients. These clients must receive an invalidation.
+    pub fn shrink(&mut self, max: usize, step: usize) -> Vec<(Box<[u8]>, ClientIds)> {
+        let excess = if max == 0 { 0 } else { self.keys.len().saturating_sub(max) };
+        let evicted: Vec<_> = self.keys.extract_if(|_, _| true).take(excess.min(step)).collect();
+        self.items -= evicted.iter().map(|(_, clients)| clients.len()).sum::<usize>();
+        evicted
     }
 
     /// Removes a key that has changed, and returns the clients that may have cached it.
     pub fn take(&mut self, key: &[u8]) -> ClientIds {
-        self.keys.remove(key).unwrap_or_default()
+        let clients = self.keys.remove(key).unwrap_or_default();
+        self.items -= clients.len();
+        clients
     }
 
     /// Removes all keys.
     pub fn clear(&mut self) {
         self.keys.clear();
+        self.items = 0;
+    }
+
+    /// Returns the number of pairs of a key and a client that may have cached it.
+    pub fn items(&self) -> usize {
+        self.items
     }
 
     /// Returns the number of tracked keys.
@@ -133,7 +157,18 @@ mod tests {
             keys.track(b"b", 2, 1),
             Some((Box::from(&b"a"[..]), SmallVec::from_slice(&[1])))
         );
-        assert_eq!(keys.len(), 1);
+        assert_eq!((keys.len(), keys.items()), (1, 1));
+    }
+
+    #[test]
+    fn lower_limit_evicts_the_excess_in_steps() {
+        let mut keys = TrackedKeys::new(1);
+        for key in 0..10 {
+            assert!(keys.track(&[key], 1, 0).is_none() && keys.track(&[key], 2, 0).is_none());
+        }
+        assert!(keys.shrink(0, 4).is_empty(), "0 means no limit");
+        assert_eq!([(); 3].map(|()| keys.shrink(3, 4).len()), [4, 3, 0]);
+        assert_eq!((keys.len(), keys.items()), (3, 6));
     }
 
     #[test]
@@ -146,6 +181,7 @@ mod tests {
         let not_now = TrackingMode { opts_out: true, caching: Some(false), ..on.clone() };
         assert!(!not_now.tracks_reads());
         let all = TrackingMode { is_broadcast: true, prefixes: vec![b"a:"[..].into()], ..on };
-        assert!(!all.tracks_reads() && all.broadcasts_key(b"a:1") && !all.broadcasts_key(b"b"));
+        assert!(!all.tracks_reads());
+        assert_eq!((all.prefix_of(b"a:1"), all.prefix_of(b"b")), (Some(0), None));
     }
 }

@@ -45,6 +45,9 @@ pub struct LibraryChange {
     deleted: Option<Vec<u8>>,
     /// Whether all existing libraries are removed first.
     pub flushes: bool,
+    /// Whether a change that is already in effect succeeds. A cluster-mode client sends the same
+    /// change to every node, although the nodes share their libraries.
+    pub is_repeatable: bool,
 }
 
 impl LibraryChange {
@@ -85,11 +88,17 @@ impl LibraryChange {
     /// Returns the error reply for the client. Nothing is changed.
     pub fn apply(&self, before: &Libraries, added: &[Library]) -> Result<Libraries, Vec<u8>> {
         let mut kept = if self.flushes { BTreeMap::new() } else { before.libraries.clone() };
-        if let Some(name) = &self.deleted {
-            kept.remove(name).ok_or("ERR Library not found")?;
+        if let Some(name) = &self.deleted
+            && kept.remove(name).is_none()
+            && !self.is_repeatable
+        {
+            return Err("ERR Library not found".into());
         }
-        for library in added.iter().filter(|_| self.replaces) {
-            kept.remove(&library.info.name);
+        for library in added {
+            let is_loaded = kept.get(library.name()).is_some_and(|old| old.sha == library.sha);
+            if self.replaces || self.is_repeatable && is_loaded {
+                kept.remove(library.name());
+            }
         }
         Libraries::of(kept.values().chain(added))
     }

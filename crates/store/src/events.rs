@@ -15,11 +15,18 @@ pub struct KeyEvent {
     pub key: Option<Box<[u8]>>,
     /// The kind of event.
     pub event: EventCode,
-    /// Whether the preceding event already reported a change of this key by the same operation.
+    /// Whether an earlier event already reported a change of this key by the same operation.
     pub repeats: bool,
+    /// Whether the operation is a transaction that may also change keys in other partitions.
+    pub is_partial: bool,
 }
 
 impl KeyEvent {
+    /// Returns the event that reports that any key of the table may have changed.
+    pub fn table_change(table: TableIndex) -> KeyEvent {
+        KeyEvent { table, key: None, event: CHANGED, repeats: false, is_partial: false }
+    }
+
     /// Returns whether the event reports a change that is neither a repeat nor a key miss. Only
     /// such events invalidate client-side caches.
     pub fn changes(&self) -> bool {
@@ -124,6 +131,7 @@ pub const fn event(name: &str) -> EventCode {
 /// The event for a change that has no Redis event name.
 pub const CHANGED: EventCode = event("");
 const EXPIRED: EventCode = event("expired");
+const FIELDS_EXPIRED: EventCode = event("hexpired");
 /// The event for a read of a missing key.
 pub const MISSED: EventCode = event("keymiss");
 
@@ -233,7 +241,13 @@ impl KeyEventLog {
             last.table == table && last.event != MISSED && last.key.as_deref() == Some(key)
         };
         let repeats = event != MISSED && own.last().is_some_and(is_same);
-        self.events.push(KeyEvent { table, key: Some(key.into()), event, repeats });
+        self.events.push(KeyEvent {
+            table,
+            key: Some(key.into()),
+            event,
+            repeats,
+            is_partial: false,
+        });
     }
 
     /// Records the expiry of a key (`is_gone`) or of some of its hash fields.
@@ -247,7 +261,7 @@ impl KeyEventLog {
             match is_gone {
                 _ if is_eventual => CHANGED,
                 true => EXPIRED,
-                false => const { event("hexpired") },
+                false => FIELDS_EXPIRED,
             },
         );
     }
@@ -270,7 +284,29 @@ impl KeyEventLog {
 
     /// Records that any key of the table may have changed.
     pub fn record_table_change(&mut self, table: TableIndex) {
-        self.events.push(KeyEvent { table, key: None, event: CHANGED, repeats: false });
+        self.events.push(KeyEvent::table_change(table));
+    }
+
+    /// Records that a prepared transaction will change a key, or any key if `key` is `None`.
+    pub fn announce(&mut self, table: TableIndex, key: Option<&[u8]>) {
+        let key = key.map(Box::from);
+        self.events.push(KeyEvent { table, key, event: CHANGED, repeats: false, is_partial: true });
+    }
+
+    /// Marks the events from index `first` on as those of a multi-partition transaction. If its
+    /// writes were announced, they count as repeats. Expiry does not, because it can also affect a
+    /// key that the transaction only reads.
+    pub fn mark_transaction(&mut self, first: usize, is_announced: bool) {
+        for one in self.events.iter_mut().skip(first) {
+            one.is_partial = true;
+            one.repeats |= is_announced && ![EXPIRED, FIELDS_EXPIRED].contains(&one.event);
+        }
+    }
+
+    /// Returns the number of pending events.
+    #[inline]
+    pub fn len(&self) -> usize {
+        self.events.len()
     }
 
     /// Returns whether no events are pending.

@@ -272,10 +272,21 @@ pub struct Connect {
     pub stream: LooseStream,
     /// The TLS mode of the port.
     pub encryption: Encryption,
-    /// Whether the port is the Sentinel port.
-    pub is_sentinel: bool,
+    /// The kind of port.
+    pub kind: PortKind,
     /// The client id, unique on this node.
     pub client: u64,
+}
+
+/// The kind of Redis server that a client port emulates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PortKind {
+    /// One server that holds all keys.
+    Standalone,
+    /// One master of a Redis Cluster.
+    Cluster,
+    /// A Redis Sentinel.
+    Sentinel,
 }
 
 /// Installs the node's settings and limits.
@@ -330,6 +341,8 @@ pub struct FlushPubSub;
 pub struct DeliverMessages {
     /// The messages, encoded as in [`quorate_pubsub::PublishBatch`].
     pub messages: Bytes,
+    /// Whether the messages were published on another node.
+    pub is_remote: bool,
     /// Signalled when the messages have been delivered.
     pub delivered: oneshot::Sender<()>,
 }
@@ -361,16 +374,23 @@ pub enum PubSubAck {
     Published(NodeId, u64),
 }
 
-/// An invalidation that client-side caching redirects to another client. Returns whether that
-/// client is connected to this thread.
-#[derive(Clone, Message)]
-#[rtype(result = "bool")]
+/// An invalidation that client-side caching redirects to another client. Like [`DeliverMessages`],
+/// it bypasses the mailbox's capacity.
+#[derive(Message)]
+#[rtype(result = "()")]
 pub struct Invalidate {
     /// The client that receives the invalidation.
     pub client: u64,
     /// The invalidated keys, or `None` for all keys.
     pub keys: Option<Vec<Box<[u8]>>>,
+    /// Receives whether the client is connected to this thread.
+    pub found: oneshot::Sender<bool>,
 }
+
+/// Flushes the invalidations that are redirected to the client with this id.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct FlushRedirected(pub u64);
 
 /// Registers a `MONITOR` client.
 #[derive(Message)]

@@ -1,6 +1,6 @@
 //! A node's listeners for clients, peers and HTTP, and the limit on client connections.
 
-use crate::actors::bucket;
+use crate::actors::bucket::{self, PortKind};
 use crate::actors::metrics::RejectedConnections;
 use crate::actors::router::Router;
 use crate::net::credentials::LatestCredentials;
@@ -27,7 +27,7 @@ pub(super) const HTTP_QUEUE: usize = 64;
 pub(super) struct ClientPort {
     listener: Listener,
     encryption: Encryption,
-    is_sentinel: bool,
+    kind: PortKind,
 }
 
 /// A node's listeners.
@@ -40,17 +40,18 @@ pub(super) struct Ports {
 /// Opens the client, peer and HTTP ports, and the Unix socket.
 pub(super) async fn open_all(config: &Config, node: &quorate_config::Node) -> Result<Ports> {
     let usual = config.security.encryption(node);
-    // With separate data ports for TLS and plaintext, one Sentinel port serves the clients of both.
+    // With separate data ports for TLS and plaintext, the other ports serve the clients of both.
     let either = if node.tls_client.is_some() { Encryption::Optional } else { usual };
     let mut clients = Vec::new();
-    for (port, encryption, is_sentinel) in [
-        (Some(node.client), usual, false),
-        (node.tls_client, Encryption::Required, false),
-        (node.sentinel, either, true),
+    for (port, encryption, kind) in [
+        (Some(node.client), usual, PortKind::Standalone),
+        (node.tls_client, Encryption::Required, PortKind::Standalone),
+        (node.sentinel, either, PortKind::Sentinel),
+        (node.cluster_client, either, PortKind::Cluster),
     ] {
         let Some(port) = port else { continue };
         let Some(listener) = open(config, node, Service::Client, port).await? else { continue };
-        clients.push(ClientPort { listener: listener.into(), encryption, is_sentinel });
+        clients.push(ClientPort { listener: listener.into(), encryption, kind });
     }
     let peers = open(config, node, Service::Peer, node.peer).await?;
     let http = open(config, node, Service::Http, node.http).await?;
@@ -59,7 +60,11 @@ pub(super) async fn open_all(config: &Config, node: &quorate_config::Node) -> Re
         let file = SocketFile::listen(path.as_ref(), socket.mode).await;
         let file = file.map_err(|cause| Error::Io(format!("cannot listen on {path}"), cause))?;
         let listener = Listener::Unix(file);
-        clients.push(ClientPort { listener, encryption: Encryption::Off, is_sentinel: false });
+        clients.push(ClientPort {
+            listener,
+            encryption: Encryption::Off,
+            kind: PortKind::Standalone,
+        });
     }
     Ok(Ports { clients, peers, http })
 }
@@ -105,7 +110,7 @@ pub(super) async fn accept_clients(
 
 /// Accepts clients on one port. `last` is the most recent client id, shared by all ports.
 async fn accept_at(
-    ClientPort { listener, encryption, is_sentinel }: ClientPort,
+    ClientPort { listener, encryption, kind }: ClientPort,
     router: &Router,
     limiter: &ConnectionLimiter,
     last: &Cell<u64>,
@@ -139,7 +144,7 @@ async fn accept_at(
                 let bucket = &router.buckets[last.get() as usize % router.buckets.len()];
                 last.set(last.get() + 1);
                 let client = last.get();
-                bucket.do_send(bucket::Connect { stream, encryption, is_sentinel, client });
+                bucket.do_send(bucket::Connect { stream, encryption, kind, client });
             }
             Err(error) => {
                 limiter.connected.fetch_sub(1, Ordering::Relaxed);

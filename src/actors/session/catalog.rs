@@ -183,15 +183,17 @@ async fn compile_all(
     Ok(compiled)
 }
 
-/// Executes a subcommand of `SCRIPT` or `FUNCTION`.
+/// Executes a subcommand of `SCRIPT` or `FUNCTION`. See [`LibraryChange::is_repeatable`] for
+/// `is_repeatable`.
 pub(super) async fn serve(
     local: &Rc<WorkerState>,
     command: ScriptCommand,
     argv: Argv<'_>,
+    is_repeatable: bool,
     reply: &mut Reply<'_>,
 ) {
     if command.check_options(argv, reply)
-        && let Err(error) = execute(local, command, argv, reply).await
+        && let Err(error) = execute(local, command, argv, is_repeatable, reply).await
     {
         reply.error_bytes(&error);
     }
@@ -201,6 +203,7 @@ async fn execute(
     local: &Rc<WorkerState>,
     command: ScriptCommand,
     argv: Argv<'_>,
+    is_repeatable: bool,
     reply: &mut Reply<'_>,
 ) -> Result<(), Refused> {
     match command {
@@ -237,7 +240,8 @@ async fn execute(
         | ScriptCommand::DeleteLibrary
         | ScriptCommand::FlushLibraries
         | ScriptCommand::RestoreLibraries => {
-            let change = LibraryChange::read(command, argv)?;
+            let mut change = LibraryChange::read(command, argv)?;
+            change.is_repeatable = is_repeatable;
             let added = compile_all(local, &change.added, LOAD_MAX).await?;
             swap(local, &change, &added).await?;
             match added.first().filter(|_| command == ScriptCommand::LoadLibrary) {

@@ -3,7 +3,7 @@
 
 use super::outcome::into_replies;
 use super::pipeline::Sink;
-use super::{Session, redirect};
+use super::{Session, cluster_mode, redirect};
 use crate::actors::bucket::{Execute, Outcome, ReplyTo};
 use crate::actors::worker::WorkerState;
 use quorate_base::ids::PartitionId;
@@ -63,6 +63,9 @@ impl Session {
 
     /// Runs a command that visits partitions in sequence, and writes the reply.
     pub(super) async fn scan(&mut self, mut walk: ClusterScan) -> io::Result<()> {
+        if self.state.client.is_cluster_mode {
+            walk.restrict(cluster_mode::share(&self.local));
+        }
         self.run_scan(&mut walk).await?;
         let pages = walk.take_pages();
         let mut out = std::mem::take(&mut self.out);

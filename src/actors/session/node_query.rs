@@ -10,12 +10,14 @@ use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, Replies};
 use quorate_commands::Redis;
 use quorate_commands::argv::{Argv, ArgvBuf};
+use quorate_commands::client::Client;
 use quorate_commands::latency::SlowArgs;
 use quorate_commands::node_query::{
     NodeQuery, NodeReplyFormat, ShutdownMode, StatsFn, WorkerRequest,
 };
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{self, DENYOOM, Spec};
+use quorate_commands::stats::NodeStats;
 use quorate_commands::tracking;
 use quorate_commands::transaction::Queue;
 use quorate_resp::Limits;
@@ -264,6 +266,8 @@ impl Session {
             Some(stats) => self.local.with_settings(&stats),
             None => self.local.stats().as_ref().clone(),
         };
+        let Client { is_cluster_mode, is_encrypted, .. } = self.state.client;
+        let stats = NodeStats { is_cluster_mode, is_encrypted, ..stats };
         show(&stats, argv.argv(), &mut Reply::new(out, self.state.client.resp3));
         Ok(())
     }

@@ -1,12 +1,13 @@
 //! The pub/sub and `CLIENT TRACKING` commands of a Session.
 
-use super::{Session, State, killed};
-use crate::actors::bucket::BucketQuery;
+use super::{Next, Reads, Session, State, killed};
+use crate::actors::bucket::FlushRedirected;
 use crate::actors::worker::WorkerState;
+use futures::future::join_all;
 use quorate_commands::argv::Argv;
-use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
 use quorate_commands::pubsub::{self, PubSubCall};
 use quorate_commands::reply::Reply;
+use quorate_commands::spec::Spec;
 use quorate_commands::tracking::read_mode;
 use quorate_pubsub::{CHANNEL_BYTES_MAX, TopicKind, TrackingMode};
 use std::future::poll_fn;
@@ -56,7 +57,8 @@ pub(super) fn forget_topics(state: &mut State, local: &Rc<WorkerState>) {
     }
     state.client.topics = state.entry.topics.borrow().counts();
     local.untrack(client);
-    state.client.tracking = TrackingMode::default();
+    state.set_tracking(TrackingMode::default());
+    state.reads = Reads::default();
 }
 
 /// Unsubscribes from topics in chunks, and yields between chunks.
@@ -64,6 +66,13 @@ async fn leave_topics(topics: Vec<(TopicKind, Box<[u8]>)>, client: u64, local: R
     for some in topics.chunks(TOPICS_AT_ONCE) {
         yield_now().await;
         some.iter().for_each(|(kind, name)| local.unsubscribe(*kind, name, client));
+    }
+}
+
+impl State {
+    fn set_tracking(&mut self, mode: TrackingMode) {
+        self.has_modes = mode.is_on || self.client.is_cluster_mode;
+        self.client.tracking = mode;
     }
 }
 
@@ -101,7 +110,13 @@ impl Session {
             }
             PubSubCall::Query(query) => {
                 self.local.with_subscriptions(|all| {
-                    pubsub::write_query_reply(query, all, argv, &mut reply)
+                    pubsub::write_query_reply(
+                        query,
+                        all,
+                        self.state.client.is_cluster_mode,
+                        argv,
+                        &mut reply,
+                    )
                 });
             }
             PubSubCall::Subscribe(kind) => {
@@ -162,7 +177,9 @@ impl Session {
     /// Executes `CLIENT TRACKING`.
     async fn track(&mut self, argv: Argv<'_>, out: &mut Vec<u8>) -> io::Result<()> {
         let mode = match read_mode(&self.state.client, argv) {
-            Ok(mode) if mode.redirect.is_some() && !self.client_exists(mode.redirect).await? => {
+            Ok(TrackingMode { redirect: Some(target), .. })
+                if !self.local.redirect_invalidation(target, Some(&[])).await =>
+            {
                 Err("ERR The client ID you want redirect to does not exist".to_owned())
             }
             mode => mode,
@@ -177,48 +194,86 @@ impl Session {
         };
         let client = self.state.client.id;
         if mode.is_on {
-            self.output.listen();
             self.local.track(client, &self.output, mode.clone());
             // No change made after the confirmation may be missed.
             self.await_ack(self.local.next_announcement()).await?;
         } else {
             self.local.untrack(client);
         }
-        self.state.client.tracking = mode;
+        self.state.set_tracking(mode);
         self.state.info_changed = true;
         reply.ok();
         Ok(())
     }
 
-    /// Returns whether a client with this id is connected to the node.
-    async fn client_exists(&self, client: Option<u64>) -> io::Result<bool> {
-        for bucket in &self.local.router.buckets {
-            let response = bucket.send(BucketQuery(WorkerRequest::Clients)).await;
-            if let Ok(WorkerResponse::Clients(clients)) = response
-                && clients.iter().any(|info| Some(info.id) == client)
-            {
-                return Ok(true);
-            }
+    /// Sends the invalidations for all writes that have been acknowledged anywhere in the cluster.
+    /// Invalidates all keys instead if a node or thread does not respond.
+    async fn sync_invalidations(&mut self) -> io::Result<()> {
+        let client = self.state.client.id;
+        let is_acknowledged = self.await_ack(self.local.request_sync()).await?;
+        let is_complete = is_acknowledged && !self.local.may_miss_changes();
+        self.local.send_gathered(client);
+        if !is_complete {
+            self.local.invalidate(client, None);
         }
-        Ok(false)
-    }
-
-    /// Prepares the reads of a tracking client: sends the invalidations for all earlier changes,
-    /// then tracks the keys about to be read. Later invalidations are held until the replies have
-    /// been sent.
-    pub(super) async fn begin_reads(&mut self) -> io::Result<()> {
-        if !self.await_ack(self.local.request_sync()).await? {
-            self.local.invalidate(self.state.client.id, None);
+        if let Some(target) = self.state.client.tracking.redirect {
+            // The target repeats this step for its own requests, so a timeout can be ignored.
+            self.flush_redirected(target).await;
+        }
+        if self.output.is_redirect_target() && !(self.flush_redirected(client).await && is_complete)
+        {
+            self.local.deliver_redirected(client, None);
         }
         self.output.send_messages();
+        Ok(())
+    }
+
+    /// Makes all threads of this node flush the invalidations that are redirected to `target`.
+    /// Returns false on a timeout.
+    async fn flush_redirected(&self, target: u64) -> bool {
+        let flush = async {
+            let buckets = self.local.router.buckets.iter();
+            join_all(buckets.map(|bucket| bucket.send(FlushRedirected(target)))).await;
+            // The invalidations that the threads have just forwarded precede this message.
+            self.local.bucket.send(FlushRedirected(target)).await
+        };
+        timeout(ACK_TIMEOUT, flush).await.is_ok()
+    }
+
+    /// Replies to a `PING` that was pipelined behind the client's own writes, after the
+    /// invalidations of those writes.
+    pub(super) async fn ping_after_writes(
+        &mut self,
+        spec: &'static Spec,
+        argv: Argv<'_>,
+    ) -> io::Result<()> {
+        self.sync_invalidations().await?;
+        let mut out = std::mem::take(&mut self.out);
+        self.serve_later(spec, argv, &mut out).await?;
+        self.out = out;
+        self.write_out().await
+    }
+
+    /// Prepares the gathered requests of a client that expects invalidations: sends those of all
+    /// earlier changes, then tracks the keys about to be read. Returns whether there are such keys.
+    /// If so, later invalidations are held until [`Session::end_reads`].
+    pub(super) async fn begin_round(&mut self, next: &Next) -> io::Result<bool> {
+        let is_empty = self.gathered.in_flight.is_empty() && self.gathered.calls() == 0;
+        if is_empty && matches!(next, Next::Read) {
+            return Ok(false);
+        }
+        self.sync_invalidations().await?;
+        let reads = std::mem::take(&mut self.state.reads);
+        if !reads.any {
+            return Ok(false);
+        }
         self.output.hold_messages();
         let client = self.state.client.id;
-        let reads = std::mem::take(&mut self.state.reads);
         self.local.expect_reads(client);
         reads.keys.argv().from(0).for_each(|key| self.local.note_read(client, key));
         reads.writes.argv().from(0).for_each(|key| self.local.expect_write(client, key));
         self.state.reads.writing = !reads.writes.argv().is_empty();
-        Ok(())
+        Ok(true)
     }
 
     /// Finishes the writes of a `NOLOOP` client: waits for their change notifications, then

@@ -408,7 +408,7 @@ impl Session {
                 }
                 // Load the script now, because a later call may need it.
                 Run::Script(load @ ScriptCommand::Load) => {
-                    catalog::serve(&local, load, argv, &mut reply).await
+                    catalog::serve(&local, load, argv, false, &mut reply).await
                 }
                 Run::Data(_) => list.push_command(spec, argv, &place, local.seed(clocks.1)),
                 Run::Control(_) => reply.ok(),

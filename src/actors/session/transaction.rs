@@ -103,7 +103,7 @@ impl Session {
             }
             Plan::PubSub(call) => return Box::pin(self.serve_call(call, argv, out)).await,
             Plan::Script(command) => {
-                Box::pin(catalog::serve(&local, command, argv, &mut reply)).await
+                Box::pin(catalog::serve(&local, command, argv, false, &mut reply)).await
             }
             Plan::Acl(command) => Box::pin(self.serve_acl(command, argv, out)).await,
             Plan::Node(run) => {

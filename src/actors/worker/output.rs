@@ -60,6 +60,10 @@ struct PushMessages {
     has_task: Cell<bool>,
     /// Whether the client has subscriptions, so that the pub/sub output limits apply.
     is_subscriber: Cell<bool>,
+    /// Whether the client has enabled tracking or is the target of a redirect.
+    expects_invalidations: Cell<bool>,
+    /// Whether any client has redirected its invalidations to this client.
+    is_redirect_target: Cell<bool>,
 }
 
 /// Whether push messages are held back behind a reply.
@@ -166,6 +170,11 @@ impl OutputBuffer {
         self.messages.resp3.set(resp3);
     }
 
+    /// Returns whether the client connected to the cluster port.
+    pub(super) fn is_cluster_mode(&self) -> bool {
+        self.entry.info.borrow().is_cluster_mode
+    }
+
     /// Returns whether the client uses RESP3.
     #[inline]
     pub fn reads_resp3(&self) -> bool {
@@ -184,10 +193,28 @@ impl OutputBuffer {
         self.messages.is_subscriber.set(is_subscriber);
     }
 
-    /// Makes the Session's task responsible for flushing push messages that the socket does not
-    /// accept.
-    pub fn listen(&self) {
+    /// Sets whether the client has enabled tracking.
+    pub(super) fn set_tracking(&self, is_on: bool) {
+        self.messages.expects_invalidations.set(is_on || self.is_redirect_target());
+        // The Session's task flushes the push messages that the socket does not accept.
         self.messages.has_task.set(true);
+    }
+
+    /// Records that another client redirects its invalidations to this client.
+    pub(super) fn mark_redirect_target(&self) {
+        self.messages.is_redirect_target.set(true);
+        self.set_tracking(true);
+    }
+
+    /// Returns whether any client has redirected its invalidations to this client.
+    pub fn is_redirect_target(&self) -> bool {
+        self.messages.is_redirect_target.get()
+    }
+
+    /// Returns whether pending invalidations must be fetched before the client gets a reply.
+    #[inline]
+    pub fn expects_invalidations(&self) -> bool {
+        self.messages.expects_invalidations.get()
     }
 
     /// Notifies a RESP3 client that the target of its tracking redirect has disconnected.

@@ -21,10 +21,11 @@ use quorate_commands::reply::Reply;
 use quorate_pubsub::updates::{SubscriberCount, SubscriptionUpdate, UpdateAcks, UpdateRecipient};
 use quorate_pubsub::{
     MessageCounts, PublishBatch, PublishedMessage, Recipients, SendWindow, SubscriptionTable,
-    TopicKind, WorkerId, worker_bit,
+    TopicKind, WorkerId, is_keyspace_topic, worker_bit,
 };
 use quorate_store::events::{EventClasses, KeyEvent};
 use quorate_wire::Packet;
+use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -434,9 +435,14 @@ impl WorkerState {
         }
     }
 
+    /// Returns whether all reachable threads and nodes have acknowledged a subscription update.
+    pub(super) fn is_acknowledged(&self, number: u64) -> bool {
+        self.pubsub.announcements.borrow().is_acknowledged(number)
+    }
+
     /// Polls until all reachable threads and nodes have acknowledged a subscription update.
     pub fn poll_acknowledged(&self, number: u64, context: &Context<'_>) -> Poll<()> {
-        self.poll_pubsub(self.pubsub.announcements.borrow().is_acknowledged(number), context)
+        self.poll_pubsub(self.is_acknowledged(number), context)
     }
 
     /// Returns whether a send window is full, so that clients must wait.
@@ -484,8 +490,9 @@ impl WorkerState {
         }
     }
 
-    /// Delivers messages from another thread to this thread's clients.
-    pub fn deliver(self: &Rc<WorkerState>, messages: &Bytes) {
+    /// Delivers messages from another thread to this thread's clients. `is_remote` is true if that
+    /// thread is on another node.
+    pub fn deliver(self: &Rc<WorkerState>, messages: &Bytes, is_remote: bool) {
         let own = worker_bit(self.pubsub.own.worker);
         let mut rest = &messages[..];
         while let Some(message) = PublishedMessage::take(&mut rest) {
@@ -497,8 +504,14 @@ impl WorkerState {
             } else {
                 let subscriptions = self.pubsub.subscriptions.borrow();
                 let PublishedMessage { kind, channel, .. } = message;
+                let is_remote_event = is_remote && is_keyspace_topic(kind, channel);
                 subscriptions.deliver(kind, channel, |pattern, to| {
-                    self.pubsub.deliver(&message, pattern, to);
+                    // A cluster-mode client subscribes to keyspace events on every node.
+                    let mut to = Cow::Borrowed(to);
+                    if is_remote_event && to.values().any(|output| output.is_cluster_mode()) {
+                        to.to_mut().retain(|_, output| !output.is_cluster_mode());
+                    }
+                    self.pubsub.deliver(&message, pattern, &to);
                 });
             }
         }
@@ -596,14 +609,12 @@ impl WorkerState {
     /// Returns the pub/sub statistics.
     pub fn pubsub_counts(&self) -> MessageCounts {
         let subscriptions = self.pubsub.subscriptions.borrow();
-        MessageCounts {
+        self.with_tracking_counts(MessageCounts {
             channels: subscriptions.channel_count(TopicKind::Channel),
             patterns: subscriptions.pattern_count(),
             shards: subscriptions.channel_count(TopicKind::Shard),
-            tracking: self.tracking_clients(),
-            tracked: self.tracked_keys(),
             ..self.pubsub.counts.get()
-        }
+        })
     }
 
     /// Calls `read` with this thread's subscription table.

@@ -162,7 +162,9 @@ impl WorkerState {
                 reply.int(reached.clients.cast_signed());
             }
             (Run::PubSub(PubSubCall::Query(query)), _) => {
-                self.with_subscriptions(|all| pubsub::write_query_reply(*query, all, argv, reply));
+                self.with_subscriptions(|all| {
+                    pubsub::write_query_reply(*query, all, false, argv, reply)
+                });
             }
             _ => reply.error(NOT_ALLOWED),
         }

@@ -4,25 +4,38 @@
 //! While any client in the cluster has tracking enabled, partition leaders publish changed keys as
 //! [`TopicKind::Change`] messages. An unreachable node may change keys without notice, so all
 //! cached keys are invalidated when one is lost.
+//!
+//! A client in broadcast mode receives one message per prefix for the keys of one command. The keys
+//! of a transaction come from several leaders, so the first of them starts a sync, and the thread
+//! gathers changed keys until the sync has fetched the rest.
 
 use super::WorkerState;
 use super::output::OutputBuffer;
 use crate::actors::bucket::Invalidate;
-use quorate_base::ids::NodeId;
+use quorate_base::ids::{Millis, NodeId};
 use quorate_commands::reply::Reply;
-use quorate_pubsub::{TopicKind, TrackedKeys, TrackingMode};
+use quorate_pubsub::{MessageCounts, TopicKind, TrackedKeys, TrackingMode};
 use quorate_store::events::KeyEvent;
 use quorate_store::varint::{put_varint, take_varint};
 use smallvec::SmallVec;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use tokio::sync::oneshot;
 
 /// The channel on which a RESP2 client receives redirected invalidations.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
 
 /// The payload of a change message that invalidates all keys.
-pub(super) const ALL_KEYS: &[u8] = &[0];
+pub(super) const ALL_KEYS: &[u8] = &[0, 0];
+
+/// The bounds on gathering changed keys for broadcast clients: its duration in ms, and the total
+/// size of the keys in bytes. At either bound, the keys gathered so far are sent.
+const GATHER_MS_MAX: u64 = 1_000;
+const GATHER_BYTES_MAX: usize = 16 << 20;
+
+/// The maximum number of keys evicted per tick after `tracking-table-max-keys` was lowered.
+const EVICTED_KEYS_MAX: usize = 16 << 10;
 
 /// A worker thread's tracking clients and tracked keys.
 #[derive(Debug)]
@@ -31,11 +44,24 @@ pub(super) struct Trackers {
     /// The number of clients in broadcast mode.
     broadcast: Cell<usize>,
     keys: RefCell<TrackedKeys>,
+    /// The changed keys that each broadcast client has not been sent yet.
+    gathered: RefCell<BTreeMap<u64, BTreeSet<Box<[u8]>>>>,
+    gathering: Cell<Option<Gathering>>,
     /// The nodes whose key changes may not reach this thread.
     unreachable: RefCell<BTreeSet<NodeId>>,
     /// The maximum number of tracked keys, or 0 for no limit. Beyond it, a key is evicted and
     /// invalidated for its clients.
     pub(super) keys_max: Cell<usize>,
+}
+
+/// A wait for the keys that a transaction changes in other partitions.
+#[derive(Clone, Copy, Debug)]
+struct Gathering {
+    /// The number of the sync that fetches the keys.
+    sync: u64,
+    since: Millis,
+    /// The total size of the gathered keys.
+    bytes: usize,
 }
 
 #[derive(Debug)]
@@ -74,17 +100,21 @@ impl Trackers {
             clients: RefCell::default(),
             broadcast: Cell::default(),
             keys: RefCell::new(TrackedKeys::new(seed)),
+            gathered: RefCell::default(),
+            gathering: Cell::default(),
             unreachable: RefCell::new(peers.collect()),
             keys_max: Cell::default(),
         }
     }
 }
 
-/// Encodes changed keys. Each key is its length plus one, as a varint, followed by its bytes. A
-/// zero stands for all keys.
+/// Encodes changed keys. The first byte is 1 if any key belongs to a multi-partition transaction.
+/// Each key is then its length plus one, as a varint, followed by its bytes. A zero stands for all
+/// keys.
 fn encode(events: &[KeyEvent]) -> Vec<u8> {
-    let mut out = Vec::new();
-    for KeyEvent { key, .. } in events.iter().filter(|event| event.changes()) {
+    let mut out = vec![0];
+    for KeyEvent { key, is_partial, .. } in events.iter().filter(|event| event.changes()) {
+        out[0] |= u8::from(*is_partial);
         match key {
             Some(key) => {
                 put_varint(&mut out, key.len() as u64 + 1);
@@ -108,6 +138,7 @@ fn take<'a>(bytes: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
 impl WorkerState {
     /// Enables tracking for a client, or changes its mode.
     pub fn track(&self, client: u64, output: &Rc<OutputBuffer>, mode: TrackingMode) {
+        output.set_tracking(true);
         let (is_cache_empty, is_broken, writes) = Default::default();
         let tracker = Tracker { output: output.clone(), mode, is_cache_empty, is_broken, writes };
         let is_broadcast = tracker.mode.is_broadcast;
@@ -124,6 +155,8 @@ impl WorkerState {
     pub fn untrack(&self, client: u64) {
         let tracker = self.trackers.clients.borrow_mut().remove(&client);
         if let Some(tracker) = tracker {
+            tracker.output.set_tracking(false);
+            self.trackers.gathered.borrow_mut().remove(&client);
             self.unsubscribe(TopicKind::Change, b"", client);
             let count = self.trackers.broadcast.get();
             self.trackers.broadcast.set(count - usize::from(tracker.mode.is_broadcast));
@@ -184,30 +217,42 @@ impl WorkerState {
         }
     }
 
-    /// Returns the number of keys tracked on this thread.
-    pub fn tracked_keys(&self) -> usize {
-        self.trackers.keys.borrow().len()
+    /// Evicts and invalidates some of the keys in excess of `tracking-table-max-keys`.
+    pub(super) fn shrink_tracked_keys(&self) {
+        let max = self.trackers.keys_max.get();
+        let evicted = self.trackers.keys.borrow_mut().shrink(max, EVICTED_KEYS_MAX);
+        for (key, clients) in evicted {
+            clients.iter().for_each(|client| self.invalidate(*client, Some(&[&key])));
+        }
     }
 
-    /// Returns the number of tracking clients on this thread.
-    pub fn tracking_clients(&self) -> usize {
-        self.trackers.clients.borrow().len()
+    /// Returns `counts` with this thread's tracking statistics filled in.
+    pub(super) fn with_tracking_counts(&self, counts: MessageCounts) -> MessageCounts {
+        let (clients, keys) = (self.trackers.clients.borrow(), self.trackers.keys.borrow());
+        let prefixes = clients.values().flat_map(|tracker| &tracker.mode.prefixes);
+        MessageCounts {
+            tracking: clients.len(),
+            tracked: keys.len(),
+            tracked_items: keys.items(),
+            tracked_prefixes: prefixes.collect::<BTreeSet<_>>().len(),
+            ..counts
+        }
     }
 
     /// Publishes changed keys to all threads that have tracking clients.
     pub fn publish_changes(&self, events: &[KeyEvent]) {
         if self.with_subscriptions(|all| all.has_trackers()) {
             let changes = encode(events);
-            if !changes.is_empty() {
+            if changes.len() > 1 {
                 self.publish(TopicKind::Change, b"", &changes);
             }
         }
     }
 
     /// Invalidates changed keys for this thread's clients that may have cached them.
-    pub(super) fn on_key_changes(&self, mut changes: &[u8]) {
-        let mut broadcast: BTreeMap<u64, BTreeSet<&[u8]>> = BTreeMap::new();
-        let mut is_all = false;
+    pub(super) fn on_key_changes(&self, changes: &[u8]) {
+        let Some((is_partial, mut changes)) = changes.split_first() else { return };
+        let (mut is_all, mut gathered_bytes) = (false, 0);
         while let Some(key) = take(&mut changes) {
             let Some(key) = key else {
                 is_all = true;
@@ -227,18 +272,61 @@ impl WorkerState {
             if self.trackers.broadcast.get() > 0 {
                 let clients = self.trackers.clients.borrow();
                 let matching =
-                    clients.iter().filter(|(_, tracker)| tracker.mode.broadcasts_key(key));
+                    clients.iter().filter(|(_, tracker)| tracker.mode.prefix_of(key).is_some());
                 for (client, _) in matching.filter(|(_, tracker)| !tracker.writes_now(key)) {
-                    broadcast.entry(*client).or_default().insert(key);
+                    let mut gathered = self.trackers.gathered.borrow_mut();
+                    gathered.entry(*client).or_default().insert(key.into());
+                    gathered_bytes += size_of::<Box<[u8]>>() + key.len();
                 }
             }
         }
         if is_all {
             self.invalidate_all();
         }
-        for (client, keys) in broadcast {
-            self.invalidate(client, Some(&keys.into_iter().collect::<Vec<_>>()));
+        if gathered_bytes > 0 {
+            let begin = || Gathering { sync: self.request_sync(), since: self.now(), bytes: 0 };
+            let gathering =
+                self.trackers.gathering.get().or_else(|| (*is_partial != 0).then(begin));
+            let grown = |old: Gathering| Gathering { bytes: old.bytes + gathered_bytes, ..old };
+            self.trackers.gathering.set(gathering.map(grown));
+            self.finish_gathering();
         }
+    }
+
+    /// Sends the gathered keys to the broadcast clients, unless more keys of a transaction are
+    /// still expected.
+    pub fn finish_gathering(&self) {
+        if let Some(Gathering { sync, since, bytes }) = self.trackers.gathering.get()
+            && !self.is_acknowledged(sync)
+            && self.now().0.saturating_sub(since.0) < GATHER_MS_MAX
+            && bytes < GATHER_BYTES_MAX
+        {
+            return;
+        }
+        self.trackers.gathering.set(None);
+        let clients: Vec<u64> = self.trackers.gathered.borrow().keys().copied().collect();
+        clients.into_iter().for_each(|client| self.send_gathered(client));
+    }
+
+    /// Sends a broadcast client its gathered keys, in one message per prefix.
+    pub fn send_gathered(&self, client: u64) {
+        let Some(keys) = self.trackers.gathered.borrow_mut().remove(&client) else { return };
+        let clients = self.trackers.clients.borrow();
+        let Some(Tracker { mode, .. }) = clients.get(&client) else { return };
+        // The keys are sorted, so the keys of one prefix are adjacent.
+        let keys: Vec<&[u8]> = keys.iter().map(|key| &**key).collect();
+        for keys in keys.chunk_by(|one, next| mode.prefix_of(one) == mode.prefix_of(next)) {
+            self.invalidate(client, Some(keys));
+        }
+    }
+
+    /// Forwards the gathered keys of the clients that redirect to `target`. If `target` is on this
+    /// thread, also writes its pending invalidations to its socket.
+    pub fn flush_redirected(&self, target: u64) {
+        let clients = self.trackers.clients.borrow();
+        let sources = clients.iter().filter(|(_, tracker)| tracker.mode.redirect == Some(target));
+        sources.for_each(|(client, _)| self.send_gathered(*client));
+        self.output_of(target).iter().for_each(|output| output.send_messages());
     }
 
     /// Invalidates all keys for all tracking clients.
@@ -282,22 +370,38 @@ impl WorkerState {
             // RESP2 has no push messages.
             None => {}
             Some(other) => {
-                let keys = keys.map(|keys| keys.iter().map(|key| Box::from(*key)).collect());
-                let invalidation = Invalidate { client: other, keys };
-                let buckets = self.router.buckets.iter();
-                let pending: Vec<_> =
-                    buckets.map(|bucket| bucket.send(invalidation.clone())).collect();
+                let is_there = self.redirect_invalidation(other, keys);
                 let (output, is_broken) = (output.clone(), is_broken.clone());
                 actix_rt::spawn(async move {
-                    let mut is_there = false;
-                    for pending in pending {
-                        is_there |= pending.await.unwrap_or(true);
-                    }
-                    if !is_there && !is_broken.replace(true) {
+                    if !is_there.await && !is_broken.replace(true) {
                         output.notify_redirect_broken(other);
                     }
                 });
             }
+        }
+    }
+
+    /// Sends an invalidation to `target`, a client of any thread of this node. The future returns
+    /// whether that client is connected. An empty list of keys sends the client nothing.
+    pub fn redirect_invalidation(
+        &self,
+        target: u64,
+        keys: Option<&[&[u8]]>,
+    ) -> impl Future<Output = bool> + use<> {
+        let keys: Option<Vec<Box<[u8]>>> =
+            keys.map(|keys| keys.iter().map(|key| Box::from(*key)).collect());
+        let mut pending = Vec::new();
+        for bucket in &self.router.buckets {
+            let (found, is_found) = oneshot::channel();
+            bucket.do_send(Invalidate { client: target, keys: keys.clone(), found });
+            pending.push(is_found);
+        }
+        async move {
+            let mut is_there = false;
+            for is_found in pending {
+                is_there |= is_found.await.unwrap_or(true);
+            }
+            is_there
         }
     }
 
@@ -308,12 +412,11 @@ impl WorkerState {
     }
 
     /// Delivers a redirected invalidation. Returns whether the target client is on this thread.
-    pub fn deliver_redirected(&self, invalidation: &Invalidate) -> bool {
-        let Some(output) = self.output_of(invalidation.client) else { return false };
-        let listens =
-            || self.with_subscriptions(|all| all.is_subscribed(CHANNEL, invalidation.client));
-        if output.reads_resp3() || listens() {
-            let keys = invalidation.keys.as_ref();
+    pub fn deliver_redirected(&self, target: u64, keys: Option<&[Box<[u8]>]>) -> bool {
+        let Some(output) = self.output_of(target) else { return false };
+        output.mark_redirect_target();
+        let listens = || self.with_subscriptions(|all| all.is_subscribed(CHANNEL, target));
+        if keys.is_none_or(|keys| !keys.is_empty()) && (output.reads_resp3() || listens()) {
             let keys: Option<Vec<&[u8]>> = keys.map(|keys| keys.iter().map(|key| &**key).collect());
             self.send_invalidation(&output, keys.as_deref());
         }
@@ -360,6 +463,7 @@ mod tests {
             key: key.map(Box::from),
             event,
             repeats,
+            is_partial: key.is_none(),
         };
         let long = vec![b'k'; 300];
         let events = [
@@ -370,7 +474,8 @@ mod tests {
             event(Some(&long), CHANGED, false),
         ];
         let bytes = encode(&events);
-        let mut rest = bytes.as_slice();
+        let (is_partial, mut rest) = (bytes[0], &bytes[1..]);
+        assert_eq!(is_partial, 1);
         let read: Vec<_> = std::iter::from_fn(|| take(&mut rest)).collect();
         assert_eq!(read, [Some(&b""[..]), None, Some(&long)]);
     }

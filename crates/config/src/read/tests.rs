@@ -58,6 +58,7 @@ fn advertised_addresses_replace_the_host_and_the_listed_ports() {
         ("advertise: { peer: 20 }", "advertise.peer: unknown field"),
         ("advertise: { host: 0.0.0.0 }", "is not a reachable address"),
         ("advertise: { host: a.example, client: 7001 }", "a.example:7001 is already advertised"),
+        ("cluster_client: 4", "only some nodes have a `cluster_client` port"),
         ("sentinel: 3", "port 3 is already used by node 2"),
     ] {
         let problem = problem(&node(more));

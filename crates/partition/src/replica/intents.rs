@@ -45,6 +45,10 @@ pub struct Intent {
     /// Whether the participants' leaders exchange votes directly. See [`Prepare::is_direct`].
     #[serde(default)]
     pub is_direct: bool,
+    /// Whether this replica has sent tracking clients the keys that the intent writes. It is not
+    /// part of the replicated state.
+    #[serde(skip)]
+    pub(super) is_announced: bool,
 }
 
 /// The writes that an intent applies when it commits.
@@ -231,6 +235,7 @@ impl<M: StateMachine> Replica<M> {
             since,
             writes,
             is_direct: head.is_direct,
+            is_announced: false,
         };
         self.add_intent(txn, intent);
     }
@@ -266,21 +271,61 @@ impl<M: StateMachine> Replica<M> {
         }
         self.outcomes
             .insert(txn, &Outcome { unconfirmed: intent.queried_by(self.id), since: self.stamp });
-        self.write(intent.writes, intent.since);
+        self.as_transaction(intent.is_announced, |replica| {
+            replica.write(intent.writes, intent.since);
+        });
         true
+    }
+
+    /// Records a change for each key that an unapplied intent will write, once per intent. The keys
+    /// stay locked until the intent ends, so no client can read and cache an old value afterwards.
+    pub(crate) fn announce_intents(&mut self) {
+        let Some(events) = self.tables.events_mut() else { return };
+        let is_new = |intent: &Intent| !intent.is_applied() && !intent.is_announced;
+        let new = self.intents.iter().filter(|(_, intent)| is_new(intent));
+        for txn in new.map(|(txn, _)| *txn).collect::<Vec<TxnId>>() {
+            let Some(intent) = self.intents.get_mut(&txn) else { continue };
+            intent.is_announced = true;
+            for claim in intent.claims.borrow().iter() {
+                match claim.key {
+                    _ if claim.access == Access::Read => {}
+                    Some((table, key)) => events.announce(table, Some(key)),
+                    None => events.announce(TableIndex::default(), None),
+                }
+            }
+        }
+    }
+
+    /// Calls `apply`, which applies an intent, and marks the resulting key events.
+    #[inline]
+    fn as_transaction<T>(&mut self, is_announced: bool, apply: impl FnOnce(&mut Self) -> T) -> T {
+        let first = self.tables.events_mut().map(|events| events.len());
+        let result = apply(self);
+        if let Some(first) = first
+            && let Some(events) = self.tables.events_mut()
+        {
+            events.mark_transaction(first, is_announced);
+        }
+        result
     }
 
     /// Applies the writes of an intent that is known to be committed, before its outcome is logged.
     pub(crate) fn apply_early(&mut self, txn: TxnId) {
-        if let Some((writes, since)) = self.take_writes(txn) {
-            self.write(writes, since);
+        if let Some((writes, since, is_announced)) = self.take_writes(txn) {
+            self.as_transaction(is_announced, |replica| replica.write(writes, since));
         }
     }
 
     /// Applies a committed intent before its outcome is logged, and returns the replies for the
     /// waiting client.
     pub(crate) fn apply_and_reply(&mut self, txn: TxnId) -> Replies {
-        let Some((writes, since)) = self.take_writes(txn) else { return Replies::default() };
+        let Some((writes, since, is_announced)) = self.take_writes(txn) else {
+            return Replies::default();
+        };
+        self.as_transaction(is_announced, |replica| replica.write_and_reply(writes, since))
+    }
+
+    fn write_and_reply(&mut self, writes: Writes, since: Millis) -> Replies {
         let Writes::Part(bytes) = writes else {
             self.write(writes, since);
             return Replies::default();
@@ -296,10 +341,10 @@ impl<M: StateMachine> Replica<M> {
         })
     }
 
-    /// Takes an intent's writes and returns them with the timestamp at which they must run. The
-    /// intent remains and is marked as applied, so that logging its outcome does not apply the
-    /// writes again.
-    fn take_writes(&mut self, txn: TxnId) -> Option<(Writes, Millis)> {
+    /// Takes an intent's writes and returns them with the timestamp at which they must run, and
+    /// whether they were announced. The intent remains and is marked as applied, so that logging
+    /// its outcome does not apply the writes again.
+    fn take_writes(&mut self, txn: TxnId) -> Option<(Writes, Millis, bool)> {
         let intent = self.intents.get_mut(&txn)?;
         let left = match &intent.writes {
             Writes::Part(bytes) if !enabled(Rule::IntentsAreAppliedOnce) => {
@@ -307,7 +352,7 @@ impl<M: StateMachine> Replica<M> {
             }
             _ => Writes::Applied,
         };
-        Some((std::mem::replace(&mut intent.writes, left), intent.since))
+        Some((std::mem::replace(&mut intent.writes, left), intent.since, intent.is_announced))
     }
 
     /// Prefetches the keys that these intents are about to write, so that their cache misses

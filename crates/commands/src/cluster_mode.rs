@@ -1,0 +1,174 @@
+//! The rules of the cluster port, on which a node behaves as one master of a Redis Cluster.
+//!
+//! A cluster-mode client sends a key's commands to the master of its slot. It sends `DBSIZE`,
+//! `KEYS` and `SCAN` to every master, and combines the replies. Two rules serve such a client:
+//!
+//! - A command on a slot that another node leads is answered with `MOVED` ([`redirectable_slot`]).
+//! - Each partition is counted and scanned by exactly one master ([`NodeShare`]).
+//!
+//! A **master** is a node that leads at least one partition of table 0, and therefore appears in
+//! `CLUSTER SLOTS`.
+
+use super::Redis;
+use super::argv::Argv;
+use super::plan::{ReplyLayout, ReplyPiece, RoutingContext};
+use super::spec::{Merge, Run, Spec};
+use super::stats::NodeInfo;
+use quorate_base::ids::{NodeId, PartitionId, Slot};
+use quorate_batch::machine::StateMachine;
+use quorate_batch::{Batch, OpHead};
+use quorate_cluster::slots::{SLOTS, SlotRanges, slot_of};
+use quorate_cluster::topology::Topology;
+use std::collections::BTreeSet;
+
+/// Returns the slot of a data command or script call whose keys are all in one slot. Any node
+/// serves other commands, because they have no single leader.
+pub fn redirectable_slot(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Option<Slot> {
+    let (mut slot, mut is_single) = (None, true);
+    let mut visit = |key: &[u8]| {
+        let own = slot_of(key);
+        is_single &= *slot.get_or_insert(own) == own;
+    };
+    if let Some(callee) = spec.callee() {
+        let keys = callee.keys(argv.get(2), argv.len() - 3).ok()?;
+        argv.from(3).take(keys).for_each(visit);
+    } else {
+        let data = spec.data().filter(|_| !matches!(spec.run, Run::Control(_)))?;
+        if data.visit_keys.is_some() {
+            let mut probe = Batch::new();
+            probe.push(place.head(&data, b""), argv.from(1));
+            Redis::keys(&probe.op(0), &mut |_, key| visit(key));
+        } else {
+            spec.keys.positions(argv.len()).for_each(|at| visit(argv.get(at)));
+        }
+    }
+    slot.filter(|_| is_single)
+}
+
+/// Returns the error that redirects a client to the cluster port of `leader`, if it has one.
+pub fn moved(slot: Slot, leader: &NodeInfo) -> Option<String> {
+    Some(format!("MOVED {} {}:{}", slot.0, leader.host, leader.cluster_port?))
+}
+
+/// The slot ranges that one node covers in `DBSIZE`, `KEYS` and `SCAN`.
+///
+/// A range belongs to the first of its replicas, in placement order, that is a master. In a settled
+/// cluster that is its leader. Unlike leadership, the shares change only when the set of masters
+/// does, so a leader change cannot move a range out from under a scan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeShare {
+    /// Whether the node covers each slot range.
+    covers: Vec<bool>,
+    /// A digest of the set of masters, which `SCAN` stores in its cursor. It is at least 1, and
+    /// less than the number of slots in a range.
+    pub(super) digest: u16,
+}
+
+impl NodeShare {
+    /// Returns the share of `node` under the current leaders.
+    pub fn new(node: NodeId, topology: &Topology, ranges: SlotRanges) -> NodeShare {
+        let ids = || (0..ranges.partitions()).map(PartitionId);
+        let replicas = |id| topology.placement().replicas(id).iter().copied();
+        let masters: BTreeSet<NodeId> = ids().filter_map(|id| topology.leader(id)).collect();
+        let covers = ids().map(|id| replicas(id).find(|one| masters.contains(one)) == Some(node));
+        // Each node has a different weight, so the sum changes if one node leaves, joins or
+        // replaces another.
+        let nodes: BTreeSet<NodeId> = ids().flat_map(replicas).collect();
+        let weights = (1..).zip(nodes).filter(|(_, one)| masters.contains(one));
+        let sum: u16 = weights.map(|(weight, _): (u16, _)| weight).sum();
+        let values = (SLOTS / ranges.partitions() - 1).max(1);
+        NodeShare { covers: covers.collect(), digest: 1 + sum % values }
+    }
+
+    /// Returns whether the node covers the slot range with this index.
+    pub(super) fn covers(&self, range: PartitionId) -> bool {
+        self.covers.get(range.index()) == Some(&true)
+    }
+
+    /// Returns the batches and the reply layout of a `DBSIZE` that counts only this share. Returns
+    /// `None` if `spec` is not a data command.
+    pub fn count_keys(
+        &self,
+        spec: &Spec,
+        place: &RoutingContext<'_>,
+    ) -> Option<(Vec<(PartitionId, Batch)>, ReplyLayout)> {
+        let head = place.head(&spec.data()?, b"");
+        let covered = place.partitions().iter().zip(&self.covers).filter(|(_, is)| **is);
+        let batches: Vec<(PartitionId, Batch)> = covered
+            .map(|(partition, _)| {
+                let mut batch = Batch::new();
+                batch.push(OpHead { partition, hash: 0, ..head }, None::<&[u8]>);
+                (partition, batch)
+            })
+            .collect();
+        let pieces = (0..batches.len() as u32).map(|part| ReplyPiece { part, op: 0 }).collect();
+        Some((batches, ReplyLayout { merge: Merge::Sum, pieces }))
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::argv::ArgvBuf;
+    use crate::spec;
+    use quorate_base::ids::{TableIndex, Term};
+    use quorate_cluster::slots::SlotMap;
+    use quorate_cluster::topology::Placement;
+    use quorate_store::tables::KeyHasher;
+    use std::sync::Arc;
+
+    /// Returns a node's share in a cluster of three nodes and six partitions with these leaders.
+    pub(crate) fn share(node: u16, leaders: [u16; 6]) -> NodeShare {
+        let placement = Placement::parse("1,2,3 1,3,2 2,3,1 2,1,3 3,1,2 3,2,1").unwrap();
+        let topology = Topology::new(Arc::new(placement));
+        for (id, leader) in (0..).zip(leaders) {
+            topology.learn(PartitionId(id), NodeId(leader), Term(1));
+        }
+        NodeShare::new(NodeId(node), &topology, SlotRanges::new(6))
+    }
+
+    #[test]
+    fn exactly_one_master_covers_each_range() {
+        for number in 0..3_u16.pow(6) {
+            let leaders = std::array::from_fn(|at| 1 + number / 3_u16.pow(at as u32) % 3);
+            for range in (0..6).map(PartitionId) {
+                let covering: Vec<u16> =
+                    (1..=3).filter(|node| share(*node, leaders).covers(range)).collect();
+                assert!(matches!(covering[..], [node] if leaders.contains(&node)), "{leaders:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn shares_change_only_with_the_set_of_masters() {
+        assert_eq!(share(1, [1, 1, 2, 2, 3, 3]), share(1, [3, 2, 1, 1, 1, 2]));
+        let sets = [[1, 1, 2, 2, 3, 3], [1, 1, 2, 2, 1, 2], [1, 1, 3, 1, 3, 3], [2, 3, 2, 2, 3, 3]];
+        assert_eq!(BTreeSet::from(sets.map(|leaders| share(1, leaders).digest)).len(), sets.len());
+    }
+
+    #[test]
+    fn only_commands_on_one_slot_are_redirected() {
+        let slot_map = SlotMap::new(SlotRanges::new(6), |_| 0);
+        let (hasher, table) = (KeyHasher::new(3), TableIndex::default());
+        let place =
+            RoutingContext { slot_map: &slot_map, hasher, table, resp3: false, key_bytes_max: 9 };
+        let slot = |line: &str| {
+            let words: ArgvBuf = line.split(' ').collect();
+            redirectable_slot(spec::find(words.argv()).unwrap(), words.argv(), &place)
+        };
+        for line in [
+            "get a",
+            "mset a 1 {a}b 2",
+            "eval x 1 a b",
+            "blpop a 0",
+            "zunionstore a 1 {a}b",
+            "xread count 1 streams a 0",
+            "object encoding a",
+        ] {
+            assert_eq!(slot(line), Some(slot_of(b"a")), "{line}");
+        }
+        for line in ["mget a b", "eval x 0 a", "eval x 9 a", "spublish a b", "watch a", "dbsize"] {
+            assert_eq!(slot(line), None, "{line}");
+        }
+    }
+}
