@@ -3,7 +3,7 @@
 #
 #   ./test.sh              unit, simulation and process tests; needs only Rust and a C compiler
 #   ./test.sh all          also the five suites below
-#   ./test.sh redis        compares replies with redis-server 7.0
+#   ./test.sh redis        compares replies with Redis 8 and Valkey 9; needs .ci/install
 #   ./test.sh clients      redis-py and two browsers; needs Python 3.11 with venv, and Chromium
 #   ./test.sh frameworks   Celery, BullMQ and others; needs Python 3.11 with venv, Node.js, Sidekiq,
 #                          Go with go-redis, and HAProxy
@@ -13,6 +13,7 @@
 # Packages for Python and Node.js are installed under target/.
 set -euo pipefail
 cd "$(dirname "$0")"
+PATH=$PATH:$(realpath -m "${CARGO_TARGET_DIR:-target}/tools/bin")
 
 # Process tests mostly wait for timeouts, so two of them share a core.
 threads=${RUST_TEST_THREADS:-$((2 * $(getconf _NPROCESSORS_ONLN)))}
@@ -34,7 +35,7 @@ rust() {
 
 redis() {
     step "comparison with redis-server and redis-cli"
-    require redis-server redis-cli script
+    require redis-server redis-server-8 valkey-server redis-cli script
     binary_test --test differential
     binary_test --test cluster -- --ignored
 }

@@ -6,6 +6,8 @@
 //! connections to every node, and the other is a single redis-server. `differential/differences.rs`
 //! lists the intentional differences and their reasons.
 //!
+//! The reference servers are `redis-server-8` and `valkey-server`, which `.ci/install` provides.
+//!
 //! Set `QUORATE_DIFFERENTIAL=100000` to run more commands, or `QUORATE_DIFFERENTIAL_SEED=7` to
 //! change the seed. A failure prints the seed and the shortest reproducing sequence found.
 
@@ -33,6 +35,8 @@ mod rows;
 mod scripts;
 #[path = "differential/sides.rs"]
 mod sides;
+#[path = "differential/versions.rs"]
+mod versions;
 
 use generator::{Generator, Step};
 use sides::{Mismatch, Sides};
@@ -58,7 +62,7 @@ fn env_number(name: &str, default: usize) -> usize {
 #[test]
 fn replies_match_redis() {
     if !Sides::can_start() {
-        eprintln!("SKIPPED: redis-server is not installed, so there is nothing to compare with");
+        eprintln!("SKIPPED: redis-server-8 is not installed, so there is nothing to compare with");
         return;
     }
     compare(&mut Sides::start(), env_number("QUORATE_DIFFERENTIAL", COMMANDS));
@@ -74,7 +78,7 @@ fn two_redis_servers_agree() {
     /// The minimum number of requests before a command's error rate is checked.
     const REQUESTS_MIN: usize = 100;
     if !Sides::can_start() {
-        eprintln!("SKIPPED: redis-server is not installed");
+        eprintln!("SKIPPED: redis-server-8 is not installed");
         return;
     }
     let mut sides = Sides::start_two_redis();

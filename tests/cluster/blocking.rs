@@ -339,6 +339,28 @@ fn clients_stuck_on_an_earlier_key_neither_fail_nor_hold_up_a_later_key() {
 }
 
 #[test]
+fn waiting_consumer_is_visible_and_claims_an_entry_once_it_is_idle() {
+    let cluster = Cluster::start();
+    let mut client = cluster.connect(1);
+    assert_eq!(client.call("XGROUP CREATE jobs g $ MKSTREAM"), "OK");
+    let last = start_blocked(&cluster, 2, "XREAD BLOCK 0 STREAMS jobs +");
+    let first = start_blocked(&cluster, 2, "XREADGROUP GROUP g ann BLOCK 0 STREAMS jobs >");
+    let consumers = eventually("the consumer has checked in", TIMEOUT, || {
+        Some(client.call("XINFO CONSUMERS jobs g")).filter(|reply| reply.contains("ann"))
+    });
+    assert!(consumers.contains("\"inactive\" -1"), "{consumers}");
+    client.call("XADD jobs 1-1 f v");
+    assert!(recv_reply(&first).contains("1-1") && recv_reply(&last).contains("1-1"));
+
+    // No write happens during this call, so only the passing of time can end it.
+    let claimed = client.call("XREADGROUP GROUP g bob CLAIM 700 BLOCK 0 STREAMS jobs >");
+    let words: Vec<&str> = claimed.trim_end_matches(']').rsplit(' ').collect();
+    assert!(claimed.contains("1-1") && words[0] == "1", "{claimed}");
+    assert!(words[1].parse::<u64>().unwrap() >= 700, "{claimed}");
+    assert!(client.call("XPENDING jobs g").contains("bob"));
+}
+
+#[test]
 fn group_readers_stuck_on_one_stream_do_not_hold_up_another() {
     let cluster = Cluster::start_with("limits: { script_time: 600s }\n");
     cluster.connect(1).call("CONFIG SET lua-time-limit 50");

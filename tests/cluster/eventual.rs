@@ -167,7 +167,17 @@ fn commands_that_need_a_total_order_are_rejected() {
     for line in ["FLUSHDB", "SWAPDB 0 1"] {
         assert!(client.call(line).contains("eventual tables"), "{line}");
     }
-    for line in ["INCR n", "SETNX n 1", "SET n 1 NX", "LPUSH n 1", "RENAME n m", "WATCH n"] {
+    for line in [
+        "INCR n",
+        "SETNX n 1",
+        "SET n 1 NX",
+        "SET n 1 IFEQ 2",
+        "DELEX n",
+        "MSETEX 1 n 1",
+        "LPUSH n 1",
+        "RENAME n m",
+        "WATCH n",
+    ] {
         let reply = client.call(line);
         assert!(reply.contains("not supported on eventual tables"), "{line}: {reply}");
     }

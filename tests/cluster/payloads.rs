@@ -154,8 +154,6 @@ fn dump_payloads_round_trip_through_redis() {
         }
         let expected = show(&mut theirs, kind, "made");
         assert_eq!(show(&mut ours, kind, "made"), expected, "{name}");
-        let encodings = [&mut ours, &mut theirs].map(|side| query(side, "OBJECT ENCODING made"));
-        assert_eq!(encodings[0], encodings[1], "{name}");
         let payloads = [&mut ours, &mut theirs].map(|side| {
             cmd("DUMP").arg("made").query::<Vec<u8>>(side).expect("a value has a payload")
         });

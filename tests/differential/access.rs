@@ -17,7 +17,7 @@ impl Pair {
     /// `None` if redis-server is not installed.
     fn start() -> Option<([Pair; 2], Cluster, Process)> {
         if !Sides::can_start() {
-            eprintln!("SKIPPED: redis-server is not installed");
+            eprintln!("SKIPPED: redis-server-8 is not installed");
             return None;
         }
         let (cluster, (port, redis)) = (Cluster::start_in_memory(), start_redis());
@@ -31,7 +31,12 @@ impl Pair {
     }
 
     fn request(&mut self, words: &[&str]) -> [String; 2] {
-        self.0.each_mut().map(|client| show(&client.query(words)))
+        // Redis shows this flag even if it was never set. Quorate always validates payloads.
+        let shown = |client: &mut Client| show(&client.query(words));
+        let without_flag = |text: String| {
+            text.replace(" \"sanitize-payload\"", "").replace(" sanitize-payload", "")
+        };
+        self.0.each_mut().map(shown).map(without_flag)
     }
 
     #[track_caller]
@@ -56,7 +61,8 @@ impl Pair {
 #[test]
 fn command_categories_match_redis() {
     let Some(([mut pair, _], _cluster, _redis)) = Pair::start() else { return };
-    pair.assert_same(&["ACL", "CAT"]);
+    let [ours, theirs] = pair.names(&["ACL", "CAT"]);
+    assert_eq!(&ours ^ &theirs, BTreeSet::from(["array".to_owned()]));
     let known = pair.common(&["COMMAND", "LIST"]);
     assert!(known.len() > 300);
     for category in pair.common(&["ACL", "CAT"]) {
@@ -95,11 +101,7 @@ fn may_differ(words: &[&str], ours: &str, admin: &mut Pair) -> bool {
     let finds_keys = spec::find(argv.argv())
         .and_then(|spec| spec.data())
         .is_some_and(|data| data.visit_keys.is_some());
-    // // Redis does not check the key of a `PFMERGE` that has no source keys.
-    let is_overlooked = words.len() == 2 && words[0].eq_ignore_ascii_case("pfmerge");
-    is_overlooked
-        || ours.contains("option of SORT")
-        || finds_keys && admin.0[0].query(words).is_err()
+    ours.contains("option of SORT") || finds_keys && admin.0[0].query(words).is_err()
 }
 
 #[test]
@@ -124,7 +126,7 @@ fn random_acl_rules_match_redis() {
         ]);
         for _ in 0..4 {
             let rules = [(); 2].map(|()| rule(&mut rng, &commands, &categories)).join(" ");
-            // // Redis 7.0 silently drops a selector that is still open when the next one starts.
+            // // Redis silently drops a selector that is still open when the next one starts.
             // Quorate rejects it.
             if rules.starts_with("(+get (") {
                 continue;

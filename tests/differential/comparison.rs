@@ -26,6 +26,9 @@ pub fn same(compare: Option<Compare>, ours: &[u8], theirs: &[u8]) -> bool {
     if ours == theirs {
         return true;
     }
+    if same_but_spelling(ours, theirs) {
+        return true;
+    }
     let Some(compare) = compare else { return false };
     let (ours, theirs) = (value(ours), value(theirs));
     match compare {
@@ -70,8 +73,75 @@ pub fn same(compare: Option<Compare>, ours: &[u8], theirs: &[u8]) -> bool {
             (Value::Array(a), Value::Array(b)) => a.len() == b.len(),
             (a, b) => a == b,
         },
-        Compare::Times => same_but_times(&ours, &theirs),
+        Compare::Times => same_but_times(&without_extras(ours), &without_extras(theirs)),
+        Compare::Claims => claims(ours) == claims(theirs),
+        Compare::Encoding => {
+            let is_packed = |name: &Value| *name == Value::Bulk(b"listpack".to_vec());
+            discriminant(&ours) == discriminant(&theirs) && (is_packed(&ours) || is_packed(&theirs))
+        }
         Compare::LastDigit => same_but_last_digit(&ours, &theirs),
+    }
+}
+
+/// Returns whether two replies differ only in the digits of long numbers with the same value.
+/// Redis's algorithm, Grisu2, does not always find the shortest or closest digits.
+fn same_but_spelling(ours: &[u8], theirs: &[u8]) -> bool {
+    let lines = |reply: &[u8]| -> Vec<Vec<u8>> {
+        let mut lines: Vec<Vec<u8>> = Vec::new();
+        for line in reply.split(|byte| *byte == b'\n') {
+            let text = String::from_utf8_lossy(line.strip_prefix(b",").unwrap_or(line));
+            let digits = text.bytes().filter(u8::is_ascii_digit).count();
+            match text.trim_end().parse::<f64>() {
+                Ok(number) if digits >= 15 && text.contains('.') => {
+                    lines.pop_if(|length| length.starts_with(b"$"));
+                    lines.push(number.to_string().into_bytes());
+                }
+                _ => lines.push(line.to_vec()),
+            }
+        }
+        lines
+    };
+    lines(ours) == lines(theirs)
+}
+
+/// Removes the fields of `XINFO` that describe idempotent producers and `XNACK`.
+fn without_extras(value: Value) -> Value {
+    let is_extra = |name: &Value| {
+        let prefixes = [&b"idmp-"[..], b"pids-", b"iids-", b"nacked-"];
+        matches!(name, Value::Bulk(name) if prefixes.iter().any(|prefix| name.starts_with(prefix)))
+    };
+    match value {
+        Value::Array(mut all) => {
+            while let Some(at) = all.iter().position(is_extra) {
+                all.drain(at..at + 2);
+            }
+            Value::Array(all.into_iter().map(without_extras).collect())
+        }
+        Value::Map(pairs) => {
+            let kept = pairs.into_iter().filter(|(name, _)| !is_extra(name));
+            Value::Map(kept.map(|(name, value)| (name, without_extras(value))).collect())
+        }
+        other => other,
+    }
+}
+
+/// Sorts the entries in a reply of `XREADGROUP CLAIM`, and rounds their idle times to zero or one.
+fn claims(value: Value) -> Value {
+    match value {
+        Value::Array(mut all) => {
+            if let [Value::Bulk(_), Value::Array(_), Value::Int(idle), Value::Int(_)] = &mut all[..]
+            {
+                *idle = i64::from(*idle > 0);
+                return Value::Array(all);
+            }
+            all = all.into_iter().map(claims).collect();
+            all.sort_by_key(|one| format!("{one:?}"));
+            Value::Array(all)
+        }
+        Value::Map(pairs) => {
+            Value::Map(pairs.into_iter().map(|(key, entries)| (key, claims(entries))).collect())
+        }
+        other => other,
     }
 }
 
@@ -173,8 +243,9 @@ fn same_but_times(ours: &Value, theirs: &Value) -> bool {
         Value::Bulk(name) => match (&name[..], a, b) {
             // // These fields describe Redis's internal radix tree.
             (b"radix-tree-keys" | b"radix-tree-nodes", Value::Int(_), Value::Int(_)) => true,
-            (b"lag" | b"entries-read", ..) => true,
-            (b"idle" | b"inactive", Value::Int(a), Value::Int(b)) => near(*a, *b),
+            (b"idle" | b"inactive", Value::Int(a), Value::Int(b)) => {
+                near(*a, *b) && (*a < 0) == (*b < 0)
+            }
             _ => same_but_times(a, b),
         },
         _ => same_but_times(a, b),

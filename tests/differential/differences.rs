@@ -28,9 +28,13 @@ pub enum Compare {
     RemovedSample,
     /// A cursor scan. A complete iteration must return the same elements.
     Scan,
-    /// Equal apart from timestamps, durations, Redis's internal stream layout and the progress
-    /// counters of consumer groups.
+    /// Equal apart from timestamps, durations, Redis's internal stream layout and the fields of
+    /// features that Quorate lacks.
     Times,
+    /// The entries of `XREADGROUP CLAIM`, in any order and apart from their idle times.
+    Claims,
+    /// The encoding of a list or set may be `listpack` on one side only.
+    Encoding,
     /// Command descriptions, ignoring their tips and subcommands.
     Tips,
     /// Floating-point numbers may differ in their last digit.
@@ -85,7 +89,15 @@ pub const DIFFERENCES: &[Difference] = &[
     row(
         &["object", "refcount"],
         Compare::Shape,
-        "in Redis, COPY of a shared small integer creates an unshared object",
+        "Redis 8 no longer shares small integers between keys",
+    ),
+    row(&["object", "encoding"], Compare::Encoding, "lists and sets are packed by other rules"),
+    row(&["config", "set", "maxmemory-samples"], Compare::Nothing, "Redis 8 has a lower maximum"),
+    row(&["config", "set", "maxmemory-policy"], Compare::Nothing, "the error lists other policies"),
+    row(
+        &["xreadgroup", ANY, ANY, ANY, "claim"],
+        Compare::Claims,
+        "entries delivered in the same millisecond are claimed in ID order",
     ),
     row(&["time"], Compare::Shape, CLOCK),
     row(&["wait"], Compare::Shape, "an acknowledged write is already replicated"),
@@ -135,12 +147,8 @@ pub const DIFFERENCES: &[Difference] = &[
     ),
     row(&["xadd", ANY, "*"], Compare::Shape, CLOCK),
     row(&["xpending"], Compare::Times, CLOCK),
-    row(
-        &["xinfo"],
-        Compare::Times,
-        "the replies contain times; `lag` and `entries-read` follow Redis 8, because \
-         Redis 7.0 miscounts them after entries are trimmed or deleted",
-    ),
+    row(&["xinfo"], Compare::Times, CLOCK),
+    row(&["function", "dump"], Compare::Shape, "the RDB versions differ"),
     row(&["dump"], Compare::Shape, "Quorate has its own payload format"),
     row(&["memory", "stats"], Compare::Shape, SELF),
     row(&["memory", "doctor"], Compare::Shape, SELF),
@@ -171,6 +179,7 @@ const NEEDS_ALL_KEYS: &[&str] = &[
     "renamenx",
     "copy",
     "msetnx",
+    "msetex",
     "bitop",
     "lcs",
     "sort",

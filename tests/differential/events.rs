@@ -19,6 +19,10 @@ const COMMANDS: &[&str] = &[
     "SET K N XX GET",
     "SETEX K 100 N",
     "MSET K N K N K N",
+    "SET K N IFNE N",
+    "MSETEX 2 K N K N KEEPTTL",
+    "DELEX K IFNE N",
+    "BITOP ONE K K K",
     "GETSET K N",
     "GETDEL K",
     "GETEX K EX 100",
@@ -71,6 +75,9 @@ const COMMANDS: &[&str] = &[
     "XADD K 5-N M N",
     "XADD K MAXLEN 1 9-N M N",
     "XTRIM K MAXLEN 1",
+    "XDELEX K DELREF IDS 2 5-N 9-N",
+    "XREADGROUP GROUP M M STREAMS K >",
+    "XACKDEL K M ACKED IDS 2 5-N 9-N",
     "XGROUP CREATE K M 0 MKSTREAM",
     "XGROUP DESTROY K M",
     "GET K",
@@ -123,7 +130,7 @@ fn received_events(listener: &mut Client) -> BTreeMap<String, Vec<String>> {
 #[test]
 fn keyspace_events_match_redis() {
     if !crate::sides::Sides::can_start() {
-        eprintln!("SKIPPED: redis-server is not installed");
+        eprintln!("SKIPPED: redis-server-8 is not installed");
         return;
     }
     let cluster = Cluster::start_in_memory();

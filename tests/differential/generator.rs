@@ -43,8 +43,9 @@ const CONTAINERS: &[&str] = &[
 ];
 
 /// Commands that are never mutated. A changed argument could pause the server, reconfigure it for
-/// all later requests, or block forever.
+/// all later requests, or leave a request without a reply.
 const NEVER_MUTATED: &[&str] = &[
+    "auth",
     "client",
     "config",
     "debug",

@@ -122,6 +122,11 @@ pub const BLOCKING_PAIRS: &[(&str, &str)] = &[
     ("XREAD BLOCK 10000 STREAMS stream $", "XADD same id field v"),
     ("XREAD COUNT few BLOCK 10000 STREAMS stream stream $ $", "XADD same id field v"),
     ("XREADGROUP GROUP group consumer BLOCK 10000 STREAMS stream >", "XADD same id field v"),
+    ("XREAD BLOCK 10000 STREAMS stream +", "XADD same id field v"),
+    (
+        "XREADGROUP GROUP group consumer CLAIM 500000 BLOCK 10000 STREAMS stream >",
+        "XADD same id field v",
+    ),
     ("XREADGROUP GROUP g1 consumer BLOCK 10000 STREAMS stream >", "XGROUP DESTROY same g1"),
 ];
 
@@ -142,6 +147,28 @@ const STRINGS: &[Row] = &[
             "k v EX t PX t",
             "k v NX XX",
             "k v GET NX|XX",
+            "k a|v IFEQ|IFNE a|v GET? EX,t?",
+            // The first digest is that of `a`.
+            "k a|v IFDEQ|IFDNE e6c632b61e964e1f|0123456789abcdef|x KEEPTTL?",
+            "! k v NX|XX IFEQ v",
+        ],
+    ),
+    (
+        6,
+        "delex",
+        &["any", "k IFEQ|IFNE a|v", "k IFDEQ|IFDNE E6C632B61E964E1F|0123456789abcdef|x", "! k v v"],
+    ),
+    (4, "digest", &["k"]),
+    (
+        8,
+        "msetex",
+        &[
+            "1 k v NX|XX? EX,t?",
+            "2 k v k v NX|XX? PX,t?",
+            "3 k v k v k i KEEPTTL?",
+            "2 k v k v EXAT U",
+            "! 0|2|x k v",
+            "! 1 k v GET|NX XX",
         ],
     ),
     (4, "setnx", &["k v"]),
@@ -176,7 +203,11 @@ const STRINGS: &[Row] = &[
     (6, "getbit", &["k s"]),
     (6, "bitcount", &["k", "k s s", "k s s BYTE|BIT", "k s"]),
     (6, "bitpos", &["k b", "k b s", "k b s s", "k b s s BYTE|BIT"]),
-    (6, "bitop", &["AND|OR|XOR k k k*", "NOT k k", "NOT k k k", "NAND k k"]),
+    (
+        6,
+        "bitop",
+        &["AND|OR|XOR k k k*", "DIFF|DIFF1|ANDOR|ONE k k k*", "NOT k k", "NOT k k k", "NAND k k"],
+    ),
     (
         8,
         "bitfield",
@@ -333,6 +364,9 @@ const SERVER: &[Row] = &[
             "GETKEYSANDFLAGS n k",
             "GETKEYSANDFLAGS SET k v GET|NX",
             "GETKEYSANDFLAGS BITFIELD k GET|SET y s v",
+            "GETKEYSANDFLAGS SET k v IFEQ v",
+            "GETKEYSANDFLAGS DELEX k IFEQ,v?",
+            "GETKEYS|GETKEYSANDFLAGS MSETEX 0|1|2|3 k v k v",
             "GETKEYS SORT list STORE k STORE k",
             "GETKEYS|GETKEYSANDFLAGS ZUNIONSTORE zset 0|1|2|x zset zset",
             "GETKEYS|GETKEYSANDFLAGS LMPOP|ZMPOP 0|1|2|3 list list LEFT",
@@ -417,7 +451,8 @@ const SERVER: &[Row] = &[
     (1, "time", &["", "v"]),
     (1, "lastsave", &["", "v"]),
     (2, "wait", &["0 0", "0 x", "x 0", "0|-1 i", "0 0 0"]),
-    (2, "auth", &["v", "v v", "default v", "v v v", ""]),
+    // Redis omits the reply to a wrong password in a pipeline, so `access.rs` covers that case.
+    (2, "auth", &["v", "default v", "v v v", ""]),
     (1, "monitor", &["v"]),
     (1, "info", &["nonsense"]),
     (1, "nonsense", &["", "v", "v v v"]),
@@ -458,6 +493,7 @@ const HASHES: &[Row] = &[
             "hash 0",
             "hash 0 MATCH g",
             "hash 0 COUNT s",
+            "hash 0 MATCH,g? NOVALUES COUNT,few?",
             "hash 0 MATCH g COUNT few",
             "! hash v",
             "! hash 0 v",
@@ -565,7 +601,7 @@ const SETS: &[Row] = &[
             "set 0 COUNT s",
             "set 0 MATCH g COUNT few",
             "! set v",
-            "! set 0 v",
+            "! set 0 v|NOVALUES",
         ],
     ),
 ];
@@ -593,8 +629,8 @@ const SORTED_SETS: &[Row] = &[
     (4, "zmscore", &["zset element element*"]),
     (3, "zcard", &["zset"]),
     (4, "zcount", &["zset from to"]),
-    (5, "zrank", &["zset element"]),
-    (5, "zrevrank", &["zset element"]),
+    (5, "zrank", &["zset element WITHSCORE?"]),
+    (5, "zrevrank", &["zset element WITHSCORE?"]),
     (
         16,
         "zrange",
@@ -711,6 +747,8 @@ const STREAMS: &[Row] = &[
             "stream NOMKSTREAM id field v",
             "stream MAXLEN =? few id field v",
             "stream MINID =? old id field v",
+            "stream KEEPREF|DELREF MAXLEN few id field v",
+            "stream MINID old ACKED id field v",
             // // The result of approximate trimming is unspecified, so trim either everything or
             // nothing.
             "stream MAXLEN ~ 0|100000 LIMIT,few? id field v",
@@ -731,6 +769,7 @@ const STREAMS: &[Row] = &[
             "COUNT,s? STREAMS stream old",
             "COUNT,s? STREAMS stream stream old old",
             "STREAMS stream stream 0 $",
+            "COUNT,few? BLOCK,10? STREAMS stream stream + +|old",
             "BLOCK 10 STREAMS stream old",
             "! STREAMS stream stream 0",
             "! BLOCK -1|x STREAMS stream 0",
@@ -739,11 +778,29 @@ const STREAMS: &[Row] = &[
     ),
     (4, "xdel", &["stream old old*", "stream old#", "! stream old", "! stream v"]),
     (
+        4,
+        "xdelex",
+        &[
+            "stream KEEPREF|DELREF|ACKED? IDS 2 old old",
+            "stream IDS 1 old ACKED",
+            "! stream IDS 0|2|x old",
+        ],
+    ),
+    (
+        6,
+        "xackdel",
+        &[
+            "stream group KEEPREF|DELREF|ACKED? IDS 3 old old old",
+            "! stream group DELREF ACKED IDS 1 old",
+        ],
+    ),
+    (
         3,
         "xtrim",
         &[
             "stream MAXLEN few",
-            "stream MINID old",
+            "stream MINID old KEEPREF|DELREF|ACKED?",
+            "stream MAXLEN 0 ACKED",
             "stream MAXLEN ~ 0|100000 LIMIT,few?",
             "! stream MAXLEN -1|x",
         ],
@@ -782,7 +839,11 @@ const STREAMS: &[Row] = &[
             "GROUP group consumer COUNT,few? STREAMS stream 0|old",
             "GROUP group consumer COUNT few STREAMS stream stream > old",
             "GROUP group consumer BLOCK 10 STREAMS stream >",
-            "! GROUP group consumer STREAMS stream $",
+            // Only the entries that `XCLAIM` has backdated are idle for this long.
+            "GROUP group consumer CLAIM 500000 NOACK? STREAMS stream >|>|0",
+            "GROUP group consumer CLAIM 0 STREAMS stream stream > >",
+            "! GROUP group consumer CLAIM -1|x STREAMS stream >",
+            "! GROUP group consumer STREAMS stream $|+",
         ],
     ),
     (8, "xack", &["stream group old#", "stream group old old*", "! stream group v"]),

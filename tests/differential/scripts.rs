@@ -75,13 +75,13 @@ fn scripted(mut round: Vec<Step>, rng: &mut SplitMix64) -> Vec<Step> {
 
 fn sides() -> Option<Sides> {
     if !Sides::can_start() {
-        eprintln!("SKIPPED: redis-server is not installed");
+        eprintln!("SKIPPED: redis-server-8 is not installed");
     }
     Sides::can_start().then(Sides::start)
 }
 
 /// Compares the replies to each request, rotating through connections to all nodes.
-fn compare_each(sides: &mut Sides, protocol: &str, requests: impl Iterator<Item = Request>) {
+pub fn compare_each(sides: &mut Sides, protocol: &str, requests: impl Iterator<Item = Request>) {
     let hello = std::iter::repeat_n(vec!["HELLO".into(), protocol.into()], CONNECTIONS);
     let step = |(at, request)| Step {
         connection: at % CONNECTIONS,

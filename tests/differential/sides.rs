@@ -168,10 +168,26 @@ pub struct Sides {
     _redis: Process,
 }
 
-/// Starts a redis-server and returns its port and process.
+/// The program names of the reference servers.
+pub const REDIS: &str = "redis-server-8";
+pub const VALKEY: &str = "valkey-server";
+
+/// Returns whether a reference server is on `PATH`.
+pub fn is_installed(program: &str) -> bool {
+    let mut command = Command::new(program);
+    command.arg("--version").stdout(Stdio::null()).stderr(Stdio::null());
+    command.status().is_ok_and(|status| status.success())
+}
+
+/// Starts a Redis server and returns its port and process.
 pub fn start_redis() -> (u16, Process) {
+    start_server(REDIS)
+}
+
+/// Starts a reference server and returns its port and process.
+pub fn start_server(program: &str) -> (u16, Process) {
     let port = free_port();
-    let mut command = Command::new("redis-server");
+    let mut command = Command::new(program);
     command.args(["--port", &port.to_string(), "--save", "", "--appendonly", "no"]);
     command.args(["--bind", "127.0.0.1", "--protected-mode", "no"]);
     command.args(["--enable-debug-command", "yes"]);
@@ -181,35 +197,36 @@ pub fn start_redis() -> (u16, Process) {
     let child = command.spawn().expect("redis-server is installed");
     let redis = Process::adopt(child);
     eventually("redis-server listens", TIMEOUT, || TcpStream::connect(("127.0.0.1", port)).ok());
-    let version = RawConnection::dial(port).request(&["INFO", "server"]);
-    let text = String::from_utf8_lossy(&version).into_owned();
-    assert!(text.contains("redis_version:7."), "another version of Redis:\n{text}");
     (port, redis)
 }
 
 impl Sides {
     /// Returns whether redis-server is installed.
     pub fn can_start() -> bool {
-        let mut command = Command::new("redis-server");
-        command.arg("--version").stdout(Stdio::null()).stderr(Stdio::null());
-        command.status().is_ok_and(|status| status.success())
+        is_installed(REDIS)
     }
 
     /// Starts a three-node cluster and a redis-server.
     pub fn start() -> Sides {
+        Sides::start_against(REDIS)
+    }
+
+    /// Starts a three-node cluster and the reference server `program`.
+    pub fn start_against(program: &str) -> Sides {
         // Match Redis's default value and memory limits, which `CONFIG GET` reports.
         let cluster = Cluster::start_with("limits: { value: 512MiB, memory: 0 }\n");
-        Sides::of([1, 2, 3].map(|id| cluster.ports(id).client), SystemUnderTest::Quorate(cluster))
+        let ports = [1, 2, 3].map(|id| cluster.ports(id).client);
+        Sides::of(ports, SystemUnderTest::Quorate(cluster), program)
     }
 
     /// Starts two Redis servers to compare with each other.
     pub fn start_two_redis() -> Sides {
         let (port, redis) = start_redis();
-        Sides::of([port; 3], SystemUnderTest::Redis(redis))
+        Sides::of([port; 3], SystemUnderTest::Redis(redis), REDIS)
     }
 
-    fn of(ports: [u16; 3], system: SystemUnderTest) -> Sides {
-        let (redis_port, redis) = start_redis();
+    fn of(ports: [u16; 3], system: SystemUnderTest, program: &str) -> Sides {
+        let (redis_port, redis) = start_server(program);
         Sides { ports, redis_port, counts: BTreeMap::new(), _system: system, _redis: redis }
     }
 
@@ -332,10 +349,10 @@ fn same_alone(
     ours: &[u8],
     theirs: &[u8],
 ) -> bool {
-    let Some(compare) = compare else { return ours == theirs };
-    if !same(Some(compare), ours, theirs) {
+    if !same(compare, ours, theirs) {
         return false;
     }
+    let Some(compare) = compare else { return true };
     let (our, their) = (value(ours), value(theirs));
     if matches!(our, Value::Error(_) | Value::Nil) {
         return true;
@@ -344,6 +361,10 @@ fn same_alone(
         Compare::Fields(_) if ours != theirs => {
             let encoding = their_wire.request(&[&b"OBJECT"[..], b"ENCODING", &request[1]]);
             value(&encoding) != Value::Bulk(b"listpack".to_vec())
+        }
+        Compare::Encoding if ours != theirs => {
+            let kind = their_wire.request(&[&b"TYPE"[..], &request[2]]);
+            kind == b"+list\r\n" || kind == b"+set\r\n"
         }
         Compare::Unsorted if ours != theirs => {
             let some = request.iter().any(|word| word.eq_ignore_ascii_case(b"limit"));
@@ -420,7 +441,8 @@ fn bytes_of(value: Value) -> Vec<Vec<u8>> {
 /// because a scan may return duplicates.
 fn finish_scan(wire: &mut RawConnection, request: &[Vec<u8>], first: Value) -> BTreeSet<String> {
     let at = if request[0].eq_ignore_ascii_case(b"scan") { 1 } else { 2 };
-    let pairs = at == 2 && !request[0].eq_ignore_ascii_case(b"sscan");
+    let has_values = !request.iter().any(|word| word.eq_ignore_ascii_case(b"novalues"));
+    let pairs = at == 2 && has_values && !request[0].eq_ignore_ascii_case(b"sscan");
     let (mut found, mut reply, mut request) = (BTreeSet::new(), first, request.to_vec());
     // // A non-zero cursor refers to a different position on each side, so the results are not
     // comparable.

@@ -98,6 +98,9 @@ class PageTest(unittest.TestCase):
     def test_standalone(self):
         self.check("docs/start/standalone.md")
 
+    def test_conditional_writes(self):
+        self.check("docs/using/conditional-writes.md")
+
 
 class TranscriptTest(unittest.TestCase):
     def test_page_without_examples_is_rejected(self):

@@ -13,9 +13,9 @@ pub(super) const CATEGORIES: [&str; 21] = [
     "stream", "pubsub", "admin", "fast", "slow", "blocking", "dangerous", "connection", "transaction", "scripting",
 ];
 
-/// All Redis commands, one per line as a group and a name. Rules written for Redis may refer to any
-/// of them, even if unimplemented here.
-const REDIS_COMMANDS: &str = include_str!("redis-7.0-commands.txt");
+/// All commands of Redis 7.4, one per line as a group and a name. Rules written for Redis may refer
+/// to any of them, even if unimplemented here.
+const REDIS_COMMANDS: &str = include_str!("redis-commands.txt");
 
 /// The size of the command number space. A data command's number is its code, and other commands
 /// are numbered after all codes.

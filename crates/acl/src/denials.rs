@@ -61,17 +61,16 @@ impl Denial {
         Denial { reason, object: clipped(object) }
     }
 
-    /// Returns the error reply for a client.
-    pub fn error(&self) -> String {
+    /// Returns the error reply for a client of `user`.
+    pub fn error(&self, user: &[u8]) -> String {
         let object = String::from_utf8_lossy(&self.object);
         match self.reason {
             DenialReason::Command => {
-                format!("NOPERM this user has no permissions to run the '{object}' command")
+                format!("NOPERM {}", String::from_utf8_lossy(&self.explanation(user)))
             }
-            DenialReason::Key | DenialReason::Channel => format!(
-                "NOPERM this user has no permissions to access one of the {}s used as arguments",
-                self.reason.name()
-            ),
+            DenialReason::Key | DenialReason::Channel => {
+                format!("NOPERM No permissions to access a {}", self.reason.name())
+            }
             DenialReason::UnnamedKeys => {
                 format!("ERR {object} denied due to insufficient ACL permissions.")
             }
@@ -84,24 +83,22 @@ impl Denial {
     /// Returns the error reply for a command called from a script.
     pub fn script_error(&self) -> String {
         let denied = match self.reason {
-            DenialReason::Command => "run this command or subcommand",
-            DenialReason::Key => {
-                "access at least one of the keys mentioned in the command arguments"
-            }
-            DenialReason::Channel => "publish to the channel mentioned in the command",
-            DenialReason::UnnamedKeys | DenialReason::Auth => return self.error(),
+            DenialReason::Command => format!("run the '{}' command", self.object.escape_ascii()),
+            DenialReason::Key | DenialReason::Channel => format!("access a {}", self.reason.name()),
+            DenialReason::UnnamedKeys | DenialReason::Auth => return self.error(b""),
         };
-        format!("ERR The user executing the script can't {denied}")
+        format!("ERR ACL failure in script: No permissions to {denied}")
     }
 
-    /// Returns the reply for `ACL DRYRUN`.
-    pub(super) fn explanation(&self) -> Vec<u8> {
+    /// Returns the reply for `ACL DRYRUN` of `user`.
+    pub(super) fn explanation(&self, user: &[u8]) -> Vec<u8> {
         let verb = match self.reason {
             DenialReason::Command => "run",
             DenialReason::Key | DenialReason::Channel => "access",
-            DenialReason::UnnamedKeys | DenialReason::Auth => return self.error().into(),
+            DenialReason::UnnamedKeys | DenialReason::Auth => return self.error(user).into(),
         };
-        let begin = format!("This user has no permissions to {verb} the '");
+        let user = String::from_utf8_lossy(user);
+        let begin = format!("User {user} has no permissions to {verb} the '");
         [begin.as_bytes(), &self.object, b"' ", self.reason.name().as_bytes()].concat()
     }
 }

@@ -48,7 +48,7 @@ pub fn answer(
             }
             match user.rights().check(spec, command) {
                 Ok(()) => reply.ok(),
-                Err(denial) => reply.bulk(&denial.explanation()),
+                Err(denial) => reply.bulk(&denial.explanation(user.name())),
             }
         }
     }

@@ -5,8 +5,8 @@ use super::client::{Client, SessionAction};
 use super::node_query::{NodeQuery, NodeReplyFormat, ShutdownMode, WorkerRequest};
 use super::reply::Reply;
 use super::spec::{
-    ADMIN, ADMINISTRATION, ALLOW_BUSY, CONNECTION, CommandGroup, Doc, FAST, Keys, LOADING, NO_KEYS,
-    NO_MULTI, NOSCRIPT, READONLY, Run, STALE, Spec, Split, data,
+    ADMIN, ADMINISTRATION, ALLOW_BUSY, BLOCKING, CONNECTION, CommandGroup, Doc, FAST, Keys,
+    LOADING, NO_KEYS, NO_MULTI, NOSCRIPT, READONLY, Run, STALE, Spec, Split, data,
 };
 use super::stats::{NodeStats, REDIS_VERSION, runs};
 use super::{Call, NOT_AN_INTEGER, SYNTAX};
@@ -39,9 +39,9 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.0.0", "Stops this node's process gracefully, as SIGTERM does.", "[NOSAVE | SAVE] [NOW] [FORCE] [ABORT]") },
     Spec { name: "time", arity: 1, flags: LOADING | STALE | FAST, keys: NO_KEYS, run: Run::Session(time),
         doc: doc("2.6.0", "Returns the node's current time.", "") },
-    Spec { name: "wait", arity: 3, flags: NOSCRIPT | CONNECTION, keys: NO_KEYS, run: Run::Session(wait),
+    Spec { name: "wait", arity: 3, flags: BLOCKING | CONNECTION, keys: NO_KEYS, run: Run::Session(wait),
         doc: doc("3.0.0", "Returns, without blocking, how many followers are guaranteed to have this connection's writes since its previous WAIT.", "numreplicas timeout") },
-    Spec { name: "waitaof", arity: 4, flags: NOSCRIPT | CONNECTION, keys: NO_KEYS, run: Run::Session(wait_aof),
+    Spec { name: "waitaof", arity: 4, flags: BLOCKING | CONNECTION, keys: NO_KEYS, run: Run::Session(wait_aof),
         doc: doc("7.2.0", "Returns lower bounds on the local and replica disk copies of the writes acknowledged so far.", "numlocal numreplicas timeout") },
 ];
 

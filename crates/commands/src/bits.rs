@@ -33,7 +33,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "bitfield_ro", arity: -2, flags: READONLY | FAST, keys: KEY, run: data(25, bitfield_ro, Split::Single),
         doc: doc("6.0.0", "O(N), where N is the number of subcommands", "Reads integer fields at bit offsets in a string.", "key [GET encoding offset ...]") },
     Spec { name: "bitop", arity: -4, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES, keys: BITOP_KEYS, run: data(26, bitop, Split::Gather),
-        doc: doc("2.6.0", "O(N), where N is the length of the strings", "Applies a bitwise operation to strings and stores the result.", "AND | OR | XOR | NOT destkey key [key ...]") },
+        doc: doc("2.6.0", "O(N), where N is the length of the strings", "Applies a bitwise operation to strings and stores the result.", "AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE destkey key [key ...]") },
     Spec { name: "bitpos", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(27, bitpos, Split::Single),
         doc: doc("2.8.7", "O(N), where N is the length searched", "Returns the position of the first 1 or 0 bit in a string.", "key bit [start [end [BYTE | BIT]]]") },
     Spec { name: "getbit", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(28, getbit, Split::Single),
@@ -154,25 +154,26 @@ fn masked(
 
 fn bitcount(call: &mut Call<'_>) {
     let args = call.args;
-    let Some(item) = call.tables.get(call.table, call.hash, args.get(0)) else {
-        return call.reply.int(0);
-    };
-    let Ok(value) = item.value().string() else { return call.reply.error(WRONG_TYPE) };
-    let range = match args.len() {
-        1 => 0..value.len() as u64 * 8,
+    let (start, end, bits) = match args.len() {
+        1 => (0, -1, false),
         3 | 4 => {
             let (Some(start), Some(end)) = (parse_int(args.get(1)), parse_int(args.get(2))) else {
                 return call.reply.error(NOT_AN_INTEGER);
             };
-            if start < 0 && end < 0 && start > end {
-                return call.reply.int(0);
-            }
             let bits = if args.len() == 4 { counts_bits(args.get(3)) } else { Some(false) };
             let Some(bits) = bits else { return call.reply.error(SYNTAX) };
-            bits_between(value.len(), start, end, bits)
+            (start, end, bits)
         }
         _ => return call.reply.error(SYNTAX),
     };
+    let item = call.tables.get(call.table, call.hash, args.get(0));
+    let Ok(value) = item.map_or(Ok(&[][..]), |item| item.value().string()) else {
+        return call.reply.error(WRONG_TYPE);
+    };
+    if start < 0 && end < 0 && start > end {
+        return call.reply.int(0);
+    }
+    let range = bits_between(value.len(), start, end, bits);
     let set: i64 = match range.start.is_multiple_of(8) && range.end.is_multiple_of(8) {
         true => {
             let whole = value.get(range.start as usize / 8..range.end as usize / 8);
@@ -193,13 +194,8 @@ fn bitpos(call: &mut Call<'_>) {
         Some(_) => return call.reply.error("ERR The bit argument must be 1 or 0."),
         None => return call.reply.error(NOT_AN_INTEGER),
     };
-    // A missing key counts as an infinite sequence of zeros.
-    let Some(item) = call.tables.get(call.table, call.hash, args.get(0)) else {
-        return call.reply.int(if set { -1 } else { 0 });
-    };
-    let Ok(value) = item.value().string() else { return call.reply.error(WRONG_TYPE) };
-    let range = match args.len() {
-        2 => 0..value.len() as u64 * 8,
+    let (start, end, bits) = match args.len() {
+        2 => (0, -1, false),
         3..=5 => {
             let Some(start) = parse_int(args.get(2)) else {
                 return call.reply.error(NOT_AN_INTEGER);
@@ -208,10 +204,16 @@ fn bitpos(call: &mut Call<'_>) {
             let Some(bits) = bits else { return call.reply.error(SYNTAX) };
             let end = if args.len() > 3 { parse_int(args.get(3)) } else { Some(-1) };
             let Some(end) = end else { return call.reply.error(NOT_AN_INTEGER) };
-            bits_between(value.len(), start, end, bits)
+            (start, end, bits)
         }
         _ => return call.reply.error(SYNTAX),
     };
+    // A missing key counts as an infinite sequence of zeros.
+    let Some(item) = call.tables.get(call.table, call.hash, args.get(0)) else {
+        return call.reply.int(if set { -1 } else { 0 });
+    };
+    let Ok(value) = item.value().string() else { return call.reply.error(WRONG_TYPE) };
+    let range = bits_between(value.len(), start, end, bits);
     if range.is_empty() {
         return call.reply.int(-1);
     }
@@ -235,22 +237,50 @@ enum BitOperation {
     Or,
     Xor,
     Not,
+    /// The bits that are set in the first source and in no other.
+    Diff,
+    /// The bits that are set in another source but not in the first.
+    Diff1,
+    /// The bits that are set in the first source and in another.
+    AndOr,
+    /// The bits that are set in exactly one source.
+    One,
+}
+
+/// Combines `value` into `result`, which is first padded with zeros to at least the same length.
+fn fold(result: &mut Vec<u8>, value: &[u8], combine: impl Fn(u8, u8) -> u8) {
+    result.resize(result.len().max(value.len()), 0);
+    result.iter_mut().zip(value).for_each(|(byte, other)| *byte = combine(*byte, *other));
 }
 
 fn bitop(call: &mut Call<'_>) {
+    use BitOperation::{And, AndOr, Diff, Diff1, Not, One, Or, Xor};
     let args = call.args;
     let is = |name: &[u8]| args.get(0).eq_ignore_ascii_case(name);
-    let combine = match () {
-        () if is(b"and") => BitOperation::And,
-        () if is(b"or") => BitOperation::Or,
-        () if is(b"xor") => BitOperation::Xor,
-        () if is(b"not") => BitOperation::Not,
+    let operation = match () {
+        () if is(b"and") => And,
+        () if is(b"or") => Or,
+        () if is(b"xor") => Xor,
+        () if is(b"not") => Not,
+        () if call.is_redis_7_0() => return call.reply.error(SYNTAX),
+        () if is(b"diff") => Diff,
+        () if is(b"diff1") => Diff1,
+        () if is(b"andor") => AndOr,
+        () if is(b"one") => One,
         () => return call.reply.error(SYNTAX),
     };
-    if combine == BitOperation::Not && args.len() != 3 {
+    if operation == Not && args.len() != 3 {
         return call.reply.error("ERR BITOP NOT must be called with a single source key.");
     }
-    let mut result: Vec<u8> = Vec::new();
+    if matches!(operation, Diff | Diff1 | AndOr) && args.len() < 4 {
+        let name = args.get(0).to_ascii_uppercase();
+        let name = name.escape_ascii();
+        let error = format!("ERR BITOP {name} must be called with at least two source keys.");
+        return call.reply.error(&error);
+    }
+    // For `ONE`, `others` holds the bits that were seen more than once. For `DIFF`, `DIFF1` and
+    // `ANDOR`, it holds the union of the sources after the first.
+    let (mut result, mut others) = (Vec::new(), Vec::new());
     // The length of the shortest source. AND yields zeros from this offset onwards.
     let mut shortest = usize::MAX;
     for (index, count) in call.distinct_keys(2..args.len()) {
@@ -260,31 +290,35 @@ fn bitop(call: &mut Call<'_>) {
             return call.reply.error(WRONG_TYPE);
         };
         shortest = shortest.min(value.len());
-        // An even number of copies cancels out, and only contributes its length.
-        if combine == BitOperation::Xor && count.is_multiple_of(2) {
-            result.resize(result.len().max(value.len()), 0);
-            continue;
+        if count > 1 && matches!(operation, Diff | Diff1 | AndOr | One) {
+            fold(&mut others, value, |a, b| a | b);
         }
-        if index == 2 {
-            result.extend_from_slice(value);
-            continue;
-        }
-        // Pad the result with zeros to the length of the longest source.
-        if result.len() < value.len() {
-            result.resize(value.len(), 0);
-        }
-        let pairs = result.iter_mut().zip(value);
-        match combine {
-            BitOperation::And => pairs.for_each(|(byte, other)| *byte &= other),
-            BitOperation::Or => pairs.for_each(|(byte, other)| *byte |= other),
-            BitOperation::Xor | BitOperation::Not => pairs.for_each(|(byte, other)| *byte ^= other),
+        match operation {
+            // An even number of copies cancels out, and only contributes its length.
+            Xor if count.is_multiple_of(2) => fold(&mut result, value, |a, _| a),
+            _ if index == 2 => result.extend_from_slice(value),
+            And => fold(&mut result, value, |a, b| a & b),
+            Or => fold(&mut result, value, |a, b| a | b),
+            Xor | Not => fold(&mut result, value, |a, b| a ^ b),
+            Diff | Diff1 | AndOr => fold(&mut others, value, |a, b| a | b),
+            One => {
+                others.resize(others.len().max(value.len()), 0);
+                let pairs = others.iter_mut().zip(result.iter().zip(value));
+                pairs.for_each(|(repeated, (seen, byte))| *repeated |= seen & byte);
+                fold(&mut result, value, |a, b| a | b);
+            }
         }
     }
-    if combine == BitOperation::And {
-        result.iter_mut().skip(shortest).for_each(|byte| *byte = 0);
+    if matches!(operation, Diff1 | AndOr) {
+        others.resize(others.len().max(result.len()), 0);
     }
-    if combine == BitOperation::Not {
-        result.iter_mut().for_each(|byte| *byte = !*byte);
+    match operation {
+        And => result.iter_mut().skip(shortest).for_each(|byte| *byte = 0),
+        Not => result.iter_mut().for_each(|byte| *byte = !*byte),
+        Diff | One => fold(&mut result, &others, |a, b| a & !b),
+        Diff1 => fold(&mut result, &others, |a, b| !a & b),
+        AndOr => fold(&mut result, &others, |a, b| a & b),
+        Or | Xor => {}
     }
     let destination = args.get(1);
     let hash = call.tables.hasher().hash(destination);

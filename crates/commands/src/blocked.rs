@@ -36,6 +36,7 @@ use super::argv::{Argv, ArgvBuf};
 use super::blocking::{BlockingArgs, on_one_key, parse_blocking_args};
 use super::plan::{Plan, ReplyLayout, RoutingContext, all_or_nothing, plan};
 use super::spec::Spec;
+use super::streams::read::XreadRequest;
 use super::waits::{
     GUARD, KeyStatus, NOT_EMPTY, QueueStep, WaitCondition, decode_condition, parse_wait_reply, push,
 };
@@ -81,6 +82,10 @@ pub struct BlockedCall {
     /// Whether the last attempt of a move failed with an error. The client then stays out of the
     /// source's queue until a probe finds the destination available.
     awaits_destination: bool,
+    /// Whether the call is an `XREADGROUP` that has not sent its [check-in](Self::check_in).
+    owes_check_in: bool,
+    /// The shortest delay after which a leader has asked the client to rejoin.
+    recheck_ms: Option<u64>,
     deadline: CallDeadline,
     /// The most recent attempt.
     attempt: Attempt,
@@ -200,8 +205,10 @@ impl BlockedCall {
         }
         let kind = match keys.first()?.1 {
             WaitCondition::List | WaitCondition::SortedSet => BlockingKind::Pop,
-            WaitCondition::Next | WaitCondition::After(_) => BlockingKind::Read,
-            WaitCondition::Group(_) => BlockingKind::ReadGroup,
+            WaitCondition::Next | WaitCondition::Last | WaitCondition::After(_) => {
+                BlockingKind::Read
+            }
+            WaitCondition::Group(..) => BlockingKind::ReadGroup,
         };
         if kind != BlockingKind::Read {
             // A client that names a key twice would queue behind itself.
@@ -240,6 +247,8 @@ impl BlockedCall {
             stalled_on: None,
             destination,
             awaits_destination: false,
+            owes_check_in: kind == BlockingKind::ReadGroup,
+            recheck_ms: None,
             deadline: CallDeadline::Pending,
             attempt: Attempt::AllKeys,
         };
@@ -383,6 +392,7 @@ impl BlockedCall {
             match parse_wait_reply(reply) {
                 Some(received) => {
                     (key.place, key.want) = (received.position, received.condition);
+                    self.recheck_ms = self.recheck_ms.into_iter().chain(received.recheck_ms).min();
                     self.was_empty |= has_one_key && received.status == KeyStatus::Empty;
                     key.state = match received.status {
                         _ if has_turn => QueueState::HasTurn,
@@ -401,6 +411,36 @@ impl BlockedCall {
         }
         self.has_slept |= self.is_asleep();
         result
+    }
+
+    /// Returns the milliseconds after which the client must rejoin all its queues, if the replies
+    /// since the previous call ask for that. `XREADGROUP CLAIM` waits for entries to become idle,
+    /// which no write announces.
+    pub fn take_recheck_ms(&mut self) -> Option<u64> {
+        self.recheck_ms.take()
+    }
+
+    /// Returns whether [`BlockedCall::check_in`] has requests to send.
+    pub fn owes_check_in(&self) -> bool {
+        self.owes_check_in
+    }
+
+    /// Returns, once, the requests that create a waiting consumer and update its seen time. Waiting
+    /// writes nothing, so without them `XINFO CONSUMERS` would not show that the consumer is alive.
+    pub fn check_in(&mut self) -> Vec<(PartitionId, Batch)> {
+        /// The ID before the largest. Reading the consumer's history after it delivers nothing.
+        const END: &[u8] = b"18446744073709551615-18446744073709551614";
+        let argv = self.argv.argv();
+        let names = std::mem::take(&mut self.owes_check_in)
+            .then(|| XreadRequest::read(argv, true).ok()?.group.zip(self.spec.data()));
+        let Some(((group, consumer), data)) = names.flatten() else { return Vec::new() };
+        let mut batches: BTreeMap<PartitionId, Batch> = BTreeMap::new();
+        for key in &self.keys {
+            let args = [&b"group"[..], group, consumer, b"streams", argv.get(key.arg_index), END];
+            let head = OpHead { code: data.code, ..key.head };
+            batches.entry(head.partition).or_default().push(head, args);
+        }
+        batches.into_iter().collect()
     }
 
     /// Returns whether the client has ever been assigned a position in a queue. Until then, a
@@ -590,7 +630,7 @@ impl BlockedCall {
         guards
     }
 
-    /// Returns the command, with each `$` of `XREAD` replaced by the id that its leader reported.
+    /// Returns the command, with the IDs of `XREAD` replaced by those that the leaders reported.
     fn resolved_argv(&self) -> ArgvBuf {
         let argv = self.argv.argv();
         if self.kind != BlockingKind::Read {
@@ -610,21 +650,13 @@ impl BlockedCall {
     /// Parses the replies to a [`Pop::One`] batch of `count` operations. Returns the command's
     /// reply, which is at index `at`, and whether the batch removed the client from the partition's
     /// queues.
-    pub fn parse_replies(&self, replies: &Replies, at: usize, count: usize) -> (Vec<u8>, bool) {
+    pub fn parse_replies(replies: &Replies, at: usize, count: usize) -> (Vec<u8>, bool) {
         // An operation without a reply was never started.
         let has_left = replies.len() == count && replies.deferred.is_empty();
-        let answer = |index: usize| match (index < replies.len()).then(|| replies.result(index)) {
-            Some(OpResult::Answered(reply)) => reply,
-            _ => b"",
-        };
-        let reply = answer(at);
-        let is_lost =
-            [&b"-NOGROUP "[..], b"-WRONGTYPE "].iter().any(|text| reply.starts_with(text));
-        if is_lost && at > 0 && self.has_slept && self.kind == BlockingKind::ReadGroup {
-            let text = if answer(0) == b":1\r\n" { GROUP_LOST } else { STREAM_LOST };
-            return (text.to_vec(), has_left);
+        match (at < replies.len()).then(|| replies.result(at)) {
+            Some(OpResult::Answered(reply)) => (reply.to_vec(), has_left),
+            _ => (Vec::new(), has_left),
         }
-        (reply.to_vec(), has_left)
     }
 
     /// Handles the reply to an attempt. Returns `true` if the reply is final, and `false` if the
@@ -673,11 +705,6 @@ impl BlockedCall {
         batches.into_iter().collect()
     }
 }
-
-/// The errors for a blocked client whose consumer group or stream was deleted.
-const GROUP_LOST: &[u8] =
-    b"-NOGROUP the consumer group this client was blocked on no longer exists\r\n";
-const STREAM_LOST: &[u8] = b"-UNBLOCKED the stream key no longer exists\r\n";
 
 /// Returns whether an encoded reply is nil in RESP2 or RESP3, which means that the attempt found
 /// nothing.

@@ -1,8 +1,8 @@
 //! The blocking list and sorted set commands, and the wait conditions of all blocking commands.
 //!
 //! The handlers run inside a partition and never block. If the keys are empty, they reply as if the
-//! timeout had passed, which is also the behaviour inside `MULTI`. The Session does the waiting
-//! ([`blocked`](super::blocked)).
+//! timeout had passed, which is also the behaviour inside `MULTI` and scripts. The Session does the
+//! waiting ([`blocked`](super::blocked)).
 
 use super::argv::{Argv, ArgvBuf};
 use super::blocked::AWAITED_KEYS_MAX;
@@ -10,9 +10,8 @@ use super::float::{Float, is_infinite};
 use super::lists::{self, MultiPop, list_end, move_one, pop_some, steps};
 use super::sorted_sets::{self, PopOptions, ScoreEnd, reply_popped};
 use super::spec::{
-    BLOCKING, CommandGroup, DENYOOM, Doc, FAST, Keys, MOVABLE_KEYS, NO_KEYS, NOSCRIPT,
-    RETURNS_VALUES, Spec, Split, TWO_KEYS, WRITE, counted, counted_keys, data, data_with_keys,
-    in_steps,
+    BLOCKING, CommandGroup, DENYOOM, Doc, FAST, Keys, MOVABLE_KEYS, NO_KEYS, RETURNS_VALUES, Spec,
+    Split, TWO_KEYS, WRITE, counted, counted_keys, data, data_with_keys, in_steps,
 };
 use super::streams::{parse_id, read::XreadRequest};
 use super::waits::WaitCondition;
@@ -35,7 +34,7 @@ const fn doc(
 /// Every argument is a key except the last, which is the timeout.
 const KEYS_AND_TIMEOUT: Keys = Keys { first: 1, last: -2, step: 1 };
 
-const POPS: u32 = WRITE | NOSCRIPT | BLOCKING;
+const POPS: u32 = WRITE | BLOCKING;
 const POPS_MANY: u32 = WRITE | BLOCKING | MOVABLE_KEYS | RETURNS_VALUES;
 
 #[rustfmt::skip]
@@ -185,18 +184,19 @@ fn words(argv: Argv<'_>) -> Batch {
 /// Parses a timeout in seconds, and returns it in milliseconds, rounded up.
 fn timeout(word: &[u8]) -> Result<u64, CommandError> {
     const NEGATIVE: &str = "ERR timeout is negative";
+    const OUT_OF_RANGE: &str = "ERR timeout is out of range";
+    let error = if word.starts_with(b"-") { NEGATIVE } else { OUT_OF_RANGE };
     if is_infinite(word) {
-        return Err(NEGATIVE.into());
+        return Err(error.into());
     }
     let seconds = Float::parse(word).and_then(|float| float.text().parse::<f64>().ok());
     let Some(seconds) = seconds else {
         return Err("ERR timeout is not a float or out of range".into());
     };
     let ms = (seconds * 1000.0).ceil();
-    // Redis reports a timeout that overflows as negative.
     match (0.0..i64::MAX as f64).contains(&ms) {
         true => Ok(ms as u64),
-        false => Err(NEGATIVE.into()),
+        false => Err(error.into()),
     }
 }
 
@@ -242,10 +242,13 @@ pub(super) fn parse_blocking_args(spec: &Spec, argv: Argv<'_>) -> Option<Blockin
             let request = XreadRequest::read(argv, spec.name == "xreadgroup").ok()?;
             let first = request.first + 1;
             let want = |at: usize| match (request.group, argv.get(at + request.keys)) {
-                (Some((group, _)), b">") => Some(WaitCondition::Group(group.to_vec())),
+                (Some((group, _)), b">") => {
+                    Some(WaitCondition::Group(group.to_vec(), request.claim))
+                }
                 // Reading a consumer's history never blocks.
                 (Some(_), _) => None,
                 (None, b"$") => Some(WaitCondition::Next),
+                (None, b"+") => Some(WaitCondition::Last),
                 (None, id) => parse_id(id, 0).ok().map(WaitCondition::After),
             };
             let keys = (first..first + request.keys).map(|at| Some((at, want(at)?)));

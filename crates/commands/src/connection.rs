@@ -61,8 +61,8 @@ const CLIENT: &[Spec] = &[
         doc: doc("2.4.0", "Lists the client connections on this node.", "[TYPE NORMAL | MASTER | REPLICA | PUBSUB] [ID client-id [client-id ...]]") },
     Spec { name: "no-evict", arity: 3, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(client_switch),
         doc: doc("7.0.0", "Has no effect, because connections are never evicted to free memory.", "ON | OFF") },
-    Spec { name: "no-touch", arity: 3, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(client_switch),
-        doc: doc("7.2.0", "Has no effect, because keys are never evicted by idle time.", "ON | OFF") },
+    Spec { name: "no-touch", arity: 3, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(client_no_touch),
+        doc: doc("7.2.0", "Accepts only OFF, because every client's reads count as accesses.", "ON | OFF") },
     Spec { name: "pause", arity: -3, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Node(client_pause),
         doc: doc("3.0.0", "Delays client commands on this node for the given time.", "timeout [WRITE | ALL]") },
     Spec { name: "reply", arity: 3, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(client_reply),
@@ -412,8 +412,22 @@ fn client_unpause(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> 
     Some(NodeQuery::Broadcast(WorkerRequest::Unpause, NodeReplyFormat::Ok))
 }
 
-/// Implements `CLIENT NO-EVICT` and `CLIENT NO-TOUCH` as no-ops, because neither connections nor
-/// keys are ever evicted.
+fn client_no_touch(
+    client: &mut Client,
+    stats: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
+    if !argv.get(2).eq_ignore_ascii_case(b"on") {
+        return client_switch(client, stats, argv, reply);
+    }
+    let error = "ERR CLIENT NO-TOUCH ON is not supported by Quorate: inspect keys with SCAN, EXISTS, \
+                 TYPE, TTL and OBJECT, which do not count as accesses";
+    reply_error(reply, error)
+}
+
+/// Accepts `ON` and `OFF` without effect. `CLIENT NO-EVICT` needs no more, because connections are
+/// never evicted.
 fn client_switch(
     _: &mut Client,
     _: &NodeStats,

@@ -12,6 +12,7 @@ use super::reply::Reply;
 use super::sort;
 use super::spec::{self, CommandGroup, Keys, NO_KEYS, READONLY, SORTS, Spec};
 use super::stats::NodeStats;
+use super::strings;
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::{Batch, OpHead};
 use quorate_store::number::parse_int;
@@ -31,8 +32,8 @@ struct KeySpec {
 enum KeyPosition {
     /// The keys are at fixed argument positions.
     Range(Keys),
-    /// The keys follow a `numkeys` argument at this index.
-    Counted(i16),
+    /// The keys follow a `numkeys` argument at the first index, and are the second number apart.
+    Counted(i16, i16),
     /// The keys follow a keyword, which is searched for from the given index. They are either one
     /// argument or the first half of the remaining arguments.
     AfterKeyword(&'static str, i16, KeywordKeys),
@@ -79,7 +80,7 @@ fn key_specs(spec: &Spec) -> Vec<KeySpec> {
         flags,
         place: KeyPosition::Range(Keys { first, last, step: 1 }),
     };
-    let counted = |flags, at| KeySpec { note: "", flags, place: KeyPosition::Counted(at) };
+    let counted = |flags, at| KeySpec { note: "", flags, place: KeyPosition::Counted(at, 1) };
     let behind = |flags, word, from, run| KeySpec {
         note: "",
         flags,
@@ -88,6 +89,7 @@ fn key_specs(spec: &Spec) -> Vec<KeySpec> {
     let unknown = |note, flags| KeySpec { note, flags, place: KeyPosition::Unknown };
     match spec.name {
         "sintercard" | "zintercard" | "zinter" | "zunion" | "zdiff" => vec![counted(READ, 1)],
+        "msetex" => vec![KeySpec { place: KeyPosition::Counted(1, 2), ..all(REPLACE) }],
         "lmpop" | "zmpop" => vec![counted(TAKE, 1)],
         "blmpop" | "bzmpop" => vec![counted(TAKE, 2)],
         "xread" => vec![behind(READ, "STREAMS", 1, KeywordKeys::HalfOfAll)],
@@ -109,7 +111,8 @@ fn key_specs(spec: &Spec) -> Vec<KeySpec> {
             vec![all(METADATA_READ)]
         }
         "hdel" | "lrem" | "ltrim" | "srem" | "zrem" | "zremrangebyscore" | "zremrangebyrank"
-        | "zremrangebylex" | "xautoclaim" | "xtrim" | "xdel" | "destroy" | "delconsumer" => {
+        | "zremrangebylex" | "xautoclaim" | "xtrim" | "xdel" | "xdelex" | "destroy"
+        | "delconsumer" => {
             vec![all(CUT)]
         }
         "lpop" | "rpop" | "spop" | "zpopmin" | "zpopmax" | "blpop" | "brpop" | "bzpopmin"
@@ -117,8 +120,9 @@ fn key_specs(spec: &Spec) -> Vec<KeySpec> {
         "lmove" | "rpoplpush" | "smove" | "blmove" | "brpoplpush" => {
             vec![at(TAKE, 1, 1), at(EXTEND, 2, 2)]
         }
-        "sinterstore" => vec![at(ALTER, 1, 1), at(READ, 2, -1)],
-        "sdiffstore" | "sunionstore" => vec![at(REPLACE, 1, 1), at(READ, 2, -1)],
+        "xackdel" => vec![all(&["RW", "update", "delete"])],
+        "delex" => vec![all(&["RW", "delete", "variable_flags"])],
+        "sinterstore" | "sdiffstore" | "sunionstore" => vec![at(REPLACE, 1, 1), at(READ, 2, -1)],
         "geosearchstore" | "zrangestore" => vec![at(REPLACE, 1, 1), at(READ, 2, 2)],
         "pfmerge" => vec![at(&["RW", "access", "insert"], 1, 1), at(READ, 2, -1)],
         "pfdebug" => vec![all(&["RW", "access"])],
@@ -133,7 +137,7 @@ fn key_specs(spec: &Spec) -> Vec<KeySpec> {
         "hincrby" | "hincrbyfloat" | "zincrby" | "hgetex" => vec![all(CHANGE)],
         "exists" | "touch" | "type" | "strlen" | "watch" | "usage" | "encoding" | "freq"
         | "idletime" | "refcount" => vec![all(METADATA_READ)],
-        "del" | "unlink" => vec![all(REMOVE)],
+        "del" | "unlink" | "delifeq" => vec![all(REMOVE)],
         "append" => vec![all(EXTEND)],
         "move" | "incr" | "incrby" | "incrbyfloat" | "decr" | "decrby" | "getset" | "setbit" => {
             vec![all(CHANGE)]
@@ -281,10 +285,10 @@ fn describe_keys(spec: &KeySpec, reply: &mut Reply<'_>) {
             let last = if last < 0 { last } else { last - first };
             search(reply, "find_keys", "range", &range(last, step, 0));
         }
-        KeyPosition::Counted(at) => {
+        KeyPosition::Counted(at, step) => {
             search(reply, "begin_search", "index", &[("index", Number(at))]);
             let fields =
-                [("keynumidx", Number(0)), ("firstkey", Number(1)), ("keystep", Number(1))];
+                [("keynumidx", Number(0)), ("firstkey", Number(1)), ("keystep", Number(step))];
             search(reply, "find_keys", "keynum", &fields);
         }
         KeyPosition::AfterKeyword(word, from, run) => {
@@ -325,7 +329,9 @@ fn only_gets(argv: Argv<'_>) -> bool {
 fn narrowed(spec: &Spec, argv: Argv<'_>) -> Option<&'static [&'static str]> {
     match spec.name {
         "set" if argv.from(3).any(|word| word.eq_ignore_ascii_case(b"get")) => Some(CHANGE),
+        "set" if argv.from(3).any(strings::is_comparison) => Some(ALTER),
         "set" => Some(REPLACE),
+        "delex" => Some(if argv.from(2).any(strings::is_comparison) { CUT } else { REMOVE }),
         "bitfield" if only_gets(argv) => Some(READ),
         "bitfield" => Some(CHANGE),
         _ => None,
@@ -374,8 +380,8 @@ pub fn key_uses(spec: &Spec) -> (KeyUse, KeyUse) {
     (of(runs.first()), of(runs.last()))
 }
 
-/// Returns the ACL permissions that a `SET` or `BITFIELD` needs on its key, which depend on its
-/// options. Returns `None` for other commands.
+/// Returns the ACL permissions that a request needs on its key if they depend on its options, as
+/// for `SET`. Returns `None` for other commands.
 pub fn narrowed_use(spec: &Spec, argv: Argv<'_>) -> Option<KeyUse> {
     narrowed(spec, argv).map(KeyUse::of)
 }
@@ -413,17 +419,14 @@ fn keys_of<'a>(spec: &Spec, argv: Argv<'a>) -> Option<Vec<(&'a [u8], &'static [&
     for run in key_specs(spec) {
         match run.place {
             KeyPosition::Range(place) => {
-                // Redis treats a key specification that matches no key as an error, for example
-                // `PFMERGE` without sources.
-                place.positions(argv.len()).next()?;
                 let argv = place.positions(argv.len()).map(|at| argv.get(at));
                 keys.extend(argv.map(|key| (key, flags(run.flags))));
             }
-            KeyPosition::Counted(at) => {
-                let at = at as usize;
-                let number = usize::try_from(parse_int(argv.get(at))?).ok()?;
-                let number = (1..argv.len() - at).contains(&number).then_some(number)?;
-                keys.extend(argv.from(at + 1).take(number).map(|key| (key, flags(run.flags))));
+            KeyPosition::Counted(at, step) => {
+                let number = usize::try_from(parse_int(argv.get(at as usize))?).ok()?;
+                let found = || argv.from(at as usize + 1).step_by(step as usize);
+                let number = (1..=found().count()).contains(&number).then_some(number)?;
+                keys.extend(found().take(number).map(|key| (key, flags(run.flags))));
             }
             KeyPosition::AfterKeyword(word, from, run_of) => {
                 let is_it = |at: &usize| argv.get(*at).eq_ignore_ascii_case(word.as_bytes());

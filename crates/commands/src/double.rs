@@ -1,12 +1,8 @@
-//! Parsing and formatting of `f64` values, such as sorted set scores, compatible with Redis 7.0.
-//! Parsing follows C's `strtod`, and formatting follows `printf` with `%.17g`.
+//! Parsing and formatting of `f64` values, such as sorted set scores, compatible with Redis.
+//! Parsing follows C's `strtod`.
 
 use super::float::Float;
-
-/// The number of significant digits that identifies any `f64` uniquely.
-const DIGITS: i32 = 17;
-/// Integers of smaller magnitude are formatted without an exponent.
-const WHOLE_MAX: f64 = 1e17;
+pub(crate) use quorate_lua::format_double as format;
 
 /// Parses all of `text` as a number. Returns `None` for invalid text, NaN, overflow, and underflow
 /// to zero.
@@ -48,72 +44,32 @@ fn has_nonzero_digit(text: &[u8]) -> bool {
     before_power.into_iter().any(|byte| (b'1'..=b'9').contains(byte))
 }
 
-/// Formats a number as `%.17g` does.
-pub(crate) fn format(number: f64) -> String {
-    if number.is_nan() {
-        return "nan".into();
-    }
-    if number.is_infinite() {
-        return if number > 0.0 { "inf" } else { "-inf" }.into();
-    }
-    if number == 0.0 {
-        return if number.is_sign_negative() { "-0" } else { "0" }.into();
-    }
-    if number.abs() < WHOLE_MAX && number.fract() == 0.0 {
-        return itoa::Buffer::new().format(number as i64).into();
-    }
-    // Scientific notation with one digit before the point and sixteen after it.
-    let scientific = format!("{number:.*e}", DIGITS as usize - 1);
-    let (digits, power) = scientific.split_once('e').unwrap_or((&scientific, "0"));
-    let (sign, digits) = digits.strip_prefix('-').map_or(("", digits), |digits| ("-", digits));
-    let power: i32 = power.parse().unwrap_or(0);
-    let digits = digits.replace('.', "");
-    let digits = digits.trim_end_matches('0');
-    let pointed = |whole: &str, fraction: &str| match fraction {
-        "" => whole.to_owned(),
-        _ => format!("{whole}.{fraction}"),
-    };
-    match power {
-        -4..0 => format!("{sign}0.{}{digits}", "0".repeat((-power - 1) as usize)),
-        0..DIGITS => {
-            let whole = power as usize + 1;
-            let digits = format!("{digits:0<whole$}");
-            format!("{sign}{}", pointed(&digits[..whole], &digits[whole..]))
-        }
-        _ => {
-            let mantissa = pointed(&digits[..1], &digits[1..]);
-            let minus = if power < 0 { '-' } else { '+' };
-            format!("{sign}{mantissa}e{minus}{:02}", power.abs())
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The expected strings are the output of `printf "%.17g"`.
     #[test]
-    fn numbers_are_written_as_c_writes_them() {
+    fn numbers_are_written_as_redis_writes_them() {
         let cases = [
-            (0.1, "0.10000000000000001"),
+            (0.1, "0.1"),
             (-2.5, "-2.5"),
             (3.0, "3"),
             (-0.0, "-0"),
-            (0.0001, "0.0001"),
-            (0.00001, "1.0000000000000001e-05"),
-            (1e16, "10000000000000000"),
-            (1e17, "1e+17"),
-            (4611686018427387904.0, "4.6116860184273879e+18"),
+            (0.000001, "0.000001"),
+            (1e-7, "1e-7"),
+            (0.00123456789, "0.00123456789"),
+            (0.000123456789, "1.23456789e-4"),
+            (12345.1234567, "1.23451234567e+4"),
+            (4611686018427387904.0, "4611686018427387904"),
+            (2f64.powi(63), "9223372036854776000"),
+            (1e19, "1e+19"),
             (123456.789, "123456.789"),
-            (1e-7, "9.9999999999999995e-08"),
-            (1.5e300, "1.5000000000000001e+300"),
-            (2f64.powi(-25), "2.9802322387695312e-08"),
+            (-1.5e300, "-1.5e+300"),
             (f64::MIN_POSITIVE, "2.2250738585072014e-308"),
             (f64::NEG_INFINITY, "-inf"),
         ];
         for (number, text) in cases {
-            assert_eq!(format(number), text);
+            assert_eq!(String::from_utf8_lossy(&format(number)), text);
         }
     }
 

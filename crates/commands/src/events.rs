@@ -7,6 +7,7 @@
 
 use super::Call;
 use super::spec::{self, CODES, Data, READONLY, Spec};
+use super::strings::{self, msetex};
 use quorate_base::ids::TableIndex;
 use quorate_batch::{Args, Op};
 use quorate_store::events::{CHANGED, EVENTS, EventCode, KeyEventLog, MISSED, event};
@@ -25,10 +26,13 @@ const EVENT_NAMES: &[(&str, &str)] = &[
     ("setnx", "set"),
     ("mset", "set"),
     ("msetnx", "set"),
+    ("msetex", "set"),
     ("getset", "set"),
     ("v.set", "set"),
     ("restore-native", "restore"),
     ("getdel", "del"),
+    ("delex", "del"),
+    ("delifeq", "del"),
     ("unlink", "del"),
     ("v.del", "del"),
     ("incr", "incrby"),
@@ -142,7 +146,10 @@ struct StreamSize {
 
 impl StreamSize {
     fn of(spec: &Spec, call: &mut Call<'_>, table: TableIndex, name: &[u8]) -> Option<StreamSize> {
-        if !matches!(spec.name, "xadd" | "xreadgroup" | "xclaim" | "xautoclaim") {
+        if !matches!(
+            spec.name,
+            "xadd" | "xreadgroup" | "xclaim" | "xautoclaim" | "xdelex" | "xackdel"
+        ) {
             return None;
         }
         let key = call.tables.key(table, name);
@@ -238,8 +245,9 @@ fn record_events(spec: &Spec, op: &Op<'_>, call: &mut Call<'_>, keys: &[KeyBefor
     let moves = matches!(spec.name, "rename" | "renamenx" | "move");
     // A list move emits the destination's push event before the source's pop event.
     let pushes_first = matches!(spec.name, "lmove" | "blmove" | "rpoplpush" | "brpoplpush");
-    let emits_for_duplicates = pushes_first || matches!(spec.name, "mset" | "msetnx");
+    let emits_for_duplicates = pushes_first || matches!(spec.name, "mset" | "msetnx" | "msetex");
     let repeated = repeated(keys);
+    let sets_expiry = spec.name == "msetex" && msetex::expiry_option(op.args).is_some();
     // These commands delete an existing destination first, so the destination always counts as new.
     let is_recreated =
         |index: usize| index == 1 && matches!(spec.name, "rename" | "renamenx" | "copy");
@@ -275,9 +283,13 @@ fn record_events(spec: &Spec, op: &Op<'_>, call: &mut Call<'_>, keys: &[KeyBefor
             let deletes = !exists && (STORES.contains(&default_event) || default_event == EXPIRE);
             smallvec![if deletes { DEL } else { default_event }]
         });
+        events.extend(sets_expiry.then_some(EXPIRE));
         if let (Some(before), Some(after)) = (*stream, size) {
             if spec.name == "xadd" && after.entries <= before.entries {
                 events.push(const { event("xtrim") });
+            }
+            if matches!(spec.name, "xdelex" | "xackdel") && after.entries < before.entries {
+                events.push(const { event("xdel") });
             }
             if after.consumers > before.consumers {
                 events.push(const { event("xgroup-createconsumer") });
@@ -321,7 +333,7 @@ fn special_events(spec: &Spec, args: Args<'_>, index: usize, exists: bool) -> Op
     let set = const { event("set") };
     let is_first = index == 0;
     let one = match spec.name {
-        "set" if args.len() > 2 && expires() => return Some(smallvec![set, EXPIRE]),
+        "set" if strings::expiry_option(args).is_some() => return Some(smallvec![set, EXPIRE]),
         "setex" | "psetex" => return Some(smallvec![set, EXPIRE]),
         "getex" if !exists => DEL,
         "getex" if has(b"persist") => const { event("persist") },
@@ -388,6 +400,8 @@ mod tests {
             "smove",
             "swapdb",
             "xack",
+            "xackdel",
+            "xdelex",
             "xautoclaim",
             "xclaim",
             "xreadgroup",

@@ -89,6 +89,7 @@ const ORDINARY: &[&str] = &[
     "type",
     "append",
     "strlen",
+    "digest",
     "getrange",
     "substr",
     "setrange",
@@ -133,9 +134,7 @@ pub(super) const NO_TRANSACTION: &str =
 /// Returns an error message if eventual tables do not support the command with these arguments,
 /// such as `LPUSH` or `SET` with `NX`, which need totally ordered writes.
 pub(super) fn refusal<'a>(spec: &Spec, args: impl Iterator<Item = &'a [u8]>) -> Option<String> {
-    let ordered =
-        |word: &[u8]| word.eq_ignore_ascii_case(b"nx") || word.eq_ignore_ascii_case(b"xx");
-    let is_conditional = spec.name == "set" && args.skip(2).any(ordered);
+    let is_conditional = spec.name == "set" && args.skip(2).any(super::strings::is_condition);
     let is_known = ORDINARY.contains(&spec.name) || merging::MERGING.contains(&spec.name);
     (is_conditional || !is_known && !spec.name.starts_with("v.")).then(|| {
         let name = spec.name.to_uppercase();

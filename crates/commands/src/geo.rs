@@ -164,10 +164,8 @@ fn reply_distance(reply: &mut Reply<'_>, distance: f64) {
 
 fn reply_position(reply: &mut Reply<'_>, position: GeoPoint) {
     reply.array(2);
-    for degrees in [position.longitude, position.latitude] {
-        let text = format!("{degrees:.17}");
-        reply.decimal(text.trim_end_matches('0').trim_end_matches('.'));
-    }
+    reply.double(position.longitude);
+    reply.double(position.latitude);
 }
 
 /// The kind of search command, which determines the argument syntax and whether results can be

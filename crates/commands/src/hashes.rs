@@ -66,7 +66,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "hrandfield", arity: -2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(114, fallible!(hrandfield), Split::Single),
         doc: doc("6.2.0", "O(N), where N is the number of fields returned", "Returns random fields of a hash.", "key [count [WITHVALUES]]") },
     Spec { name: "hscan", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(115, fallible!(hscan), Split::Single),
-        doc: doc("2.8.0", "O(1) per call, O(N) for a full scan", "Scans the fields and values of a hash with a cursor.", "key cursor [MATCH pattern] [COUNT count]") },
+        doc: doc("2.8.0", "O(1) per call, O(N) for a full scan", "Scans the fields and values of a hash with a cursor.", "key cursor [MATCH pattern] [COUNT count] [NOVALUES]") },
     Spec { name: "hexpire", arity: -6, flags: CHANGES, keys: KEY, run: data(116, fallible!(hexpire), Split::Single),
         doc: doc("7.4.0", FIELDS, "Sets the TTL of hash fields in seconds.", "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]") },
     Spec { name: "hpexpire", arity: -6, flags: CHANGES, keys: KEY, run: data(117, fallible!(hpexpire), Split::Single),
@@ -254,9 +254,7 @@ fn parse_random_count(args: Args<'_>) -> Result<Option<(i64, bool)>, CommandErro
     }
     let count = parse_int(args.get(1)).ok_or(NOT_AN_INTEGER)?;
     if count == i64::MIN {
-        let (least, most) = (-i64::MAX, i64::MAX);
-        let text = format!("ERR value is out of range, value must between {least} and {most}");
-        return Err(text.into());
+        return Err(super::NOT_NEGATABLE.into());
     }
     let with_values = args.len() > 2;
     if args.len() > 3 || with_values && !args.get(2).eq_ignore_ascii_case(b"withvalues") {
@@ -345,7 +343,7 @@ fn hrandfield(call: &mut Call<'_>) -> CommandResult {
 
 fn hscan(call: &mut Call<'_>) -> CommandResult {
     let hash = call.tables.hash(call.key());
-    let Some(scan) = ElementScan::read(call.args, || Ok(hash?.is_empty()))? else {
+    let Some(scan) = ElementScan::read(call.args, true, || Ok(hash?.is_empty()))? else {
         write_scan_reply(&mut call.reply, 0, 0, &[]);
         return Ok(());
     };
@@ -354,8 +352,11 @@ fn hscan(call: &mut Call<'_>) -> CommandResult {
     let next = hash?.scan(scan.cursor, scan.count, &mut |name, value| {
         if scan.matches(&name) {
             reply.bulk(&name);
-            reply.bulk(&value);
-            found += 2;
+            found += 1;
+            if scan.with_values {
+                reply.bulk(&value);
+                found += 1;
+            }
         }
     });
     write_scan_reply(&mut call.reply, next, found, &replies);

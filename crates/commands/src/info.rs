@@ -291,7 +291,7 @@ mod tests {
     #[test]
     fn sections_come_in_order_and_by_name() {
         let all = report_for(&[]);
-        assert!(all.starts_with("# Server\r\nredis_version:7.0.15\r\nredis_mode:standalone\r\n"));
+        assert!(all.starts_with("# Server\r\nredis_version:7.4.7\r\nredis_mode:standalone\r\n"));
         assert!(all.contains("\r\nuptime_in_seconds:90061\r\nuptime_in_days:1\r\n"));
         assert!(all.ends_with(
             "\r\n\r\n# Cluster\r\ncluster_enabled:0\r\n\r\n# Keyspace\r\ndb0:keys=3,expires=1,avg_ttl=500\r\n"

@@ -41,7 +41,7 @@
 //!
 //! | Area | Modules |
 //! | --- | --- |
-//! | Dispatch | [`spec`], [`argv`], [`plan`], [`reply`], [`describe`] |
+//! | Dispatch | [`spec`], [`argv`], [`plan`], [`reply`], [`describe`], [`unsupported`] |
 //! | Data types | `strings`, `bits`, `hashes`, `lists`, `sets`, `sorted_sets`, `streams`, `geo`, `hyperloglog` |
 //! | Keys of any type | `keys`, `rename`, `sort`, [`scan`], [`object`], [`dump`] |
 //! | Transactions | [`transaction`] |
@@ -104,7 +104,7 @@ mod tests;
 pub mod tracking;
 pub mod transaction;
 pub mod ttl;
-mod unsupported;
+pub mod unsupported;
 mod waits;
 pub mod workspace;
 pub mod written;
@@ -118,7 +118,7 @@ use quorate_batch::refusal::Refusal;
 use quorate_batch::{Args, Op, OpCode, OpHead};
 use quorate_store::number::parse_int;
 use quorate_store::tables::Access;
-use quorate_store::tables::{Expires, ItemRef, KeyRef, Tables};
+use quorate_store::tables::{Dialect, Expires, ItemRef, KeyRef, Tables};
 use quorate_store::value::WrongType;
 use quorate_store::waiters::WaitTarget;
 use quorate_txn::coordinator::GATHERED_KEYS_MAX;
@@ -186,6 +186,10 @@ const SYNTAX: &str = "ERR syntax error";
 const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 /// The error for an argument that is not a valid integer.
 pub const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
+
+/// The error for `i64::MIN` as a count or rank, whose sign gives a direction.
+const NOT_NEGATABLE: &str = "ERR value is out of range, value must between -9223372036854775807 and \
+                             9223372036854775807";
 
 /// The state machine that runs Redis commands in a partition.
 #[derive(Debug)]
@@ -492,6 +496,17 @@ pub struct Call<'a> {
 const KEY_REPEATS_MAX: usize = 16;
 
 impl<'a> Call<'a> {
+    /// Returns false while a log entry is replayed that predates the limits on names and repeated
+    /// keys.
+    fn has_limits(&self) -> bool {
+        self.tables.dialect() > Dialect::Unlimited
+    }
+
+    /// Returns whether a log entry is being replayed whose writes must behave as in Redis 7.0.
+    fn is_redis_7_0(&self) -> bool {
+        self.tables.dialect() <= Dialect::Redis70
+    }
+
     /// Returns the item stored at the key in the first argument.
     #[inline]
     fn get(&mut self) -> Option<ItemRef<'_>> {
@@ -533,7 +548,7 @@ impl<'a> Call<'a> {
     /// are exempt when they are replayed.
     fn limit_repeats(&self, indices: std::ops::Range<usize>) -> CommandResult {
         if indices.len() > KEY_REPEATS_MAX
-            && !self.tables.replays_legacy_entry()
+            && self.has_limits()
             && self.distinct_keys(indices).iter().any(|(_, count)| *count > KEY_REPEATS_MAX)
         {
             return Err(format!(
@@ -601,7 +616,7 @@ pub fn resolve(argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<&'static Spec> {
     let name = argv.get(1);
     let named = |sub: &&Spec| sub.name.as_bytes().eq_ignore_ascii_case(name);
     let Some(sub) = subcommands.iter().find(named) else {
-        unknown_subcommand(spec.name, name, reply);
+        unknown_subcommand(spec.name, argv, reply);
         return None;
     };
     if !sub.accepts_arity(argv.len()) {
@@ -609,14 +624,6 @@ pub fn resolve(argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<&'static Spec> {
         return None;
     }
     Some(sub)
-}
-
-/// Returns whether the request is an `XREAD` or `XREADGROUP` with the `BLOCK` option. Scripts may
-/// not call such a command.
-pub fn waits_for_entries(spec: &Spec, argv: Argv<'_>) -> bool {
-    spec.flags & spec::BLOCKING != 0
-        && spec.doc.group == CommandGroup::Stream
-        && streams::read::XreadRequest::has_block(argv, spec.access() == Access::Write)
 }
 
 /// Returns whether the request is `EXEC`, which ends the transaction even if [`resolve`] rejects
@@ -646,12 +653,12 @@ fn wrong_arity(name: &str, reply: &mut Reply<'_>) {
 const ECHOED_BYTES_MAX: usize = 128;
 
 fn unknown_command(argv: Argv<'_>, reply: &mut Reply<'_>) {
+    if let Some(error) = unsupported::error(argv) {
+        return reply.error(&error);
+    }
     let mut text = b"ERR unknown command '".to_vec();
     text.extend_from_slice(clip(argv.name(), ECHOED_BYTES_MAX));
-    if let Some(advice) = unsupported::command(argv.name()) {
-        return not_supported(text, advice, reply);
-    }
-    text.extend_from_slice(b"', with args beginning with: ");
+    text.extend_from_slice(if argv.len() > 1 { b"', with args beginning with: " } else { b"'" });
     let start = text.len();
     for word in argv.from(1) {
         let repeated = text.len() - start;
@@ -665,21 +672,14 @@ fn unknown_command(argv: Argv<'_>, reply: &mut Reply<'_>) {
     reply.error_bytes(&text);
 }
 
-fn unknown_subcommand(container: &str, name: &[u8], reply: &mut Reply<'_>) {
-    let mut text = b"ERR unknown subcommand '".to_vec();
-    text.extend_from_slice(clip(name, ECHOED_BYTES_MAX));
-    if let Some(advice) = unsupported::command(&[container.as_bytes(), b"|", name].concat()) {
-        return not_supported(text, advice, reply);
+fn unknown_subcommand(container: &str, argv: Argv<'_>, reply: &mut Reply<'_>) {
+    if let Some(error) = unsupported::error(argv) {
+        return reply.error(&error);
     }
+    let mut text = b"ERR unknown subcommand '".to_vec();
+    text.extend_from_slice(clip(argv.get(1), ECHOED_BYTES_MAX));
     let container = container.to_ascii_uppercase();
     text.extend_from_slice(format!("'. Try {container} HELP.").as_bytes());
-    reply.error_bytes(&text);
-}
-
-/// Completes the error for a Redis command that Quorate lacks. The error starts like Redis's for an
-/// unknown command, because client libraries detect missing features by that text.
-fn not_supported(mut text: Vec<u8>, advice: &str, reply: &mut Reply<'_>) {
-    text.extend_from_slice(format!("', not supported: {advice}").as_bytes());
     reply.error_bytes(&text);
 }
 

@@ -304,6 +304,9 @@ fn linsert(call: &mut Call<'_>) -> CommandResult {
 fn lrem(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let count = integer(args.get(1))?;
+    if count == i64::MIN && !call.is_redis_7_0() {
+        return Err(super::NOT_NEGATABLE.into());
+    }
     let end = if count < 0 { ListEnd::Back } else { ListEnd::Front };
     let most = match count {
         0 => usize::MAX,
@@ -356,10 +359,12 @@ impl PosOptions {
                 if at + 1 < args.len() { args.get(at + 1) } else { return Err(SYNTAX.into()) };
             if name.eq_ignore_ascii_case(b"rank") {
                 let rank = integer(value)?;
+                if rank == i64::MIN {
+                    return Err(super::NOT_NEGATABLE.into());
+                }
                 let place = rank.unsigned_abs().checked_sub(1).ok_or(NO_RANK)?;
                 options.from = if rank < 0 { ListEnd::Back } else { ListEnd::Front };
-                // Redis overflows when it negates `i64::MIN`, and then skips no matches.
-                options.skipped = if rank == i64::MIN { 0 } else { place as usize };
+                options.skipped = place as usize;
             } else if name.eq_ignore_ascii_case(b"count") {
                 options.count = Some(all(at_least(0, value, "ERR COUNT can't be negative")?));
             } else if name.eq_ignore_ascii_case(b"maxlen") {

@@ -56,9 +56,15 @@ fn encoding(call: &mut Call<'_>) {
             0..=EMBEDDED_BYTES_MAX => b"embstr",
             _ => b"raw",
         },
-        Value::Encoded(Encoding::PackedHash | Encoding::PackedSortedSet, _) => b"listpack",
+        Value::Encoded(
+            Encoding::PackedHash
+            | Encoding::PackedSortedSet
+            | Encoding::PackedList
+            | Encoding::PackedSet,
+            _,
+        ) => b"listpack",
         Value::Encoded(Encoding::IntSet, _) => b"intset",
-        Value::Encoded(Encoding::PackedList, _) | Value::Large(Large::List(_)) => b"quicklist",
+        Value::Large(Large::List(_)) => b"quicklist",
         Value::Encoded(..) | Value::Large(Large::Hash(_) | Large::Set(_)) => b"hashtable",
         Value::Large(Large::SortedSet(_)) => b"skiplist",
         Value::Large(Large::Stream(_)) => b"stream",

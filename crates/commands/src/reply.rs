@@ -213,14 +213,10 @@ impl<'a> Reply<'a> {
 
     /// Writes a double, which is a bulk string in RESP2.
     pub fn double(&mut self, value: f64) {
-        self.decimal(&double::format(value));
-    }
-
-    /// Writes a double that is already formatted as text.
-    pub(crate) fn decimal(&mut self, text: &str) {
+        let text = double::format(value);
         match self.resp3 {
-            true => self.line(b',', text.as_bytes()),
-            false => self.bulk(text.as_bytes()),
+            true => self.line(b',', &text),
+            false => self.bulk(&text),
         }
     }
 

@@ -113,21 +113,11 @@ impl ScanCursor {
     }
 }
 
-/// Parses a cursor as C's `strtoul` does: the input ends at a NUL byte, and an empty input is 0.
+const ONLY_IN_HSCAN: &str = "ERR NOVALUES option can only be used in HSCAN";
+
+/// Parses a cursor. As in Redis, a NUL byte ends it.
 fn parse_cursor(word: &[u8]) -> Option<u64> {
-    let word = word.split(|byte| *byte == 0).next().unwrap_or_default();
-    let (negative, digits) = match word {
-        [b'-' | b'+'] => return None,
-        [b'-', digits @ ..] => (true, digits),
-        [b'+', digits @ ..] => (false, digits),
-        digits => (false, digits),
-    };
-    let mut number = 0u64;
-    for digit in digits {
-        let digit = u64::from(char::from(*digit).to_digit(10)?);
-        number = number.checked_mul(10)?.checked_add(digit)?;
-    }
-    Some(if negative { number.wrapping_neg() } else { number })
+    super::streams::parse_unsigned(super::clip(word, usize::MAX))
 }
 
 /// The options of `SCAN`.
@@ -152,6 +142,7 @@ fn options<'a>(call: &Call<'a>) -> Result<ScanOptions<'a>, &'static str> {
             }
             () if is(b"match") => options.pattern = Some(pattern(word)?),
             () if is(b"type") => options.of_type = Some(word),
+            () if args.get(at).eq_ignore_ascii_case(b"novalues") => return Err(ONLY_IN_HSCAN),
             () => return Err(SYNTAX),
         }
     }
@@ -216,6 +207,8 @@ pub(super) struct ElementScan<'a> {
     pattern: Option<&'a [u8]>,
     /// The number of elements to visit (`COUNT`), capped at `CELLS_MAX`.
     pub(super) count: usize,
+    /// Whether `HSCAN` returns values, which it does unless `NOVALUES` is given.
+    pub(super) with_values: bool,
 }
 
 impl<'a> ElementScan<'a> {
@@ -224,6 +217,7 @@ impl<'a> ElementScan<'a> {
     /// `is_missing` returns true.
     pub(super) fn read(
         args: Args<'a>,
+        is_hash: bool,
         is_missing: impl FnOnce() -> Result<bool, CommandError>,
     ) -> Result<Option<ElementScan<'a>>, CommandError> {
         let Some(cursor) = parse_cursor(args.get(1)) else {
@@ -232,8 +226,17 @@ impl<'a> ElementScan<'a> {
         if is_missing()? {
             return Ok(None);
         }
-        let mut scan = ElementScan { cursor, pattern: None, count: DEFAULT_COUNT };
-        for at in (2..args.len()).step_by(2) {
+        let mut scan =
+            ElementScan { cursor, pattern: None, count: DEFAULT_COUNT, with_values: true };
+        let mut at = 2;
+        while at < args.len() {
+            if args.get(at).eq_ignore_ascii_case(b"novalues") {
+                if !is_hash {
+                    return Err(ONLY_IN_HSCAN.into());
+                }
+                (scan.with_values, at) = (false, at + 1);
+                continue;
+            }
             let is = |name: &[u8]| args.get(at).eq_ignore_ascii_case(name) && at + 1 < args.len();
             match () {
                 () if is(b"count") => {
@@ -244,6 +247,7 @@ impl<'a> ElementScan<'a> {
                 () if is(b"match") => scan.pattern = Some(pattern(args.get(at + 1))?),
                 () => return Err(SYNTAX.into()),
             }
+            at += 2;
         }
         Ok(Some(scan))
     }
@@ -623,14 +627,11 @@ mod tests {
     #[test]
     fn cursors_are_parsed_like_redis() {
         let read = parse_cursor;
-        for (word, cursor) in [(&b"0"[..], 0), (b"17", 17), (b"+5", 5), (b"-0", 0), (b"", 0)] {
+        for (word, cursor) in [(&b"0"[..], 0), (b"17", 17), (b"+5", 5), (b"-0", 0), (b" 5", 5)] {
             assert_eq!(read(word), Some(cursor), "{}", word.escape_ascii());
         }
-        assert_eq!(read(b"-1"), Some(u64::MAX));
-        assert_eq!(read(b"\0rubbish"), Some(0));
         assert_eq!(read(b"12\0rubbish"), Some(12));
-        for word in [&b"+"[..], b"-", b"+-5", b" 5", b"5 ", b"0x10", b"x", b"18446744073709551616"]
-        {
+        for word in [&b""[..], b"-", b"-1", b"+-5", b"5 ", b"0x10", b"x", b"18446744073709551616"] {
             assert_eq!(read(word), None, "{}", word.escape_ascii());
         }
     }

@@ -137,7 +137,7 @@ impl SentinelConnection {
             client.last = Some(spec);
             match spec.run {
                 _ if is(&"client") && !CLIENT.contains(&spec.name) => {
-                    super::unknown_subcommand("client", argv.get(1), reply);
+                    super::unknown_subcommand("client", argv, reply);
                 }
                 _ if is(&"info") => reply.verbatim("txt", view.info(client).as_bytes()),
                 _ if is(&"role") => {

@@ -226,12 +226,7 @@ fn srandmember(call: &mut Call<'_>) -> CommandResult {
         _ => return Err(SYNTAX.into()),
     };
     if count == Some(i64::MIN) {
-        return Err(format!(
-            "ERR value is out of range, value must between {} and {}",
-            -i64::MAX,
-            i64::MAX
-        )
-        .into());
+        return Err(super::NOT_NEGATABLE.into());
     }
     let seed = call.tables.random();
     let set = call.tables.set(key)?;
@@ -505,7 +500,7 @@ fn sintercard(call: &mut Call<'_>) -> CommandResult {
 
 fn sscan(call: &mut Call<'_>) -> CommandResult {
     let set = call.tables.set(call.key());
-    let Some(scan) = ElementScan::read(call.args, || Ok(set?.is_empty()))? else {
+    let Some(scan) = ElementScan::read(call.args, false, || Ok(set?.is_empty()))? else {
         write_scan_reply(&mut call.reply, 0, 0, &[]);
         return Ok(());
     };

@@ -321,7 +321,7 @@ fn look_up<'a>(
 ) -> Result<Option<Cow<'a, [u8]>>, CommandError> {
     let found = found(call, pattern, element);
     // Building a long key name counts too: it is repeated for every element and pattern.
-    let is_free = pattern == b"#" || call.tables.replays_legacy_entry();
+    let is_free = pattern == b"#" || !call.has_limits();
     let name = if is_free { 0 } else { pattern.len() + element.len() };
     let bytes = size_of::<Vec<u8>>()
         + found.as_ref().map_or(0, |found| found.len())

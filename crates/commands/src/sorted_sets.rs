@@ -69,10 +69,10 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.2.0", LOG, "Adds to the score of a member.", "key increment member") },
     Spec { name: "zmscore", arity: -3, flags: READS, keys: KEY, run: data(235, fallible!(zmscore), Split::Single),
         doc: doc("6.2.0", "O(N), where N is the number of members requested", "Returns the scores of several members.", "key member [member ...]") },
-    Spec { name: "zrank", arity: 3, flags: READS, keys: KEY, run: data(236, fallible!(zrank), Split::Single),
-        doc: doc("2.0.0", LOG, "Returns a member's rank, counting from the lowest score.", "key member") },
-    Spec { name: "zrevrank", arity: 3, flags: READS, keys: KEY, run: data(237, fallible!(zrevrank), Split::Single),
-        doc: doc("2.0.0", LOG, "Returns a member's rank, counting from the highest score.", "key member") },
+    Spec { name: "zrank", arity: -3, flags: READS, keys: KEY, run: data(236, fallible!(zrank), Split::Single),
+        doc: doc("2.0.0", LOG, "Returns a member's rank, counting from the lowest score.", "key member [WITHSCORE]") },
+    Spec { name: "zrevrank", arity: -3, flags: READS, keys: KEY, run: data(237, fallible!(zrevrank), Split::Single),
+        doc: doc("2.0.0", LOG, "Returns a member's rank, counting from the highest score.", "key member [WITHSCORE]") },
     Spec { name: "zcount", arity: 4, flags: READS, keys: KEY, run: data(238, fallible!(zcount), Split::Single),
         doc: doc("2.0.0", LOG, "Counts the members with scores in a range.", "key min max") },
     Spec { name: "zlexcount", arity: 4, flags: READS, keys: KEY, run: data(239, fallible!(zlexcount), Split::Single),
@@ -325,18 +325,35 @@ fn zmscore(call: &mut Call<'_>) -> CommandResult {
 }
 
 fn zrank(call: &mut Call<'_>) -> CommandResult {
-    reply_rank(call, |rank, _| rank)
+    reply_rank(call, "zrank", |rank, _| rank)
 }
 
 fn zrevrank(call: &mut Call<'_>) -> CommandResult {
-    reply_rank(call, |rank, members| members - 1 - rank)
+    reply_rank(call, "zrevrank", |rank, members| members - 1 - rank)
 }
 
-fn reply_rank(call: &mut Call<'_>, count: impl Fn(usize, usize) -> usize) -> CommandResult {
-    let set = call.tables.sorted_set(call.key())?;
-    match set.rank(call.args.get(1)) {
-        Some(rank) => call.reply.count(count(rank, set.len())),
-        None => call.reply.nil(),
+fn reply_rank(
+    call: &mut Call<'_>,
+    command: &str,
+    count: impl Fn(usize, usize) -> usize,
+) -> CommandResult {
+    let with_score = match call.args.len() {
+        ..=2 => false,
+        3 if call.args.get(2).eq_ignore_ascii_case(b"withscore") => true,
+        3 => return Err(super::SYNTAX.into()),
+        _ => return Err(super::wrong_arity_text(command).into()),
+    };
+    let (set, member) = (call.tables.sorted_set(call.key())?, call.args.get(1));
+    let rank = set.rank(member).map(|rank| count(rank, set.len()));
+    match (rank, with_score.then(|| set.score(member))) {
+        (Some(rank), None) => call.reply.count(rank),
+        (None, None) => call.reply.nil(),
+        (Some(rank), Some(Some(score))) => {
+            call.reply.array(2);
+            call.reply.count(rank);
+            call.reply.double(score);
+        }
+        (_, Some(_)) => call.reply.nil_array(),
     }
     Ok(())
 }
@@ -625,7 +642,7 @@ const WHOLE_MAX: f64 = (i64::MAX / 2) as f64;
 
 fn zscan(call: &mut Call<'_>) -> CommandResult {
     let set = call.tables.sorted_set(call.key());
-    let Some(scan) = ElementScan::read(call.args, || Ok(set?.is_empty()))? else {
+    let Some(scan) = ElementScan::read(call.args, false, || Ok(set?.is_empty()))? else {
         write_scan_reply(&mut call.reply, 0, 0, &[]);
         return Ok(());
     };

@@ -6,8 +6,7 @@ use super::settings::Settings;
 use quorate_base::ids::{Millis, TABLES};
 use quorate_pubsub::MessageCounts;
 
-/// The Redis version whose commands and replies Quorate implements.
-pub(crate) const REDIS_VERSION: &str = "7.0.15";
+pub(crate) use quorate_lua::REDIS_VERSION;
 
 /// A snapshot of a node's statistics. The node's actors refresh it about once per second, and
 /// sessions only read it.

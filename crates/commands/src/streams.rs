@@ -1,6 +1,6 @@
 //! Stream commands. This module handles entries and the argument parsing that all stream commands
-//! share. Multi-stream reads are in [`read`], consumer groups in [`groups`], and `XINFO` in
-//! [`info`].
+//! share. Multi-stream reads are in [`read`], consumer groups in [`groups`], deletions that
+//! consider the groups in [`references`], and `XINFO` in [`info`].
 //!
 //! An auto-generated entry ID is derived from the operation's timestamp, so it is the same on every
 //! replica. The block size is also the same, because the operation carries it
@@ -9,6 +9,7 @@
 mod groups;
 mod info;
 pub(super) mod read;
+mod references;
 
 use super::argv::{Argv, ArgvBuf};
 use super::reply::Reply;
@@ -22,7 +23,8 @@ use super::{
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
-use quorate_store::stream::{BlockSize, EntryId, EntryLog, StreamEntry, Trim};
+use quorate_store::stream::{BlockSize, EntryId, Stream, StreamEntry, Trim};
+use references::References;
 
 const fn doc(
     since: &'static str,
@@ -42,9 +44,11 @@ const READS: u32 = BLOCKING | MOVABLE_KEYS | RETURNS_VALUES;
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "xack", arity: -4, flags: WRITE | FAST, keys: KEY, run: data(304, fallible!(groups::xack), Split::Single),
         doc: doc("5.0.0", "O(N), where N is the number of IDs", "Acknowledges entries that are pending in a consumer group.", "key group id [id ...]") },
+    Spec { name: "xackdel", arity: -6, flags: WRITE | FAST, keys: KEY, run: data(311, fallible!(references::xackdel), Split::Single),
+        doc: doc("8.2.0", "O(N*G), where N is the number of IDs and G the number of groups", "Acknowledges pending entries and deletes them.", "key group [KEEPREF | DELREF | ACKED] IDS numids id [id ...]") },
     Spec { name: "xadd", arity: -5, flags: WRITE | DENYOOM | FAST | STREAM_BLOCKS, keys: KEY, run: data(290, fallible!(xadd), Split::Single),
         doc: doc("5.0.0", "O(1), plus O(N) to trim N entries", "Adds an entry to a stream.",
-            "key [NOMKSTREAM] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]") },
+            "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]") },
     Spec { name: "xautoclaim", arity: -6, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(306, fallible!(groups::xautoclaim), Split::Single),
         doc: doc("6.2.0", "O(1) if COUNT is small", "Scans for idle pending entries and transfers them to a consumer.", "key group consumer min-idle-time start [COUNT count] [JUSTID]") },
     Spec { name: "xclaim", arity: -6, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(305, fallible!(groups::xclaim), Split::Single),
@@ -52,6 +56,8 @@ pub(super) const COMMANDS: &[Spec] = &[
             "key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]") },
     Spec { name: "xdel", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(291, fallible!(xdel), Split::Single),
         doc: doc("5.0.0", "O(N), where N is the number of IDs", "Removes entries from a stream.", "key id [id ...]") },
+    Spec { name: "xdelex", arity: -5, flags: WRITE | FAST, keys: KEY, run: data(312, fallible!(references::xdelex), Split::Single),
+        doc: doc("8.2.0", "O(N*G), where N is the number of IDs and G the number of groups", "Removes entries from a stream, with a rule for those that consumer groups still need.", "key [KEEPREF | DELREF | ACKED] IDS numids id [id ...]") },
     Spec { name: "xgroup", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: XGROUP, bare: None },
         doc: doc("5.0.0", "Depends on the subcommand", "Groups the subcommands for consumer groups.", "") },
     Spec { name: "xinfo", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: XINFO, bare: None },
@@ -68,13 +74,13 @@ pub(super) const COMMANDS: &[Spec] = &[
             "[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]") },
     Spec { name: "xreadgroup", arity: -7, flags: WRITE | READS, keys: NO_KEYS, run: data_with_keys(303, fallible!(read::xreadgroup), Split::Streams, read::visit_keys),
         doc: doc("5.0.0", "O(N), where N is the number of entries returned", "Delivers stream entries to a consumer in a group, optionally blocking until some arrive.",
-            "GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] id [id ...]") },
+            "GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] STREAMS key [key ...] id [id ...]") },
     Spec { name: "xrevrange", arity: -4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(294, fallible!(xrevrange), Split::Single),
         doc: doc("5.0.0", "O(log(N)+M), where N is the number of entries and M the number returned", "Returns the stream entries between two IDs, newest first.", "key end start [COUNT count]") },
     Spec { name: "xsetid", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(297, fallible!(xsetid), Split::Single),
         doc: doc("5.0.0", "O(1)", "Sets a stream's last ID and related metadata.", "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]") },
     Spec { name: "xtrim", arity: -4, flags: WRITE | STREAM_BLOCKS, keys: KEY, run: data(296, fallible!(xtrim), Split::Single),
-        doc: doc("5.0.0", "O(N), where N is the number of entries trimmed", "Removes the oldest entries of a stream.", "key <MAXLEN | MINID> [= | ~] threshold [LIMIT count]") },
+        doc: doc("5.0.0", "O(N), where N is the number of entries trimmed", "Removes the oldest entries of a stream.", "key <MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]") },
 ];
 
 #[rustfmt::skip]
@@ -142,9 +148,9 @@ const NO_SUCH_KEY: &str = "ERR no such key";
 /// The maximum length in bytes of an entry ID's text. As in Redis, a longer ID is invalid.
 const ID_BYTES_MAX: usize = 127;
 
-/// Parses one part of an ID. Like Redis, falls back to the rules of C's `strtoull` if the text is
-/// not a canonical integer.
-fn parse_part(text: &[u8]) -> Option<u64> {
+/// Parses one part of an ID, or a cursor. Like Redis, falls back to the rules of C's `strtoull` if
+/// the text is not a canonical integer.
+pub(super) fn parse_unsigned(text: &[u8]) -> Option<u64> {
     if let Some(number) = parse_int(text) {
         return u64::try_from(number).ok();
     }
@@ -172,11 +178,11 @@ fn parse_partial_id(word: &[u8], seq: u64) -> Result<(u64, Option<u64>), &'stati
             Some(at) => (&word[..at], Some(&word[at + 1..])),
             None => (word, None),
         };
-        let ms = parse_part(ms)?;
+        let ms = parse_unsigned(ms)?;
         Some(match rest {
             None => (ms, Some(seq)),
             Some(b"*") => (ms, None),
-            Some(rest) => (ms, Some(parse_part(rest)?)),
+            Some(rest) => (ms, Some(parse_unsigned(rest)?)),
         })
     };
     (word.len() <= ID_BYTES_MAX).then(read).flatten().ok_or(INVALID_ID)
@@ -254,6 +260,10 @@ fn put_entry(reply: &mut Reply<'_>, entry: StreamEntry<'_>) {
         return;
     }
     reply.array(2);
+    put_id_and_fields(reply, entry);
+}
+
+fn put_id_and_fields(reply: &mut Reply<'_>, entry: StreamEntry<'_>) {
     put_id(reply, entry.id);
     reply.array(entry.fields.count_left() * 2);
     for (name, value) in entry.fields {
@@ -278,20 +288,28 @@ struct Trimming {
     limit: u64,
 }
 
-impl Trimming {
-    fn trim(self, log: &mut EntryLog) -> u64 {
-        log.trim(self.keep, self.exact, self.limit)
-    }
-}
-
 /// The options of `XADD` and `XTRIM`.
 struct AddOptions {
     block: BlockSize,
     trimming: Option<Trimming>,
+    references: Option<References>,
     /// Whether `NOMKSTREAM` forbids creating the stream.
     no_create: bool,
     /// The index of `XADD`'s entry ID argument, which is the first argument after the options.
     id: usize,
+}
+
+impl AddOptions {
+    /// Trims the stream, and returns the number of entries removed. As in Redis, `DELREF` and
+    /// `ACKED` trim exactly even with `~`.
+    fn trim(&self, stream: &mut Stream) -> u64 {
+        let Some(Trimming { keep, exact, limit }) = self.trimming else { return 0 };
+        match self.references {
+            None | Some(References::Keep) => stream.log_mut().trim(keep, exact, limit),
+            Some(References::Delete) => stream.trim_with_references(keep, limit),
+            Some(References::Respect) => stream.trim_acknowledged(keep, limit),
+        }
+    }
 }
 
 /// Approximate trimming without `LIMIT` removes at most the entries of this many full blocks.
@@ -324,14 +342,21 @@ pub(super) const NAME_BYTES_MAX: usize = 1024;
 /// Returns the name of a group or consumer that may be created, or an error if the name is too
 /// long.
 fn checked_name<'a>(call: &Call<'_>, name: &'a [u8]) -> Result<&'a [u8], &'static str> {
-    if name.len() > NAME_BYTES_MAX && !call.tables.replays_legacy_entry() {
+    if name.len() > NAME_BYTES_MAX && call.has_limits() {
         return Err("ERR the name of a consumer group or consumer is limited to 1024 bytes");
     }
     Ok(name)
 }
 
-fn add_options(args: Args<'_>, adds: bool) -> Result<AddOptions, &'static str> {
-    let mut options = AddOptions { block: BlockSize::MAX, trimming: None, no_create: false, id: 0 };
+fn add_options(call: &Call<'_>, adds: bool) -> Result<AddOptions, &'static str> {
+    let args = call.args;
+    let mut options = AddOptions {
+        block: BlockSize::MAX,
+        trimming: None,
+        references: None,
+        no_create: false,
+        id: 0,
+    };
     let mut limit = None;
     let mut at = 1;
     while at < args.len() {
@@ -366,6 +391,12 @@ fn add_options(args: Args<'_>, adds: bool) -> Result<AddOptions, &'static str> {
             at += 3;
         } else if adds && is(b"nomkstream") {
             options.no_create = true;
+            at += 1;
+        } else if let Some(references) = References::named(word)
+            && options.references.is_none()
+            && !call.is_redis_7_0()
+        {
+            options.references = Some(references);
             at += 1;
         } else if adds {
             parse_partial_id(word, 0)?;
@@ -404,7 +435,7 @@ fn xadd(call: &mut Call<'_>) -> CommandResult {
     const TOO_SMALL: &str =
         "ERR The ID specified in XADD is equal or smaller than the target stream top item";
     let (args, now) = (call.args, call.now);
-    let options = add_options(args, true)?;
+    let options = add_options(call, true)?;
     let first = options.id + 1;
     let words = args.len().saturating_sub(first);
     if words == 0 || !words.is_multiple_of(2) {
@@ -435,11 +466,9 @@ fn xadd(call: &mut Call<'_>) -> CommandResult {
             Some((ms, None)) => Some(EntryId { ms, seq: 0 }),
         };
         let Some(id) = id.filter(|id| *id > last) else { return Err(TOO_SMALL) };
-        let log = stream.get_or_create().log_mut();
-        log.append_in_blocks_of(options.block, id, fields);
-        if let Some(trimming) = options.trimming {
-            trimming.trim(log);
-        }
+        let stream = stream.get_or_create();
+        stream.log_mut().append_in_blocks_of(options.block, id, fields);
+        options.trim(stream);
         Ok(Some(id))
     })??;
     match added {
@@ -450,13 +479,10 @@ fn xadd(call: &mut Call<'_>) -> CommandResult {
 }
 
 fn xtrim(call: &mut Call<'_>) -> CommandResult {
-    let Some(trimming) = add_options(call.args, false)?.trimming else {
-        return Err(SYNTAX.into());
-    };
+    let options = add_options(call, false)?;
     let trimmed = call.tables.edit_stream(call.key(), |stream| {
         // Mark the stream as changed only if entries are removed, so that a no-op notifies no one.
-        let log = stream.get_mut_untracked().map(|stream| stream.log_mut());
-        let trimmed = log.map_or(0, |log| trimming.trim(log));
+        let trimmed = stream.get_mut_untracked().map_or(0, |stream| options.trim(stream));
         if trimmed > 0 {
             stream.get_mut();
         }
@@ -544,8 +570,14 @@ fn xsetid(call: &mut Call<'_>) -> CommandResult {
             return Err(SYNTAX.into());
         }
     }
+    let is_redis_7_0 = call.is_redis_7_0();
     call.tables.edit_stream(call.key(), |stream| {
         let log = stream.get().ok_or(NO_SUCH_KEY)?.log();
+        if last < log.max_removed_id() && !is_redis_7_0 {
+            return Err(
+                "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id",
+            );
+        }
         if log.last().is_some_and(|top| last < top.id) {
             return Err(
                 "ERR The ID specified in XSETID is smaller than the target stream top item",

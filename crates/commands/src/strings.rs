@@ -1,11 +1,15 @@
 //! String commands.
 
+mod compare;
+pub(super) mod msetex;
+
 use super::float::{Float, is_infinite};
 use super::spec::{
-    CommandGroup, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, KEYS, Merge, PAIRS, READONLY,
-    RETURNS_VALUES, Spec, Split, WRITE, data,
+    CommandGroup, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, KEYS, MOVABLE_KEYS, Merge, NO_KEYS, PAIRS,
+    READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, WRITE, data, data_with_keys, in_steps,
 };
-use super::{Call, NOT_AN_INTEGER, SYNTAX, VALUE_BYTES_MAX, WRONG_TYPE};
+use super::{Call, NOT_AN_INTEGER, SYNTAX, VALUE_BYTES_MAX, WRONG_TYPE, fallible};
+use compare::Comparison;
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
@@ -21,6 +25,9 @@ const fn doc(
     Doc { group: CommandGroup::String, since, complexity, summary, syntax }
 }
 
+/// The opcode of `SET`.
+const SET: u16 = 16;
+
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "append", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(1, append, Split::Single),
@@ -29,6 +36,13 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.0.0", "O(1)", "Subtracts 1 from an integer value. A missing key counts as 0.", "key") },
     Spec { name: "decrby", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(3, decrby, Split::Single),
         doc: doc("1.0.0", "O(1)", "Subtracts an amount from an integer value. A missing key counts as 0.", "key decrement") },
+    Spec { name: "delex", arity: -2, flags: WRITE | FAST, keys: KEY, run: data(30, fallible!(compare::delex), Split::Single),
+        doc: doc("8.4.0", "O(N), where N is the length compared", "Deletes a key, optionally only if its value or digest passes a comparison.",
+            "key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]") },
+    Spec { name: "delifeq", arity: 3, flags: WRITE | FAST, keys: KEY, run: data(31, fallible!(compare::delifeq), Split::Single),
+        doc: doc("9.0.0", "O(N), where N is the length compared", "Deletes a key if it holds the given string.", "key value") },
+    Spec { name: "digest", arity: 2, flags: READONLY | FAST | SCANS_VALUES, keys: KEY, run: data(32, fallible!(compare::digest), Split::Single),
+        doc: doc("8.4.0", "O(N), where N is the length of the string", "Returns the XXH3 hash of a string value, in hexadecimal.", "key") },
     Spec { name: "get", arity: 2, flags: READONLY | FAST | RETURNS_VALUES, keys: KEY, run: data(4, get, Split::Single),
         doc: doc("1.0.0", "O(1)", "Returns a key's string value.", "key") },
     Spec { name: "getdel", arity: 2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(5, getdel, Split::Single),
@@ -50,13 +64,16 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.0.0", "O(N), where N is the number of keys", "Returns the string values of several keys atomically.", "key [key ...]") },
     Spec { name: "mset", arity: -3, flags: WRITE | DENYOOM, keys: PAIRS, run: data(13, mset, Split::PerKey(Merge::Status)),
         doc: doc("1.0.1", "O(N), where N is the number of keys", "Sets several keys atomically.", "key value [key value ...]") },
+    Spec { name: "msetex", arity: -4, flags: WRITE | DENYOOM | MOVABLE_KEYS, keys: NO_KEYS, run: in_steps(data_with_keys(33, fallible!(msetex::run), Split::Gather, msetex::visit_keys), &msetex::STEPS),
+        doc: doc("8.4.0", "O(N), where N is the number of keys", "Sets several keys atomically, with a shared expiry.",
+            "numkeys key value [key value ...] [NX | XX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]") },
     Spec { name: "msetnx", arity: -3, flags: WRITE | DENYOOM, keys: PAIRS, run: data(14, msetnx, Split::Gather),
         doc: doc("1.0.1", "O(N), where N is the number of keys", "Sets several keys atomically if none of them exists.", "key value [key value ...]") },
     Spec { name: "psetex", arity: 4, flags: WRITE | DENYOOM, keys: KEY, run: data(15, psetex, Split::Single),
         doc: doc("2.6.0", "O(1)", "Sets a string value with a TTL in milliseconds.", "key milliseconds value") },
-    Spec { name: "set", arity: -3, flags: WRITE | DENYOOM | RETURNS_VALUES, keys: KEY, run: data(16, set, Split::Single),
+    Spec { name: "set", arity: -3, flags: WRITE | DENYOOM | RETURNS_VALUES, keys: KEY, run: data(SET, set, Split::Single),
         doc: doc("1.0.0", "O(1)", "Sets a key to a string, overwriting a value of any type.",
-            "key value [NX | XX] [GET] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]") },
+            "key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]") },
     Spec { name: "setex", arity: 4, flags: WRITE | DENYOOM, keys: KEY, run: data(17, setex, Split::Single),
         doc: doc("2.0.0", "O(1)", "Sets a string value with a TTL in seconds.", "key seconds value") },
     Spec { name: "setnx", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(18, setnx, Split::Single),
@@ -130,10 +147,10 @@ fn mget(call: &mut Call<'_>) {
     }
 }
 
-/// The options of `SET` and `GETEX`.
+/// The options of `SET`, `MSETEX` and `GETEX`.
 #[derive(Default)]
 struct SetOptions<'a> {
-    when: When,
+    when: When<'a>,
     get: bool,
     keep_ttl: bool,
     persist: bool,
@@ -141,12 +158,14 @@ struct SetOptions<'a> {
 }
 
 /// The condition under which `SET` writes the key.
-#[derive(Default, PartialEq)]
-enum When {
+#[derive(Clone, Copy, Default, PartialEq)]
+enum When<'a> {
     #[default]
     Always,
     Absent,
     Present,
+    /// The current value passes a comparison with this operand.
+    Passes(Comparison, &'a [u8]),
 }
 
 /// The unit of an expiry argument.
@@ -171,6 +190,16 @@ impl Unit {
         }
     }
 
+    /// Returns the option that [`Unit::named`] parses.
+    fn name(self) -> &'static str {
+        match self {
+            Unit::Seconds => "ex",
+            Unit::Milliseconds => "px",
+            Unit::UnixSeconds => "exat",
+            Unit::UnixMilliseconds => "pxat",
+        }
+    }
+
     /// Converts `number` to an absolute expiry time. Returns `None` if it is not positive or
     /// overflows, using the same checks as Redis.
     pub(super) fn expires_at(self, number: i64, now: Millis) -> Option<Millis> {
@@ -192,8 +221,7 @@ impl Unit {
 
 /// Parses the options of `SET`, or of `GETEX` if `getex` is set, starting at index `first`. Returns
 /// `None` if they are invalid or conflict.
-fn options<'a>(call: &Call<'a>, first: usize, getex: bool) -> Option<SetOptions<'a>> {
-    let args = call.args;
+fn options(args: Args<'_>, first: usize, getex: bool) -> Option<SetOptions<'_>> {
     let mut options = SetOptions::default();
     let mut at = first;
     while at < args.len() {
@@ -214,15 +242,44 @@ fn options<'a>(call: &Call<'a>, first: usize, getex: bool) -> Option<SetOptions<
         let free = options.expiry.is_none();
         match getex {
             true if is("persist") && free => options.persist = true,
-            false if is("nx") && options.when != When::Present => options.when = When::Absent,
-            false if is("xx") && options.when != When::Absent => options.when = When::Present,
+            false if is("nx") && matches!(options.when, When::Always | When::Absent) => {
+                options.when = When::Absent
+            }
+            false if is("xx") && matches!(options.when, When::Always | When::Present) => {
+                options.when = When::Present
+            }
             false if is("get") => options.get = true,
             false if is("keepttl") && free => options.keep_ttl = true,
-            _ => return None,
+            true => return None,
+            false => {
+                let comparison = Comparison::named(word).filter(|_| at + 1 < args.len())?;
+                match options.when {
+                    When::Always => {}
+                    When::Passes(before, _) if before == comparison => {}
+                    _ => return None,
+                }
+                at += 1;
+                options.when = When::Passes(comparison, args.get(at));
+            }
         }
         at += 1;
     }
     Some(options)
+}
+
+/// Returns the unit and the unparsed value of the expiry in the arguments of `SET`.
+pub(super) fn expiry_option(args: Args<'_>) -> Option<(Unit, &[u8])> {
+    options(args, 2, false)?.expiry
+}
+
+/// Returns whether an argument is an option that makes `SET` depend on the key's current state.
+pub(super) fn is_condition(word: &[u8]) -> bool {
+    word.eq_ignore_ascii_case(b"nx") || word.eq_ignore_ascii_case(b"xx") || is_comparison(word)
+}
+
+/// Returns whether an argument is `IFEQ`, `IFNE`, `IFDEQ` or `IFDNE`.
+pub(super) fn is_comparison(word: &[u8]) -> bool {
+    Comparison::named(word).is_some()
 }
 
 /// Parses an expiry argument into an absolute time. If it is invalid, writes the error and returns
@@ -256,7 +313,7 @@ fn set(call: &mut Call<'_>) {
         call.put(value, Expires::Never);
         return call.reply.ok();
     }
-    let Some(options) = options(call, 2, false) else { return call.reply.error(SYNTAX) };
+    let Some(options) = options(call.args, 2, false) else { return call.reply.error(SYNTAX) };
     let moment = match options.expiry {
         None => None,
         Some((unit, number)) => match expiry(call, "set", unit, number) {
@@ -264,21 +321,19 @@ fn set(call: &mut Call<'_>) {
             moment => moment,
         },
     };
-    let found = match options.get {
-        true => {
-            let is_there = call.get().is_some();
-            if !reply_string(call) {
-                return;
-            }
-            is_there
-        }
-        false => options.when != When::Always && call.get().is_some(),
-    };
     let refused = match options.when {
         When::Always => false,
-        When::Absent => found,
-        When::Present => !found,
+        When::Absent => call.get().is_some(),
+        When::Present => call.get().is_none(),
+        When::Passes(..) if call.is_redis_7_0() => return call.reply.error(SYNTAX),
+        When::Passes(comparison, operand) => match comparison.check(call, operand) {
+            Ok(passes) => !passes,
+            Err(error) => return call.reply.error(error),
+        },
     };
+    if options.get && !reply_string(call) {
+        return;
+    }
     if refused {
         if !options.get {
             call.reply.nil();
@@ -330,7 +385,7 @@ fn getdel(call: &mut Call<'_>) {
 }
 
 fn getex(call: &mut Call<'_>) {
-    let Some(options) = options(call, 1, true) else { return call.reply.error(SYNTAX) };
+    let Some(options) = options(call.args, 1, true) else { return call.reply.error(SYNTAX) };
     let Some(item) = call.get() else { return call.reply.nil() };
     let volatile = item.expires().is_some();
     if item.value().string().is_err() {

@@ -1,7 +1,7 @@
 //! Tests that run commands from request to encoded reply on in-memory partitions, without
 //! networking or replication. The golden scripts in `tests/golden/plan` use the same harness.
 //!
-//! The replies in the scripts match redis-server 7.0.15.
+//! The replies in the scripts match redis-server 8.8.
 
 mod encodings;
 
@@ -408,6 +408,16 @@ fn sorting() {
 }
 
 #[test]
+fn conditions() {
+    script("conditions");
+}
+
+#[test]
+fn consumers() {
+    script("consumers");
+}
+
+#[test]
 fn streams() {
     script("streams");
 }
@@ -528,7 +538,7 @@ fn scan_filters_by_pattern_and_type() {
     assert_eq!(scanned(&mut cluster, " TYPE STRING", nothing).len(), 100);
     assert_eq!(scanned(&mut cluster, " TYPE list", nothing).len(), 0);
     assert_eq!(reply_of(&mut cluster, "keys key*").matches("\r\nkey").count(), 100);
-    let cursors = ["1", "281474976710656", "18446744073709551615", "-1"];
+    let cursors = ["1", "281474976710656", "18446744073709551615"];
     for cursor in cursors {
         let reply = reply_of(&mut cluster, &format!("scan {cursor}"));
         assert!(reply.starts_with("*2\r\n"), "any number is a cursor: {reply}");
@@ -761,7 +771,7 @@ fn operations_with_too_few_arguments_do_not_panic() {
     }
 }
 
-/// Generates the reference page that lists every Redis 7.0 command and whether Quorate supports it.
+/// Generates the reference page that lists every Redis 7.4 command and whether Quorate supports it.
 fn reference() -> String {
     let mut ours = BTreeMap::new();
     for spec in spec::all() {
@@ -772,7 +782,7 @@ fn reference() -> String {
     }
     let mut groups: BTreeMap<&str, (Vec<String>, Vec<String>)> = BTreeMap::new();
     let mut theirs = Vec::new();
-    for line in include_str!("../../acl/src/redis-7.0-commands.txt").lines() {
+    for line in include_str!("../../acl/src/redis-commands.txt").lines() {
         let (group, name) = line.split_once(' ').unwrap();
         theirs.push(name.to_owned());
         let (have, lack) = groups.entry(group).or_default();
@@ -783,7 +793,7 @@ fn reference() -> String {
         }
     }
     let mut page = String::from(
-        "# Commands\n\nThis page lists every Redis 7.0 command and whether Quorate supports it. It is generated \
+        "# Commands\n\nThis page lists every Redis 7.4 command and whether Quorate supports it. It is generated \
          from the command table\n(`UPDATE_GOLDENFILES=1 cargo test -p quorate-commands the_commands_page`).\n",
     );
     for (group, (have, lack)) in groups {
@@ -801,7 +811,14 @@ fn reference() -> String {
         .map(|name| format!("`{}`", name.to_uppercase()))
         .collect();
     if !more.is_empty() {
-        page += &format!("\n## Commands not in Redis 7.0\n\n{}\n", more.join(", "));
+        page += &format!("\n## Commands not in Redis 7.4\n\n{}\n", more.join(", "));
+    }
+    page += "\n## Alternatives to unsupported commands\n\nThe error reply of each of these commands \
+             names its alternative.\n\n| Commands | Alternative |\n| --- | --- |\n";
+    for (names, alternative) in super::unsupported::UNSUPPORTED {
+        let is_lacking = |name: &str| !ours.contains_key(&name.to_lowercase());
+        assert!(names.split(", ").all(is_lacking), "one of {names} is supported");
+        page += &format!("| `{}` | {alternative} |\n", names.replace(", ", "`, `"));
     }
     page
 }

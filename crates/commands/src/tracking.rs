@@ -227,7 +227,7 @@ pub fn changed_key_once(code: OpCode, reply: &[u8]) -> bool {
         "set" | "setex" | "psetex" | "mset" | "hmset" => reply.starts_with(b"+OK"),
         "del" | "unlink" | "hdel" | "srem" | "zrem" | "sadd" | "expire" | "pexpire" | "persist"
         | "expireat" | "pexpireat" | "setnx" | "hsetnx" | "lpushx" | "rpushx" | "lrem" | "zadd"
-        | "xdel" => reply.starts_with(b":") && !reply.starts_with(b":0"),
+        | "xdel" | "delex" | "delifeq" => reply.starts_with(b":") && !reply.starts_with(b":0"),
         "getdel" | "getset" | "incrbyfloat" | "hincrbyfloat" | "lpop" | "rpop" | "spop"
         | "xadd" => reply.starts_with(b"$") && !reply.starts_with(b"$-1"),
         "append" | "incr" | "decr" | "incrby" | "decrby" | "hset" | "hincrby" | "lpush"

@@ -6,7 +6,7 @@
 
 use super::effects;
 use super::spec;
-use super::strings::Unit;
+use super::strings::{self, Unit};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::{Batch, Op};
 use quorate_store::hash::HashRef;
@@ -22,14 +22,16 @@ const IGNORED_MS: u64 = 100;
 /// Returns the unit and the unparsed value of the expiry that an operation sets.
 fn expiry_argument<'a>(name: &str, op: &Op<'a>) -> Option<(Unit, &'a [u8])> {
     let args = op.args;
-    let option = |first: usize| {
-        let options = (first..args.len().saturating_sub(1))
+    let option = || {
+        let options = (1..args.len().saturating_sub(1))
             .take_while(|at| !args.get(*at).eq_ignore_ascii_case(b"fields"));
         options.filter_map(|at| Some((Unit::named(args.get(at))?, args.get(at + 1)))).last()
     };
     let unit = match name {
-        "set" => return option(2),
-        "getex" | "hgetex" | "hsetex" => return option(1),
+        "set" if args.len() <= 2 => return None,
+        "set" => return strings::expiry_option(args),
+        "msetex" => return strings::msetex::expiry_option(args),
+        "getex" | "hgetex" | "hsetex" => return option(),
         "setex" | "expire" | "hexpire" => Unit::Seconds,
         "expireat" | "hexpireat" => Unit::UnixSeconds,
         "pexpireat" | "hpexpireat" => Unit::UnixMilliseconds,

@@ -1,6 +1,7 @@
 //! The Redis commands and settings that Quorate lacks, each with the alternative that its error
 //! reply names. The tables are consulted only for a name that would be rejected anyway.
 
+use super::argv::Argv;
 use quorate_store::glob;
 
 pub(crate) const DURABILITY: &str = "persistence is set per table by `durability` in cluster.yaml";
@@ -11,31 +12,61 @@ pub(crate) const NO_DEFRAG: &str =
     "memory is not defragmented: restart one node at a time to compact it";
 pub(crate) const IN_FILE: &str = "change cluster.yaml, and restart";
 const MEMBERSHIP: &str = "nodes and slots are set by `nodes` and `partitions` in cluster.yaml";
-const TRANSFER: &str = "failover is automatic, and admin transfer-leader moves a leader";
 
-/// Rows of space-separated glob patterns, and the advice for names that match one. The first
-/// matching row applies.
-type Alternatives = &'static [(&'static str, &'static str)];
-
-/// A subcommand is written as `container|subcommand`.
-const COMMANDS: Alternatives = &[
-    ("save bgsave", NO_RDB),
-    ("bgrewriteaof", "the log is compacted automatically, or by admin snapshot"),
-    ("replicaof slaveof sync psync replconf", NO_REPLICAS),
-    ("cluster|replicas cluster|replicate cluster|slaves", NO_REPLICAS),
-    ("failover cluster|failover", TRANSFER),
-    ("migrate restore-asking", "copy keys with DUMP and RESTORE"),
-    ("asking", "slots never migrate, so send the command directly"),
-    ("module module|load* module|unload", "modules cannot be loaded, so use FUNCTION LOAD"),
-    ("cluster|links cluster|count-failure-reports", "run admin status"),
+/// Comma-separated command names, and what to do instead.
+pub(crate) const UNSUPPORTED: &[(&str, &str)] = &[
     (
-        "cluster|addslots* cluster|delslots* cluster|flushslots cluster|setslot cluster|meet \
-         cluster|forget cluster|reset cluster|*epoch cluster|saveconfig",
-        MEMBERSHIP,
+        "SAVE, BGSAVE, BGREWRITEAOF",
+        "writes are logged continuously; use CLUSTER SNAPSHOT to compact the log, or \
+         `quorate --role admin backup` for a copy",
+    ),
+    ("REPLICAOF, SLAVEOF, CLUSTER REPLICATE", "set `replicas` in cluster.yaml"),
+    (
+        "SYNC, PSYNC, REPLCONF, CLIENT IMPORT-SOURCE",
+        "copy data with `quorate --role admin backup`, or with SCAN, DUMP and RESTORE",
+    ),
+    ("FAILOVER, CLUSTER FAILOVER", "failover is automatic; use CLUSTER TRANSFER to move a leader"),
+    ("MIGRATE, RESTORE-ASKING", "use DUMP and RESTORE"),
+    ("ASKING, CLIENT CAPA", "every node serves every key, so send the command directly"),
+    (
+        "CLUSTER MEET, CLUSTER FORGET, CLUSTER RESET, CLUSTER SAVECONFIG, CLUSTER BUMPEPOCH, \
+         CLUSTER SET-CONFIG-EPOCH",
+        "list the nodes in cluster.yaml",
+    ),
+    (
+        "CLUSTER ADDSLOTS, CLUSTER ADDSLOTSRANGE, CLUSTER DELSLOTS, CLUSTER DELSLOTSRANGE, \
+         CLUSTER FLUSHSLOTS, CLUSTER FLUSHSLOT, CLUSTER SETSLOT, CLUSTER MIGRATION, \
+         CLUSTER MIGRATESLOTS, CLUSTER GETSLOTMIGRATIONS, CLUSTER CANCELSLOTMIGRATIONS, \
+         CLUSTER SYNCSLOTS, TRIMSLOTS",
+        "slots follow from `partitions` in cluster.yaml; use CLUSTER TRANSFER to move a leader",
+    ),
+    (
+        "CLUSTER REPLICAS, CLUSTER SLAVES, CLUSTER MYSHARDID, CLUSTER LINKS, \
+         CLUSTER COUNT-FAILURE-REPORTS, CLUSTER SLOT-STATS",
+        "use CLUSTER SHARDS, or `quorate --role admin status`",
+    ),
+    ("CLUSTERSCAN", "use SCAN, which covers the cluster"),
+    ("COMMANDLOG", "use SLOWLOG"),
+    ("SCRIPT SHOW", "use functions, whose source FUNCTION LIST WITHCODE returns"),
+    ("HOTKEYS", "use `redis-cli --hotkeys`"),
+    ("INCREX", "use INCRBY and EXPIRE in MULTI or a script"),
+    ("XNACK", "use XCLAIM with IDLE to offer an entry to other consumers"),
+    ("XCFGSET, XIDMPRECORD", "give XADD an explicit ID to make it idempotent"),
+    (
+        "ARCOUNT, ARDEL, ARDELRANGE, ARGET, ARGETRANGE, ARGREP, ARINFO, ARINSERT, ARLASTITEMS, \
+         ARLEN, ARMGET, ARMSET, ARNEXT, AROP, ARRING, ARSCAN, ARSEEK, ARSET",
+        "use a list or a hash instead of an array",
+    ),
+    (
+        "VADD, VCARD, VDIM, VEMB, VGETATTR, VINFO, VISMEMBER, VLINKS, VRANDMEMBER, VRANGE, VREM, \
+         VSETATTR, VSIM",
+        "keep vector sets in Redis",
     ),
 ];
 
-const SETTINGS: Alternatives = &[
+/// Rows of space-separated glob patterns, and the advice for names that match one. The first
+/// matching row applies.
+const SETTINGS: &[(&str, &str)] = &[
     ("aof[-_]* append* auto-aof-* no-appendfsync-on-rewrite", DURABILITY),
     ("rdb* bgsave[-_]*", NO_RDB),
     ("repl-* replica-* replicaof slave* master* min-replicas-* min-slaves-*", NO_REPLICAS),
@@ -59,40 +90,26 @@ const SETTINGS: Alternatives = &[
     ),
 ];
 
-/// Returns the alternative to an unsupported Redis command, or `None` for any other name.
-pub(crate) fn command(name: &[u8]) -> Option<&'static str> {
-    find(COMMANDS, name)
+/// Returns the error for a command of Redis or Valkey that Quorate lacks, or `None` if the name is
+/// unknown to them too.
+#[cold]
+pub fn error(argv: Argv<'_>) -> Option<String> {
+    let is_requested = |name: &&str| {
+        let mut words = name.split(' ').enumerate();
+        words.all(|(at, word)| argv.get(at).eq_ignore_ascii_case(word.as_bytes()))
+    };
+    UNSUPPORTED.iter().find_map(|(names, alternative)| {
+        let name = names.split(", ").find(is_requested)?;
+        Some(format!("ERR {name} is not supported by Quorate: {alternative}"))
+    })
 }
 
 /// Returns the alternative to an unsupported Redis setting, or `None` for any other name.
 pub(crate) fn setting(name: &[u8]) -> Option<&'static str> {
-    find(SETTINGS, name)
-}
-
-fn find(rows: Alternatives, name: &[u8]) -> Option<&'static str> {
     /// No name in Redis is longer. The limit bounds the cost of matching, and the error's length.
     const NAME_BYTES_MAX: usize = 64;
     let matches = |pattern: &str| glob::matches(pattern.as_bytes(), name, true);
-    let row = rows.iter().find(|row| name.len() <= NAME_BYTES_MAX && row.0.split(' ').any(matches));
+    let row =
+        SETTINGS.iter().find(|row| name.len() <= NAME_BYTES_MAX && row.0.split(' ').any(matches));
     row.map(|(_, advice)| *advice)
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::argv::ArgvBuf;
-    use crate::reply::Reply;
-
-    #[test]
-    fn errors_keep_the_prefix_of_redis_and_name_the_alternative() {
-        let (mut command, mut subcommand) = (Vec::new(), Vec::new());
-        let words = ArgvBuf::from_iter(["BgSave"]);
-        crate::unknown_command(words.argv(), &mut Reply::new(&mut command, false));
-        let expected =
-            format!("-ERR unknown command 'BgSave', not supported: {}\r\n", super::NO_RDB);
-        assert_eq!(String::from_utf8_lossy(&command), expected);
-        crate::unknown_subcommand("cluster", b"MEET", &mut Reply::new(&mut subcommand, false));
-        let expected =
-            format!("-ERR unknown subcommand 'MEET', not supported: {}\r\n", super::MEMBERSHIP);
-        assert_eq!(String::from_utf8_lossy(&subcommand), expected);
-    }
 }

@@ -9,13 +9,13 @@
 //! value, so it can be part of a transaction.
 
 use super::spec::{CommandGroup, Doc, KEY, READONLY, Spec, Split, data};
-use super::streams::read::has_after;
+use super::streams::read::{claimable, has_after};
 use super::{Call, SYNTAX};
-use quorate_base::ids::NodeId;
+use quorate_base::ids::{Millis, NodeId};
 use quorate_batch::{Batch, OpCode, OpHead};
 use quorate_store::list::ListRef;
 use quorate_store::number::parse_int;
-use quorate_store::stream::{EntryId, Stream};
+use quorate_store::stream::{EntryId, Stream, idle};
 use quorate_store::tables::{KeyRef, Tables};
 use quorate_store::waiters::{ALL, WAITERS_MAX, WaitTarget, Waiter};
 
@@ -58,10 +58,13 @@ pub(super) enum WaitCondition {
     /// Any stream entry added from now on. The leader converts this to `After` with the stream's
     /// last ID.
     Next,
+    /// The last entry of a stream. If the stream is empty, the leader treats this like `Next`.
+    Last,
     /// A stream entry after this ID.
     After(EntryId),
-    /// A stream entry that has not been delivered to this consumer group.
-    Group(Vec<u8>),
+    /// A stream entry that has not been delivered to this consumer group, or a pending entry that
+    /// has been idle for this many milliseconds.
+    Group(Vec<u8>, Option<u64>),
 }
 
 impl WaitCondition {
@@ -71,10 +74,12 @@ impl WaitCondition {
             WaitCondition::List => vec![b'l'],
             WaitCondition::SortedSet => vec![b'z'],
             WaitCondition::Next => vec![b'n'],
+            WaitCondition::Last => vec![b'e'],
             WaitCondition::After(EntryId { ms, seq }) => {
                 [&b"a"[..], &ms.to_be_bytes(), &seq.to_be_bytes()].concat()
             }
-            WaitCondition::Group(name) => [b"g", &name[..]].concat(),
+            WaitCondition::Group(name, None) => [b"g", &name[..]].concat(),
+            WaitCondition::Group(name, Some(ms)) => [&b"c"[..], &ms.to_be_bytes(), name].concat(),
         }
     }
 }
@@ -90,7 +95,12 @@ pub(super) fn decode_condition(bytes: &[u8]) -> Option<WaitCondition> {
             let [ms, seq] = [take(&mut rest)?, take(&mut rest)?].map(u64::from_be_bytes);
             WaitCondition::After(EntryId { ms, seq })
         }
-        b'g' => WaitCondition::Group(rest.to_vec()),
+        b'e' => WaitCondition::Last,
+        b'g' => WaitCondition::Group(rest.to_vec(), None),
+        b'c' => {
+            let ms = u64::from_be_bytes(take(&mut rest)?);
+            WaitCondition::Group(rest.to_vec(), Some(ms))
+        }
         _ => return None,
     })
 }
@@ -116,8 +126,11 @@ pub(crate) struct WaitReply {
     pub position: u64,
     /// The state of the key.
     pub status: KeyStatus,
+    /// The milliseconds after which the client must rejoin, because time alone can then fulfil its
+    /// condition.
+    pub recheck_ms: Option<u64>,
     /// The encoded condition that the client waits for from now on. It differs from the requested
-    /// one only if the leader resolved `Next` to `After`.
+    /// one only if the leader resolved `Next` or `Last` to `After`.
     pub condition: Vec<u8>,
 }
 
@@ -206,11 +219,21 @@ fn wait(call: &mut Call<'_>) {
     match step {
         QueueStep::Wait => {
             let after;
-            if decode_condition(want) == Some(WaitCondition::Next) {
-                let stream = call.tables.stream(key_of(target)).unwrap_or_default();
-                let last = stream.map_or(EntryId::MIN, |stream| stream.log().last_id());
-                after = WaitCondition::After(last).bytes();
-                target.want = &after;
+            let mut recheck_ms = 0;
+            match decode_condition(want) {
+                Some(condition @ (WaitCondition::Next | WaitCondition::Last)) => {
+                    let stream = call.tables.stream(key_of(target)).unwrap_or_default();
+                    if condition == WaitCondition::Next || stream.is_none_or(Stream::is_empty) {
+                        let last = stream.map_or(EntryId::MIN, |stream| stream.log().last_id());
+                        after = WaitCondition::After(last).bytes();
+                        target.want = &after;
+                    }
+                }
+                Some(WaitCondition::Group(name, Some(min_idle))) => {
+                    let stream = call.tables.stream(key_of(target)).unwrap_or_default();
+                    recheck_ms = time_to_next_claim(stream, &name, min_idle, now);
+                }
+                _ => {}
             }
             // Wake a first-time waiter at once if the key has the wrong type, so that it gets the
             // error.
@@ -233,17 +256,15 @@ fn wait(call: &mut Call<'_>) {
             } else {
                 KeyStatus::Empty
             };
-            call.reply.array(3);
+            call.reply.array(4);
             call.reply.int(place.cast_signed());
             call.reply.int(status as i64);
+            call.reply.int(recheck_ms.cast_signed());
             call.reply.bulk(target.want);
         }
         QueueStep::Take(elements) => {
             call.tables.waiters_mut().take(waiter, target, elements, now);
-            // Report whether the stream exists, because a blocked group reader gets a different
-            // error if it was deleted.
-            let is_there = matches!(call.tables.stream(key_of(target)), Ok(Some(_)));
-            call.reply.int(i64::from(is_there));
+            call.reply.ok();
         }
         QueueStep::Leave => {
             call.tables.waiters_mut().leave(waiter, target);
@@ -257,6 +278,20 @@ fn wait(call: &mut Call<'_>) {
     // Ignore the expired keys seen here. They would cause the operation to be logged and run a
     // second time.
     call.tables.forget_expired();
+}
+
+/// The bounds of the time in milliseconds after which a client that waits to claim entries rejoins
+/// its queue. The upper bound limits the delay if the leader's clock jumps.
+const RECHECK_MS_MIN: u64 = 10;
+const RECHECK_MS_MAX: u64 = 5_000;
+
+/// Returns the milliseconds until another entry of the group will have been idle for `min_idle`. An
+/// entry that is delivered from now on needs all of `min_idle`.
+fn time_to_next_claim(stream: Option<&Stream>, group: &[u8], min_idle: u64, now: Millis) -> u64 {
+    let recent = Millis(now.0.saturating_add(1).saturating_sub(min_idle));
+    let next = stream.and_then(|stream| stream.group(group)?.deliveries(recent).next());
+    let waited = next.map_or(0, |(time, _)| idle(now, time));
+    min_idle.saturating_sub(waited).clamp(RECHECK_MS_MIN, RECHECK_MS_MAX)
 }
 
 /// Replies nil if the key has nothing of the wanted kind, and [`NOT_EMPTY`] otherwise.
@@ -274,14 +309,16 @@ fn guard(call: &mut Call<'_>) {
 /// Parses the reply to [`QueueStep::Wait`]. Returns `None` for an error reply.
 pub(crate) fn parse_wait_reply(reply: &[u8]) -> Option<WaitReply> {
     let mut parts =
-        reply.strip_prefix(b"*3\r\n:")?.strip_suffix(b"\r\n")?.splitn(4, |byte| *byte == b'\n');
+        reply.strip_prefix(b"*4\r\n:")?.strip_suffix(b"\r\n")?.splitn(5, |byte| *byte == b'\n');
     let position = parse_int(parts.next()?.strip_suffix(b"\r")?)?.cast_unsigned();
     let status_code = parse_int(parts.next()?.strip_prefix(b":")?.strip_suffix(b"\r")?)?;
     let statuses = [KeyStatus::Empty, KeyStatus::Woken, KeyStatus::Behind, KeyStatus::Expired];
     let status = statuses.into_iter().find(|status| *status as i64 == status_code)?;
+    let recheck_ms = parse_int(parts.next()?.strip_prefix(b":")?.strip_suffix(b"\r")?)?;
+    let recheck_ms = u64::try_from(recheck_ms).ok().filter(|ms| *ms > 0);
     // Skip the length line of the wait condition.
     parts.next()?;
-    Some(WaitReply { position, status, condition: parts.next()?.to_vec() })
+    Some(WaitReply { position, status, recheck_ms, condition: parts.next()?.to_vec() })
 }
 
 /// Returns how many clients with this wait condition the key can serve, so that the leader knows
@@ -302,17 +339,22 @@ fn try_available(tables: &mut Tables, target: WaitTarget<'_>) -> Option<usize> {
         WaitCondition::List => tables.list(key).ok().map(ListRef::len),
         WaitCondition::SortedSet => tables.sorted_set(key).ok().map(|set| set.len()),
         WaitCondition::Next => None,
+        WaitCondition::Last => {
+            Some(if tables.stream(key).ok()?.is_none_or(Stream::is_empty) { 0 } else { ALL })
+        }
         WaitCondition::After(id) => {
             let log = tables.stream(key).ok()?.map(Stream::log);
             Some(if log.is_some_and(|log| has_after(log, id)) { ALL } else { 0 })
         }
         // If the stream or group is gone, wake all waiters so that they get the error.
-        WaitCondition::Group(name) => {
+        WaitCondition::Group(name, claim) => {
+            let now = tables.now();
             let Ok(Some(stream)) = tables.stream(key) else { return Some(ALL) };
             let Some(group) = stream.group(&name) else { return Some(ALL) };
-            let Some(first) = group.state().last.next() else { return Some(0) };
-            let entries = stream.log().range(first, EntryId::MAX);
-            Some(entries.take(ENTRIES_COUNTED_MAX).count())
+            let (log, first) = (stream.log(), group.state().last.next());
+            let new = first.into_iter().flat_map(|first| log.range(first, EntryId::MAX));
+            let idle = claim.into_iter().flat_map(|ms| claimable(log, group, ms, now));
+            Some(new.map(|entry| entry.id).chain(idle).take(ENTRIES_COUNTED_MAX).count())
         }
     }
 }

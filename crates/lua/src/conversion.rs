@@ -199,7 +199,7 @@ impl ResultWriter<'_> {
         } else if has_field(lua, at, "ok", LuaType::String) {
             self.line(lua, b'+', &one_line(before_nul(lua.bytes(-1).unwrap_or_default())))?;
         } else if has_field(lua, at, "double", LuaType::Number) {
-            self.line_or_bulk(lua, b',', &number::print(lua.number(-1), 17))?;
+            self.line_or_bulk(lua, b',', &number::format_double(lua.number(-1)))?;
         } else if has_field(lua, at, "big_number", LuaType::String) {
             self.line_or_bulk(lua, b'(', &one_line(lua.bytes(-1).unwrap_or_default()))?;
         } else if has_field(lua, at, "verbatim_string", LuaType::Table)

@@ -1,4 +1,4 @@
-//! A Lua 5.1 interpreter with the sandbox and libraries of Redis 7.0.
+//! A Lua 5.1 interpreter with the sandbox and libraries of Redis 7.4.
 //!
 //! Scripts come from clients and run inside the server process, so a script must not be able to
 //! hang or crash a node. This crate runs them safely. It has no knowledge of keys or nodes: an
@@ -18,7 +18,8 @@
 //! * **A run can always be interrupted.** The interpreter polls the host at short intervals and
 //!   tracks memory use. A script cannot catch a [`Stop`] or an out-of-memory condition.
 //! * **Runs are isolated and repeatable.** Shared tables are read-only, and settings are reset for
-//!   each run. A run repeated with the same replies and the same seed behaves identically.
+//!   each run. A run repeated with the same replies and the same seed behaves identically,
+//!   unless it reads `os.clock`.
 //! * **A script cannot crash the process.** Bytecode is rejected, and all recursion is bounded.
 //!
 //! # Example
@@ -77,7 +78,13 @@ mod tests;
 
 pub use flags::ScriptFlags;
 pub use interpreter::Interpreter;
+pub use number::{Numeral, format_double};
 pub use sha::Sha;
+
+use std::time::Duration;
+
+/// The Redis version reported to clients and scripts, which choose features by it.
+pub const REDIS_VERSION: &str = "7.4.7";
 
 /// A signal from the host to abort the run. The host records the reason itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,6 +101,9 @@ pub trait Host {
 
     /// Logs a line from `redis.log`. Levels range from 0 (debug) to 3 (warning).
     fn log(&mut self, level: u8, line: &[u8]);
+
+    /// Returns the reading of `os.clock`: the running time since an arbitrary point before the run.
+    fn elapsed(&self) -> Duration;
 
     /// Returns [`Stop`] if the run must abort. Called after about every 50 to 100 microseconds of
     /// work.

@@ -59,6 +59,10 @@ impl Host for LoadingHost<'_> {
 
     fn log(&mut self, _: u8, _: &[u8]) {}
 
+    fn elapsed(&self) -> std::time::Duration {
+        std::time::Duration::ZERO
+    }
+
     fn poll(&mut self) -> Result<(), Stop> {
         self.polls_left = self.polls_left.checked_sub(1).ok_or(Stop)?;
         if (self.is_late)() { Err(Stop) } else { Ok(()) }

@@ -1,9 +1,9 @@
-//! Number formatting and truncation that match C.
+//! Number formatting and truncation that match C and Redis.
 
 use smallvec::SmallVec;
 
 /// A formatted number.
-pub(super) type Numeral = SmallVec<[u8; 24]>;
+pub type Numeral = SmallVec<[u8; 24]>;
 
 /// Truncates like a C cast on x86-64: an out-of-range number becomes `i64::MIN`.
 pub(super) fn truncate(number: f64) -> i64 {
@@ -26,6 +26,32 @@ pub(super) fn print(number: f64, precision: usize) -> Numeral {
         text.extend_from_slice(if size.is_nan() { b"nan" } else { b"inf" });
     }
     text
+}
+
+/// Formats a number as Redis does in replies: with the fewest digits that identify it, and with an
+/// exponent only if it is very large or very small.
+pub fn format_double(number: f64) -> Numeral {
+    let whole = number as i64;
+    if whole as f64 == number && whole != 0 && whole.unsigned_abs() <= 1 << 62 {
+        return Numeral::from_slice(itoa::Buffer::new().format(whole).as_bytes());
+    }
+    if number == 0.0 || !number.is_finite() {
+        return print(if number.is_nan() { f64::NAN } else { number }, 1);
+    }
+    let scientific = format!("{number:e}");
+    let (significand, exponent) = scientific.split_once('e').unwrap_or_default();
+    let exponent: i32 = exponent.parse().unwrap_or_default();
+    // The power of ten of the last digit.
+    let last = exponent + 1 - significand.bytes().filter(u8::is_ascii_digit).count() as i32;
+    let is_plain = (-6..8).contains(&last) || last < 0 && exponent.abs() < 4;
+    let text = if is_plain { number.to_string() } else { format!("{significand}e{exponent:+}") };
+    Numeral::from_slice(text.as_bytes())
+}
+
+/// Formats a number that a script passes to a command. Unlike a reply, it has no negative zero.
+#[inline]
+pub(super) fn argument(number: f64) -> Numeral {
+    if number.is_nan() { print(number, 1) } else { format_double(number + 0.0) }
 }
 
 fn rounded(size: f64, precision: usize) -> String {

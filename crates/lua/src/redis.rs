@@ -1,10 +1,10 @@
-//! The `redis` library, through which a script calls its host.
+//! The `redis` and `os` libraries, through which a script calls its host.
 
 use smallvec::SmallVec;
 
 use super::buffer::Metered;
 use super::stack::{Fallible, LuaType, Stack, Thrown, before_nul};
-use super::{Interrupted, Sha, conversion, number};
+use super::{Interrupted, REDIS_VERSION, Sha, conversion, number};
 
 /// The maximum capacity of a reply buffer that is reused for the next call.
 const REUSED_REPLY_BYTES_MAX: usize = 1 << 16;
@@ -41,8 +41,19 @@ pub(super) fn install_common(lua: &mut Stack<'_>) {
     lua.define(&[("log", log)]);
     define_numbers(lua, &[("LOG_DEBUG", 0), ("LOG_VERBOSE", 1)]);
     define_numbers(lua, &[("LOG_NOTICE", 2), ("LOG_WARNING", 3)]);
-    define_numbers(lua, &[("REDIS_VERSION_NUM", 0x07_00_0f)]);
-    lua.define_text("REDIS_VERSION", "7.0.15");
+    define_numbers(lua, &[("REDIS_VERSION_NUM", 0x07_04_07)]);
+    lua.define_text("REDIS_VERSION", REDIS_VERSION);
+}
+
+/// Installs the only member of `os` that a script may use.
+pub(super) fn install_os(lua: &mut Stack<'_>) {
+    lua.define(&[("clock", clock)]);
+}
+
+fn clock(lua: &mut Stack<'_>) -> Fallible<i32> {
+    let elapsed = lua.host(|host| host.elapsed())?;
+    lua.push_number(elapsed.as_secs_f64());
+    Ok(1)
 }
 
 /// Raises `{err = "ERR message"}`.
@@ -93,8 +104,8 @@ fn collect_arguments<'a>(lua: &mut Stack<'a>, words: &mut CallArguments<'a>) -> 
     let mut bytes = 0_usize;
     for at in 1..=lua.arguments() {
         if lua.kind(at) == LuaType::Number {
-            // Use 17 digits, because Lua's default of 14 would lose precision.
-            lua.push_bytes(&number::print(lua.number(at), 17))?;
+            // Lua's own conversion keeps only 14 digits.
+            lua.push_bytes(&number::argument(lua.number(at)))?;
             lua.replace(at);
         }
         let Some(word) = lua.pinned(at) else {
@@ -186,7 +197,7 @@ fn setresp(lua: &mut Stack<'_>) -> Fallible<i32> {
 /// Validates its argument and otherwise does nothing, because every write is replicated.
 fn set_repl(lua: &mut Stack<'_>) -> Fallible<i32> {
     if lua.arguments() != 1 {
-        return Err(raise_error_reply(lua, "redis.set_repl() requires two arguments."));
+        return Err(raise_error_reply(lua, "redis.set_repl() requires one argument."));
     }
     if !(0..=3).contains(&number::truncate(lua.number(1))) {
         let why = "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.";
@@ -203,7 +214,7 @@ fn log(lua: &mut Stack<'_>) -> Fallible<i32> {
         return Err(raise_error_reply(lua, "First argument must be a number (log level)."));
     }
     let level @ 0..=3 = number::truncate(lua.number(1)) else {
-        return Err(raise_error_reply(lua, "Invalid debug level."));
+        return Err(raise_error_reply(lua, "Invalid log level."));
     };
     let mut bytes = Vec::new();
     let mut line = Metered::new(lua.budget(), &mut bytes);

@@ -18,7 +18,7 @@ const ALLOWED_GLOBALS: &str = "_VERSION assert collectgarbage error gcinfo getme
 /// A function that adds a library's members to the table on top of the stack.
 type Installer = fn(&mut Stack<'_>);
 
-const LIBRARIES: [(&str, Installer); 8] = [
+const LIBRARIES: [(&str, Installer); 9] = [
     ("coroutine", base::install_coroutines),
     ("string", strings::install),
     ("table", tables::install),
@@ -27,6 +27,7 @@ const LIBRARIES: [(&str, Installer); 8] = [
     ("cmsgpack", msgpack::install),
     ("struct", structs::install),
     ("bit", bit::install),
+    ("os", redis::install_os),
 ];
 
 /// The registry slots that hold the sandbox's own values.
@@ -82,8 +83,7 @@ pub(super) fn build(lua: &mut Stack<'_>) -> Fallible {
         lua.set_field(-2, "_G");
         lua.push_table(0);
         redis::install(lua, globals == RegistrySlot::ScriptGlobals);
-        seal(lua)?;
-        lua.set_field(-2, "redis");
+        define_redis(lua)?;
         lua.store_in_registry(globals);
     }
     lua.replace(GLOBALS);
@@ -91,8 +91,7 @@ pub(super) fn build(lua: &mut Stack<'_>) -> Fallible {
     push_strict_table(lua);
     push_strict_table(lua);
     library::install(lua);
-    seal(lua)?;
-    lua.set_field(-2, "redis");
+    define_redis(lua)?;
     lua.store_in_registry(RegistrySlot::LibraryGlobals);
 
     lua.push_native(redis::locate_error, 0);
@@ -104,6 +103,16 @@ pub(super) fn build(lua: &mut Stack<'_>) -> Fallible {
     lua.push_table(0);
     lua.store_in_registry(RegistrySlot::Chunks);
     select_globals(lua, RegistrySlot::ScriptGlobals)
+}
+
+/// Pops the `redis` library, seals it, and adds it to the globals below it. Valkey calls it
+/// `server`.
+fn define_redis(lua: &mut Stack<'_>) -> Fallible {
+    seal(lua)?;
+    lua.push_copy(-1);
+    lua.set_field(-3, "server");
+    lua.set_field(-2, "redis");
+    Ok(())
 }
 
 /// Makes the read-only `_G` a proxy for the globals of scripts, of functions or of a library's

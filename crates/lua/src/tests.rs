@@ -26,6 +26,10 @@ impl Host for FakeHost {
 
     fn log(&mut self, _: u8, _: &[u8]) {}
 
+    fn elapsed(&self) -> std::time::Duration {
+        std::time::Duration::from_millis(1500)
+    }
+
     fn poll(&mut self) -> Result<(), Stop> {
         assert!(!self.stopped, "a stopped run does not poll");
         self.polls_left -= 1;
@@ -216,7 +220,7 @@ fn reachable_shared_tables_are_read_only() {
             for _, inner in pairs(t) do visit(inner) end
         end
         visit(_G) visit(getmetatable('')) return count";
-    assert_eq!(eval(source).unwrap(), ":12\r\n");
+    assert_eq!(eval(source).unwrap(), ":13\r\n");
 }
 
 #[test]

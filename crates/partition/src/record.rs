@@ -29,14 +29,15 @@ use quorate_base::ids::{Incarnation, Millis, NodeId, PartitionId, TableIndex, Tx
 use quorate_batch::encoded_ops::{EncodedOps, OPS_HEADER_BYTES};
 use quorate_batch::{END_BYTES, HEAD_BYTES, Op, put_end, put_head};
 use quorate_store::pages::Damaged;
+use quorate_store::tables::Dialect;
 use quorate_txn::prepared_part::{self, PreparedPart, TXN_BYTES, put_txn, read_txn};
 use quorate_txn::protocol::{Decision, LockRequest, Participants, Prepare, Prepared};
 
 /// The format version, stored in an entry's first byte.
-const VERSION: u8 = 4;
-/// The previous version. It has the same layout, but its commands ran without some limits: see
-/// [`quorate_store::tables::Tables::replays_legacy_entry`].
-const LEGACY_VERSION: u8 = 3;
+const VERSION: u8 = 5;
+/// The oldest version that can be read. All versions since have the same layout, and differ only in
+/// their [`Dialect`].
+const VERSION_MIN: u8 = 3;
 /// The flag in the first byte that requires the entry to be synced before it is acknowledged
 /// ([`must_sync`]).
 const SYNCED: u8 = 1 << 7;
@@ -109,10 +110,13 @@ pub fn must_sync(entry: &[u8]) -> bool {
     entry.first().is_some_and(|version| version & SYNCED != 0)
 }
 
-/// Returns whether this entry has the previous format version, so that it must be replayed without
-/// the newer command limits.
-pub(crate) fn is_legacy(entry: &[u8]) -> bool {
-    entry.first().is_some_and(|version| version & !SYNCED == LEGACY_VERSION)
+/// Returns the dialect in which this entry's commands must run.
+pub(crate) fn dialect(entry: &[u8]) -> Dialect {
+    match entry.first().map(|version| version & !SYNCED) {
+        Some(3) => Dialect::Unlimited,
+        Some(4) => Dialect::Redis70,
+        _ => Dialect::Current,
+    }
 }
 
 /// The capacity in bytes that each of a writer's buffers retains for the next entry.
@@ -323,7 +327,7 @@ impl<'a> Entry<'a> {
             return Err(Damaged::new(0, "truncated entry"));
         };
         let version = version & !SYNCED;
-        if version != VERSION && version != LEGACY_VERSION {
+        if !(VERSION_MIN..=VERSION).contains(&version) {
             return Err(Damaged::new(
                 0,
                 format!("unsupported entry version {version}, expected {VERSION}"),

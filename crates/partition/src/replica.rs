@@ -41,7 +41,7 @@ use quorate_store::eventual::progress::ReplicationProgress;
 use quorate_store::key_state::KeyState;
 use quorate_store::pages::Damaged;
 use quorate_store::tables::Access;
-use quorate_store::tables::{Expiries, KeyHasher, Tables};
+use quorate_store::tables::{Dialect, Expiries, KeyHasher, Tables};
 use quorate_store::waiters::{Waiter, Waiters};
 use quorate_store::watches::Watches;
 use quorate_txn::maps::TxnMap;
@@ -425,10 +425,16 @@ impl<M: StateMachine> Replica<M> {
         leads: bool,
         answers: &mut ApplyResults,
     ) -> Result<(), Damaged> {
-        self.tables.set_replays_legacy_entry(crate::record::is_legacy(entry));
-        let result = self.apply_sections(Entry::read(entry)?, leads, answers);
-        self.tables.set_replays_legacy_entry(false);
+        let sections = Entry::read(entry)?;
+        self.set_dialect(crate::record::dialect(entry));
+        let result = self.apply_sections(sections, leads, answers);
+        self.set_dialect(Dialect::Current);
         result
+    }
+
+    fn set_dialect(&mut self, dialect: Dialect) {
+        self.tables.set_dialect(dialect);
+        self.scratch.set_dialect(dialect);
     }
 
     fn apply_sections(

@@ -179,7 +179,10 @@ impl<'a> ScriptHost<'a> {
 
     /// Returns the command's spec if the script may call it, or the error reply otherwise.
     fn admit(&mut self, argv: Argv<'_>, bytes: usize) -> Result<&'static Spec, String> {
-        let spec = spec::find(argv).ok_or("ERR Unknown Redis command called from script")?;
+        let spec = spec::find(argv).ok_or_else(|| {
+            let unknown = || "ERR Unknown Redis command called from script".to_owned();
+            quorate_commands::unsupported::error(argv).unwrap_or_else(unknown)
+        })?;
         if !spec.accepts_arity(argv.len()) {
             return Err("ERR Wrong number of args calling Redis command from script".into());
         }
@@ -195,12 +198,6 @@ impl<'a> ScriptHost<'a> {
         }
         if self.call.flags.has(ScriptFlags::NO_WRITES) && spec.may_write() {
             return Err("ERR Write commands are not allowed from read-only scripts.".into());
-        }
-        if quorate_commands::waits_for_entries(spec, argv) {
-            let name = String::from_utf8_lossy(argv.name());
-            return Err(format!(
-                "ERR {name} command is not allowed with BLOCK option from scripts"
-            ));
         }
         let longest = self.limits.value;
         if bytes > longest && argv.from(0).any(|word| word.len() > longest) {
@@ -250,8 +247,9 @@ impl<'a> ScriptHost<'a> {
                     (executed == Err(AbortReason::MissingKey)).then_some(RetryReason::MissingKeys);
                 return executed.map_err(|_| Stop);
             }
-            // `SELECT` and `TIME` use the script's own table and time, not the connection's.
-            Run::Session(run) if matches!(spec.name, "select" | "time") => {
+            // `SELECT` and `TIME` use the script's own table and time, not the connection's. `WAIT`
+            // and `WAITAOF` report no copies, because the script's writes are not committed yet.
+            Run::Session(run) if matches!(spec.name, "select" | "time" | "wait" | "waitaof") => {
                 let mut client = Client::new(0, String::new(), String::new(), Millis(0));
                 (client.table, client.micros) = (self.place.table, self.call.micros);
                 run(
@@ -295,6 +293,10 @@ impl Host for ScriptHost<'_> {
 
     fn log(&mut self, level: u8, line: &[u8]) {
         self.log_notice(Notice::Log(level, &line[..line.len().min(LINE_BYTES_MAX)]));
+    }
+
+    fn elapsed(&self) -> std::time::Duration {
+        self.context.elapsed()
     }
 
     fn poll(&mut self) -> Result<(), Stop> {

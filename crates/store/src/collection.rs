@@ -60,7 +60,7 @@ impl Default for Thresholds {
     }
 }
 
-/// The maximum number of members in a packed set of non-integers. Redis 7.0 has no such encoding.
+/// The maximum number of members in a packed set of non-integers.
 pub const SET_ENTRIES: usize = 128;
 /// The maximum size of a member in a packed set, in bytes.
 pub(crate) const SET_VALUE: usize = 64;

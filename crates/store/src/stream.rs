@@ -5,7 +5,7 @@
 //!        \
 //!         groups ---> groups by name                                (group)
 //!                     consumers by number, and their numbers by name
-//!                     pending entries by (group, id), and by (consumer, id)
+//!                     pending entries by (group, id), (consumer, id) and (group, time, id)
 //! ```
 //!
 //! All data is stored in ordered copy-on-write trees of blocks ([`tree`]). Cloning takes constant
@@ -41,6 +41,9 @@ use std::fmt;
 
 /// The number of blocks that one [`Stream::shrink`] call frees.
 const SHRINK_BLOCKS: usize = 64;
+
+/// The maximum number of entries times groups that one command checks for references.
+pub const REFERENCE_CHECKS_MAX: usize = 1 << 20;
 
 /// The largest value of a stream's counters. Replies and Redis payloads hold them as signed
 /// integers.
@@ -217,6 +220,61 @@ impl Stream {
         self.groups.as_mut()?.edit(&self.log, name, edit)
     }
 
+    /// Returns whether some group has yet to receive or to acknowledge the entry `id`.
+    pub fn is_needed(&self, id: EntryId) -> bool {
+        self.groups().any(|group| group.needs(id))
+    }
+
+    /// Removes the entries that `select` returns for each group from that group's pending list.
+    /// Returns whether any was pending.
+    pub fn drop_references(&mut self, select: impl Fn(GroupRef<'_>) -> Vec<EntryId>) -> bool {
+        let selected = self.groups().filter(|group| group.state().pending > 0);
+        let selected: Vec<_> =
+            selected.map(|group| (group.name().to_vec(), select(group))).collect();
+        let mut was_pending = false;
+        for (name, ids) in selected {
+            self.edit_group(&name, |group| {
+                ids.into_iter().for_each(|id| was_pending |= group.acknowledge(id));
+            });
+        }
+        was_pending
+    }
+
+    /// Trims exactly like [`EntryLog::trim`], and removes the trimmed entries from all pending
+    /// lists.
+    pub fn trim_with_references(&mut self, keep: Trim, limit: u64) -> u64 {
+        let before = self.log.clone();
+        let trimmed = self.log.trim(keep, true, limit);
+        if let Some(first) = before.first().filter(|_| trimmed > 0) {
+            let kept = self.log.first().map(|entry| entry.id);
+            self.drop_references(|group| {
+                let ids = group.pending(first.id).map(|entry| entry.id);
+                let older = ids.take_while(|id| kept.is_none_or(|kept| *id < kept));
+                older.filter(|id| before.get(*id).is_some()).collect()
+            });
+        }
+        trimmed
+    }
+
+    /// Trims exactly like [`EntryLog::trim`], but skips the entries that some group still needs.
+    /// Stops after [`REFERENCE_CHECKS_MAX`] checks.
+    pub fn trim_acknowledged(&mut self, keep: Trim, limit: u64) -> u64 {
+        let Some(delivered) = self.groups().map(|group| group.state().last).min() else {
+            return self.log.trim(keep, true, limit);
+        };
+        let (surplus, end) = match keep {
+            Trim::MaxLen(most) => ((self.len() as u64).saturating_sub(most), Some(EntryId::MAX)),
+            Trim::MinId(id) => (u64::MAX, id.previous()),
+        };
+        let Some(end) = end else { return 0 };
+        let most = if limit == 0 { surplus } else { surplus.min(limit) };
+        let examined = self.log.range(EntryId::MIN, end.min(delivered)).map(|entry| entry.id);
+        let examined = examined.take(REFERENCE_CHECKS_MAX.div_ceil(self.groups_len()));
+        let ids: Vec<EntryId> =
+            examined.filter(|id| !self.is_needed(*id)).take(most as usize).collect();
+        ids.into_iter().filter(|id| self.log.discard(*id)).count() as u64
+    }
+
     /// Calls `show` with a canonical encoding of each part of the stream: its metadata and every
     /// entry, group, consumer and pending entry. Equal streams produce identical output.
     pub fn describe(&self, show: &mut dyn FnMut(&[u8])) {
@@ -241,7 +299,14 @@ impl Stream {
             emit_part(2, &[state.last.ms, state.last.seq, read], &mut [group.name()].into_iter());
             for consumer in group.consumers() {
                 let words = &mut [group.name(), consumer.name()].into_iter();
-                emit_part(3, &[consumer.seen().0], words);
+                // An active time equal to the seen time is omitted, so that backups from before it
+                // was recorded keep their digests.
+                let (seen, active) = (consumer.seen(), consumer.active());
+                let times = [seen.0, active.map_or(u64::MAX, |time| time.0)];
+                match active == Some(seen) {
+                    true => emit_part(3, &times[..1], words),
+                    false => emit_part(5, &times, words),
+                }
             }
             for PendingEntry { id, delivery } in group.pending(EntryId::MIN) {
                 let words = &mut [group.name(), group.consumer_name(delivery.consumer)].into_iter();

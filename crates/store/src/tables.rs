@@ -173,9 +173,21 @@ pub struct Tables {
     /// The digest in progress. `verified` is the last completed digest.
     verification: Option<Verification>,
     verified: Option<ContentDigest>,
-    replays_legacy_entry: bool,
     /// Whether snapshots and digests leave out the client tables.
     is_ephemeral: bool,
+    dialect: Dialect,
+}
+
+/// The behaviour of commands in one version of the log. An entry is always replayed in its own
+/// dialect, so that it has the effect that its client was told of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Dialect {
+    /// Like `Redis70`, without the limits on names and repeated keys.
+    Unlimited,
+    /// The options of Redis 7.0. A later option, such as `SET IFEQ`, is a syntax error.
+    Redis70,
+    /// The dialect of new entries.
+    Current,
 }
 
 /// The maximum number of items for which a cleared table is freed immediately. A larger table is
@@ -220,24 +232,23 @@ impl Tables {
             events: None,
             eventual: None,
             random_counter: 0,
-            replays_legacy_entry: false,
+            dialect: Dialect::Current,
             verification: None,
             verified: None,
         }
     }
 
-    /// Returns whether the running command comes from a log entry of the previous version.
-    ///
-    /// Such a command may have been acknowledged, so a limit that was added later must not reject
-    /// it.
-    pub fn replays_legacy_entry(&self) -> bool {
-        self.replays_legacy_entry
+    /// Returns the dialect of the running command, which is older than [`Dialect::Current`] only
+    /// while an entry of an earlier version is replayed.
+    #[inline]
+    pub fn dialect(&self) -> Dialect {
+        self.dialect
     }
 
-    /// Sets the result of [`Tables::replays_legacy_entry`].
+    /// Sets the result of [`Tables::dialect`].
     #[inline]
-    pub fn set_replays_legacy_entry(&mut self, is_legacy: bool) {
-        self.replays_legacy_entry = is_legacy;
+    pub fn set_dialect(&mut self, dialect: Dialect) {
+        self.dialect = dialect;
     }
 
     /// Makes this partition a replica of eventual tables, with the given state.

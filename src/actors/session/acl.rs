@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 const NO_PASSWORD: &str = "ERR AUTH <password> called without any password configured for the default user. \
     Are you sure your configuration is correct?";
 const HELLO_FIRST: &str = "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
-    HELLO AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol \
+    HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol \
     version at the same time";
 
 /// The maximum length of a generated password, in bits.

@@ -11,6 +11,7 @@ use super::transaction::write_result;
 use super::{READ_BYTES, Session, node_query, place};
 use crate::actors::coordinator::{BlockingAttempt, Start};
 use crate::actors::worker::{LeaderTenure, WakeReason, WorkerState};
+use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_base::ids::PartitionId;
 use quorate_batch::Replies;
@@ -24,7 +25,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 use tokio_util::io::poll_read_buf;
 
 /// The delay before a client retries after a failure.
@@ -47,6 +48,10 @@ const UNBLOCKED: &[u8] = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n";
 /// A leader that has not answered for this long counts as unavailable: see [`BlockedCall::stall`].
 const STALL: Duration = Duration::from_millis(250);
 
+/// How long a consumer sleeps before it checks in: see [`BlockedCall::check_in`]. A consumer that
+/// is served sooner saves that write.
+const CHECK_IN_DELAY: Duration = Duration::from_millis(100);
+
 /// A leader's pending answer to a blocked client's request to join the wait queues of its keys.
 type PendingJoin = Pin<Box<dyn Future<Output = io::Result<(PartitionId, Replies)>>>>;
 
@@ -60,6 +65,10 @@ enum Event {
     Stalled,
     /// A retry delay or a `CLIENT PAUSE` has ended.
     Resume,
+    /// A consumer has slept for [`CHECK_IN_DELAY`].
+    CheckIn,
+    /// A pending stream entry may have become idle enough to claim.
+    Recheck,
     /// The command's timeout has expired.
     TimedOut,
 }
@@ -74,6 +83,8 @@ struct Wait {
     stall: Option<Pin<Box<Sleep>>>,
     /// The retry delay. No request is sent to a leader until it has elapsed.
     pause: Option<Pin<Box<Sleep>>>,
+    check_in: Option<Pin<Box<Sleep>>>,
+    recheck: Option<Pin<Box<Sleep>>>,
     /// Whether a `CLIENT PAUSE` is delaying the command.
     is_paused: bool,
     /// Whether leaders may have changed, so that the client may have to rejoin their queues.
@@ -95,8 +106,26 @@ impl Session {
         self.entry.login.ongoing.take();
         self.mark_blocked(false);
         self.leave_queues(&mut call);
-        self.out.extend_from_slice(&reply?);
+        let reply = reply?;
+        if call.owes_check_in() && is_nil(&reply) {
+            // The client's next command should see its consumer, unless a leader is slow.
+            let _ = timeout(STALL, self.check_in(&mut call)).await;
+        }
+        self.out.extend_from_slice(&reply);
         self.write_out().await
+    }
+
+    /// Sends a consumer's check-in, unless the client may not write now. The future completes when
+    /// the leaders have answered. A lost request leaves only the consumer's idle time too high.
+    fn check_in(&self, call: &mut BlockedCall) -> impl Future + use<> {
+        let may_write =
+            self.local.are_users_confirmed() && !self.local.is_paused(call.spec(), None);
+        let requests = call.check_in().into_iter().filter(|_| may_write);
+        join_all(
+            requests
+                .map(|(partition, batch)| send(&self.local, partition, batch))
+                .collect::<Vec<_>>(),
+        )
     }
 
     /// Removes the client from the leaders' queues. If a request is lost, the leader drops the
@@ -129,6 +158,15 @@ impl Session {
         loop {
             if call.has_slept() {
                 self.mark_blocked(true);
+                if call.owes_check_in() {
+                    wait.check_in.get_or_insert_with(|| Box::pin(sleep(CHECK_IN_DELAY)));
+                }
+            }
+            if let Some(ms) = call.take_recheck_ms() {
+                let due = Instant::now() + Duration::from_millis(ms.min(u32::MAX.into()));
+                if wait.recheck.as_ref().is_none_or(|timer| due < timer.deadline()) {
+                    wait.recheck = Some(Box::pin(sleep_until(due)));
+                }
             }
             if wait.leaders_changed {
                 wait.leaders_changed = !wait.joins.is_empty();
@@ -165,6 +203,8 @@ impl Session {
                     wait.late = Some(Box::pin(sleep(GRACE_PERIOD)));
                 }
                 Event::Resume => {}
+                Event::CheckIn => drop(self.check_in(call)),
+                Event::Recheck => call.on_queues_lost(|_| true),
                 Event::Stalled => call.stall(),
                 Event::Joined((partition, replies)) => {
                     let Err(error) = call.on_join_replies(partition, &replies) else { continue };
@@ -249,7 +289,7 @@ impl Session {
                 let count = batch.len();
                 let replies = await_replies(local.clone(), send(&local, partition, batch)).await?;
                 let has_left;
-                (reply, has_left) = call.parse_replies(&replies, at, count);
+                (reply, has_left) = BlockedCall::parse_replies(&replies, at, count);
                 left = has_left.then_some(partition);
             }
             Pop::Transaction(work, layout) => {
@@ -311,6 +351,12 @@ impl Session {
         if wait.is_paused && !self.local.poll_pause(context) {
             wait.is_paused = false;
             return Poll::Ready(Ok(Event::Resume));
+        }
+        if wait.check_in.take_if(|timer| timer.as_mut().poll(context).is_ready()).is_some() {
+            return Poll::Ready(Ok(Event::CheckIn));
+        }
+        if wait.recheck.take_if(|timer| timer.as_mut().poll(context).is_ready()).is_some() {
+            return Poll::Ready(Ok(Event::Recheck));
         }
         match &mut wait.late {
             Some(late) => late.as_mut().poll(context).map(|()| Ok(Event::TimedOut)),

@@ -229,7 +229,7 @@ pub(super) fn check(
                 .chain(queued)
                 .try_for_each(|(spec, argv)| user.rights().check(spec, argv));
             let Err(denial) = checked else { return Ok(()) };
-            let error = denial.error();
+            let error = denial.error(user.name());
             client.last = Some(spec);
             local.deny(denial, if queue.is_some() { "multi" } else { "toplevel" }, client);
             error

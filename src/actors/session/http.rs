@@ -108,7 +108,7 @@ fn check(argv: Argv<'_>, client: &Client, local: &WorkerState) -> Result<(), Str
     let (user, spec) = users.get(name).zip(spec::find(argv)).ok_or(NO_LOGIN)?;
     user.rights().check(spec, argv).map_err(|denial| {
         local.deny(denial.clone(), "toplevel", client);
-        denial.error()
+        denial.error(user.name())
     })
 }
 

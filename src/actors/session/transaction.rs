@@ -86,7 +86,7 @@ impl Session {
         self.state.reload_user();
         let user = self.entry.login.user().ok_or_else(super::killed)?;
         if let Err(denial) = user.rights().check(spec, argv) {
-            Reply::new(out, false).error(&denial.error());
+            Reply::new(out, false).error(&denial.error(user.name()));
             local.deny(denial, "multi", &self.state.client);
             return Ok(());
         }

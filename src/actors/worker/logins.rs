@@ -196,7 +196,7 @@ impl WorkerState {
         self.refuse_login(format!("failed login as {shown} from {}", client.address));
         let denial = Denial::new(DenialReason::Auth, b"AUTH");
         self.log_denial(denial.clone(), "toplevel", name, client);
-        Err(denial.error())
+        Err(denial.error(name))
     }
 
     /// Waits for the login throttle, runs `check`, and records a failure if it returns `None`.

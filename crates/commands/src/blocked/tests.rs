@@ -290,8 +290,8 @@ impl World {
                     call.on_join_replies(partition, &replies).unwrap();
                 }
             }
-            (ClientEvent::Popped(partition, replies, at, count), Some(call)) => {
-                let (reply, has_left) = call.parse_replies(&replies, at, count);
+            (ClientEvent::Popped(partition, replies, at, count), Some(_)) => {
+                let (reply, has_left) = BlockedCall::parse_replies(&replies, at, count);
                 return self.attempted(client, &reply, has_left.then_some(partition));
             }
             (ClientEvent::TxnFinished(reply), _) => return self.attempted(client, &reply, None),

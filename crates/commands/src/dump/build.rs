@@ -4,7 +4,7 @@ use super::dumped::Dumped;
 use quorate_base::ids::Millis;
 use quorate_store::large::Large;
 use quorate_store::list::ListEnd;
-use quorate_store::tables::Tables;
+use quorate_store::tables::{Dialect, Tables};
 use quorate_store::value::ValueBuf;
 
 /// Converts a decoded value to its stored form. Returns `None` if it contains a duplicate member or
@@ -32,7 +32,11 @@ pub(super) fn build(value: Dumped, tables: &Tables) -> Option<ValueBuf> {
             let mut scored = members.iter().zip(scores);
             scored.all(|(member, score)| set.insert(member, score).is_none())
         }),
-        Dumped::Stream(stream) => {
+        Dumped::Stream(mut stream) => {
+            if tables.dialect() <= Dialect::Redis70 {
+                let consumers = stream.groups.iter_mut().flat_map(|group| &mut group.consumers);
+                consumers.for_each(|consumer| consumer.active = Some(consumer.seen));
+            }
             let stream = Box::new(Large::Stream(stream.build()?));
             (ValueBuf::Large(stream), true)
         }

@@ -17,6 +17,9 @@ use std::borrow::Cow;
 
 /// The RDB version of written payloads, which is that of Redis 7.0.
 pub(super) const VERSION: u16 = 10;
+/// The RDB version of Redis 7.2, which introduced the active time of consumers. Only streams that
+/// need it are written with it.
+pub(super) const VERSION_WITH_ACTIVE_TIME: u16 = 11;
 /// The RDB version of Redis 7.4, which introduced hash field expiry. Only hashes with expiring
 /// fields are written with it.
 pub(super) const VERSION_WITH_EXPIRY: u16 = 12;

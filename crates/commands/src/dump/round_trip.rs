@@ -253,7 +253,8 @@ const STRINGS: &[&str] = &[
     "setrange s 0|300 WORD", "incr s", "decr s", "incrby s INT", "decrby s INT", "incrbyfloat s SCORE",
     "setbit s 0|5000 1", "bitfield s set i64 3 INT", "bitop not t s", "pfadd t MANY", "pfmerge s t", "pfcount s t",
     "pfdebug todense t", "expire KEY INT", "pexpire KEY INT", "expireat KEY INT", "pexpireat KEY INT",
-    "persist KEY", "pttl KEY", "del KEY", "unlink KEY",
+    "persist KEY", "pttl KEY", "del KEY", "unlink KEY", "delex s ifne WORD", "delifeq s WORD",
+    "msetex 2 s WORD t INT px|pxat INT",
 ];
 
 #[rustfmt::skip]
@@ -284,7 +285,9 @@ const STREAMS: &[&str] = &[
     "xgroup setid x GROUP ID entriesread INT", "xgroup destroy x g", "xgroup createconsumer x GROUP WORD",
     "xgroup delconsumer x GROUP WORD", "xreadgroup group GROUP WORD count 1|9 streams x >|0", "xack x GROUP ID",
     "xclaim x GROUP WORD 0 ID force retrycount|idle|time INT", "xclaim x GROUP WORD 0 ID lastid ID",
-    "xautoclaim x GROUP WORD 0 0", "xinfo stream x full",
+    "xautoclaim x GROUP WORD 0 0", "xinfo stream x full", "xreadgroup group GROUP WORD claim INT streams x >",
+    "xdelex x keepref|delref|acked ids 1 ID", "xackdel x GROUP keepref|delref|acked ids 1 ID",
+    "xtrim x maxlen 0|2 delref|acked",
 ];
 
 #[rustfmt::skip]
@@ -391,7 +394,7 @@ fn stream_counters_survive_at_their_limits() {
     let max = i64::MAX;
     for lines in [
         format!("xadd x 1 f v;xsetid x 1 entriesadded {max};xadd x 2 f v"),
-        "xadd x 1 f v;xadd x 5 f v;xdel x 5;xsetid x 2".to_owned(),
+        "xadd x 1 f v;xadd x 5 f v;xdel x 5;xsetid x 5 maxdeletedid 2;xsetid x 2".to_owned(),
         format!(
             "xadd x 1 f v;xadd x 2 f v;xsetid x 2 entriesadded {max};\
              xgroup create x g 1 entriesread {max};xreadgroup group g c streams x >"

@@ -13,7 +13,7 @@
 
 use super::code;
 use super::listpack::{Listpack, ListpackEntries};
-use super::payload::{PayloadReader, PayloadWriter};
+use super::payload::{PayloadReader, PayloadWriter, VERSION_WITH_ACTIVE_TIME};
 use super::strings::Strings;
 use crate::streams::NAME_BYTES_MAX;
 use quorate_base::ids::Millis;
@@ -27,7 +27,7 @@ use quorate_store::stream::{
 const DELETED: i64 = 1;
 /// The flag of an entry that has the same fields as the first entry of its block.
 const SAME_FIELDS: i64 = 2;
-/// The value of a group's entries-read counter when the count is unknown.
+/// The value of an unknown entries-read counter, and of an active time that is not set.
 const UNKNOWN: u64 = u64::MAX;
 /// Redis's hard limit on the size of a block in bytes, which applies when no lower limit is
 /// configured.
@@ -85,6 +85,8 @@ pub(crate) struct DumpedConsumer {
     pub name: Vec<u8>,
     /// The Unix time of the consumer's last request, in milliseconds.
     pub seen: u64,
+    /// The Unix time at which the consumer last read or claimed an entry, if it ever did.
+    pub active: Option<u64>,
 }
 
 impl DumpedStream {
@@ -109,6 +111,9 @@ impl DumpedStream {
                     let (number, new) =
                         restored.add_consumer(&consumer.name, Millis(consumer.seen));
                     new.then(|| numbers.push(number))?;
+                    if let Some(active) = consumer.active {
+                        restored.activate_consumer(number, Millis(active));
+                    }
                 }
                 for pending in &group.pending {
                     let consumer = *numbers.get(pending.consumer as usize)?;
@@ -216,7 +221,11 @@ pub(super) fn dump_stream(stream: &Stream, thresholds: Thresholds) -> Vec<u8> {
     log.range(EntryId::MIN, EntryId::MAX).for_each(|entry| writer.push(entry));
     writer.blocks.extend(writer.open.take().map(OpenBlock::finish));
     let bytes = writer.blocks.iter().map(|(_, block)| block.len() + 20).sum();
-    let mut payload = PayloadWriter::new(code::STREAM_2, bytes);
+    // More versions of Redis read the older format, which implies that both times are equal.
+    let mut consumers = stream.groups().flat_map(|group| group.consumers());
+    let has_active = consumers.any(|consumer| consumer.active() != Some(consumer.seen()));
+    let code = if has_active { code::STREAM_3 } else { code::STREAM_2 };
+    let mut payload = PayloadWriter::new(code, bytes);
     payload.length(writer.blocks.len() as u64);
     for (first, block) in &writer.blocks {
         payload.string(&id_bytes(*first));
@@ -228,8 +237,8 @@ pub(super) fn dump_stream(stream: &Stream, thresholds: Thresholds) -> Vec<u8> {
     write_id(&mut payload, log.max_removed_id());
     payload.length(log.added());
     payload.length(stream.groups_len() as u64);
-    stream.groups().for_each(|group| write_group(&mut payload, group));
-    payload.finish()
+    stream.groups().for_each(|group| write_group(&mut payload, group, has_active));
+    if has_active { payload.finish_as(VERSION_WITH_ACTIVE_TIME) } else { payload.finish() }
 }
 
 /// Encodes an id in big-endian form, so that byte order equals id order.
@@ -247,7 +256,7 @@ fn write_id(payload: &mut PayloadWriter, id: EntryId) {
     payload.length(id.seq);
 }
 
-fn write_group(payload: &mut PayloadWriter, group: GroupRef<'_>) {
+fn write_group(payload: &mut PayloadWriter, group: GroupRef<'_>, has_active: bool) {
     let info = group.state();
     payload.string(group.name());
     write_id(payload, info.last);
@@ -262,6 +271,9 @@ fn write_group(payload: &mut PayloadWriter, group: GroupRef<'_>) {
     for consumer in group.consumers() {
         payload.string(consumer.name());
         payload.raw(&consumer.seen().0.to_le_bytes());
+        if has_active {
+            payload.raw(&consumer.active().map_or(UNKNOWN, |time| time.0).to_le_bytes());
+        }
         payload.length(consumer.pending_len() as u64);
         consumer.pending(EntryId::MIN).for_each(|pending| payload.raw(&id_bytes(pending.id)));
     }
@@ -352,10 +364,10 @@ fn read_group(
     for consumer in 0..payload.count(10)? {
         let name = read_name(payload)?;
         let seen = read_time(payload)?;
-        if layout == StreamLayout::Active {
-            // Skip the time of the consumer's last delivery, which Quorate does not store.
-            read_time(payload)?;
-        }
+        let active = match layout {
+            StreamLayout::Active => u64::try_from(i64::from_le_bytes(payload.array()?)).ok(),
+            _ => Some(seen),
+        };
         for _ in 0..payload.count(16)? {
             let id = read_id_bytes(&payload.array::<16>()?)?;
             let at = pending.binary_search_by_key(&id, |pending| pending.id).ok()?;
@@ -365,7 +377,7 @@ fn read_group(
             }
             *owner = u32::try_from(consumer).ok()?;
         }
-        consumers.push(DumpedConsumer { name, seen });
+        consumers.push(DumpedConsumer { name, seen, active });
     }
     let owned = pending.iter().all(|pending| pending.consumer != u32::MAX);
     owned.then_some(DumpedGroup { name, last, read, pending, consumers })

@@ -163,7 +163,8 @@ fn id(ms: u64, seq: u64) -> EntryId {
 fn sampled_stream() -> DumpedStream {
     let delivered =
         DumpedPending { id: id(5, 1), consumer: 0, delivered: 1_700_000_000_000, deliveries: 3 };
-    let consumer = |name: &str| DumpedConsumer { name: name.into(), seen: 1_797_606_584_210 };
+    let seen = 1_797_606_584_210;
+    let consumer = |name: &str| DumpedConsumer { name: name.into(), seen, active: Some(seen) };
     DumpedStream {
         entries: vec![(id(5, 1), 4), (id(5, 2), 8), (id(8, 0), 10)],
         fields: strings(["f", "v", "g", "w", "f", "v2", "g", "w", "h", "1"]),
@@ -217,7 +218,9 @@ fn decodes_dumps_from_real_redis() {
 fn streams_of_all_versions_are_read() {
     let expected = sampled_stream();
     assert_eq!(read(sample("7.0 stream")), Some(Dumped::Stream(Box::new(expected.clone()))));
-    assert_eq!(read(sample("8.2 stream")), Some(Dumped::Stream(Box::new(expected.clone()))));
+    let mut new = expected.clone();
+    new.groups[0].consumers[1].active = None;
+    assert_eq!(read(sample("8.2 stream")), Some(Dumped::Stream(Box::new(new))));
     // The old format does not record deletions, so the group's entries-read count can be derived.
     let mut old = expected;
     (old.max_deleted, old.added, old.groups[0].read) = (id(0, 0), 3, Some(0));
@@ -261,17 +264,17 @@ fn write_stream(stream: &DumpedStream, (bytes, entries): (usize, usize)) -> Vec<
 #[test]
 fn scores_are_written_as_redis_writes_them() {
     let texts = [
-        (0.1, "0.10000000000000001"),
-        (1e17 + 0.5, "1e+17"),
-        (1e300, "1.0000000000000001e+300"),
-        (5e-324, "4.9406564584124654e-324"),
-        (-1.5e-5, "-1.5e-05"),
+        (0.1, "0.1"),
+        (1e17 + 0.5, "100000000000000000"),
+        (1e300, "1e+300"),
+        (5e-324, "5e-324"),
+        (-1.5e-5, "-0.000015"),
         (0.0001, "0.0001"),
         (123456.789, "123456.789"),
         (f64::INFINITY, "inf"),
     ];
     for (score, text) in texts {
-        assert_eq!(crate::double::format(score), text);
+        assert_eq!(&crate::double::format(score)[..], text.as_bytes());
         let payload = write::dump_small_sorted_set([(Element::new(b"m"), score)].into_iter());
         let Some(Dumped::SortedSet(_, scores)) = read(body(&payload)) else { panic!("{score}") };
         assert_eq!(scores, [score]);
@@ -442,7 +445,11 @@ fn stream() -> impl Strategy<Value = DumpedStream> {
         }
         (stream.last, stream.added) = (last, stream.entries.len() as u64 + u64::from(deleted));
         let consumers = [b"one".to_vec(), b"two".to_vec()];
-        let consumer = |name| DumpedConsumer { name, seen: deleted.into() };
+        let consumer = |name| DumpedConsumer {
+            name,
+            seen: deleted.into(),
+            active: (deleted % 3).checked_sub(1).map(u64::from),
+        };
         let pending = stream.entries.iter().enumerate().map(|(index, entry)| DumpedPending {
             id: entry.0,
             consumer: index as u32 % 2,

@@ -1,5 +1,5 @@
-//! Serialises values in the formats of Redis 7.0. Each value uses the format of the encoding that
-//! `OBJECT ENCODING` reports.
+//! Serialises values in the formats of Redis 7.0. Every later version reads them. Only a value
+//! that needs a later format uses it.
 
 use super::code;
 use super::intset::write_intset;
@@ -156,7 +156,7 @@ pub(crate) fn dump_small_sorted_set<'a>(
         listpack.push(member);
         match score_as_integer(score) {
             Some(score) => listpack.push_integer(score),
-            None => listpack.push(Element::new(double::format(score).as_bytes())),
+            None => listpack.push(Element::new(&double::format(score))),
         }
     }
     dump_listpack(code::SORTED_SET_LISTPACK, listpack)

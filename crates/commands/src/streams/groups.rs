@@ -11,7 +11,7 @@ use crate::reply::Reply;
 use crate::stats::NodeStats;
 use quorate_base::ids::Millis;
 use quorate_store::stream::{
-    Delivery, EntryId, EntryLog, GroupMut, GroupRef, PendingEntry, idle, increment,
+    ConsumerNumber, Delivery, EntryId, EntryLog, GroupMut, GroupRef, PendingEntry, idle, increment,
 };
 use quorate_store::tables::KeyRef;
 
@@ -141,7 +141,14 @@ pub(super) fn destroy(call: &mut Call<'_>) -> CommandResult {
 
 pub(super) fn create_consumer(call: &mut Call<'_>) -> CommandResult {
     let (name, now) = (checked_name(call, call.args.get(3))?, call.now);
-    let (_, new) = edit(call, |group| group.add_consumer(name, now))?;
+    let is_redis_7_0 = call.is_redis_7_0();
+    let new = edit(call, |group| {
+        let (consumer, new) = group.add_consumer(name, now);
+        if new && is_redis_7_0 {
+            group.activate_consumer(consumer, now);
+        }
+        new
+    })?;
     call.reply.int(i64::from(new));
     Ok(())
 }
@@ -179,6 +186,16 @@ pub(super) fn xack(call: &mut Call<'_>) -> CommandResult {
     Ok(())
 }
 
+/// Records a consumer's request, and creates the consumer if it is new.
+///
+/// In the dialect of Redis 7.0, only a request that is served counts, and the active time always
+/// equals the seen time.
+pub(super) fn see_consumer(group: &mut GroupMut<'_>, name: &[u8], now: Millis) -> ConsumerNumber {
+    let (consumer, _) = group.add_consumer(name, now);
+    group.touch_consumer(consumer, now);
+    consumer
+}
+
 /// The options of `XCLAIM` and `XAUTOCLAIM`.
 struct ClaimOptions {
     /// The minimum idle time of a claimed entry, in milliseconds.
@@ -207,9 +224,8 @@ impl ClaimOptions {
             return false;
         }
         let Some(entry) = group.log.get(id) else { return false };
-        // The consumer is created, and its seen time updated, only if it claims an entry.
-        let (consumer, _) = group.add_consumer(consumer, now);
-        group.touch_consumer(consumer, now);
+        let consumer = see_consumer(group, consumer, now);
+        group.activate_consumer(consumer, now);
         // An entry that `FORCE` makes pending starts with a delivery count of 1.
         let before = delivery.map_or(1, |delivery| delivery.count);
         let again = if self.just_id { before } else { increment(before) };
@@ -283,10 +299,13 @@ pub(super) fn xclaim(call: &mut Call<'_>) -> CommandResult {
             }
         };
     }
-    let reply = &mut call.reply;
+    let (is_redis_7_0, reply) = (call.is_redis_7_0(), &mut call.reply);
     reply.limit_repetition();
     call.tables.edit_stream(key, |stream| {
         stream.get_mut()?.edit_group(name, |group| {
+            if !is_redis_7_0 {
+                see_consumer(group, args.get(2), now);
+            }
             let info = *group.as_ref().state();
             if last > info.last {
                 group.set_last(last, info.read);
@@ -347,9 +366,12 @@ pub(super) fn xautoclaim(call: &mut Call<'_>) -> CommandResult {
     if call.tables.stream(key)?.and_then(|stream| stream.group(name)).is_none() {
         return Err(unknown_key_or_group(key.name, name));
     }
-    let reply = &mut call.reply;
+    let (is_redis_7_0, reply) = (call.is_redis_7_0(), &mut call.reply);
     call.tables.edit_stream(key, |stream| {
         stream.get_mut()?.edit_group(name, |group| {
+            if !is_redis_7_0 {
+                see_consumer(group, args.get(2), now);
+            }
             let mut pending = group.as_ref().pending(start);
             let is_due = |entry: &PendingEntry| {
                 idle(now, entry.delivery.time) >= min_idle || group.log.get(entry.id).is_none()

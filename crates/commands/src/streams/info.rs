@@ -100,11 +100,13 @@ fn show_all(stream: &Stream, most: usize, reply: &mut Reply<'_>) {
 }
 
 fn show_consumer(consumer: &ConsumerRef<'_>, most: usize, reply: &mut Reply<'_>) {
-    reply.map(4);
+    reply.map(5);
     reply.bulk(b"name");
     reply.bulk(consumer.name());
     reply.bulk(b"seen-time");
     reply.int(consumer.seen().0 as i64);
+    reply.bulk(b"active-time");
+    reply.int(consumer.active().map_or(-1, |time| time.0 as i64));
     reply.bulk(b"pel-count");
     reply.count(consumer.pending_len());
     reply.bulk(b"pending");
@@ -160,13 +162,15 @@ pub(super) fn consumers(call: &mut Call<'_>) -> CommandResult {
     let reply = &mut call.reply;
     reply.array(group.state().consumers);
     for consumer in group.consumers() {
-        reply.map(3);
+        reply.map(4);
         reply.bulk(b"name");
         reply.bulk(consumer.name());
         reply.bulk(b"pending");
         reply.count(consumer.pending_len());
         reply.bulk(b"idle");
         reply.int(idle(now, consumer.seen()) as i64);
+        reply.bulk(b"inactive");
+        reply.int(consumer.active().map_or(-1, |time| idle(now, time) as i64));
     }
     Ok(())
 }

@@ -9,16 +9,21 @@
 //!
 //! [`Split::Streams`]: crate::spec::Split::Streams
 
+use super::groups::see_consumer;
 use super::{
     Call, CommandError, CommandResult, all_if_zero, checked_name, count, no_group, parse_id,
 };
-use super::{put_entries, put_entry, put_id};
+use super::{put_entries, put_entry, put_id, put_id_and_fields};
 use crate::SYNTAX;
 use crate::argv::Argv;
+use crate::reply::Reply;
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
-use quorate_store::stream::{Delivery, EntryId, EntryLog, PendingEntry, Stream, increment};
+use quorate_store::stream::{
+    ConsumerNumber, Delivery, EntryId, EntryLog, GroupMut, GroupRef, PendingEntry, Stream,
+    StreamEntry, idle, increment,
+};
 use quorate_store::tables::KeyRef;
 
 /// The parsed arguments of `XREAD` or `XREADGROUP`.
@@ -32,6 +37,9 @@ pub(crate) struct XreadRequest<'a> {
     pub group: Option<(&'a [u8], &'a [u8])>,
     /// Whether delivered entries skip the pending list (`NOACK`).
     noack: bool,
+    /// The idle time in milliseconds after which any consumer's pending entry is delivered again,
+    /// before new entries (`CLAIM`).
+    pub claim: Option<u64>,
     /// The argument index of the first key. The keys are followed by the same number of IDs.
     pub first: usize,
     /// The number of keys.
@@ -71,25 +79,12 @@ impl<'a> XreadRequest<'a> {
     /// # Errors
     /// Returns the error reply if the arguments are invalid.
     pub(crate) fn read(words: impl CommandArgs<'a>, of_group: bool) -> Result<Self, &'static str> {
-        Self::read_with(words, of_group, timeout)
-    }
-
-    /// Returns whether a `BLOCK` option appears before any invalid argument.
-    pub(crate) fn has_block(words: impl CommandArgs<'a>, of_group: bool) -> bool {
-        const FOUND: &str = "BLOCK";
-        matches!(Self::read_with(words, of_group, |_| Err(FOUND)), Err(FOUND))
-    }
-
-    fn read_with(
-        words: impl CommandArgs<'a>,
-        of_group: bool,
-        timeout: fn(&[u8]) -> Result<u64, &'static str>,
-    ) -> Result<Self, &'static str> {
         let mut request = XreadRequest {
             count: usize::MAX,
             block: None,
             group: None,
             noack: false,
+            claim: None,
             first: 0,
             keys: 0,
         };
@@ -109,10 +104,16 @@ impl<'a> XreadRequest<'a> {
                 () if is(b"streams") && left >= 1 => {
                     (request.first, request.keys) = (at + 1, left / 2);
                     if !left.is_multiple_of(2) {
-                        return Err(
-                            "ERR Unbalanced XREAD list of streams: for each stream key an \
-                                    ID or '$' must be specified.",
-                        );
+                        return Err(match of_group {
+                            true => {
+                                "ERR Unbalanced 'xreadgroup' list of streams: for each stream key \
+                                     an ID or '>' must be specified."
+                            }
+                            false => {
+                                "ERR Unbalanced 'xread' list of streams: for each stream key an \
+                                      ID, '+', or '$' must be specified."
+                            }
+                        });
                     }
                     break;
                 }
@@ -123,6 +124,14 @@ impl<'a> XreadRequest<'a> {
                     }
                     request.group = Some((words.arg(at + 1), words.arg(at + 2)));
                     3
+                }
+                () if is(b"claim") && left >= 1 => {
+                    if !of_group {
+                        return Err("ERR The CLAIM option is only supported by XREADGROUP. You \
+                                    called XREAD instead.");
+                    }
+                    request.claim = Some(min_idle(words.arg(at + 1))?);
+                    2
                 }
                 () if is(b"noack") => {
                     if !of_group {
@@ -148,6 +157,11 @@ impl<'a> XreadRequest<'a> {
 fn timeout(word: &[u8]) -> Result<u64, &'static str> {
     let ms = parse_int(word).ok_or("ERR timeout is not an integer or out of range")?;
     u64::try_from(ms).map_err(|_| "ERR timeout is negative")
+}
+
+fn min_idle(word: &[u8]) -> Result<u64, &'static str> {
+    let ms = parse_int(word).ok_or("ERR min-idle-time is not an integer or out of range")?;
+    u64::try_from(ms).map_err(|_| "ERR min-idle-time must be a positive integer")
 }
 
 /// Visits the command's keys. Visits none if the arguments are invalid, and leaves the error to the
@@ -182,6 +196,11 @@ pub(super) fn xread(call: &mut Call<'_>) -> CommandResult {
         let stream = call.tables.stream(key)?;
         let after = match word {
             b"$" => stream.map_or(EntryId::MIN, |stream| stream.log().last_id()),
+            // Only the last entry follows the ID before its own.
+            b"+" => {
+                let last = stream.and_then(|stream| stream.log().last());
+                last.and_then(|entry| entry.id.previous()).unwrap_or(EntryId::MAX)
+            }
             b">" => {
                 return Err(
                     "ERR The > ID can be specified only when calling XREADGROUP using the \
@@ -259,12 +278,14 @@ pub(super) fn xreadgroup(call: &mut Call<'_>) -> CommandResult {
             ));
         }
         let from = match word {
-            b"$" => {
-                return Err("ERR The $ ID is meaningless in the context of XREADGROUP: you want to \
-                            read the history of this consumer by specifying a proper ID, or use the \
-                            > ID to get new messages. The $ ID would just return an empty result \
-                            set."
-                    .into());
+            &[id @ (b'$' | b'+')] => {
+                let id = char::from(id);
+                return Err(format!(
+                    "ERR The {id} ID is meaningless in the context of XREADGROUP: you want to read \
+                     the history of this consumer by specifying a proper ID, or use the > ID to get \
+                     new messages. The {id} ID would just return an empty result set."
+                )
+                .into());
             }
             b">" => ReadFrom::New,
             word => match parse_id(word, 0)? {
@@ -283,6 +304,18 @@ pub(super) fn xreadgroup(call: &mut Call<'_>) -> CommandResult {
     Ok(())
 }
 
+/// Returns the group's pending entries that have been idle for `min_idle` milliseconds and are
+/// still in the stream, longest idle first.
+pub(crate) fn claimable<'a>(
+    log: &'a EntryLog,
+    group: GroupRef<'a>,
+    min_idle: u64,
+    now: Millis,
+) -> impl Iterator<Item = EntryId> + use<'a> {
+    let due = group.deliveries(Millis(0)).take_while(move |(time, _)| idle(now, *time) >= min_idle);
+    due.map(|(_, id)| id).filter(|id| log.get(*id).is_some())
+}
+
 /// Delivers entries of one stream to a consumer of `XREADGROUP`: new entries, or its own pending
 /// ones. Returns whether the stream was added to the reply, which it is not if the consumer asked
 /// for new entries and there are none.
@@ -290,59 +323,118 @@ fn read_group(
     call: &mut Call<'_>,
     key: KeyRef<'_>,
     from: ReadFrom,
-    (group, name): (&[u8], &[u8]),
+    (group_name, name): (&[u8], &[u8]),
     request: &XreadRequest<'_>,
 ) -> Result<bool, CommandError> {
-    let (reply, now) = (&mut call.reply, call.now);
+    let (is_redis_7_0, now, reply) = (call.is_redis_7_0(), call.now, &mut call.reply);
     let served = call.tables.edit_stream(key, |stream| {
-        let last = stream.get()?.group(group)?.state().last;
-        if matches!(from, ReadFrom::New) && !has_after(stream.get()?.log(), last) {
+        let (log, group) = (stream.get()?.log(), stream.get()?.group(group_name)?);
+        let is_new = group.consumer(name).is_none();
+        let claimed: Vec<EntryId> = match (from, request.claim) {
+            (ReadFrom::New, Some(ms)) => {
+                claimable(log, group, ms, now).take(request.count).collect()
+            }
+            _ => Vec::new(),
+        };
+        let is_served = matches!(from, ReadFrom::After(_))
+            || !claimed.is_empty()
+            || has_after(log, group.state().last);
+        if !is_served && is_redis_7_0 {
             return None;
         }
-        if !reply.resp3() {
-            reply.array(2);
-        }
-        reply.bulk(key.name);
-        stream.get_mut()?.edit_group(group, |group| {
-            let (consumer, _) = group.add_consumer(name, now);
-            group.touch_consumer(consumer, now);
-            let begun = reply.bytes();
-            let mut number = 0;
-            match from {
-                ReadFrom::New => {
-                    let first = last.next().unwrap_or(EntryId::MAX);
-                    let log = group.log;
-                    for entry in log.range(first, EntryId::MAX).take(request.count) {
-                        group.advance(entry.id);
-                        if !request.noack {
-                            group.deliver(entry.id, Delivery { consumer, time: now, count: 1 });
-                        }
-                        put_entry(reply, entry);
-                        number += 1;
-                    }
-                }
-                ReadFrom::After(id) => {
-                    let first = id.next().unwrap_or(EntryId::MAX);
-                    let pending = group.as_ref().consumer(name).map(|own| own.pending(first));
-                    let pending: Vec<PendingEntry> =
-                        pending.into_iter().flatten().take(request.count).collect();
-                    number = pending.len();
-                    for PendingEntry { id, delivery } in pending {
-                        let Some(entry) = group.log.get(id) else {
-                            // The entry was deleted but is still pending.
-                            reply.array(2);
-                            put_id(reply, id);
-                            reply.nil_array();
-                            continue;
-                        };
-                        let count = increment(delivery.count);
-                        group.deliver(id, Delivery { time: now, count, ..delivery });
-                        put_entry(reply, entry);
-                    }
-                }
+        let number = stream.get_mut_untracked()?.edit_group(group_name, |group| {
+            let consumer = see_consumer(group, name, now);
+            if is_redis_7_0 {
+                group.activate_consumer(consumer, now);
             }
+            if !is_served {
+                return 0;
+            }
+            if !reply.resp3() {
+                reply.array(2);
+            }
+            reply.bulk(key.name);
+            let begun = reply.bytes();
+            let number = match from {
+                ReadFrom::New => deliver(group, consumer, &claimed, request, now, reply),
+                ReadFrom::After(id) => redeliver(group, name, id, request.count, now, reply),
+            };
             reply.array_before(begun, number);
-        })
+            number
+        })?;
+        // A read that finds nothing must not wake other clients or fail their `WATCH`.
+        if number > 0 || is_new {
+            stream.get_mut();
+        }
+        is_served.then_some(())
     })?;
     Ok(served.is_some())
+}
+
+/// Delivers the `claimed` entries and then new ones to a consumer. Returns their number.
+fn deliver(
+    group: &mut GroupMut<'_>,
+    consumer: ConsumerNumber,
+    claimed: &[EntryId],
+    request: &XreadRequest<'_>,
+    now: Millis,
+    reply: &mut Reply<'_>,
+) -> usize {
+    // With `CLAIM`, each entry is followed by its idle time and its number of earlier deliveries.
+    let mut put = |entry: StreamEntry<'_>, idle: u64, deliveries: u64| {
+        if request.claim.is_none() || reply.is_truncated() {
+            return put_entry(reply, entry);
+        }
+        reply.array(4);
+        put_id_and_fields(reply, entry);
+        reply.int(idle as i64);
+        reply.int(deliveries as i64);
+    };
+    let (log, mut number) = (group.log, 0);
+    for &id in claimed {
+        let Some((entry, before)) = log.get(id).zip(group.delivery(id)) else { continue };
+        group.deliver(id, Delivery { consumer, time: now, count: increment(before.count) });
+        put(entry, idle(now, before.time), before.count);
+        number += 1;
+    }
+    let first = group.as_ref().state().last.next();
+    let new = first.into_iter().flat_map(|first| log.range(first, EntryId::MAX));
+    for entry in new.take(request.count - number) {
+        group.advance(entry.id);
+        if !request.noack {
+            group.deliver(entry.id, Delivery { consumer, time: now, count: 1 });
+        }
+        put(entry, 0, 0);
+        number += 1;
+    }
+    if !request.noack || !claimed.is_empty() {
+        group.activate_consumer(consumer, now);
+    }
+    number
+}
+
+/// Delivers up to `count` of a consumer's own pending entries after `after`. Returns their number.
+fn redeliver(
+    group: &mut GroupMut<'_>,
+    name: &[u8],
+    after: EntryId,
+    count: usize,
+    now: Millis,
+    reply: &mut Reply<'_>,
+) -> usize {
+    let first = after.next().unwrap_or(EntryId::MAX);
+    let pending = group.as_ref().consumer(name).map(|own| own.pending(first));
+    let pending: Vec<PendingEntry> = pending.into_iter().flatten().take(count).collect();
+    for &PendingEntry { id, delivery } in &pending {
+        let Some(entry) = group.log.get(id) else {
+            // The entry was deleted but is still pending.
+            reply.array(2);
+            put_id(reply, id);
+            reply.nil_array();
+            continue;
+        };
+        group.deliver(id, Delivery { time: now, count: increment(delivery.count), ..delivery });
+        put_entry(reply, entry);
+    }
+    pending.len()
 }

@@ -114,7 +114,7 @@ impl Script {
             },
             POPS => {
                 let (answer, has_left) =
-                    call.parse_replies(replies, number.parse()?, replies.len());
+                    BlockedCall::parse_replies(replies, number.parse()?, replies.len());
                 match call.on_attempt_reply(&answer, has_left.then_some(PartitionId(0))) {
                     true => {
                         let line = reply(&answer);

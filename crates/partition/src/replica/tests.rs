@@ -526,3 +526,33 @@ fn newer_limits_do_not_reject_commands_in_legacy_entries() {
         assert_eq!([&legacy[..], &current].map(&mut hits_limit), [false, true], "{command}");
     }
 }
+
+#[test]
+fn newer_options_have_no_effect_in_older_entries() {
+    let last_reply = |version: u8, lines: &str| {
+        let (mut replica, mut reply) = (replica(), String::new());
+        for line in lines.split(';') {
+            let words: Vec<&str> = line.split(' ').collect();
+            let (table, hash) = (TableIndex::default(), hasher().hash(b"k"));
+            let head = OpHead { code: code(words[0]), partition: ID, table, resp3: false, hash };
+            let mut batch = Batch::new();
+            batch.push(head, words[1..].iter().map(|word| word.as_bytes()));
+            let mut writer = EntryWriter::new();
+            writer.run(&batch.op(0));
+            let entry = [&[version], &writer.take(Millis(1))[1..]].concat();
+            let mut answers = ApplyResults::default();
+            replica.apply_entry(&entry, true, &mut answers).unwrap();
+            reply = String::from_utf8_lossy(answers.replies.get(0)).replace("\r\n", "");
+        }
+        reply
+    };
+    for (lines, expected) in [
+        ("set k a;set k b IFEQ a;get k", ["$1a", "$1b"]),
+        ("set k a;bitop DIFF k k k;getbit k 1", [":1", ":0"]),
+        ("xadd k KEEPREF 1 f v;xlen k", [":0", ":1"]),
+        ("xadd k 1 f v;xtrim k MAXLEN 0 ACKED;xlen k", [":1", ":0"]),
+        ("xadd k 5 f v;xdel k 5;xsetid k 1;xadd k 2 f v;xlen k", [":1", ":0"]),
+    ] {
+        assert_eq!([4, 5].map(|version| last_reply(version, lines)), expected, "{lines}");
+    }
+}

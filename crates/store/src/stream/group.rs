@@ -1,7 +1,7 @@
 //! Consumer groups: their read positions, consumers and pending (unacknowledged) entries.
 //!
 //! Groups and consumers have internal numbers that clients never see. Each pending entry is indexed
-//! twice: by group, with its delivery details, and by consumer.
+//! three times: by group, with its delivery details, by consumer, and by delivery time.
 
 use super::map::SharedMap;
 use super::tree::Probe;
@@ -51,6 +51,7 @@ pub(super) struct Consumer {
     pub(super) group: Name,
     pub(super) name: Name,
     pub(super) seen: Millis,
+    pub(super) active: Option<Millis>,
     pub(super) pending: usize,
 }
 
@@ -82,6 +83,7 @@ pub(super) struct Groups {
     pub(super) numbers: SharedMap<(u64, Name), u64>,
     pub(super) pending: SharedMap<(u64, EntryId), Delivery>,
     owned: SharedMap<(u64, EntryId), ()>,
+    by_time: SharedMap<(u64, Millis, EntryId), ()>,
     /// The internal number of the most recently created group, from which the next is assigned. It
     /// is not persisted: decoding renumbers the groups.
     last_group: u64,
@@ -101,7 +103,8 @@ impl Groups {
 
     pub(super) fn bytes(&self) -> usize {
         let maps = self.groups.bytes() + self.consumers.bytes() + self.numbers.bytes();
-        size_of::<Groups>() + self.names + maps + self.pending.bytes() + self.owned.bytes()
+        let pending = self.pending.bytes() + self.owned.bytes() + self.by_time.bytes();
+        size_of::<Groups>() + self.names + maps + pending
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = GroupRef<'_>> {
@@ -146,6 +149,8 @@ impl Groups {
         }
         let first = (group.number, EntryId::MIN);
         self.pending.remove_run(&first, |(number, _)| *number == group.number);
+        let oldest = (group.number, Millis(0), EntryId::MIN);
+        self.by_time.remove_run(&oldest, |(number, ..)| *number == group.number);
         true
     }
 
@@ -181,6 +186,10 @@ impl Groups {
         delivery: Delivery,
     ) -> Option<Delivery> {
         let old = self.pending.insert((group, id), delivery);
+        if let Some(old) = old {
+            self.by_time.remove(&(group, old.time, id));
+        }
+        self.by_time.insert((group, delivery.time, id), ());
         if old.is_none_or(|old| old.consumer != delivery.consumer) {
             if let Some(old) = old {
                 self.disown(old.consumer, id);
@@ -200,6 +209,7 @@ impl Groups {
     pub(super) fn shrink(&mut self, blocks: &mut usize) -> bool {
         self.pending.shrink(blocks)
             || self.owned.shrink(blocks)
+            || self.by_time.shrink(blocks)
             || self.consumers.shrink(blocks)
             || self.numbers.shrink(blocks)
             || self.groups.shrink(blocks)
@@ -215,6 +225,10 @@ impl Groups {
         self.owned.check();
         assert_eq!(self.numbers.len(), self.consumers.len());
         assert_eq!(self.owned.len(), self.pending.len());
+        assert_eq!(self.by_time.len(), self.pending.len());
+        for ((group, id), delivery) in self.pending.iter() {
+            assert!(self.by_time.get(&(*group, delivery.time, *id)).is_some());
+        }
         let names = self.groups.iter().map(|(name, _)| name);
         let names = names.chain(self.consumers.iter().map(|(_, consumer)| &consumer.name));
         assert_eq!(self.names, names.map(|name| name_bytes(name)).sum::<usize>());
@@ -277,6 +291,20 @@ impl<'a> GroupRef<'a> {
             .map(|&((_, id), delivery)| PendingEntry { id, delivery })
     }
 
+    /// Returns the delivery time and id of the pending entries that were last delivered at `from`
+    /// or later, oldest first.
+    pub fn deliveries(&self, from: Millis) -> impl Iterator<Item = (Millis, EntryId)> + use<'a> {
+        let number = self.group.number;
+        let rows = self.groups.by_time.from(&(number, from, EntryId::MIN));
+        rows.take_while(move |((group, ..), ())| *group == number)
+            .map(|&((_, time, id), ())| (time, id))
+    }
+
+    /// Returns whether the group has yet to receive or to acknowledge the entry `id`.
+    pub fn needs(&self, id: EntryId) -> bool {
+        id > self.group.last || self.groups.pending.get(&(self.group.number, id)).is_some()
+    }
+
     /// Returns the pending entry with the largest id.
     pub fn last_pending(&self) -> Option<PendingEntry> {
         self.groups
@@ -315,6 +343,11 @@ impl<'a> ConsumerRef<'a> {
     /// Returns the time of the consumer's most recent request.
     pub fn seen(&self) -> Millis {
         self.consumer.seen
+    }
+
+    /// Returns the time at which the consumer last read or claimed an entry, if it ever did.
+    pub fn active(&self) -> Option<Millis> {
+        self.consumer.active
     }
 
     /// Returns the number of entries that the consumer has not acknowledged.
@@ -386,7 +419,7 @@ impl GroupMut<'_> {
         }
         let number = self.groups.unused_consumer_number();
         let (group, name) = (self.name.clone(), name.into());
-        let consumer = Consumer { group, name, seen: now, pending: 0 };
+        let consumer = Consumer { group, name, seen: now, active: None, pending: 0 };
         self.groups.add_consumer(self.group.number, number, consumer);
         self.group.consumers += 1;
         (ConsumerNumber(number), true)
@@ -399,14 +432,21 @@ impl GroupMut<'_> {
         }
     }
 
+    /// Sets a consumer's active time to `now`.
+    pub fn activate_consumer(&mut self, ConsumerNumber(number): ConsumerNumber, now: Millis) {
+        self.groups.consumers.edit(&number, |consumer| consumer.active = Some(now));
+    }
+
     /// Removes a consumer and its pending entries. Returns the number of pending entries removed,
     /// or `None` if there is no such consumer.
     pub fn remove_consumer(&mut self, name: &[u8]) -> Option<usize> {
         let ConsumerNumber(number) = self.consumer(name)?;
         let group = self.group.number;
-        let Groups { pending, owned, .. } = self.groups;
+        let Groups { pending, owned, by_time, .. } = self.groups;
         for ((_, id), ()) in owned.from(&(number, EntryId::MIN)).take_while(|r| r.0.0 == number) {
-            pending.remove(&(group, *id));
+            if let Some(delivery) = pending.remove(&(group, *id)) {
+                by_time.remove(&(group, delivery.time, *id));
+            }
         }
         let removed = owned.remove_run(&(number, EntryId::MIN), |(owner, _)| *owner == number);
         self.groups.numbers.remove(&(group, name));
@@ -433,6 +473,7 @@ impl GroupMut<'_> {
         let Some(delivery) = self.groups.pending.remove(&(self.group.number, id)) else {
             return false;
         };
+        self.groups.by_time.remove(&(self.group.number, delivery.time, id));
         self.groups.disown(delivery.consumer, id);
         self.group.pending -= 1;
         true

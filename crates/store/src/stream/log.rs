@@ -142,11 +142,19 @@ impl EntryLog {
 
     /// Removes an entry. Returns whether it was present.
     pub fn remove(&mut self, id: EntryId) -> bool {
+        let was_present = self.discard(id);
+        if was_present {
+            self.removed = self.removed.max(id);
+        }
+        was_present
+    }
+
+    /// Removes an entry as trimming does, without updating the largest deleted id.
+    pub(super) fn discard(&mut self, id: EntryId) -> bool {
         let Some(block) = self.blocks.find(&id).filter(|block| block.has(id)) else { return false };
         self.blocks_len -= usize::from(block.live() == 1);
         self.blocks.edit(&id, |block| block.remove(id));
         self.len -= 1;
-        self.removed = self.removed.max(id);
         true
     }
 

@@ -7,10 +7,12 @@
 //! ```text
 //! 0 metadata    last id, largest deleted id, entries added, 0 if there are no groups
 //! 1 groups      row count | name, last delivered id, optional entries-read counter | ..
-//! 2 consumers   row count | number, group, name, seen time | ..
+//! 5 consumers   row count | number, group, name, seen time, active time + 1 or 0 | ..
 //! 3 pending     group | row count | consumer, id, time, count | ..
 //! 4 entries     one block
 //! ```
+//!
+//! Earlier versions wrote consumers with tag 2 and no active time, which then equals the seen time.
 //!
 //! Parts appear in this order, so each refers only to earlier parts and can be validated
 //! immediately. Decoding renumbers the groups. Counters and times that are out of range are
@@ -34,6 +36,8 @@ const GROUPS: u64 = 1;
 const CONSUMERS: u64 = 2;
 const PENDING: u64 = 3;
 const ENTRIES: u64 = 4;
+/// The tag under which consumers are written. They keep the position of `CONSUMERS`.
+const ACTIVE_CONSUMERS: u64 = 5;
 
 const TRUNCATED: &str = "truncated piece";
 
@@ -113,13 +117,14 @@ impl Stream {
                 }
             }
             StreamPart::Consumers(rows) => {
-                put_varint(out, CONSUMERS);
+                put_varint(out, ACTIVE_CONSUMERS);
                 put_varint(out, rows.len() as u64);
                 for (number, consumer) in rows {
                     put_varint(out, *number);
                     put_bytes(out, &consumer.group);
                     put_bytes(out, &consumer.name);
                     put_varint(out, consumer.seen.0);
+                    put_varint(out, consumer.active.map_or(0, |time| time.0.saturating_add(1)));
                 }
             }
             StreamPart::Pending(rows) => {
@@ -168,15 +173,15 @@ impl Stream {
             match mark {
                 METADATA => self.take_metadata(&mut rest)?,
                 ENTRIES => self.log.push(EntryBlock::take(&mut rest)?)?,
-                GROUPS | CONSUMERS | PENDING => {
+                GROUPS | CONSUMERS | ACTIVE_CONSUMERS | PENDING => {
                     if !self.log.is_empty() {
                         return Err("consumer groups after entries");
                     }
                     let groups = self.groups.as_deref_mut().ok_or("unexpected consumer groups")?;
                     match mark {
                         GROUPS => groups.take_groups(&mut rest)?,
-                        CONSUMERS => groups.take_consumers(&mut rest)?,
-                        _ => groups.take_pending(&mut rest)?,
+                        PENDING => groups.take_pending(&mut rest)?,
+                        _ => groups.take_consumers(&mut rest, mark == ACTIVE_CONSUMERS)?,
                     }
                 }
                 _ => return Err("unknown part kind"),
@@ -205,9 +210,9 @@ impl Groups {
         (0..rows).try_for_each(|_| self.take_group(rest))
     }
 
-    fn take_consumers(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
+    fn take_consumers(&mut self, rest: &mut &[u8], has_active: bool) -> Result<(), &'static str> {
         let rows = take_varint(rest).ok_or(TRUNCATED)?;
-        (0..rows).try_for_each(|_| self.take_consumer(rest))
+        (0..rows).try_for_each(|_| self.take_consumer(rest, has_active))
     }
 
     fn take_group(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
@@ -226,11 +231,16 @@ impl Groups {
         Ok(())
     }
 
-    fn take_consumer(&mut self, rest: &mut &[u8]) -> Result<(), &'static str> {
+    fn take_consumer(&mut self, rest: &mut &[u8], has_active: bool) -> Result<(), &'static str> {
         let number = take_varint(rest).ok_or(TRUNCATED)?;
         let group = take_bytes(rest).ok_or(TRUNCATED)?;
         let name = take_bytes(rest).ok_or(TRUNCATED)?;
         let seen = take_time(rest)?;
+        let active = match has_active {
+            true => take_varint(rest).ok_or(TRUNCATED)?.checked_sub(1),
+            false => Some(seen.0),
+        };
+        let active = active.map(|time| Millis(time).min(Millis::LATEST));
         let (group, state) = self.groups.row(&group).ok_or("consumer without a group")?;
         let (group, state) = (group.clone(), *state);
         let in_order = self.consumers.last().is_none_or(|(last, _)| *last < number);
@@ -241,7 +251,7 @@ impl Groups {
             return Err("duplicate consumer");
         }
         self.groups.edit(&group, |group| group.consumers += 1);
-        let consumer = Consumer { group, name: name.into(), seen, pending: 0 };
+        let consumer = Consumer { group, name: name.into(), seen, active, pending: 0 };
         self.add_consumer(state.number, number, consumer);
         Ok(())
     }

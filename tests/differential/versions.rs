@@ -1,0 +1,58 @@
+//! Checks the commands of Redis and Valkey that the generator does not cover.
+
+use crate::harness::{Client, Protocol};
+use crate::scripts::compare_each;
+use crate::sides::{REDIS, Sides, VALKEY, is_installed, start_server};
+use quorate_commands::argv::ArgvBuf;
+use quorate_commands::{spec, unsupported};
+
+#[test]
+fn every_command_is_supported_or_names_an_alternative() {
+    for program in [REDIS, VALKEY] {
+        if !is_installed(program) {
+            eprintln!("SKIPPED: {program} is not installed");
+            continue;
+        }
+        let (port, _server) = start_server(program);
+        let mut client = Client::connect(port, Protocol::Resp2).expect("the client connects");
+        let mut names: Vec<String> =
+            redis::from_redis_value(client.query(&["COMMAND", "LIST"]).unwrap()).unwrap();
+        assert!(names.len() > 300);
+        names.retain(|name| {
+            let words: ArgvBuf = name.split('|').collect();
+            spec::find(words.argv()).is_none() && unsupported::error(words.argv()).is_none()
+        });
+        assert!(names.is_empty(), "unknown commands of {program}: {names:?}");
+    }
+}
+
+#[test]
+fn additions_of_valkey_match_valkey() {
+    const LINES: &[&str] = &[
+        "SET|a|1",
+        "DELIFEQ|a|2",
+        "SET|a|2|IFEQ|1|GET",
+        "SET|a|3|IFEQ|1",
+        "DELIFEQ|a|2",
+        "DELIFEQ|a|2",
+        "DELIFEQ|a",
+        "RPUSH|list|1",
+        "DELIFEQ|list|1",
+        "MSETEX|3|a|1|b||c|3|NX|EX|1000",
+        "EVAL|return {server.call('delifeq', 'b', ''), server.call('exists', 'a', 'b')}|0",
+        "EVAL|return server == redis|0",
+        "FUNCTION|LOAD|REPLACE|#!lua name=l\nserver.register_function('f', function(keys) \
+         return server.call('delifeq', keys[1], '3') end)",
+        "FCALL|f|1|c",
+        "COMMAND|INFO|delifeq",
+        "COMMAND|GETKEYSANDFLAGS|delifeq|a|b",
+    ];
+    if !is_installed(VALKEY) {
+        eprintln!("SKIPPED: {VALKEY} is not installed");
+        return;
+    }
+    let mut sides = Sides::start_against(VALKEY);
+    let requests = LINES.iter().map(|line| line.split('|').map(Vec::from).collect());
+    compare_each(&mut sides, "2", requests.clone());
+    compare_each(&mut sides, "3", requests);
+}
