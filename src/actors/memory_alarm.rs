@@ -6,7 +6,7 @@
 //!
 //! | Share of the available memory | Action |
 //! | --- | --- |
-//! | 75% | Returns cached free memory to the kernel, once a second. |
+//! | 75% | Returns cached free memory to the kernel, once a second, and makes caches shrink. |
 //! | 85% | Raises the alarm, so that its Buckets reject commands that may need memory. |
 //!
 //! A follower cannot reject a log entry. If replicated data is a likely cause, the node therefore
@@ -18,6 +18,7 @@ use super::node_memory::NodeMemory;
 use super::peer::SendPacket;
 use super::router::Router;
 use quorate_config::Config;
+use quorate_partition::bucket::ceiling::{ALARM_PERCENT, MemoryCeiling, PRESSURE_PERCENT};
 use quorate_sys::memory::release_free_memory;
 use quorate_wire::Packet;
 use std::sync::Arc;
@@ -25,15 +26,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::sleep;
 
-const RELEASE_PERCENT: u64 = 75;
 const RELEASE_INTERVAL_MS: u64 = 1_000;
-const ALARM_PERCENT: u64 = 85;
+
+/// The time in ms for which the tables' size is unreliable after startup, because some Buckets may
+/// not have reported yet.
+const STARTUP_MS: u64 = 1_000;
 
 /// How long an alarm lasts after its last renewal, in milliseconds.
 const ALARM_MS: u64 = 2_000;
 
-/// The interval between samples. `SLOW_PERIOD` applies while the alarm is more than `AMPLE_BYTES`
-/// away.
+/// The interval between samples. `SLOW_PERIOD` applies while the first threshold is more than
+/// `AMPLE_BYTES` away.
 const PERIOD: Duration = Duration::from_millis(25);
 const SLOW_PERIOD: Duration = Duration::from_secs(1);
 const AMPLE_BYTES: u64 = 4 << 30;
@@ -69,11 +72,25 @@ pub(super) async fn monitor(
     let sample = || (env.usage)().map_or(0, |usage| usage.resident);
     let is_replicated = config.classes().iter().any(|class| class.replicas > 1);
     let (alarm, mut was_raised, mut next_release) = (&router.memory_alarm, false, 0);
+    let (mut ceiling, started) = (MemoryCeiling::default(), (env.clock)().mono);
     loop {
         let (mut resident, mono) = (sample(), (env.clock)().mono);
-        if resident >= share(RELEASE_PERCENT) && mono >= next_release {
+        if resident >= share(PRESSURE_PERCENT) && mono >= next_release {
             release_free_memory();
             (resident, next_release) = (sample(), mono + RELEASE_INTERVAL_MS);
+        }
+        if mono >= started + STARTUP_MS {
+            let usage = memory.without(&Default::default());
+            let tables = (usage.total - usage.garbage) as u64;
+            let bytes = ceiling.update(mono, resident, config.process_memory, tables);
+            if bytes.is_some() && memory.ceiling().is_none() && usage.evictable() > 0 {
+                log::info!(
+                    target: "node",
+                    "the process uses {} of {} MiB: caches evict before their limits",
+                    resident >> 20, config.process_memory >> 20
+                );
+            }
+            memory.set_ceiling(bytes.and_then(|bytes| bytes.try_into().ok()));
         }
         if resident >= share(ALARM_PERCENT) {
             if alarm.raise(mono) {
@@ -92,7 +109,7 @@ pub(super) async fn monitor(
         if std::mem::replace(&mut was_raised, alarm.is_raised(mono)) && !was_raised {
             log::info!(target: "node", "the memory alarm has ended");
         }
-        let is_ample = share(ALARM_PERCENT).saturating_sub(resident) > AMPLE_BYTES;
+        let is_ample = share(PRESSURE_PERCENT).saturating_sub(resident) > AMPLE_BYTES;
         sleep(if is_ample { SLOW_PERIOD } else { PERIOD }).await;
     }
 }

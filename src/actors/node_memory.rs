@@ -19,6 +19,8 @@ pub struct NodeMemory {
     counters: [AtomicUsize; COUNTERS],
     /// The number of completed updates.
     version: AtomicU64,
+    /// The ceiling on the tables' bytes, or `usize::MAX` for none.
+    ceiling: AtomicUsize,
 }
 
 impl Default for NodeMemory {
@@ -26,6 +28,7 @@ impl Default for NodeMemory {
         NodeMemory {
             counters: [const { AtomicUsize::new(0) }; COUNTERS],
             version: AtomicU64::new(0),
+            ceiling: AtomicUsize::new(usize::MAX),
         }
     }
 }
@@ -43,6 +46,16 @@ impl NodeMemory {
     #[inline]
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
+    }
+
+    /// Publishes the size in bytes to which eviction must reduce the node's tables, if any.
+    pub fn set_ceiling(&self, bytes: Option<usize>) {
+        self.ceiling.store(bytes.unwrap_or(usize::MAX), Ordering::Relaxed);
+    }
+
+    /// Returns the last published ceiling.
+    pub fn ceiling(&self) -> Option<usize> {
+        Some(self.ceiling.load(Ordering::Relaxed)).filter(|bytes| *bytes < usize::MAX)
     }
 
     /// Returns the size of the node's tables in bytes.

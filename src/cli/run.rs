@@ -180,6 +180,13 @@ fn log_environment(config: &Config) {
         0 => log::warn!(target: "node", "memory limit: {limit}; the available memory is unknown"),
         all => log::info!(target: "node", "memory limit: {limit}; {all} MiB are available"),
     }
+    if config.process_memory > 0 && config.limits.memory as u64 > config.process_memory / 5 * 3 {
+        log::warn!(
+            target: "node",
+            "the memory limit exceeds 60% of the available memory: eviction or the memory alarm \
+             may begin before the tables reach it"
+        );
+    }
 }
 
 /// The main thread's handle to a running node.

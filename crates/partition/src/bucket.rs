@@ -9,6 +9,7 @@
 //! work. Requests that arrived together are therefore proposed, logged and sent together.
 
 pub mod anti_entropy;
+pub mod ceiling;
 mod eviction;
 mod failback;
 mod in_place;

@@ -36,6 +36,7 @@ impl Bucket {
 
     /// Updates this Bucket's contribution to the node's total.
     pub(super) fn measure_memory(&mut self) {
+        self.core.set_memory_ceiling(self.setup.memory.ceiling());
         let usage = self.core.measure_memory();
         self.setup.memory.update(&self.memory.published, &usage);
         self.memory.published = usage;
@@ -86,7 +87,7 @@ impl Bucket {
     /// Returns memory left over from a burst to the OS when the Bucket is idle. At the memory
     /// limit, does so periodically even while the Bucket is busy.
     pub(super) fn release_memory(&mut self, mono: u64) {
-        let scarce = self.core.is_full();
+        let scarce = self.core.is_full() || self.setup.memory.ceiling().is_some();
         if self.memory.idle.is_due(mono, scarce) {
             let counts = self.core.counts();
             let work = counts.operations + counts.expired + counts.evicted;

@@ -140,6 +140,7 @@ impl<M: StateMachine> Bucket<M> {
     /// there needs a tombstone. The limits apply from the next [`Bucket::measure_memory`].
     pub fn set_memory_limits(&mut self, mut limits: MemoryLimits) {
         let evictor = &mut self.evictor;
+        limits.ceiling = evictor.limits.ceiling;
         let is_eventual =
             |table| evictor.slot_map.as_ref().is_some_and(|map| map.is_eventual(table));
         for table in TableIndex::all().filter(|table| is_eventual(*table)) {
@@ -169,6 +170,11 @@ impl<M: StateMachine> Bucket<M> {
         for partition in self.partitions.iter_mut().flatten() {
             partition.replica.tables_mut().track_accesses(evictor.tracked);
         }
+    }
+
+    /// Sets the ceiling on the node's table bytes, which [`Bucket::set_memory_limits`] keeps.
+    pub fn set_memory_ceiling(&mut self, ceiling: Option<usize>) {
+        self.evictor.limits.ceiling = ceiling;
     }
 
     /// Measures this Bucket's memory usage and updates the budget. Call it on every tick, and pass
@@ -206,6 +212,7 @@ impl<M: StateMachine> Bucket<M> {
         self.budget = limits.budget(&node);
         for table in tracked.iter().filter(|_| *is_suspended) {
             let bytes = node.tables[table.index()].bytes;
+            let limits = MemoryLimits { ceiling: None, ..*limits };
             if bytes - bytes / SUSPENDED_EXCESS_PART > limits.allowance(table, &node) {
                 self.budget.exhaust(table);
             }

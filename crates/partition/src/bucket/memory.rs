@@ -27,6 +27,8 @@ use quorate_store::tables::TableUsage;
 pub struct MemoryLimits {
     /// The limit for all tables of the node in bytes, or 0 for none.
     pub node: usize,
+    /// A further limit for all tables, which only eviction enforces. See [`super::ceiling`].
+    pub ceiling: Option<usize>,
     /// The limit and policy of each client table.
     pub tables: [TableLimit; TABLES],
 }
@@ -90,11 +92,12 @@ impl MemoryLimits {
     /// is over its limit, each table sheds the same fraction of its evictable bytes.
     pub(super) fn allowance(&self, table: TableIndex, node: &MemoryUsage) -> usize {
         let (usage, used) = (node.tables[table.index()], node.total.saturating_sub(node.garbage));
-        let within_node = match self.node.checked_sub(used) {
-            _ if self.node == 0 => usize::MAX,
-            Some(free) => usage.bytes + free,
-            None => {
-                let excess = scale(used - self.node, usage.evictable, node.evictable());
+        let limit = self.ceiling.into_iter().chain((self.node > 0).then_some(self.node)).min();
+        let within_node = match limit {
+            None => usize::MAX,
+            Some(limit) if used <= limit => usage.bytes + (limit - used),
+            Some(limit) => {
+                let excess = scale(used - limit, usage.evictable, node.evictable());
                 usage.bytes.saturating_sub(excess)
             }
         };
@@ -218,5 +221,16 @@ mod tests {
         let budget = limits.budget(&usage);
         assert_eq!([0, 1, 2].map(|index| budget.room(table(index))), [0, 150, 900]);
         assert_eq!([1, 2].map(|index| limits.allowance(table(index), &usage)), [150, 700]);
+    }
+
+    #[test]
+    fn ceiling_shrinks_caches_and_rejects_nothing() {
+        let (limits, usage) = node([400, 300, 0]);
+        for (node, ceiling, allowance) in [(1_000, 500, 100), (0, 0, 0), (1_000, 2_000, 600)] {
+            let limits = MemoryLimits { node, ..limits };
+            let lowered = MemoryLimits { ceiling: Some(ceiling), ..limits };
+            assert_eq!(lowered.allowance(table(1), &usage), allowance);
+            assert_eq!(lowered.budget(&usage), limits.budget(&usage));
+        }
     }
 }
