@@ -20,6 +20,7 @@ use actix::{Actor, AsyncContext, Context, Handler, Message};
 use actix_rt::ArbiterHandle;
 use futures::future::join_all;
 use quorate_acl::lease::{Freshness, ROUND_MS, UsersGossip, UsersLease};
+use quorate_acl::user::DEFAULT;
 use quorate_acl::users::{UserMap, Users};
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{NodeId, Now};
@@ -55,6 +56,8 @@ pub struct UserStore {
     settings: Settings,
     lease: UsersLease,
     changes: Changes,
+    /// Whether the node listens beyond loopback without `insecure: true`.
+    is_exposed: bool,
     is_formed: bool,
     is_installing: bool,
     is_querying_catalog: bool,
@@ -94,8 +97,10 @@ impl UserStore {
     ) -> Result<UserStore> {
         let known = UserStore::read(&config, node)?;
         let others = config.nodes().iter().map(|other| other.id).filter(|other| *other != node);
+        let configured = declared.get(DEFAULT).cloned();
         let mut store = UserStore {
             lease: UsersLease::new(others, known.revision()),
+            is_exposed: config.node(node).is_some_and(|own| config.is_exposed(own)),
             node,
             config,
             clock,
@@ -112,6 +117,18 @@ impl UserStore {
         };
         store.update_settings();
         store.set_known(known);
+        if store.is_exposed && is_open(&store.config, node, &store.effective) {
+            log::warn!(
+                target: "access",
+                "the stored users allow administration without a password, and this node listens \
+                 beyond loopback: set one with CONFIG SET requirepass or ACL SETUSER"
+            );
+        } else if configured.is_some_and(|user| store.effective.all().get(DEFAULT) != Some(&user)) {
+            log::warn!(
+                target: "access",
+                "the user 'default' was changed at run time, which overrides the configured one"
+            );
+        }
         Ok(store)
     }
 
@@ -243,6 +260,11 @@ impl UserStore {
             peer.do_send(SendPacket(Packet::Users(Box::new(gossip))));
         }
     }
+}
+
+/// Returns whether these users would let anyone who can connect administer the node.
+fn is_open(config: &Config, node: NodeId, users: &Users) -> bool {
+    config.node(node).is_some_and(|own| !config.missing_protection(own, users.all()).is_empty())
 }
 
 impl Actor for UserStore {

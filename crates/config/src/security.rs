@@ -213,19 +213,15 @@ fn read_acl_file(file: &Path) -> Result<UserMap> {
 
 impl Config {
     /// Returns whether a node listens beyond loopback without `insecure: true`.
-    fn is_exposed(&self, node: &Node) -> bool {
+    pub fn is_exposed(&self, node: &Node) -> bool {
         // Ignore a name that does not resolve. Binding the listener reports that error.
         let addresses = (self.bind.as_ref().unwrap_or(&node.host).as_str(), 0).to_socket_addrs();
         !self.security.insecure
             && addresses.into_iter().flatten().any(|at| !at.ip().to_canonical().is_loopback())
     }
 
-    /// Rejects a node that would listen beyond loopback while peers, or clients with administrative
-    /// rights, need no authentication. `insecure: true` disables the check.
-    ///
-    /// # Errors
-    /// The error lists the settings to add.
-    pub fn check_protection(&self, node: &Node, users: &UserMap) -> Result<()> {
+    /// Returns the settings that an exposed node with these users lacks, one per line.
+    pub fn missing_protection(&self, node: &Node, users: &UserMap) -> String {
         let (security, tls) = (&self.security, self.security.tls.as_ref());
         let is_open =
             |user: &&Arc<User>| user.accepts(None) && user.rights().allow_administration();
@@ -242,6 +238,16 @@ impl Config {
         if self.nodes.len() > 1 && security.secret.is_none() && !tls.is_some_and(|tls| tls.peers) {
             missing += "\n  secret: { file: secret.txt }          authenticates peers (or `tls`)";
         }
+        missing
+    }
+
+    /// Rejects a node that would listen beyond loopback while peers, or clients with administrative
+    /// rights, need no authentication. `insecure: true` disables the check.
+    ///
+    /// # Errors
+    /// The error lists the settings to add.
+    pub fn check_protection(&self, node: &Node, users: &UserMap) -> Result<()> {
+        let missing = self.missing_protection(node, users);
         if missing.is_empty() || !self.is_exposed(node) {
             return Ok(());
         }

@@ -2,7 +2,7 @@
 //! applies the edit, and writes the result with a compare-and-swap. The client receives its reply
 //! once the change is in force on all nodes.
 
-use super::UserStore;
+use super::{UserStore, is_open};
 use crate::actors::bucket::{Execute, Failure, ReplyTo};
 use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
@@ -33,6 +33,8 @@ const NOT_CHANGED: &str =
 const IN_DOUBT: &str = "UNKNOWN a node was lost during the change: it may have been applied";
 const NOT_CONFIRMED: &str =
     "UNKNOWN the change is stored, but a majority of the nodes has not confirmed it";
+const UNPROTECTED: &str = "ERR this change would allow administration without a password beyond \
+     loopback: keep a password, or set `insecure` on a trusted network";
 
 /// The number of users that a change has deleted, or the error text for the client.
 type Outcome = Result<usize, String>;
@@ -116,6 +118,8 @@ struct Attempt {
     router: Arc<Router>,
     catalog: PartitionId,
     until: Instant,
+    /// The node's configuration, if the node is exposed and its users protect it.
+    protected: Option<Arc<Config>>,
     /// Whether an unanswered attempt of the last request may have been applied.
     is_in_doubt: bool,
 }
@@ -134,6 +138,9 @@ impl Attempt {
             let revision = after.revision();
             if revision == before.revision() {
                 return Ok((after, deleted));
+            }
+            if self.protected.as_ref().is_some_and(|own| is_open(own, self.router.node, &after)) {
+                return Err(UNPROTECTED.into());
             }
             before = self
                 .query(CatalogQuery::PutUsers(revision.number, &after.text().0))
@@ -181,7 +188,15 @@ impl UserStore {
         let Some(router) = self.router.clone().filter(|_| !self.changes.is_busy) else { return };
         let Some((Change(edit, client), until)) = self.changes.waiting.pop_front() else { return };
         self.changes.is_busy = true;
-        let attempt = Attempt { router, catalog: self.config.catalog(), until, is_in_doubt: false };
+        let is_protected = self.is_exposed && !is_open(&self.config, self.node, &self.effective);
+        let protected = is_protected.then(|| self.config.clone());
+        let attempt = Attempt {
+            router,
+            catalog: self.config.catalog(),
+            until,
+            protected,
+            is_in_doubt: false,
+        };
         let committed = attempt.commit(edit, self.known.clone(), self.declared.clone());
         ctx.spawn(committed.into_actor(self).map(|committed, store, ctx| {
             store.changes.is_busy = false;
