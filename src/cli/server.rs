@@ -67,14 +67,16 @@ pub(crate) fn command() -> Command {
 
 /// Runs the server until it is stopped, and returns the exit code.
 pub(crate) fn run(matches: &ArgMatches) -> ExitCode {
-    match configure(matches, Environment::current()).and_then(serve) {
+    match configure(matches, Environment::current())
+        .and_then(|config| serve(config, matches.clone()))
+    {
         Ok(()) => ExitCode::SUCCESS,
         Err(error @ Error::ListenError(_)) => report(&error, "; choose another port"),
         Err(error) => report(&error, ""),
     }
 }
 
-fn serve(config: Config) -> Result<()> {
+fn serve(config: Config, matches: ArgMatches) -> Result<()> {
     init_logging(&config)?;
     let [node] = config.nodes() else {
         return Err(Error::Config("QUORATE_NODES lists several nodes; use --role node".into()));
@@ -87,7 +89,8 @@ fn serve(config: Config) -> Result<()> {
         ))
     })?;
     let id = node.id;
-    run_nodes(config, &[id], None, |_, took| {
+    let reread = Box::new(move || configure(&matches, Environment::current()));
+    run_nodes(config, &[id], Some(reread), |_, took| {
         // Test harnesses for Redis wait for these words, with this capital letter.
         log::info!(target: "node", "Ready to accept connections after {took} ms");
     })
@@ -109,6 +112,9 @@ fn configure(matches: &ArgMatches, mut environment: Environment) -> Result<Confi
             Some((_, value)) if name == "dir" => dir = Some(value),
             Some((source, value)) if name == "bind" => {
                 environment.set(&source, setting, bind_address(&value));
+            }
+            Some((source, value)) if name == "maxmemory-policy" => {
+                environment.set(&source, setting, &value.to_ascii_lowercase());
             }
             Some((source, value)) => environment.set(&source, setting, &value),
             None => {}
@@ -177,6 +183,7 @@ mod tests {
         let config = read("server --maxmemory 1kb --port 8 --dir e --bind *", &variables).unwrap();
         assert_eq!((config.limits.memory, config.bind.as_deref()), (1024, Some("0.0.0.0")));
         assert_eq!(config.data, Path::new("e/quorate-8"));
+        assert!(read("server --maxmemory-policy ALLKEYS-LRU", &[]).is_ok());
     }
 
     #[test]

@@ -126,3 +126,36 @@ fn follower_that_is_short_of_memory_stops_the_leaders_writes() {
     });
     cluster.wait_log(1, &["memory alarm has ended"]);
 }
+
+#[test]
+fn cache_shrinks_before_its_process_runs_out_of_memory() {
+    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let options = "--durability none --maxmemory 95% --maxmemory-policy allkeys-lru";
+    let variables = [("QUORATE_PROCESS_MEMORY", "192mb"), ("QUORATE_THREADS", "1")];
+    let _server = serve(dir.path(), "log", &format!("--port {port} {options}"), &variables);
+    let mut client = connect(port);
+    for key in 0..3_000 {
+        // A burst may outrun eviction and raise the alarm, which must then end by itself.
+        let is_stored = || (client.call(&format!("SETRANGE {key} 100000 x")) != OOM).then_some(());
+        eventually("the cache has room", TIMEOUT, is_stored);
+    }
+    wait_for(&dir.path().join("log"), "caches evict before their limits");
+    assert_eq!(client.call("EXISTS 2999"), "1");
+}
+
+#[test]
+fn exposed_server_keeps_its_password_and_survives_sighup() {
+    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let options = format!("--port {port} --bind 0.0.0.0 --requirepass a");
+    let mut server = serve(dir.path(), "log", &options, &[]);
+    let mut client = connect(port);
+    assert_eq!(client.call("AUTH a"), "OK");
+    server.signal("HUP");
+    wait_for(&dir.path().join("log"), "no field has changed");
+    let reply = client.call("ACL SETUSER default nopass");
+    assert!(reply.contains("without a password beyond loopback"), "{reply}");
+    assert_eq!(client.call("CONFIG SET requirepass b"), "OK");
+    server.kill();
+    let _server = serve(dir.path(), "again.log", &options, &[]);
+    wait_for(&dir.path().join("again.log"), "overrides the configured one");
+}

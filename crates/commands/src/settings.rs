@@ -145,7 +145,7 @@ const SETTINGS: &[(&str, &str, SettingKind)] = settings![
         "loglevel",
         "notice",
         Fixed(
-            "set `log.level` in cluster.yaml, and send SIGHUP",
+            "set `log.level` in cluster.yaml, and send SIGHUP; or restart with --log-level",
             &Choice(&["debug", "verbose", "notice", "warning", "nothing"]),
         ),
     ),

@@ -34,6 +34,8 @@ pub(crate) struct Override {
     /// The setting's path, such as `LIMITS_MEMORY`.
     pub(crate) key: String,
     pub(crate) value: Tree,
+    /// The value as it was written.
+    text: String,
 }
 
 impl Environment {
@@ -52,7 +54,12 @@ impl Environment {
         let setting = |(source, value): (String, String)| {
             let key = source.strip_prefix(PREFIX)?.to_owned();
             let is_setting = !value.is_empty() && !is_service_link(&key, &value);
-            is_setting.then(|| Override { source, key, value: Tree::of_variable(&value) })
+            is_setting.then(|| Override {
+                source,
+                key,
+                value: Tree::of_variable(&value),
+                text: value,
+            })
         };
         let mut overrides: Vec<Override> = variables.filter_map(setting).collect();
         overrides.sort_by(|a, b| a.key.cmp(&b.key));
@@ -67,8 +74,8 @@ impl Environment {
     /// Removes the variable `QUORATE_{key}`, and returns its name and value.
     pub fn take(&mut self, key: &str) -> Option<(String, String)> {
         let index = self.overrides.iter().position(|one| one.key == key)?;
-        let Override { source, value, .. } = self.overrides.remove(index);
-        Some((source, value.into_raw()?))
+        let Override { source, text, .. } = self.overrides.remove(index);
+        Some((source, text))
     }
 
     /// Overrides the setting `key` and any variables for it. `value` is never read as a list or a
@@ -76,7 +83,12 @@ impl Environment {
     pub fn set(&mut self, source: &str, key: &str, value: &str) {
         self.overrides.retain(|one| below(&one.key, key).is_none());
         let (source, key) = (source.to_owned(), key.to_owned());
-        self.overrides.push(Override { source, key, value: Tree::scalar(value) });
+        self.overrides.push(Override {
+            source,
+            key,
+            value: Tree::scalar(value),
+            text: value.to_owned(),
+        });
     }
 }
 
@@ -212,5 +224,11 @@ mod tests {
         let local = Config::local_in(4, 7000, &environment(&[], 8 * GIB)).unwrap();
         assert_eq!((local.limits.memory as u64, local.process_memory), (GIB, 8 * GIB));
         assert_eq!(local.replication, Replication::default());
+    }
+
+    #[test]
+    fn taken_variable_is_literal() {
+        let taken = environment(&["MAXMEMORY=[1]"], 0).take("MAXMEMORY");
+        assert_eq!(taken, Some(("QUORATE_MAXMEMORY".into(), "[1]".into())));
     }
 }

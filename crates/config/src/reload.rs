@@ -39,7 +39,15 @@ impl Config {
         let setting = |name: &str| Applied(Some(name.to_owned()));
 
         compare!("log.level", Applied(None), log_level);
-        compare!("limits.memory", setting("maxmemory"), limits.memory);
+        if self.process_memory == new.process_memory {
+            compare!("limits.memory", setting("maxmemory"), limits.memory);
+        } else {
+            // These may be shares of the available memory, which changes only with a restart.
+            compare!("limits.memory", NeedsRestart, limits.memory);
+            compared.replication.segment = new.replication.segment;
+            compared.replication.snapshot_after = new.replication.snapshot_after;
+            compared.replication.retain = new.replication.retain;
+        }
         compare!("defaults.eviction", setting("maxmemory-policy"), eviction);
         compare!("limits.connections", setting("maxclients"), limits.connections);
         compare!("limits.idle", setting("timeout"), limits.idle);
@@ -145,5 +153,13 @@ mod tests {
     fn unlisted_field_is_still_reported() {
         let new = Config { skip_unreadable_keys: true, ..parse("") };
         assert_eq!(parse("").reload(&new), [("another field".into(), NeedsRestart)]);
+    }
+
+    #[test]
+    fn memory_limit_waits_for_the_restart_that_changes_the_available_memory() {
+        let mut config = parse("process_memory: 100gb");
+        let pending = ["limits.memory", "process_memory"].map(|name| (name.into(), NeedsRestart));
+        assert_eq!(config.reload(&parse("process_memory: 256mb")), pending);
+        assert_eq!(config, parse("process_memory: 100gb"));
     }
 }

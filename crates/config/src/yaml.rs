@@ -102,11 +102,6 @@ impl Tree {
         Tree { value, place: YamlLocation::START, raw: Some(text.to_owned()) }
     }
 
-    /// Returns the text of a [`Tree::scalar`].
-    pub(super) fn into_raw(self) -> Option<String> {
-        self.raw
-    }
-
     fn kind(&self) -> String {
         match &self.value {
             Value::Null => "nothing".to_owned(),

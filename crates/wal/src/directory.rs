@@ -638,6 +638,11 @@ impl IdentityFile {
     /// Describes the layout fields that differ from `layout`, if any. An empty stored layout
     /// matches anything, because such a node persisted no table.
     fn layout_changes(&self, layout: &[(String, String)]) -> Option<String> {
+        if layout.is_empty() && !self.layout.is_empty() {
+            let problem = "it has durable tables, but now no table is durable (check `durability` \
+                           or --durability, or choose another `data` or --dir)";
+            return Some(problem.to_owned());
+        }
         let now = |name: &String| {
             let field = layout.iter().find(|(other, _)| other == name);
             field.map_or("nothing", |(_, value)| value.as_str())

@@ -353,7 +353,7 @@ fn layout_mismatch_names_the_changed_field() {
     more[1].1 += " 4 5";
     let text = refusal(open_as(&more));
     assert!(text.contains("nodes was 1 2 3") && text.contains("now 1 2 3 4 5"), "{text}");
-    assert!(refusal(open_as(&[])).contains("now nothing"));
+    assert!(refusal(open_as(&[])).contains("--durability"));
     let of = |classes: &str, tables: &str| describe_layout_change("classes", classes, tables);
     assert_eq!(
         of("strong,3,disk strong,1,memory", "strong,2,disk"),
