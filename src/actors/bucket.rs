@@ -16,12 +16,12 @@ mod scripts;
 pub use self::leader_history::LeaderChange;
 pub use self::messages::{
     AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, Connect,
-    DeliverMessages, DiskBusy, Drain, Execute, Failure, FlushPubSub, FlushRedirected,
+    CutOff, DeliverMessages, DiskBusy, Drain, Execute, Failure, FlushPubSub, FlushRedirected,
     ForPartitions, Granted, HandOver, Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp,
-    Observe, Outcome, PortKind, PubSubAck, QuorumLost, Raft, Rejoin, RemoteCacheRooms,
-    ReplicaGenerations, ReplyTo, ResolveReplicas, RunHttpCommand, Serve, ServingLease, SetMetrics,
-    SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, Snapshot, SnapshotEvent, Wake,
-    Wire, not_executed,
+    Observe, Outcome, PortKind, PubSubAck, Raft, Rejoin, RemoteCacheRooms, ReplicaGenerations,
+    ReplyTo, ResolveReplicas, RunHttpCommand, Serve, ServingLease, SetMetrics, SetReadiness,
+    SetSettings, SetStats, SetUsers, ShowDenials, Snapshot, SnapshotEvent, Wake, Wire,
+    not_executed,
 };
 pub use self::report::{PartitionReport, Report};
 
@@ -855,12 +855,12 @@ impl Handler<SetMetrics> for Bucket {
     }
 }
 
-impl Handler<QuorumLost> for Bucket {
+impl Handler<CutOff> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, _: QuorumLost, _: &mut Context<Self>) {
+    fn handle(&mut self, _: CutOff, _: &mut Context<Self>) {
         if let Some(local) = &self.local {
-            local.close_quorum_clients();
+            local.close_dependent_clients();
         }
     }
 }

@@ -7,17 +7,21 @@ use crate::actors::bucket::{self, Bucket};
 use crate::actors::peer::{Peer, SendPacket};
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult, SpawnHandle};
 use quorate_base::ids::NodeId;
-use quorate_cluster::availability::{Availability, AvailabilityEvent};
+use quorate_cluster::availability::{Availability, AvailabilityEvent, REDIAL_MAX};
 use quorate_commands::sentinel::{SentinelNode, SentinelView};
 use quorate_config::{Config, Node};
 use quorate_wire::Packet;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The number of election timeouts without a quorum after which a node disconnects its clients.
+/// The number of election timeouts after which a node that is cut off disconnects its clients.
 const ISOLATED_ELECTIONS: u32 = 3;
+
+/// The interval at which the client connections are compared with their limit.
+const COUNT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The actor that tracks the availability of all nodes.
 #[derive(Debug)]
@@ -27,7 +31,12 @@ pub struct Sentinel {
     view: watch::Sender<Arc<SentinelView>>,
     peers: BTreeMap<NodeId, Addr<Peer>>,
     buckets: Vec<Addr<Bucket>>,
-    /// The time without a quorum after which the clients are disconnected, and its running timer.
+    /// The number of client connections, and their limit.
+    connected: Arc<AtomicUsize>,
+    clients_max: Arc<AtomicUsize>,
+    /// The timer that runs while the node is outranked, until it withdraws.
+    withdrawal: Option<SpawnHandle>,
+    /// The time after which a node that is cut off disconnects its clients, and its running timer.
     isolated_max: Duration,
     isolation: Option<SpawnHandle>,
 }
@@ -49,6 +58,8 @@ impl Sentinel {
         own: NodeId,
         peers: BTreeMap<NodeId, Addr<Peer>>,
         buckets: Vec<Addr<Bucket>>,
+        connected: Arc<AtomicUsize>,
+        clients_max: Arc<AtomicUsize>,
     ) -> Option<Sentinel> {
         if config.nodes().iter().all(|node| node.sentinel.is_none()) {
             return None;
@@ -65,28 +76,66 @@ impl Sentinel {
             view: watch::Sender::new(Arc::new(view)),
             peers,
             buckets,
+            connected,
+            clients_max,
+            withdrawal: None,
             isolated_max: config.replication.election_timeout * ISOLATED_ELECTIONS,
             isolation: None,
         })
+    }
+
+    fn observe(&mut self, event: AvailabilityEvent, ctx: &mut Context<Self>) {
+        let was_cut_off = self.availability.is_cut_off();
+        let was_outranked = self.availability.is_outranked();
+        let recipients = self.availability.apply(event);
+        let report = self.availability.report(self.own);
+        for peer in recipients.iter().filter_map(|node| self.peers.get(node)) {
+            peer.do_send(SendPacket(Packet::Available(report)));
+        }
+        self.update_view();
+        if self.availability.is_outranked() {
+            if !was_outranked {
+                self.start_withdrawal_timer(ctx);
+            }
+        } else if let Some(timer) = self.withdrawal.take() {
+            ctx.cancel_future(timer);
+        }
+        if self.availability.is_cut_off() {
+            if !was_cut_off {
+                self.start_isolation_timer(ctx);
+            }
+        } else if let Some(timer) = self.isolation.take() {
+            ctx.cancel_future(timer);
+        }
     }
 
     fn update_view(&self) {
         self.view.send_if_modified(|view| {
             let mut new = SentinelView::clone(view);
             for node in &mut new.nodes {
-                node.is_available = self.availability.is_available(node.id);
+                let report = self.availability.report(node.id);
+                (node.is_available, node.is_full) = (report.is_available, report.is_full);
             }
             *std::mem::replace(view, Arc::new(new.clone())) != new
         });
     }
 
-    /// Disconnects the clients once, if the node stays without a quorum. Most Sentinel clients ask
+    /// Withdraws the node if it stays outranked. The delay lets it link to a returning node.
+    fn start_withdrawal_timer(&mut self, ctx: &mut Context<Self>) {
+        self.withdrawal = Some(ctx.run_later(REDIAL_MAX + self.isolated_max, |sentinel, ctx| {
+            log::warn!(target: "node", "a peer reaches more nodes: sending Sentinel clients away");
+            sentinel.withdrawal = None;
+            sentinel.observe(AvailabilityEvent::StayedOutranked, ctx);
+        }));
+    }
+
+    /// Disconnects the clients once, if the node stays cut off. Most Sentinel clients ask
     /// for another node only when their connection breaks, however many errors it returns.
     fn start_isolation_timer(&mut self, ctx: &mut Context<Self>) {
         self.isolation = Some(ctx.run_later(self.isolated_max, |sentinel, _| {
-            log::warn!(target: "node", "no quorum: disconnecting clients, so that they fail over");
+            log::warn!(target: "node", "cut off: disconnecting clients, so that they fail over");
             sentinel.isolation = None;
-            sentinel.buckets.iter().for_each(|bucket| bucket.do_send(bucket::QuorumLost));
+            sentinel.buckets.iter().for_each(|bucket| bucket.do_send(bucket::CutOff));
         }));
     }
 }
@@ -100,31 +149,27 @@ fn advertised(node: &Node) -> SentinelNode {
         tls_port: node.tls_client.map_or(port, |port| node.advertised(port).1),
         sentinel_port: node.sentinel.map(|port| node.advertised(port).1),
         is_available: false,
+        is_full: false,
     }
 }
 
 impl Actor for Sentinel {
     type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Context<Self>) {
+        ctx.run_interval(COUNT_INTERVAL, |sentinel, ctx| {
+            let open = sentinel.connected.load(Ordering::Relaxed);
+            let limit = sentinel.clients_max.load(Ordering::Relaxed);
+            sentinel.observe(AvailabilityEvent::Counted { open, limit }, ctx);
+        });
+    }
 }
 
 impl Handler<Observed> for Sentinel {
     type Result = ();
 
     fn handle(&mut self, Observed(event): Observed, ctx: &mut Context<Self>) {
-        let had_quorum = self.availability.has_quorum();
-        let recipients = self.availability.apply(event);
-        let is_available = self.availability.is_available(self.own);
-        for peer in recipients.iter().filter_map(|node| self.peers.get(node)) {
-            peer.do_send(SendPacket(Packet::Available(is_available)));
-        }
-        self.update_view();
-        if !self.availability.has_quorum() {
-            if had_quorum {
-                self.start_isolation_timer(ctx);
-            }
-        } else if let Some(timer) = self.isolation.take() {
-            ctx.cancel_future(timer);
-        }
+        self.observe(event, ctx);
     }
 }
 

@@ -36,10 +36,11 @@ def test_sentinels_send_clients_to_available_nodes():
             eventually("all nodes report", lambda: "3 of 3" in wire.call("SENTINEL ckquorum mymaster"))
 
         # All Sentinels give a host the same node, and different hosts get different nodes.
-        sources = {}
+        sources, others = {}, []
         for source in (f"127.0.0.{host}" for host in range(1, 13)):
             [node] = {master(dial(port, source)) for port in cluster.sentinel_ports}
             sources.setdefault(node, source)
+            others += [source] * (node != 1)
         assert set(sources) == set(NODES)
 
         # redis-py closes its idle connections if an answer differs from the previous one.
@@ -60,15 +61,16 @@ def test_sentinels_send_clients_to_available_nodes():
 
         # Node 1 redirects its own clients, through all Sentinels, before it stops.
         moved = [subscriber(node, sources[1]) for node in NODES]
-        unmoved = subscriber(3, sources[2])
+        bystanders = [subscriber(3, source) for source in others]
         assert dial(cluster.client_ports[1]).call("PUBLISH +switch-master forged") == ":0"
         asker = dial(cluster.sentinel_ports[1], sources[1])
         cluster.processes[1].terminate()
         for wire in moved:
             assert wire.reply()[2:] == ["+sdown", f"master mymaster {address(1)}"]
             assert wire.reply()[2:] == ["+switch-master", f"mymaster {address(1)} {address(master(asker))}"]
-        assert unmoved.reply()[2] == "+sdown"
-        assert unmoved.call("PING") == ["pong", ""]
+        # Hosts whose last choice is node 1 are not switched.
+        unmoved = [wire for wire in bystanders if wire.reply()[3].startswith("slave")]
+        assert unmoved[0].call("PING") == ["pong", ""]
         assert cluster.processes.pop(1).wait(TIMEOUT) == 0
         assert subscriber(2, sources[1]).reply()[2] == "+sdown"
 
@@ -87,6 +89,42 @@ def test_sentinels_send_clients_to_available_nodes():
         cluster.start(1)
         asker = dial(cluster.sentinel_ports[1], sources[1])
         eventually("node 1 is offered again", lambda: master(asker) == 1)
+
+
+def test_limits_and_the_clients_that_leave_a_cut_off_node(protected):
+    cluster = protected("")
+    ports = free_ports(3)
+    for node, port in zip(NODES, ports):
+        cluster.head = cluster.head.replace(f"id: {node},", f"id: {node}, sentinel: {port},")
+    cluster.configure(
+        "limits: { connections: 20 }\ntables:\n"
+        "  - { index: 1, name: single, replicas: 1, durability: none }\n"
+        "  - { index: 2, name: carts, mode: eventual, replicas: 3, durability: none }\n"
+    )
+    cluster.start_all()
+    for request in (b"*2\r\n$4\r\nPING\r\n$100000\r\n", b"*3\r\n$40000\r\n" + b"a" * 40000 + b"\r\n$40000\r\n"):
+        wire = Wire(cluster.dial(ports[0]))
+        wire.stream.sendall(request)
+        assert wire.line().startswith("-ERR Protocol error")
+
+    # A full node is not offered until it has room again.
+    asker = Wire(cluster.dial(ports[0]))
+    eventually("all nodes report", lambda: "3 of 3" in asker.call("SENTINEL ckquorum mymaster"))
+    first = asker.call(MASTER)
+    crowd = [cluster.dial(int(first[1])) for _ in range(20)]
+    eventually("another node is offered", lambda: asker.call(MASTER) != first)
+    for stream in crowd:
+        stream.close()
+    eventually("the node is offered again", lambda: asker.call(MASTER) == first)
+
+    unreplicated, subscriber, eventual = (cluster.wire(1) for _ in range(3))
+    for wire, table in [(unreplicated, 1), (subscriber, 2), (eventual, 2)]:
+        assert wire.call(f"SELECT {table}") == "+OK"
+    assert subscriber.call("SUBSCRIBE news") == ["subscribe", "news", ":1"]
+    cluster.kill(2)
+    cluster.kill(3)
+    assert rest_of(unreplicated.stream) == rest_of(subscriber.stream) == b""
+    assert eventual.call("PING") == "+PONG"
 
 
 def test_logins_tls_and_advertised_addresses(protected):

@@ -1,14 +1,39 @@
 //! The nodes that clients may be sent to, as one node sees them.
 //!
-//! A node is *available* if its cluster has formed, it reaches a quorum, and it is not shutting
-//! down. Only the node itself knows all three, so it reports its availability to its peers after
-//! each change and on each new link. A report counts while its link is up and not suspected.
+//! A node *serves* if its cluster has formed, it reaches a quorum, and it is not shutting down. It
+//! is *available* if it serves and has not withdrawn. Only the node itself knows all this, so it
+//! sends a [`AvailabilityReport`] to its peers after each change and on each new link. A report
+//! counts while its link is up and not suspected.
+//!
+//! A node cannot serve the partitions whose leaders it does not reach. It is *outranked* while an
+//! available peer with room for clients reaches more serving nodes. That happens briefly whenever a
+//! node fails or returns, so a node withdraws only if it stays outranked. The node with the
+//! greatest reach never withdraws.
 //!
 //! Availability only directs clients. A wrong answer costs a client a retry, and never affects the
 //! data.
 
+use crate::link::{BACKOFF_MS_MAX, DIAL_MS_MAX};
 use quorate_base::ids::NodeId;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The longest time until a node dials a peer that has returned.
+pub const REDIAL_MAX: Duration = Duration::from_millis(DIAL_MS_MAX + BACKOFF_MS_MAX);
+
+/// A node's report on itself.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AvailabilityReport {
+    /// Whether the node serves, even if it has withdrawn.
+    pub serves: bool,
+    /// Whether clients may be sent to the node.
+    pub is_available: bool,
+    /// Whether the node is at or near its connection limit.
+    pub is_full: bool,
+    /// The number of serving peers that the node reaches.
+    pub reach: usize,
+}
 
 /// One node's knowledge of which nodes are available.
 #[derive(Debug)]
@@ -17,6 +42,8 @@ pub struct Availability {
     quorum: usize,
     is_formed: bool,
     is_stopping: bool,
+    has_withdrawn: bool,
+    is_full: bool,
     /// The peers whose links are up.
     peers: BTreeMap<NodeId, LinkedPeer>,
 }
@@ -24,7 +51,7 @@ pub struct Availability {
 #[derive(Debug, Default)]
 struct LinkedPeer {
     is_suspected: bool,
-    is_available: bool,
+    report: AvailabilityReport,
 }
 
 /// An event that can change the availability of a node.
@@ -40,19 +67,36 @@ pub enum AvailabilityEvent {
     Unlinked(NodeId),
     /// A peer has stopped responding (true), or responds again (false).
     Suspected(NodeId, bool),
-    /// A peer has reported whether it is available.
-    Reported(NodeId, bool),
+    /// A peer has reported on itself.
+    Reported(NodeId, AvailabilityReport),
+    /// This node has stayed outranked for longer than links take to recover.
+    StayedOutranked,
+    /// This node has counted its client connections.
+    Counted {
+        /// The number of open connections.
+        open: usize,
+        /// The connection limit.
+        limit: usize,
+    },
 }
 
 impl Availability {
     /// Creates the state of node `own`, which must reach `quorum` nodes, including itself.
     pub fn new(own: NodeId, quorum: usize) -> Availability {
-        Availability { own, quorum, is_formed: false, is_stopping: false, peers: BTreeMap::new() }
+        Availability {
+            own,
+            quorum,
+            is_formed: false,
+            is_stopping: false,
+            has_withdrawn: false,
+            is_full: false,
+            peers: BTreeMap::new(),
+        }
     }
 
     /// Applies an event, and returns the peers that need a report of this node's availability.
     pub fn apply(&mut self, event: AvailabilityEvent) -> Vec<NodeId> {
-        let was_available = self.is_available(self.own);
+        let before = self.report(self.own);
         match event {
             AvailabilityEvent::Formed => self.is_formed = true,
             AvailabilityEvent::Stopping => self.is_stopping = true,
@@ -61,30 +105,57 @@ impl Availability {
             AvailabilityEvent::Suspected(node, is_suspected) => {
                 self.peers.entry(node).and_modify(|peer| peer.is_suspected = is_suspected);
             }
-            AvailabilityEvent::Reported(node, is_available) => {
-                self.peers.entry(node).and_modify(|peer| peer.is_available = is_available);
+            AvailabilityEvent::Reported(node, report) => {
+                self.peers.entry(node).and_modify(|peer| peer.report = report);
+            }
+            AvailabilityEvent::StayedOutranked => self.has_withdrawn = true,
+            AvailabilityEvent::Counted { open, limit } => {
+                // The margin keeps the answers steady while connections come and go at the limit.
+                let margin = if self.is_full { limit / 10 } else { 0 };
+                self.is_full = open >= limit - margin;
             }
         }
+        self.has_withdrawn &= self.is_outranked();
         match event {
-            _ if self.is_available(self.own) != was_available => {
-                self.peers.keys().copied().collect()
-            }
+            _ if self.report(self.own) != before => self.peers.keys().copied().collect(),
             AvailabilityEvent::Linked(node) => vec![node],
             _ => Vec::new(),
         }
     }
 
-    /// Returns whether this node reaches a quorum.
-    pub fn has_quorum(&self) -> bool {
-        1 + self.peers.values().filter(|peer| !peer.is_suspected).count() >= self.quorum
+    /// Returns whether this node's clients should move: it has no quorum, or has withdrawn.
+    pub fn is_cut_off(&self) -> bool {
+        !self.has_quorum() || self.has_withdrawn
     }
 
-    /// Returns whether clients may be sent to `node`.
-    pub fn is_available(&self, node: NodeId) -> bool {
-        if node == self.own {
-            return self.is_formed && !self.is_stopping && self.has_quorum();
+    /// Returns whether a peer that can take this node's clients reaches more nodes.
+    pub fn is_outranked(&self) -> bool {
+        let reach = self.reach();
+        self.reports().any(|peer| peer.is_available && !peer.is_full && peer.reach > reach)
+    }
+
+    /// Returns the current report of `node`. A node that is not reached counts as not serving.
+    pub fn report(&self, node: NodeId) -> AvailabilityReport {
+        if node != self.own {
+            let peer = self.peers.get(&node).filter(|peer| !peer.is_suspected);
+            return peer.map(|peer| peer.report).unwrap_or_default();
         }
-        self.peers.get(&node).is_some_and(|peer| peer.is_available && !peer.is_suspected)
+        let serves = self.is_formed && !self.is_stopping && self.has_quorum();
+        let is_available = serves && !self.has_withdrawn;
+        AvailabilityReport { serves, is_available, is_full: self.is_full, reach: self.reach() }
+    }
+
+    fn has_quorum(&self) -> bool {
+        1 + self.reports().count() >= self.quorum
+    }
+
+    fn reach(&self) -> usize {
+        self.reports().filter(|peer| peer.serves).count()
+    }
+
+    /// Returns the reports of the peers that respond.
+    fn reports(&self) -> impl Iterator<Item = AvailabilityReport> {
+        self.peers.values().filter(|peer| !peer.is_suspected).map(|peer| peer.report)
     }
 }
 
@@ -93,31 +164,126 @@ mod tests {
     use super::AvailabilityEvent::*;
     use super::*;
 
+    /// Nodes whose reports arrive at once.
+    struct Cluster(Vec<Availability>);
+
+    impl Cluster {
+        fn healthy(size: u16) -> Cluster {
+            let node = |id| Availability::new(NodeId(id), usize::from(size) / 2 + 1);
+            let mut cluster = Cluster((1..=size).map(node).collect());
+            for one in 1..=size {
+                (1..one).for_each(|other| cluster.link(one, other, Linked));
+                cluster.apply(one, Formed);
+            }
+            cluster
+        }
+
+        fn node(&mut self, id: u16) -> &mut Availability {
+            &mut self.0[usize::from(id) - 1]
+        }
+
+        fn apply(&mut self, id: u16, event: AvailabilityEvent) {
+            let recipients = self.node(id).apply(event);
+            self.send(id, recipients);
+        }
+
+        fn send(&mut self, id: u16, recipients: Vec<NodeId>) {
+            for peer in recipients {
+                let report = self.node(id).report(NodeId(id));
+                self.apply(peer.0, Reported(NodeId(id), report));
+            }
+        }
+
+        /// Applies an event to both ends of a link.
+        fn link(&mut self, one: u16, other: u16, event: fn(NodeId) -> AvailabilityEvent) {
+            let recipients = self.node(one).apply(event(NodeId(other)));
+            self.apply(other, event(NodeId(one)));
+            self.send(one, recipients);
+        }
+
+        fn wait(&mut self) {
+            (1..=self.0.len() as u16).for_each(|id| self.apply(id, StayedOutranked));
+        }
+
+        /// Returns the available nodes in each node's view.
+        fn views(&self) -> String {
+            let view = |node: &Availability| -> String {
+                let ids = 1..=self.0.len() as u16;
+                let available = ids.filter(|id| node.report(NodeId(*id)).is_available);
+                available.map(|id| id.to_string()).collect()
+            };
+            self.0.iter().map(view).collect::<Vec<_>>().join(",")
+        }
+    }
+
     #[test]
     fn availability_follows_links_and_reports() {
         let [one, two, three] = [1, 2, 3].map(NodeId);
+        let up = AvailabilityReport { serves: true, is_available: true, is_full: false, reach: 1 };
         let mut availability = Availability::new(one, 2);
         // Each row has an event, the peers that receive a report, and the available nodes.
         let steps: &[(AvailabilityEvent, &[NodeId], &[NodeId])] = &[
             (Linked(two), &[two], &[]),
             (Formed, &[two], &[one]),
-            (Reported(two, true), &[], &[one, two]),
+            (Reported(two, up), &[two], &[one, two]),
+            (Reported(two, up), &[], &[one, two]),
             (Suspected(two, true), &[two], &[]),
             (Linked(three), &[two, three], &[one]),
-            (Suspected(two, false), &[], &[one, two]),
-            (Reported(two, false), &[], &[one]),
-            (Reported(three, true), &[], &[one, three]),
-            (Unlinked(three), &[], &[one]),
-            (Reported(three, true), &[], &[one]),
+            (Suspected(two, false), &[two, three], &[one, two]),
+            (Reported(two, AvailabilityReport::default()), &[two, three], &[one]),
+            (Reported(three, up), &[two, three], &[one, three]),
+            (Unlinked(three), &[two], &[one]),
+            (Reported(three, up), &[], &[one]),
             (Linked(three), &[three], &[one]),
-            (Reported(three, true), &[], &[one, three]),
+            (Reported(three, up), &[two, three], &[one, three]),
             (Stopping, &[two, three], &[three]),
         ];
         for (event, reports, available) in steps {
             assert_eq!(availability.apply(*event), *reports, "{event:?}");
             let mut found = vec![one, two, three];
-            found.retain(|node| availability.is_available(*node));
+            found.retain(|node| availability.report(*node).is_available);
             assert_eq!(found, *available, "{event:?}");
+        }
+    }
+
+    #[test]
+    fn ends_of_a_cut_link_withdraw_while_a_peer_can_take_their_clients() {
+        let mut cluster = Cluster::healthy(3);
+        cluster.wait();
+        assert_eq!(cluster.views(), "123,123,123");
+        cluster.link(1, 3, Unlinked);
+        assert_eq!(cluster.views(), "12,123,23");
+        cluster.wait();
+        assert_eq!(cluster.views(), "2,2,2");
+        assert_eq!([1, 2, 3].map(|id| cluster.node(id).is_cut_off()), [true, false, true]);
+        cluster.apply(2, Counted { open: 20, limit: 20 });
+        assert_eq!(cluster.views(), "12,123,23");
+        cluster.apply(2, Counted { open: 0, limit: 20 });
+        cluster.wait();
+        cluster.link(1, 3, Linked);
+        assert_eq!(cluster.views(), "123,123,123");
+    }
+
+    #[test]
+    fn node_that_does_not_serve_makes_no_other_withdraw() {
+        let mut cluster = Cluster::healthy(5);
+        // Node 5 keeps only its link to node 1, and then loses that too.
+        (2..=4).for_each(|id| cluster.link(id, 5, Unlinked));
+        cluster.wait();
+        assert_eq!(cluster.views(), "1234,1234,1234,1234,1");
+        cluster.link(1, 5, Unlinked);
+        cluster.wait();
+        assert_eq!(cluster.views(), "1234,1234,1234,1234,");
+    }
+
+    #[test]
+    fn node_stays_full_until_a_tenth_of_its_connections_are_free() {
+        let mut cluster = Cluster::healthy(3);
+        for (open, is_full) in [(99, false), (100, true), (90, true), (89, false), (99, false)] {
+            cluster.apply(1, Counted { open, limit: 100 });
+            assert_eq!(cluster.node(2).report(NodeId(1)).is_full, is_full, "{open}");
+            assert_eq!(cluster.views(), "123,123,123");
+            assert!(!cluster.node(1).is_cut_off());
         }
     }
 }

@@ -10,7 +10,8 @@
 //! Clients should be spread over the nodes, but some close their connections whenever an answer
 //! differs from the previous one, even from another Sentinel. The master is therefore a function of
 //! the client's IP address and the available nodes: each address ranks the nodes by a hash, and
-//! gets the first available one (rendezvous hashing; Thaler and Ravishankar, 1998).
+//! gets the first available one (rendezvous hashing; Thaler and Ravishankar, 1998). Nodes at their
+//! connection limit come last.
 //!
 //! ```text
 //!  client     ranking    all available    node 2 has failed
@@ -23,6 +24,9 @@
 //! When a node becomes unavailable, all subscribers receive `+sdown`. Only those that may be using
 //! the node receive `+switch-master`, because it makes a client reconnect. The return of a node is
 //! not published: `-sdown` would make some clients abandon a working connection.
+//!
+//! A client stays on its second choice after its first has returned, and a Sentinel that has
+//! restarted since cannot know that. Every subscriber may therefore be using its second choice.
 //!
 //! A node can fail between a client's question and its subscription. A new subscriber therefore
 //! also receives `+sdown` for the nodes that are already unavailable.
@@ -37,6 +41,7 @@ use super::stats::{NodeStats, REDIS_VERSION};
 use quorate_base::ids::NodeId;
 use quorate_pubsub::{Subscriptions, TopicKind};
 use quorate_store::glob;
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 /// The commands that the Sentinel port shares with the data port.
@@ -87,6 +92,8 @@ pub struct SentinelNode {
     pub sentinel_port: Option<u16>,
     /// Whether clients may be sent to the node.
     pub is_available: bool,
+    /// Whether the node is at or near its connection limit.
+    pub is_full: bool,
 }
 
 /// The state of a connection to the Sentinel port.
@@ -95,8 +102,8 @@ pub struct SentinelConnection {
     topics: Subscriptions,
     /// The nodes that are available as far as the client knows from events.
     available: BTreeSet<NodeId>,
-    /// The nodes that the client may be using: each of its masters that has not failed since. A
-    /// client stays on its second choice after its first choice has returned, until it asks again.
+    /// The nodes that the client may be using: its first two choices and each of its masters, if
+    /// they have been available and have not failed since.
     masters: BTreeSet<NodeId>,
 }
 
@@ -137,7 +144,11 @@ impl SentinelConnection {
             client.last = Some(spec);
             match spec.run {
                 _ if is(&"client") && !CLIENT.contains(&spec.name) => {
-                    super::unknown_subcommand("client", argv, reply);
+                    reply.error(&format!(
+                        "ERR unknown subcommand '{}' on the Sentinel port: use GETNAME, ID, INFO, \
+                         SETINFO or SETNAME",
+                        spec.name
+                    ));
                 }
                 _ if is(&"info") => reply.verbatim("txt", view.info(client).as_bytes()),
                 _ if is(&"role") => {
@@ -192,7 +203,10 @@ impl SentinelConnection {
                 self.publish("+sdown", &event, reply);
             }
         }
-        self.masters.extend(master.filter(|master| master.is_available).map(|master| master.id));
+        let mut choices: Vec<&SentinelNode> = view.nodes.iter().collect();
+        choices.sort_by_key(|node| Reverse(rank(host_of(client), node.id)));
+        let used = choices.into_iter().take(2).chain(master);
+        self.masters.extend(used.filter(|node| node.is_available).map(|node| node.id));
     }
 
     fn publish(&self, channel: &str, event: &str, reply: &mut Reply<'_>) {
@@ -233,8 +247,8 @@ impl SentinelView {
     /// Returns the client's master: the available node with the highest rank. If no node is
     /// available, returns an unavailable one, which replies must flag as down.
     fn master(&self, client: &Client) -> Option<&SentinelNode> {
-        let host = client.address.rsplit_once(':').map_or("", |(host, _)| host);
-        self.nodes.iter().max_by_key(|node| (node.is_available, rank(host, node.id)))
+        let host = host_of(client);
+        self.nodes.iter().max_by_key(|node| (node.is_available, !node.is_full, rank(host, node.id)))
     }
 
     /// Returns the other Sentinels' nodes and ports.
@@ -372,6 +386,10 @@ fn write_instance(fields: &InstanceFields, reply: &mut Reply<'_>) {
 /// Formats `host:port`, with brackets around an IPv6 host. Older clients dial an instance's name.
 fn address(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+fn host_of(client: &Client) -> &str {
+    client.address.rsplit_once(':').map_or("", |(host, _)| host)
 }
 
 /// Returns the rank of a node for the clients on `host`. All builds must compute the same value, or

@@ -46,6 +46,7 @@ pub(crate) const UNSUPPORTED: &[(&str, &str)] = &[
         "use CLUSTER SHARDS, or `quorate --role admin status`",
     ),
     ("CLUSTERSCAN", "use SCAN, which covers the cluster"),
+    ("SENTINEL", "connect to the `sentinel` port that cluster.yaml gives a node"),
     ("COMMANDLOG", "use SLOWLOG"),
     ("SCRIPT SHOW", "use functions, whose source FUNCTION LIST WITHCODE returns"),
     ("HOTKEYS", "use `redis-cli --hotkeys`"),

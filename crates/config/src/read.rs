@@ -267,6 +267,9 @@ fn node(section: &Section<'_>, earlier: &[Node], is_alone: bool) -> Result<Node,
              node {id})"
         )));
     }
+    if let Some(field) = section.get("sentinel").filter(|_| client == 0) {
+        return Err(field.error("a Sentinel needs a port to offer; set `client`, or remove this"));
+    }
     let advertise = Advertise::default();
     let mut node =
         Node { id, host, client, tls_client, peer, http, sentinel, cluster_client, advertise };

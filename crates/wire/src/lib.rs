@@ -20,6 +20,7 @@ use quorate_base::ids::TABLES;
 use quorate_base::ids::Term;
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_batch::{Batch, Replies};
+use quorate_cluster::availability::AvailabilityReport;
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::link::BusyStamp;
 use quorate_cluster::topology::Placement;
@@ -150,7 +151,7 @@ pub enum Packet {
     Keepalive,
     /// Whether clients may be sent to the sender. Sent on each new link and after every change, if
     /// the cluster has a Sentinel port.
-    Available(bool),
+    Available(AvailabilityReport),
     /// The sender is about to run out of memory. The receiver rejects writes that need memory, for
     /// as long as the sender repeats this packet.
     LowMemory,

@@ -418,10 +418,10 @@ pub struct SetStats(pub Arc<NodeStats>);
 #[rtype(result = "()")]
 pub struct Drain;
 
-/// Closes the Sessions whose tables need a quorum, so that their clients move to another node.
+/// Closes the Sessions that depend on other nodes, so that their clients fail over.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct QuorumLost;
+pub struct CutOff;
 
 /// Requests the Bucket's counters and partition states.
 #[derive(Message)]

@@ -131,7 +131,14 @@ pub async fn start(
     let (incarnation, placed) = (persisted.incarnation, cores.placed.clone());
     let actors = plan.start(persisted, cores, hello, &topology, log_counts.clone(), formed_sender);
 
-    let sentinel = Sentinel::new(&plan.config, id, actors.peers.clone(), actors.buckets.clone());
+    let sentinel = Sentinel::new(
+        &plan.config,
+        id,
+        actors.peers.clone(),
+        actors.buckets.clone(),
+        plan.setup.connected.clone(),
+        plan.setup.clients_max.clone(),
+    );
     let router = Router::new(
         id,
         topology,

@@ -153,8 +153,8 @@ impl Peer {
                 None => self.close(stream, "peer requested a relay to an invalid destination", ctx),
             },
             Packet::Users(gossip) => router.users.do_send(users::UsersMessage(self.other, *gossip)),
-            Packet::Available(is_available) => {
-                router.notify_sentinel(AvailabilityEvent::Reported(self.other, is_available));
+            Packet::Available(report) => {
+                router.notify_sentinel(AvailabilityEvent::Reported(self.other, report));
             }
             Packet::CacheRooms(rooms) => {
                 for bucket in &router.buckets {

@@ -1,6 +1,6 @@
 //! The request loop of a connection to the Sentinel port.
 //!
-//! TLS, logins and limits work as on the data port. The commands are in
+//! TLS and logins work as on the data port. The commands are in
 //! [`quorate_commands::sentinel`].
 
 use super::Session;
@@ -8,6 +8,7 @@ use crate::actors::sentinel::WatchView;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::reply::Reply;
 use quorate_commands::sentinel::{SentinelAction, SentinelConnection, SentinelView};
+use quorate_resp::Limits;
 use std::io;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
@@ -15,6 +16,13 @@ use tokio::time::{Instant, sleep_until};
 /// The delay between a change of the view and its events. A node that is cut off loses its peers
 /// one at a time, and must not meanwhile switch subscribers from one healthy peer to another.
 const EVENT_DELAY: Duration = Duration::from_millis(250);
+
+/// The maximum size of a request. Users without any rights can use this port, and none of its
+/// commands needs more.
+const REQUEST_BYTES_MAX: usize = 64 << 10;
+
+/// The number of pipelined requests after which the Session lets other tasks run.
+const REQUESTS_PER_TURN: usize = 64;
 
 impl Session {
     /// Answers requests and publishes events until the connection closes.
@@ -65,11 +73,19 @@ impl Session {
         connection: &mut SentinelConnection,
         view: &SentinelView,
     ) -> io::Result<bool> {
-        loop {
+        for count in 1usize.. {
+            if count.is_multiple_of(REQUESTS_PER_TURN) {
+                tokio::task::yield_now().await;
+            }
             if !self.is_login_current() {
                 self.review_login().await?;
             }
-            let request: ArgvBuf = match self.requests.next(&self.input, &self.limits) {
+            let limits = Limits {
+                arg_bytes: self.limits.arg_bytes.min(REQUEST_BYTES_MAX),
+                request_bytes: self.limits.request_bytes.min(REQUEST_BYTES_MAX),
+                ..self.limits
+            };
+            let request: ArgvBuf = match self.requests.next(&self.input, &limits) {
                 Ok(Some(argv)) => argv.from(0).collect(),
                 Ok(None) => break,
                 Err(error) => {
@@ -93,6 +109,7 @@ impl Session {
         let done = self.requests.consumed();
         self.input.drain(..done);
         self.requests.discard(done);
+        self.recycle();
         Ok(true)
     }
 }

@@ -161,11 +161,12 @@ impl WorkerState {
         self.clients.draining.get()
     }
 
-    /// Closes the Sessions whose selected table needs a quorum, after they have replied to the
-    /// requests that they have read.
-    pub fn close_quorum_clients(&self) {
+    /// Closes the Sessions that depend on other nodes, after they have replied to the requests that
+    /// they have read. These are subscribers and the clients of strong tables, replicated or not.
+    pub fn close_dependent_clients(&self) {
         for entry in self.clients.entries.borrow().values() {
-            if self.needs_quorum(entry.info.borrow().table) {
+            let info = entry.info.borrow();
+            if info.topics.any() || !self.setup.slot_map.is_eventual(info.table) {
                 entry.signal.raise();
             }
         }

@@ -8,6 +8,7 @@ const connection = {
   name: "mymaster",
   sentinelCommandTimeout: 500,
   failoverDetector: true,
+  sentinelReconnectStrategy: () => 500,
   disconnectTimeout: 100,
   socketTimeout: 15000,
   retryStrategy,

@@ -11,6 +11,7 @@ fn view(own: u16, available: &[u16]) -> SentinelView {
         tls_port: 8000 + id,
         sentinel_port: Some(7300 + id),
         is_available: available.contains(&id),
+        is_full: false,
     };
     let nodes = (1..=3).map(node).collect();
     SentinelView { name: "m".into(), own: NodeId(own), quorum: 2, nodes }
@@ -92,6 +93,7 @@ fn replies_describe_the_cluster() {
         ("info", "redis_mode:sentinel"),
         ("client setname a", "+OK"),
         ("client kill id 1", "-ERR unknown subcommand"),
+        ("client help", "on the Sentinel port: use GETNAME"),
         ("get a", "-ERR unknown command 'get'"),
         ("publish +switch-master a", "-ERR unknown command"),
     ] {
@@ -131,6 +133,34 @@ fn late_subscriber_learns_of_a_failed_node_but_is_not_switched() {
 }
 
 #[test]
+fn restarted_sentinel_switches_a_subscriber_from_its_second_choice() {
+    let (state, client) = (&mut SentinelConnection::default(), &mut ascending_client());
+    let mut out = Vec::new();
+    // The client subscribes before the Sentinel has received all reports.
+    state.publish_changes(&view(3, &[1, 3]), client, &mut Reply::new(&mut out, false));
+    run(state, &view(3, &[1, 3]), client, "subscribe +switch-master");
+    for available in [&[1, 3][..], &[1, 2, 3], &[1, 3]] {
+        assert_eq!(words(&out), "");
+        state.publish_changes(&view(3, available), client, &mut Reply::new(&mut out, false));
+    }
+    assert_eq!(words(&out), "*3 message +switch-master m h2 7002 h1 7001");
+}
+
+#[test]
+fn full_nodes_come_last_without_events() {
+    let (state, client) = (&mut SentinelConnection::default(), &mut ascending_client());
+    let (mut view, mut out) = (view(3, &[1, 2, 3]), Vec::new());
+    run(state, &view, client, "psubscribe *");
+    state.publish_changes(&view, client, &mut Reply::new(&mut out, false));
+    for (full, master) in [(0, 2), (1, 3), (2, 1)] {
+        view.nodes[full].is_full = true;
+        assert_eq!(view.master(client).unwrap().id, NodeId(master));
+        state.publish_changes(&view, client, &mut Reply::new(&mut out, false));
+    }
+    assert_eq!(words(&out), "");
+}
+
+#[test]
 fn only_possible_users_of_a_failed_node_are_switched() {
     let (state, client) = (&mut SentinelConnection::default(), &mut ascending_client());
     run(state, &view(3, &[]), client, "subscribe +switch-master");
@@ -142,7 +172,7 @@ fn only_possible_users_of_a_failed_node_are_switched() {
     };
     let steps: [(&[u16], String); 8] = [
         (&[1, 2, 3], String::new()),
-        (&[1, 3], down("slave h2:7002 h2 7002 @ m h1 7001".into())),
+        (&[1, 2], down("slave h3:7003 h3 7003 @ m h1 7001".into())),
         (&[1, 2, 3], String::new()),
         (&[2, 3], switch(1, 2)),
         (&[1, 2, 3], String::new()),

@@ -67,6 +67,12 @@ fn advertised_addresses_replace_the_host_and_the_listed_ports() {
 }
 
 #[test]
+fn sentinel_needs_a_client_port() {
+    let text = "cluster: a\nnodes: [{ id: 1, host: a, client: 0, sentinel: 4 }]\nunixsocket: q\n";
+    assert!(problem(text).contains("a Sentinel needs a port to offer"));
+}
+
+#[test]
 fn errors_give_location_and_remedy() {
     let ways = (1..=3).flat_map(|replicas| ["none", "interval", "sync"].map(|way| (replicas, way)));
     let eventual: String = ways
