@@ -181,9 +181,9 @@ fn format_mismatch(steps: &[Step], mismatch: &Mismatch) -> String {
     let mut text = String::new();
     for step in steps {
         for request in &step.requests {
-            let words: Vec<String> =
-                request.iter().map(|word| format!("\"{}\"", word.escape_ascii())).collect();
-            text += &format!("  [{}] {}\n", step.connection, words.join(" "));
+            let args: Vec<String> =
+                request.iter().map(|arg| format!("\"{}\"", arg.escape_ascii())).collect();
+            text += &format!("  [{}] {}\n", step.connection, args.join(" "));
         }
     }
     text += &format!("    quorate {}\n", mismatch.ours.escape_ascii());

@@ -21,7 +21,7 @@ const SEPARATOR: char = '\u{1f}';
 /// Fails if the name is empty or too long, contains invisible characters, or mixes scripts ([UTS
 /// 39](https://www.unicode.org/reports/tr39/)).
 pub(crate) fn fold(kind: &str, name: &str) -> Result<String, ChatError> {
-    let refused = |why| ChatError::invalid(format!("the {kind} name {why}"));
+    let refused = |reason| ChatError::invalid(format!("the {kind} name {reason}"));
     if name.len() > 4 * NAME_BYTES_MAX {
         return Err(refused("is too long"));
     }

@@ -59,8 +59,8 @@ pub(crate) async fn handle_socket(
 ) {
     let ended = serve(&site, &mut socket, (id, from)).await;
     site.disconnect(id);
-    if let Err(Some((code, why))) = ended {
-        let close = Message::Close(Some(CloseFrame { code, reason: why.into() }));
+    if let Err(Some((code, reason))) = ended {
+        let close = Message::Close(Some(CloseFrame { code, reason: reason.into() }));
         // The client may not be reading, so the close frame needs a timeout too.
         let _ = timeout(WRITE_TIMEOUT, socket.send(close)).await;
     }

@@ -81,7 +81,7 @@ pub struct Bucket {
     log: Option<WalHandle>,
     setup: WorkerSetup,
     memory: MemoryMeter,
-    local: Option<Rc<WorkerState>>,
+    worker: Option<Rc<WorkerState>>,
     /// This Bucket's address, for tasks that report the replies of other replicas. Set only if the
     /// Bucket holds replicas of eventual tables; `None` skips replication and quorum checks.
     own: Option<Addr<Bucket>>,
@@ -142,7 +142,7 @@ impl Bucket {
             log: None,
             setup,
             memory: MemoryMeter::default(),
-            local: None,
+            worker: None,
             own: None,
             quorum_reads: QuorumReads::default(),
             leader_history: LeaderHistory::default(),
@@ -180,7 +180,7 @@ impl Bucket {
 
     /// Enables keyspace events in the core only while some client needs them.
     fn update_keyspace_events(&mut self) {
-        let needs_events = self.local.as_ref().is_some_and(|local| local.needs_key_events());
+        let needs_events = self.worker.as_ref().is_some_and(|worker| worker.needs_key_events());
         self.core.set_events_enabled(needs_events);
     }
 
@@ -190,17 +190,18 @@ impl Bucket {
         let now = self.now();
         if self.core.has_caches() {
             // The settings share the lease of the users.
-            let is_current = self.local.as_ref().is_some_and(|local| local.are_users_confirmed());
+            let is_current =
+                self.worker.as_ref().is_some_and(|worker| worker.are_users_confirmed());
             self.core.suspend_eviction(!is_current);
         }
         self.core.flush(now, &mut self.out);
-        let Some(local) = &self.local else { return };
-        let router = local.router.clone();
+        let Some(worker) = &self.worker else { return };
+        let router = worker.router.clone();
         let out = &mut self.out;
-        if let Some(why) = out.fatal.take() {
+        if let Some(reason) = out.fatal.take() {
             match &self.log {
-                Some(log) => log.stop(&why),
-                None => log::error!(target: "raft", "{why}"),
+                Some(log) => log.stop(&reason),
+                None => log::error!(target: "raft", "{reason}"),
             }
         }
         if let Some(log) = &mut self.log {
@@ -231,8 +232,8 @@ impl Bucket {
             }
         }
         if !out.events.is_empty() {
-            out.events.iter().for_each(|event| local.publish_event(event));
-            local.publish_changes(&out.events);
+            out.events.iter().for_each(|event| worker.publish_event(event));
+            worker.publish_changes(&out.events);
             out.events.clear();
         }
         self.failpoint.pass_all(&out.effects, Point::emitted_by_partition);
@@ -319,14 +320,14 @@ impl Actor for Bucket {
             bucket.measure_memory();
             bucket.send_cache_rooms();
             bucket.release_memory(now.mono);
-            if let Some(local) = &bucket.local {
-                local.tick(now.wall);
+            if let Some(worker) = &bucket.worker {
+                worker.tick(now.wall);
             }
         });
         run_interval(ctx, RAFT_TICK, |bucket, _| {
             bucket.core.tick_raft(bucket.now());
-            if let Some(local) = &bucket.local {
-                local.has_stalled();
+            if let Some(worker) = &bucket.worker {
+                worker.has_stalled();
             }
         });
         // Spawned last, so that the effects of the timers above are included in the same flush.
@@ -372,10 +373,10 @@ impl Handler<Serve> for Bucket {
     type Result = ();
 
     fn handle(&mut self, _: Serve, _: &mut Context<Self>) {
-        let Some(local) = self.local.clone() else { return };
+        let Some(worker) = self.worker.clone() else { return };
         let now = self.refresh_budget();
-        local.set_now(self.setup.steady_at(self.epoch + now.mono));
-        let mut submissions = local.submissions.swap(std::mem::take(&mut self.submissions));
+        worker.set_now(self.setup.steady_at(self.epoch + now.mono));
+        let mut submissions = worker.submissions.swap(std::mem::take(&mut self.submissions));
         // Longer batches prefetch their own keys.
         let single =
             submissions.iter().map(|submitted| &submitted.batch).filter(|batch| batch.len() == 1);
@@ -432,9 +433,9 @@ impl Handler<Raft> for Bucket {
     fn handle(&mut self, raft: Raft, _: &mut Context<Self>) {
         let now = self.now();
         for (partition, message) in &raft.messages {
-            if let Err(why) = self.core.raft(*partition, message, now) {
+            if let Err(reason) = self.core.raft(*partition, message, now) {
                 let from = raft.from;
-                log::error!(target: "raft", "partition {partition}, from node {from}: {why}");
+                log::error!(target: "raft", "partition {partition}, from node {from}: {reason}");
             }
         }
     }
@@ -505,10 +506,10 @@ impl Handler<Rejoin> for Bucket {
 impl Handler<ResolveReplicas> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, ResolveReplicas(settled): ResolveReplicas, _: &mut Context<Self>) {
-        for (partition, setup) in settled {
-            if let Err(why) = self.core.resolve_unverified(partition, setup.as_ref()) {
-                self.out.fatal = Some(why);
+    fn handle(&mut self, ResolveReplicas(resolved): ResolveReplicas, _: &mut Context<Self>) {
+        for (partition, setup) in resolved {
+            if let Err(reason) = self.core.resolve_unverified(partition, setup.as_ref()) {
+                self.out.fatal = Some(reason);
             }
         }
     }
@@ -561,7 +562,7 @@ impl Handler<Wire> for Bucket {
 
     fn handle(&mut self, wire: Wire, ctx: &mut Context<Self>) {
         self.own = replication::own(self.core.has_eventual_replicas(), ctx);
-        self.local = Some(WorkerState::new(wire.0, ctx.address(), self.setup.clone()));
+        self.worker = Some(WorkerState::new(wire.0, ctx.address(), self.setup.clone()));
         self.log = wire.1;
         self.handle(SetSettings(self.setup.settings.clone(), self.setup.limits), ctx);
     }
@@ -573,8 +574,8 @@ impl Handler<SetSettings> for Bucket {
     fn handle(&mut self, SetSettings(settings, limits): SetSettings, _: &mut Context<Self>) {
         self.core.set_thresholds(settings.collections());
         self.set_memory_limits(&settings);
-        if let Some(local) = &self.local {
-            local.configure(settings, limits);
+        if let Some(worker) = &self.worker {
+            worker.configure(settings, limits);
         }
         self.update_keyspace_events();
     }
@@ -583,12 +584,12 @@ impl Handler<SetSettings> for Bucket {
 impl Handler<SetReadiness> for Bucket {
     type Result = ();
 
-    fn handle(&mut self, stand: SetReadiness, _: &mut Context<Self>) {
-        if stand.0 == Readiness::Formed {
+    fn handle(&mut self, message: SetReadiness, _: &mut Context<Self>) {
+        if message.0 == Readiness::Formed {
             self.core.form(self.now());
         }
-        if let Some(local) = &self.local {
-            local.set_readiness(stand.0);
+        if let Some(worker) = &self.worker {
+            worker.set_readiness(message.0);
         }
     }
 }
@@ -598,13 +599,14 @@ impl Handler<NodeUp> for Bucket {
 
     fn handle(&mut self, NodeUp(hello): NodeUp, _: &mut Context<Self>) {
         self.core.node_up(hello.node, hello.incarnation, &mut self.out);
-        if let Some(local) = &self.local {
-            local.relinked(hello.node);
-            local.extend_users_grace();
-            local.pubsub_node_up(hello.node, hello.incarnation);
+        if let Some(worker) = &self.worker {
+            worker.relinked(hello.node);
+            worker.extend_users_grace();
+            worker.pubsub_node_up(hello.node, hello.incarnation);
         }
         // The node may have been disconnected when these leaders were elected.
-        let Some(peer) = self.local.as_ref().and_then(|local| local.router.peers.get(&hello.node))
+        let Some(peer) =
+            self.worker.as_ref().and_then(|worker| worker.router.peers.get(&hello.node))
         else {
             return;
         };
@@ -625,8 +627,8 @@ impl Handler<NodeDown> for Bucket {
         if down.dead {
             self.core.leader_died(down.node, now);
         }
-        if let Some(local) = &self.local {
-            local.pubsub_node_down(down.node, down.ended.is_some(), down.dead);
+        if let Some(worker) = &self.worker {
+            worker.pubsub_node_down(down.node, down.ended.is_some(), down.dead);
         }
     }
 }
@@ -636,7 +638,7 @@ impl Handler<NodeBusy> for Bucket {
 
     fn handle(&mut self, NodeBusy(node): NodeBusy, _: &mut Context<Self>) {
         let now = self.now();
-        match self.local.as_ref().is_some_and(|local| local.router.node == node) {
+        match self.worker.as_ref().is_some_and(|worker| worker.router.node == node) {
             true => self.core.this_node_busy(now),
             false => self.core.node_busy(node, now),
         }
@@ -660,8 +662,8 @@ impl Handler<NodeSuspected> for Bucket {
             true => self.core.node_suspected(request.node, now, &mut self.out),
             false => self.core.node_trusted(request.node),
         }
-        if let Some(local) = &self.local {
-            local.pubsub_node_suspected(request.node, request.suspected);
+        if let Some(worker) = &self.worker {
+            worker.pubsub_node_suspected(request.node, request.suspected);
         }
     }
 }
@@ -678,7 +680,7 @@ impl Handler<Connect> for Bucket {
     type Result = ();
 
     fn handle(&mut self, connect: Connect, _: &mut Context<Self>) {
-        let Some(local) = &self.local else { return };
+        let Some(worker) = &self.worker else { return };
         match TcpStream::from_std(connect.stream) {
             Ok(stream) => {
                 actix_rt::spawn(session::serve(
@@ -686,7 +688,7 @@ impl Handler<Connect> for Bucket {
                     connect.encryption,
                     connect.kind,
                     connect.client,
-                    local.clone(),
+                    worker.clone(),
                 ));
             }
             Err(error) => log::warn!(target: "session", "cannot register a client socket: {error}"),
@@ -698,8 +700,8 @@ impl Handler<RunHttpCommand> for Bucket {
     type Result = ();
 
     fn handle(&mut self, RunHttpCommand(command): RunHttpCommand, _: &mut Context<Self>) {
-        if let Some(local) = &self.local {
-            actix_rt::spawn(session::run(command, local.clone()));
+        if let Some(worker) = &self.worker {
+            actix_rt::spawn(session::run(command, worker.clone()));
         }
     }
 }
@@ -708,8 +710,8 @@ impl Handler<SetStats> for Bucket {
     type Result = ();
 
     fn handle(&mut self, message: SetStats, _: &mut Context<Self>) {
-        if let Some(local) = &self.local {
-            local.set_stats(&message.0);
+        if let Some(worker) = &self.worker {
+            worker.set_stats(&message.0);
         }
     }
 }
@@ -719,10 +721,10 @@ impl Handler<BucketQuery> for Bucket {
 
     fn handle(
         &mut self,
-        BucketQuery(question): BucketQuery,
+        BucketQuery(query): BucketQuery,
         ctx: &mut Context<Self>,
     ) -> MessageResult<BucketQuery> {
-        match question {
+        match query {
             WorkerRequest::SetActiveExpiry(active) => self.core.expire_actively(active),
             WorkerRequest::SetLeader(partition, node) => {
                 return MessageResult(WorkerResponse::Count(
@@ -737,7 +739,7 @@ impl Handler<BucketQuery> for Bucket {
             _ => {}
         }
         MessageResult(
-            self.local.as_ref().map_or(WorkerResponse::Done, |local| local.query(question)),
+            self.worker.as_ref().map_or(WorkerResponse::Done, |worker| worker.query(query)),
         )
     }
 }
@@ -746,8 +748,8 @@ impl Handler<Wake> for Bucket {
     type Result = ();
 
     fn handle(&mut self, Wake(waiters): Wake, _: &mut Context<Self>) {
-        if let Some(local) = &self.local {
-            waiters.iter().for_each(|waiter| local.wake(waiter));
+        if let Some(worker) = &self.worker {
+            waiters.iter().for_each(|waiter| worker.wake(waiter));
         }
     }
 }
@@ -756,12 +758,12 @@ impl Handler<FlushPubSub> for Bucket {
     type Result = ();
 
     fn handle(&mut self, _: FlushPubSub, _: &mut Context<Self>) {
-        if self.local.as_ref().is_some_and(|local| local.is_sync_requested()) {
+        if self.worker.as_ref().is_some_and(|worker| worker.is_sync_requested()) {
             self.core.notify_prepared_writes();
             self.flush();
         }
-        if let Some(local) = &self.local {
-            local.flush_pubsub();
+        if let Some(worker) = &self.worker {
+            worker.flush_pubsub();
         }
         self.update_keyspace_events();
     }
@@ -771,8 +773,8 @@ impl Handler<DeliverMessages> for Bucket {
     type Result = ();
 
     fn handle(&mut self, message: DeliverMessages, _: &mut Context<Self>) {
-        if let Some(local) = &self.local {
-            local.deliver(&message.messages, message.is_remote);
+        if let Some(worker) = &self.worker {
+            worker.deliver(&message.messages, message.is_remote);
         }
         // The sender may have gone.
         let _ = message.delivered.send(());
@@ -788,12 +790,12 @@ impl Handler<ApplySubscriptions> for Bucket {
             // yet.
             self.core.notify_prepared_writes();
             self.flush();
-            if let Some(local) = &self.local {
-                local.answer_sync(learn.node);
+            if let Some(worker) = &self.worker {
+                worker.answer_sync(learn.node);
             }
         }
-        if let Some(local) = &self.local {
-            local.apply_update(learn.node, &learn.update);
+        if let Some(worker) = &self.worker {
+            worker.apply_update(learn.node, &learn.update);
         }
         self.update_keyspace_events();
         let _ = learn.applied.send(());
@@ -804,8 +806,8 @@ impl Handler<Invalidate> for Bucket {
     type Result = ();
 
     fn handle(&mut self, Invalidate { client, keys, found }: Invalidate, _: &mut Context<Self>) {
-        let Some(local) = &self.local else { return };
-        let _ = found.send(local.deliver_redirected(client, keys.as_deref()));
+        let Some(worker) = &self.worker else { return };
+        let _ = found.send(worker.deliver_redirected(client, keys.as_deref()));
     }
 }
 
@@ -813,8 +815,8 @@ impl Handler<FlushRedirected> for Bucket {
     type Result = ();
 
     fn handle(&mut self, FlushRedirected(target): FlushRedirected, _: &mut Context<Self>) {
-        if let Some(local) = &self.local {
-            local.flush_redirected(target);
+        if let Some(worker) = &self.worker {
+            worker.flush_redirected(target);
         }
     }
 }
@@ -823,15 +825,15 @@ impl Handler<PubSubAck> for Bucket {
     type Result = ();
 
     fn handle(&mut self, ack: PubSubAck, _: &mut Context<Self>) {
-        let Some(local) = &self.local else { return };
+        let Some(worker) = &self.worker else { return };
         match ack {
-            PubSubAck::LocalUpdate(number) => local.on_local_ack(number),
+            PubSubAck::LocalUpdate(number) => worker.on_local_ack(number),
             PubSubAck::RemoteUpdate(node, number) => {
-                local.on_update_ack(UpdateRecipient::Node(node), number)
+                worker.on_update_ack(UpdateRecipient::Node(node), number)
             }
-            PubSubAck::Published(node, number) => return local.on_batch_ack(node, number),
+            PubSubAck::Published(node, number) => return worker.on_batch_ack(node, number),
         }
-        local.finish_gathering();
+        worker.finish_gathering();
     }
 }
 
@@ -839,8 +841,8 @@ impl Handler<AddMonitor> for Bucket {
     type Result = ();
 
     fn handle(&mut self, watch: AddMonitor, _: &mut Context<Self>) {
-        if let Some(local) = &self.local {
-            local.add_monitor(watch.client, watch.feed);
+        if let Some(worker) = &self.worker {
+            worker.add_monitor(watch.client, watch.feed);
         }
     }
 }
@@ -849,8 +851,8 @@ impl Handler<SetMetrics> for Bucket {
     type Result = ();
 
     fn handle(&mut self, SetMetrics(metrics): SetMetrics, _: &mut Context<Self>) {
-        if let Some(local) = &self.local {
-            local.metrics.replace(Some(metrics));
+        if let Some(worker) = &self.worker {
+            worker.metrics.replace(Some(metrics));
         }
     }
 }
@@ -859,8 +861,8 @@ impl Handler<CutOff> for Bucket {
     type Result = ();
 
     fn handle(&mut self, _: CutOff, _: &mut Context<Self>) {
-        if let Some(local) = &self.local {
-            local.close_dependent_clients();
+        if let Some(worker) = &self.worker {
+            worker.close_dependent_clients();
         }
     }
 }
@@ -869,8 +871,8 @@ impl Handler<Drain> for Bucket {
     type Result = ();
 
     fn handle(&mut self, _: Drain, _: &mut Context<Self>) {
-        if let Some(local) = &self.local {
-            local.drain();
+        if let Some(worker) = &self.worker {
+            worker.drain();
         }
     }
 }

@@ -310,12 +310,12 @@ impl Metrics {
 
     /// Returns the nodes as Redis Cluster clients see them.
     fn cluster(&self, unreachable: &BTreeSet<NodeId>) -> Vec<NodeInfo> {
-        let ring = SlotRanges::new(self.config.partitions());
+        let slot_ranges = SlotRanges::new(self.config.partitions());
         let slots = |node: NodeId| {
             let all = (0..self.config.partitions()).map(PartitionId);
             let led = all.filter(move |id| self.router.leader(*id) == node);
             let mut runs: Vec<(u16, u16)> = Vec::new();
-            for slots in led.map(|id| ring.slots_of(id)) {
+            for slots in led.map(|id| slot_ranges.slots_of(id)) {
                 match runs.last_mut() {
                     Some((_, last)) if *last + 1 == *slots.start() => *last = *slots.end(),
                     _ => runs.push((*slots.start(), *slots.end())),
@@ -338,9 +338,9 @@ impl Metrics {
     }
 
     fn partitions(&self) -> Vec<PartitionInfo> {
-        let ring = SlotRanges::new(self.config.partitions());
+        let slot_ranges = SlotRanges::new(self.config.partitions());
         let stats = |id: PartitionId| {
-            let (slots, leader) = (ring.slots_of(id), self.router.leader(id));
+            let (slots, leader) = (slot_ranges.slots_of(id), self.router.leader(id));
             let others = self
                 .router
                 .topology
@@ -521,9 +521,9 @@ impl Metrics {
 /// Returns the guarantee that an acknowledged write to `table` has.
 fn guarantee(table: &Table) -> WriteGuarantee {
     let Class { replicas, durability, .. } = table.class.of_keys();
-    let copies = if table.class.is_eventual() { table.write } else { replicas / 2 + 1 };
+    let replica_count = if table.class.is_eventual() { table.write } else { replicas / 2 + 1 };
     WriteGuarantee {
-        followers: copies.saturating_sub(1),
+        followers: replica_count.saturating_sub(1),
         is_logged: durability != Durability::None,
         is_synced: durability == Durability::Sync,
     }

@@ -156,7 +156,7 @@ pub struct HelloReceived {
 #[rtype(result = "()")]
 struct Closed {
     stream: u64,
-    why: String,
+    reason: String,
 }
 
 /// Writes the packets queued since the last flush.
@@ -204,9 +204,9 @@ impl Peer {
     }
 
     /// Handles a connection that has closed, or closes one after a protocol error.
-    fn close(&mut self, stream: StreamId, why: &str, ctx: &mut Context<Self>) {
+    fn close(&mut self, stream: StreamId, reason: &str, ctx: &mut Context<Self>) {
         let now = self.now_ms();
-        self.link.closed(stream, why, why == CLOSED_BY_PEER, now, &mut self.effects);
+        self.link.closed(stream, reason, reason == CLOSED_BY_PEER, now, &mut self.effects);
         self.apply_effects(ctx);
     }
 
@@ -222,8 +222,8 @@ impl Peer {
                     peer.link.on_dial_response(id, hello, now, &mut peer.effects);
                 }
                 Err(failure) => {
-                    if let DialFailure::Unreachable(why) = &failure {
-                        log::debug!(target: "peer", "node {}: {why}", peer.other);
+                    if let DialFailure::Unreachable(reason) = &failure {
+                        log::debug!(target: "peer", "node {}: {reason}", peer.other);
                     }
                     peer.link.dial_failed(failure, now, &mut peer.effects);
                 }
@@ -349,8 +349,8 @@ impl Peer {
                 }
             }
             LinkEffect::Revoke => self.revoke_lease(),
-            LinkEffect::Down(why) => {
-                log::warn!(target: "peer", "lost node {other}: {why}");
+            LinkEffect::Down(reason) => {
+                log::warn!(target: "peer", "lost node {other}: {reason}");
                 self.revoke_lease();
                 self.in_doubt.extend(std::mem::take(&mut self.pending).into_values());
                 self.fail_abandoned();
@@ -439,10 +439,10 @@ impl Peer {
         self.failpoint.mark(|| Point::sent(packet));
         if waiting > self.queue_max {
             let (id, max) = (stream.id, self.queue_max);
-            let why = format!(
+            let reason = format!(
                 "send queue is full: {waiting} bytes are queued, and limits.peer_queue is {max}"
             );
-            self.close(id, &why, ctx);
+            self.close(id, &reason, ctx);
         } else if !self.flushing {
             self.flushing = true;
             ctx.address().do_send(Flush);
@@ -485,8 +485,8 @@ impl Peer {
                 stream.blocked = Some(wait);
             }
         }
-        for (id, why) in ended {
-            self.close(id, &why, ctx);
+        for (id, reason) in ended {
+            self.close(id, &reason, ctx);
         }
         self.failpoint.strike();
     }
@@ -579,7 +579,7 @@ impl Handler<Closed> for Peer {
     type Result = ();
 
     fn handle(&mut self, closed: Closed, ctx: &mut Context<Self>) {
-        self.close(closed.stream, &closed.why, ctx);
+        self.close(closed.stream, &closed.reason, ctx);
     }
 }
 

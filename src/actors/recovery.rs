@@ -104,7 +104,7 @@ fn try_open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<
     if directory.was_interrupted() {
         // Other replicas may hold writes that this log has lost. Under the old writer id, the
         // watermark would pass those writes and delete them everywhere.
-        let copies = placement.held_by(node).filter(|id| {
+        let replicas = placement.held_by(node).filter(|id| {
             let class = config.class_of(*id);
             class.is_eventual() && is_logged(class.durability)
         });
@@ -120,8 +120,8 @@ fn try_open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<
                 number(state).max(number(last))
             })
         };
-        let copies: Vec<_> = copies.map(|id| (id, term(&id).unwrap_or(0))).collect();
-        directory.rename_writers(copies, clock.0 / 1000)?;
+        let replicas: Vec<_> = replicas.map(|id| (id, term(&id).unwrap_or(0))).collect();
+        directory.rename_writers(replicas, clock.0 / 1000)?;
     }
     let incarnation = directory.mark_running(boot, clock, unsynced(config, &placement, node))?;
     Ok(RecoveredState {
@@ -234,8 +234,8 @@ fn plan_forced_replicas<D: Disk + Clone>(
             setup(config, &placement, id, node, generation, Incarnation(0), KeyHasher::new(0));
         let recovered =
             RecoveredGroup { state: log.state.map(Into::into), snapshot, entries: log.entries };
-        let recovery = plan_unsafe_recovery(&setup, recovered, lost).map_err(|why| {
-            Error::Config(format!("cannot force recovery of partition {id} on this node: {why}"))
+        let recovery = plan_unsafe_recovery(&setup, recovered, lost).map_err(|reason| {
+            Error::Config(format!("cannot force recovery of partition {id} on this node: {reason}"))
         })?;
         all.extend(recovery.map(|recovery| ForcedReplica { id, recovery }));
     }
@@ -291,10 +291,10 @@ fn layout(config: &Config) -> Vec<(&'static str, String)> {
 /// none is stored.
 fn stored_placement(config: &Config, node: NodeId, stored: Option<&str>) -> Result<Placement> {
     let Some(stored) = stored else { return Ok(new_placement(config)) };
-    let wrong = |why: String| {
+    let wrong = |reason: String| {
         let dir = config.data_dir(node);
         Error::Directory(format!(
-            "invalid placement (layout.placement) in {}: {why}. Restore the directory, or move \
+            "invalid placement (layout.placement) in {}: {reason}. Restore the directory, or move \
              it away and restart the node to copy replicated data from the other nodes",
             dir.display()
         ))
@@ -444,8 +444,9 @@ impl RecoveredState {
             snapshot: snapshot.clone(),
             entries: log.entries,
         };
-        let group = Group::new(&setup, recovered, 0)
-            .map_err(|why| Error::Config(format!("partition {id} cannot be recovered: {why}")))?;
+        let group = Group::new(&setup, recovered, 0).map_err(|reason| {
+            Error::Config(format!("partition {id} cannot be recovered: {reason}"))
+        })?;
         self.partitions += 1;
         self.items += TableIndex::all().map(|table| replica.tables().len(table)).sum::<usize>();
         let mut partition = Partition::replicated(id, node, incarnation, replica, group);
@@ -510,7 +511,7 @@ pub fn empty_partition(
     }
     let setup = setup(config, placement, id, node, generation, incarnation, hasher);
     let group = Group::new(&setup, RecoveredGroup::default(), 0)
-        .map_err(|why| Error::Config(format!("cannot create partition {id}: {why}")))?;
+        .map_err(|reason| Error::Config(format!("cannot create partition {id}: {reason}")))?;
     Ok(Partition::replicated(id, node, incarnation, Replica::new(id, hasher), group))
 }
 

@@ -118,10 +118,10 @@ impl Router {
         let shared: Vec<SharedPartition> = shared
             .into_iter()
             .enumerate()
-            .map(|(number, copies)| {
-                placed.push(copies.iter().find_map(|copy| placed[copy.index()]));
+            .map(|(number, replicas)| {
+                placed.push(replicas.iter().find_map(|copy| placed[copy.index()]));
                 let home = |copy: &PartitionId| topology.placement().preferred(*copy);
-                let nodes: Vec<NodeId> = copies.iter().filter_map(home).collect();
+                let nodes: Vec<NodeId> = replicas.iter().filter_map(home).collect();
                 let own = nodes.iter().position(|home| *home == node);
                 // Spread the nodes that have no replica over the different replicas.
                 let selected = own.unwrap_or(number + usize::from(node.0));

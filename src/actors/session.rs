@@ -103,30 +103,30 @@ pub async fn serve(
     encryption: Encryption,
     kind: PortKind,
     id: u64,
-    local: Rc<WorkerState>,
+    worker: Rc<WorkerState>,
 ) {
-    local.counters.borrow_mut().connections_opened += 1;
+    worker.counters.borrow_mut().connections_opened += 1;
     // Only a connection to the Unix socket has no local IP address. Redis reports it as `PATH:0`.
-    let path = local.setup.settings.get("unixsocket").filter(|_| stream.local_addr().is_err());
+    let path = worker.setup.settings.get("unixsocket").filter(|_| stream.local_addr().is_err());
     let address = |address: io::Result<SocketAddr>| match path {
         Some(path) => format!("{path}:0"),
         None => address.map(|address| address.to_string()).unwrap_or_default(),
     };
-    let now = local.setup.steady();
+    let now = worker.setup.steady();
     let mut client =
         Client::new(id, address(stream.peer_addr()), address(stream.local_addr()), now);
-    (client.usage.descriptor, client.usage.thread) = (stream.as_raw_fd(), local.own() as u32);
+    (client.usage.descriptor, client.usage.thread) = (stream.as_raw_fd(), worker.own() as u32);
     let (is_sentinel, is_cluster_mode) = (kind == PortKind::Sentinel, kind == PortKind::Cluster);
     client.is_cluster_mode = is_cluster_mode;
-    let place = local.register(&client);
+    let place = worker.register(&client);
     let received =
-        Box::pin(guard::receive(stream, encryption, &client, &place.entry, &local)).await;
+        Box::pin(guard::receive(stream, encryption, &client, &place.entry, &worker)).await;
     let Some((stream, half)) = received.map(Stream::split) else { return };
     let client = Client { is_encrypted: stream.is_encrypted(), is_sentinel, ..client };
-    let output = Rc::new(OutputBuffer::new(half, place.entry.clone(), local.clone()));
+    let output = Rc::new(OutputBuffer::new(half, place.entry.clone(), worker.clone()));
     *place.entry.output.borrow_mut() = Rc::downgrade(&output);
     let mut session =
-        Session::new(stream, output.clone(), client, local.clone(), place.entry.clone());
+        Session::new(stream, output.clone(), client, worker.clone(), place.entry.clone());
     let served = match is_sentinel {
         true => Box::pin(output.flush_during(session.run_sentinel())).await,
         false => output.flush_during(session.run()).await,
@@ -134,8 +134,8 @@ pub async fn serve(
     if let Err(error) = served {
         log::debug!(target: "session", "client {id}: {error}");
     }
-    forget_watched(&mut session.state, &session.local);
-    forget_topics(&mut session.state, &session.local);
+    forget_watched(&mut session.state, &session.worker);
+    forget_topics(&mut session.state, &session.worker);
 }
 
 struct Session {
@@ -146,7 +146,7 @@ struct Session {
     /// `STALL` again.
     stalled: Option<u64>,
     state: State,
-    local: Rc<WorkerState>,
+    worker: Rc<WorkerState>,
     /// The client's entry in the thread's registry.
     entry: Rc<ClientEntry>,
     /// The feed of commands, if the client is a monitor.
@@ -279,11 +279,11 @@ impl Session {
         stream: Reader,
         output: Rc<OutputBuffer>,
         client: Client,
-        local: Rc<WorkerState>,
+        worker: Rc<WorkerState>,
         entry: Rc<ClientEntry>,
     ) -> Session {
-        let limits = node_query::limits(&local);
-        let destinations = local.router.destinations();
+        let limits = node_query::limits(&worker);
+        let destinations = worker.router.destinations();
         let pending = InFlight::new(destinations, HELD_BYTES_MAX);
         Session {
             stream,
@@ -302,7 +302,7 @@ impl Session {
                 passes_pause: false,
                 output,
             },
-            local,
+            worker,
             entry,
             feed: None,
             held: ArgvBuf::default(),
@@ -354,7 +354,7 @@ impl Session {
                 {
                     self.end_reads();
                 }
-                if self.local.is_backlogged() {
+                if self.worker.is_backlogged() {
                     self.wait_for_window().await?;
                 }
                 match next {
@@ -403,9 +403,15 @@ impl Session {
                     Next::Catalog(command, argv_buf) => {
                         let Client { resp3, is_cluster_mode, .. } = self.state.client;
                         let (argv, mut reply) = (argv_buf.argv(), Reply::new(&mut self.out, resp3));
-                        let local = &self.local;
-                        Box::pin(catalog::serve(local, command, argv, is_cluster_mode, &mut reply))
-                            .await;
+                        let worker = &self.worker;
+                        Box::pin(catalog::serve(
+                            worker,
+                            command,
+                            argv,
+                            is_cluster_mode,
+                            &mut reply,
+                        ))
+                        .await;
                         self.write_out().await?;
                         self.note_last(begun);
                     }
@@ -418,10 +424,10 @@ impl Session {
                     }
                     Next::Unconfirmed => {
                         self.state.guard.has_waited =
-                            !Box::pin(self.local.await_confirmed_users()).await;
+                            !Box::pin(self.worker.await_confirmed_users()).await;
                     }
-                    Next::Scan(walk) => {
-                        Box::pin(self.scan(walk)).await?;
+                    Next::Scan(scan) => {
+                        Box::pin(self.scan(scan)).await?;
                         self.note_last(begun);
                     }
                     Next::Ping(spec, argv_buf) => {
@@ -474,7 +480,7 @@ impl Session {
         .await;
         entry.awaits_request.set(false);
         let read = read?;
-        self.local.counters.borrow_mut().bytes_in += read as u64;
+        self.worker.counters.borrow_mut().bytes_in += read as u64;
         self.state.client.usage.received += read as u64;
         self.state.client.usage.reads += 1;
         Ok(read > 0)
@@ -484,10 +490,10 @@ impl Session {
     fn gather(&mut self) -> Next {
         let mut next = Next::Read;
         let (mut bytes, mut calls) = (0, 0);
-        let pipeline = self.state.guard.pipeline(&self.local);
+        let pipeline = self.state.guard.pipeline(&self.worker);
         self.state.is_awake = false;
         // Refresh only once per round, so that all operations on a key go to the same node.
-        self.local.refresh_routes();
+        self.worker.refresh_routes();
         let held = std::mem::take(&mut self.held);
         let mut held = Some(held.argv()).filter(|argv| !argv.is_empty());
         loop {
@@ -517,7 +523,7 @@ impl Session {
             }
             bytes += argv.bytes();
             self.state.client.begin_reply();
-            let request = request(argv, &mut self.state, &self.local, &mut self.gathered);
+            let request = request(argv, &mut self.state, &self.worker, &mut self.gathered);
             if let Some(waits @ (Next::Paused | Next::Unsubscribe | Next::Unconfirmed)) = request {
                 self.held = argv.from(0).collect();
                 next = waits;
@@ -557,7 +563,7 @@ impl Session {
 
     async fn write_out(&mut self) -> io::Result<()> {
         let out = std::mem::take(&mut self.out);
-        self.local.note_reply(self.state.client.last, &out);
+        self.worker.note_reply(self.state.client.last, &out);
         // Write even if the reply is suppressed, to release the push messages held behind it.
         self.write(if self.mute { &[] } else { &out }).await?;
         self.out = out;
@@ -577,7 +583,7 @@ impl Session {
     /// Returns an error if a reply of `bytes` would take the unsent output over
     /// `limits.output_buffer`.
     fn check_output_limit(&self, bytes: usize) -> io::Result<()> {
-        let max = self.local.setup.limits.output_buffer;
+        let max = self.worker.setup.limits.output_buffer;
         let bytes = bytes + self.output.unsent();
         if bytes > max {
             let (id, address) = (self.state.client.id, &self.state.client.address);
@@ -592,13 +598,13 @@ impl Session {
     }
 
     async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let max = self.local.setup.limits.output_buffer;
+        let max = self.worker.setup.limits.output_buffer;
         if bytes.len() <= max && bytes.len() + self.output.unsent() > max {
             // Give a slow reader time to make space. Only a client that does not is closed.
             self.wait_for_room(max - bytes.len()).await?;
         }
         self.check_output_limit(bytes.len())?;
-        self.local.counters.borrow_mut().bytes_out += bytes.len() as u64;
+        self.worker.counters.borrow_mut().bytes_out += bytes.len() as u64;
         let usage = &mut self.state.client.usage;
         usage.reply_peak = usage.reply_peak.max(bytes.len());
         self.output.send(bytes)?;
@@ -616,49 +622,49 @@ impl Session {
 fn request(
     argv: Argv<'_>,
     state: &mut State,
-    local: &Rc<WorkerState>,
+    worker: &Rc<WorkerState>,
     gathered: &mut Gathered,
 ) -> Option<Next> {
     let is_answered = gathered.in_flight.is_answered();
     let mut reply = Reply::new(gathered.in_flight.immediate(), state.client.resp3);
     let Some(spec) = quorate_commands::resolve(argv, &mut reply) else {
         if quorate_commands::is_http(argv) {
-            local.warn_of_http(&state.client);
+            worker.warn_of_http(&state.client);
             gathered.in_flight.discard_immediate();
             return Some(Next::Close);
         }
-        spec::lookup(argv.name()).into_iter().for_each(|spec| local.reject(spec));
+        spec::lookup(argv.name()).into_iter().for_each(|spec| worker.reject(spec));
         state.queue.as_mut().into_iter().for_each(Queue::mark_aborted);
         if quorate_commands::is_exec(argv) {
             state.queue = None;
-            forget_watched(state, local);
+            forget_watched(state, worker);
         }
-        return answered(local, None, gathered);
+        return answered(worker, None, gathered);
     };
     if !state.guard.surely_allows(spec, argv) {
-        match guard::check(spec, argv, state, local, &mut reply) {
+        match guard::check(spec, argv, state, worker, &mut reply) {
             Ok(()) => {}
-            Err(Denied::Answered) => return answered(local, None, gathered),
+            Err(Denied::Answered) => return answered(worker, None, gathered),
             Err(Denied::Unconfirmed) => return Some(Next::Unconfirmed),
         }
     }
-    if local.is_paused(spec, state.queue.as_ref()) && !std::mem::take(&mut state.passes_pause) {
+    if worker.is_paused(spec, state.queue.as_ref()) && !std::mem::take(&mut state.passes_pause) {
         return Some(Next::Paused);
     }
     if spec.name == "reset" && state.client.topics.any() {
         return Some(Next::Unsubscribe);
     }
     state.client.last = Some(spec);
-    if local.has_monitors() {
+    if worker.has_monitors() {
         if state.client.monitor && spec.data().is_some() {
             // Redis treats monitors as replicas.
             reply.error("ERR Replica can't interact with the keyspace");
-            local.reject(spec);
+            worker.reject(spec);
             state.queue.as_mut().into_iter().for_each(Queue::mark_aborted);
-            return answered(local, None, gathered);
+            return answered(worker, None, gathered);
         }
         if spec.flags & (ADMIN | NO_AUTH) == 0 {
-            local.feed_monitors(&state.client, argv);
+            worker.feed_monitors(&state.client, argv);
         }
     }
     if state.client.topics.any() && !state.client.resp3 && !is_allowed_while_subscribed(spec) {
@@ -667,30 +673,30 @@ fn request(
              allowed in this context",
             spec::full_name(spec)
         ));
-        local.reject(spec);
+        worker.reject(spec);
         state.queue.as_mut().into_iter().for_each(Queue::mark_aborted);
-        return answered(local, None, gathered);
+        return answered(worker, None, gathered);
     }
     let loading = spec.flags & LOADING != 0 && spec.data().is_none();
-    if !loading && !local.serves() {
-        reply.error(&loading_error(local));
-        local.reject(spec);
+    if !loading && !worker.serves() {
+        reply.error(&loading_error(worker));
+        worker.reject(spec);
         state.queue.as_mut().into_iter().for_each(Queue::mark_aborted);
-        return answered(local, None, gathered);
+        return answered(worker, None, gathered);
     }
     state.client.usage.commands += 1;
     if state.has_modes
-        && let Break(next) = apply_modes(spec, argv, state, local, &mut reply)
+        && let Break(next) = apply_modes(spec, argv, state, worker, &mut reply)
     {
-        return next.or_else(|| answered(local, None, gathered));
+        return next.or_else(|| answered(worker, None, gathered));
     }
-    local.count_call(spec);
+    worker.count_call(spec);
     if state.queue.is_some() && waits_for_exec(spec) {
-        enqueue(spec, argv, state, local, &mut reply);
-        return answered(local, Some(spec), gathered);
+        enqueue(spec, argv, state, worker, &mut reply);
+        return answered(worker, Some(spec), gathered);
     }
     if let Run::Control(control) = spec.run {
-        let next = control_transaction(control, spec, argv, state, local, &mut reply);
+        let next = control_transaction(control, spec, argv, state, worker, &mut reply);
         return match next {
             Some(Next::Exec(work, script)) if pipeline::can_pipeline_exec(&work, &script) => {
                 state.info_changed = true;
@@ -708,30 +714,30 @@ fn request(
             }
             Some(next) => Some(next),
             None => {
-                note_untimed(spec, argv, &state.client, local);
-                answered(local, Some(spec), gathered)
+                note_untimed(spec, argv, &state.client, worker);
+                answered(worker, Some(spec), gathered)
             }
         };
     }
     let client = &mut state.client;
-    let place = place(client, local);
+    let place = place(client, worker);
     // One test for both flags keeps the path of other commands short.
     if spec.flags & (BLOCKING | STREAM_BLOCKS) != 0 {
         if spec.flags & BLOCKING != 0
             && let Some((call, ms)) = BlockedCall::new(spec, argv, &place)
         {
             // As in Redis, the time spent waiting does not count.
-            note_untimed(spec, argv, client, local);
+            note_untimed(spec, argv, client, worker);
             client.written.record(spec, argv, client.table);
             state.entry.login.ongoing.replace(argv.from(0).collect());
             return Some(Next::Block(call, ms));
         }
-        if let Some(sized) = local.with_block_size(spec, argv)
+        if let Some(sized) = worker.with_block_size(spec, argv)
             && let Some(head) = plan::route_one(spec, argv, &place)
         {
-            gathered.in_flight.op(local.route(head.partition), head, sized.argv().from(1));
+            gathered.in_flight.op(worker.route(head.partition), head, sized.argv().from(1));
             client.written.insert(head.table);
-            local.counters.borrow_mut().writes += 1;
+            worker.counters.borrow_mut().writes += 1;
             return None;
         }
     }
@@ -744,9 +750,9 @@ fn request(
         None => match plan::plan(spec, argv, &place) {
             Plan::One(head) => head,
             Plan::MultiPartition { work, layout } => {
-                if let Some(refused) = node_query::check_transaction_size(argv, local) {
+                if let Some(refused) = node_query::check_transaction_size(argv, worker) {
                     reply.error(&refused);
-                    return answered(local, Some(spec), gathered);
+                    return answered(worker, Some(spec), gathered);
                 }
                 if spec.scope() != Scope::Keys {
                     return Some(Next::MultiPartition(work, layout));
@@ -763,62 +769,62 @@ fn request(
                 return None;
             }
             Plan::FanOut { batches, layout } => return Some(Next::FanOut(batches, layout)),
-            Plan::Scan(walk) => return Some(Next::Scan(walk)),
+            Plan::Scan(scan) => return Some(Next::Scan(scan)),
             Plan::Session(run) => {
-                local.counters.borrow_mut().others += 1;
+                worker.counters.borrow_mut().others += 1;
                 state.info_changed = true;
                 let begun = Instant::now();
-                client.micros = local.micros(begun);
+                client.micros = worker.micros(begun);
                 if client.tracking.redirect.is_some() {
-                    client.tracking.is_broken = local.is_redirect_broken(client.id);
+                    client.tracking.is_broken = worker.is_redirect_broken(client.id);
                 }
                 if client.topics.any() || client.tracking.is_on {
                     // Flush pending push messages first, because they are encoded in the current
                     // protocol version.
                     state.output.send_messages();
                 }
-                let then = run(client, &local.stats(), argv, &mut reply);
+                let then = run(client, &worker.stats(), argv, &mut reply);
                 state.output.set_resp3(client.resp3);
                 let took = begun.elapsed();
-                local.record_time(spec, took);
-                local.record_latency(took, Some(spec), client, || slowlog_args(argv));
-                answered(local, Some(spec), gathered);
+                worker.record_time(spec, took);
+                worker.record_latency(took, Some(spec), client, || slowlog_args(argv));
+                answered(worker, Some(spec), gathered);
                 if then == SessionAction::Reset {
                     state.queue = None;
-                    forget_watched(state, local);
-                    forget_topics(state, local);
-                    state.log_out(local);
+                    forget_watched(state, worker);
+                    forget_topics(state, worker);
+                    state.log_out(worker);
                 }
                 return (then == SessionAction::Close).then_some(Next::Close);
             }
             Plan::Node(run) => {
-                local.counters.borrow_mut().others += 1;
+                worker.counters.borrow_mut().others += 1;
                 state.info_changed = true;
                 // These commands are rare, and `CLIENT PAUSE` needs an exact time to compute its
                 // deadline.
-                client.active_at = local.setup.steady();
-                return match run(client, &local.stats(), argv, &mut reply) {
+                client.active_at = worker.setup.steady();
+                return match run(client, &worker.stats(), argv, &mut reply) {
                     Some(query) => Some(Next::NodeQuery(query)),
                     None => {
-                        note_untimed(spec, argv, client, local);
-                        answered(local, Some(spec), gathered)
+                        note_untimed(spec, argv, client, worker);
+                        answered(worker, Some(spec), gathered)
                     }
                 };
             }
             Plan::PubSub(call) => {
-                local.counters.borrow_mut().others += 1;
+                worker.counters.borrow_mut().others += 1;
                 // Earlier commands must take effect before subscribers receive the message.
                 return match call {
-                    PubSubCall::Publish(kind) if is_answered && is_awake(state, local) => {
-                        publish(kind, argv, state, local, &mut reply);
-                        note_untimed(spec, argv, &state.client, local);
-                        answered(local, Some(spec), gathered)
+                    PubSubCall::Publish(kind) if is_answered && is_awake(state, worker) => {
+                        publish(kind, argv, state, worker, &mut reply);
+                        note_untimed(spec, argv, &state.client, worker);
+                        answered(worker, Some(spec), gathered)
                     }
                     call => Some(Next::PubSub(call, argv.from(0).collect())),
                 };
             }
             Plan::Script(command) => {
-                local.counters.borrow_mut().others += 1;
+                worker.counters.borrow_mut().others += 1;
                 let ScriptCommand::Call(callee) = command else {
                     return Some(Next::Catalog(command, argv.from(0).collect()));
                 };
@@ -831,18 +837,18 @@ fn request(
                 return None;
             }
             Plan::Acl(command) => {
-                local.counters.borrow_mut().others += 1;
+                worker.counters.borrow_mut().others += 1;
                 return Some(Next::Acl(command, argv.from(0).collect()));
             }
             Plan::Rejected(error) => {
                 reply.error(&error);
-                return answered(local, Some(spec), gathered);
+                return answered(worker, Some(spec), gathered);
             }
         },
     };
-    let destination = local.route(one.partition);
+    let destination = worker.route(one.partition);
     gathered.in_flight.op(destination, one, argv.from(1));
-    let mut counters = local.counters.borrow_mut();
+    let mut counters = worker.counters.borrow_mut();
     match spec.flags & WRITE != 0 {
         true => {
             counters.writes += 1;
@@ -861,15 +867,15 @@ fn apply_modes(
     spec: &'static Spec,
     argv: Argv<'_>,
     state: &mut State,
-    local: &WorkerState,
+    worker: &WorkerState,
     reply: &mut Reply<'_>,
 ) -> ControlFlow<Option<Next>> {
     if state.client.is_cluster_mode {
-        cluster_mode::intercept(spec, argv, state, local, reply)?;
+        cluster_mode::intercept(spec, argv, state, worker, reply)?;
     }
     if state.client.tracking.is_on {
         if spec.name == "ping" && state.reads.may_write && state.queue.is_none() {
-            local.count_call(spec);
+            worker.count_call(spec);
             return Break(Some(Next::Ping(spec, argv.from(0).collect())));
         }
         note_reads(spec, argv, state);
@@ -912,14 +918,14 @@ fn note_reads(spec: &Spec, argv: Argv<'_>, state: &mut State) {
 
 /// Returns whether this thread has not stalled, so that its subscription table is current and
 /// `PUBLISH` can run at once. Reads the clock only once per round of gathered requests.
-fn is_awake(state: &mut State, local: &WorkerState) -> bool {
-    state.is_awake = state.is_awake || !local.has_stalled();
+fn is_awake(state: &mut State, worker: &WorkerState) -> bool {
+    state.is_awake = state.is_awake || !worker.has_stalled();
     state.is_awake
 }
 
 /// Records a command that is not timed. It enters the slow log only if the threshold is zero.
-fn note_untimed(spec: &Spec, argv: Argv<'_>, client: &Client, local: &WorkerState) {
-    local.record_latency(Duration::ZERO, Some(spec), client, || slowlog_args(argv));
+fn note_untimed(spec: &Spec, argv: Argv<'_>, client: &Client, worker: &WorkerState) {
+    worker.record_latency(Duration::ZERO, Some(spec), client, || slowlog_args(argv));
 }
 
 /// Returns a request's arguments for the slow log, with secrets redacted.
@@ -951,23 +957,23 @@ impl Gathered {
 }
 
 /// Returns the routing context for the client's commands.
-fn place<'a>(client: &Client, local: &'a WorkerState) -> RoutingContext<'a> {
-    local.routing_context(client.table, client.resp3)
+fn place<'a>(client: &Client, worker: &'a WorkerState) -> RoutingContext<'a> {
+    worker.routing_context(client.table, client.resp3)
 }
 
 /// Completes a reply that the Session has produced itself. `spec` is given if the command was
 /// executed rather than rejected.
 fn answered(
-    local: &WorkerState,
+    worker: &WorkerState,
     spec: Option<&'static Spec>,
     gathered: &mut Gathered,
 ) -> Option<Next> {
-    local.note_reply(spec, gathered.in_flight.end_immediate());
+    worker.note_reply(spec, gathered.in_flight.end_immediate());
     None
 }
 
-fn loading_error(local: &WorkerState) -> String {
-    match local.readiness() {
+fn loading_error(worker: &WorkerState) -> String {
+    match worker.readiness() {
         Readiness::Waiting(missing) => {
             let missing: Vec<String> = missing.iter().map(NodeId::to_string).collect();
             format!("LOADING waiting for nodes {}", missing.join(", "))

@@ -581,10 +581,10 @@ impl Handler<PersistDecisions> for WalWriter {
 
     fn handle(&mut self, request: PersistDecisions, _: &mut Context<Self>) -> Self::Result {
         let PersistDecisions { replaced, trusted, second } = request;
-        let settled = self.directory.resolve_unverified(&replaced, &trusted, second);
-        let settled = settled.map_err(|error| (self.stop)(&error.to_string())).ok();
+        let resolved = self.directory.resolve_unverified(&replaced, &trusted, second);
+        let resolved = resolved.map_err(|error| (self.stop)(&error.to_string())).ok();
         let generation = |id| (id, self.directory.replica_of(id));
-        MessageResult(settled.map(|()| replaced.into_iter().map(generation).collect()))
+        MessageResult(resolved.map(|()| replaced.into_iter().map(generation).collect()))
     }
 }
 
@@ -710,9 +710,9 @@ impl WalHandle {
         }
     }
 
-    /// Stops the whole node, with `why` as the reason.
-    pub fn stop(&self, why: &str) {
-        (self.stop)(why);
+    /// Stops the whole node, with `reason` as the reason.
+    pub fn stop(&self, reason: &str) {
+        (self.stop)(reason);
     }
 }
 
@@ -733,7 +733,7 @@ mod tests {
             Options { segment_bytes: 1 << 20, step_bytes: 1 << 20, ..Options::new(owner) };
         let (log, _) = SegmentLog::open(RealDisk, &directory.log_dir(), options).expect("a log");
         directory.mark_running("boot", Millis(1), []).expect("marked");
-        let stop: Stop = |why| panic!("{why}");
+        let stop: Stop = |reason| panic!("{reason}");
         let mut log = WalWriter::new(log, directory, Arc::default(), stop, Failpoint::default());
         log.waiting = vec![PendingAcks::default()];
         let mut ctx = Context::new();

@@ -9,7 +9,7 @@ use crate::actors::wal_writer::Stop;
 use crate::metrics::LogCounts;
 use actix_rt::ArbiterHandle;
 use quorate_base::ids::Now;
-use quorate_cluster::link::BusyStamp;
+use quorate_cluster::link::BusyTimestamp;
 use quorate_cluster::watchdog::{BusyCause, ThreadSample, Watchdog};
 use quorate_sys::clock::ThreadClock;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ pub async fn run(
     log: ArbiterHandle,
     log_counts: Arc<LogCounts>,
     election_timeout: Duration,
-    busy: watch::Sender<BusyStamp>,
+    busy: watch::Sender<BusyTimestamp>,
     (clock, stop): (fn() -> Now, Stop),
 ) {
     let mut watchdog = Watchdog::new(workers.len(), election_timeout.as_millis() as u64);
@@ -128,7 +128,7 @@ pub async fn run(
         log.send_probe();
         if cause.is_some() {
             let now = clock();
-            busy.send_replace(BusyStamp { wall: now.wall.0, mono: now.mono });
+            busy.send_replace(BusyTimestamp { wall: now.wall.0, mono: now.mono });
             router.notify_busy(router.node);
         }
         if cause == Some(BusyCause::Disk) {

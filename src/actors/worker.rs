@@ -342,8 +342,8 @@ impl WorkerState {
     }
 
     /// Answers a node-wide query for this thread's clients.
-    pub fn query(&self, question: WorkerRequest) -> WorkerResponse {
-        match question {
+    pub fn query(&self, query: WorkerRequest) -> WorkerResponse {
+        match query {
             WorkerRequest::Clients => WorkerResponse::Clients(self.clients.list()),
             WorkerRequest::Kill(selection) => WorkerResponse::Count(self.clients.kill(&selection)),
             WorkerRequest::Unblock { client, by_error } => {

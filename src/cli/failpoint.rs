@@ -19,7 +19,7 @@ pub(crate) fn armed() -> Result<Failpoint> {
 
     let Some(text) = std::env::var_os(VARIABLE) else { return Ok(Failpoint::default()) };
     let armed = Failpoint::armed(&text.to_string_lossy(), quorate_sys::process::kill_self);
-    armed.map_err(|why| Error::Arguments(format!("{VARIABLE}: {why}")))
+    armed.map_err(|reason| Error::Arguments(format!("{VARIABLE}: {reason}")))
 }
 
 /// Returns an unarmed failpoint, because this build has no failpoints.

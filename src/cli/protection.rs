@@ -61,8 +61,10 @@ fn credentials(config: &Config, node: &Node) -> Result<Credentials> {
         secret.as_ref().map(|secret| secret.read_key(field)).transpose()
     };
     let tls = security.tls.as_ref().map(|tls| tls_credentials(tls, node)).transpose();
-    let with_hint = |why| {
-        Error::Config(format!("tls: {why}; generate certificates with `quorate --role certs DIR`"))
+    let with_hint = |reason| {
+        Error::Config(format!(
+            "tls: {reason}; generate certificates with `quorate --role certs DIR`"
+        ))
     };
     Ok(Credentials {
         secret: key(&security.secret, "secret")?

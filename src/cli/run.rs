@@ -273,11 +273,11 @@ pub(crate) const LOST_DATA_ADVICE: &str = "; restore the file, or move the node'
  away and restart: the node then rejoins with new \
  replicas";
 
-/// Logs `why` and exits the process with status 1. Used when a node cannot continue safely, for
+/// Logs `reason` and exits the process with status 1. Used when a node cannot continue safely, for
 /// example after a failed WAL write, and when the shutdown times out.
-fn exit_fatally(why: &str) {
-    log::error!(target: "node", "{why}; stopping");
-    quorate_logging::log_final_line(&format!("quorate: {why}; stopping"));
+fn exit_fatally(reason: &str) {
+    log::error!(target: "node", "{reason}; stopping");
+    quorate_logging::log_final_line(&format!("quorate: {reason}; stopping"));
     std::process::exit(1);
 }
 

@@ -97,7 +97,8 @@ impl Credentials {
                     Err("peer aborted authentication: check that both nodes have the same `secret`")
                 }
             };
-            outgoing = answer.map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
+            outgoing =
+                answer.map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))?;
         }
     }
 }

@@ -199,7 +199,7 @@ impl fmt::Display for FrameError {
             FrameError::TooLong(bytes) => {
                 write!(f, "frame of {bytes} bytes exceeds the limit of {FRAME_BYTES_MAX}")
             }
-            FrameError::Malformed(why) => write!(f, "malformed packet: {why}"),
+            FrameError::Malformed(reason) => write!(f, "malformed packet: {reason}"),
         }
     }
 }

@@ -104,11 +104,11 @@ impl Acceptor {
     }
 }
 
-/// Sends `why` to `stream` and closes it.
-pub fn reject(stream: TcpStream, why: &[u8]) {
+/// Sends `reason` to `stream` and closes it.
+pub fn reject(stream: TcpStream, reason: &[u8]) {
     let Ok(mut stream) = stream.into_std() else { return };
     // Best effort: if the write fails, the client still sees the connection close.
-    let _ = stream.write(why);
+    let _ = stream.write(reason);
     let _ = stream.shutdown(Shutdown::Write);
     // Closing with unread input would reset the connection, and the client could lose the message.
     let _ = stream.read(&mut [0; 4096]);

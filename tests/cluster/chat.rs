@@ -455,10 +455,10 @@ fn terminal_client_fails_over_to_another_server() {
     assert!(places.is_sorted() && stdout.contains("ann (here), bob"), "{stdout}");
 
     let mut outsider = talk("wrong password", &[]);
-    let mut why = String::new();
-    outsider.stderr.take().expect("errors").read_to_string(&mut why).expect("text");
+    let mut reason = String::new();
+    outsider.stderr.take().expect("errors").read_to_string(&mut reason).expect("text");
     assert!(!outsider.wait().expect("the process exits").success());
-    assert!(why.contains("the name or the password is wrong"), "{why}");
+    assert!(reason.contains("the name or the password is wrong"), "{reason}");
 }
 
 /// Covers a client that misses more changes than one read returns, and a user that leaves a room

@@ -382,11 +382,11 @@ fn invalid_requests_get_descriptive_errors() {
         ),
         (400, "POST", "/put?key=k", &[], "/put?key=K&value=V"),
     ];
-    for (status, method, path, headers, why) in cases {
+    for (status, method, path, headers, reason) in cases {
         let answer = api.send(method, path, headers, b"");
         assert_eq!(answer.status, status, "{method} {path}: {answer:?}");
         let error = answer.json()["error"].as_str().expect("text").to_owned();
-        assert!(error.contains(why), "{method} {path}: {error}");
+        assert!(error.contains(reason), "{method} {path}: {error}");
     }
     let own = [("sec-fetch-site", "none"), ("referer", "http://localhost/page")];
     for header in own {

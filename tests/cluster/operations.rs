@@ -85,13 +85,13 @@ fn transferred_leadership_stays_on_its_target() {
     assert_eq!(refused, "-ERR value is not an integer or out of range");
     let refused = client.call("CLUSTER TRANSFER 12 1");
     assert_eq!(refused, "-ERR unknown partition 12: expected 0 to 11");
-    for (partition, node, why) in [
+    for (partition, node, reason) in [
         ("0", "9", "unknown node 9: the nodes are 1, 2, 3"),
         ("12", "1", "unknown partition 12: the highest is 11"),
         ("65535", "1", "unknown partition 65535: the highest is 11"),
     ] {
         let (code, _, err) = admin(&cluster, &["transfer-leader", partition, node]);
-        assert_eq!((code, err), (Some(1), format!("quorate: {why}\n")));
+        assert_eq!((code, err), (Some(1), format!("quorate: {reason}\n")));
     }
     let (code, _, err) = run(&["--role", "admin", "--port", "65500", "status"]);
     assert!(code == Some(1) && err.contains("--port 65500"), "{err}");
@@ -246,7 +246,7 @@ fn health_lists_unavailable_partitions() {
     });
     assert_eq!(body["status"], "no_quorum", "{body}");
     for lacking in body["partitions"].as_array().expect("partitions") {
-        assert!(lacking["reason"].as_str().is_some_and(|why| !why.is_empty()), "{lacking}");
+        assert!(lacking["reason"].as_str().is_some_and(|reason| !reason.is_empty()), "{lacking}");
     }
     // The cluster becomes healthy again when the nodes restart.
     cluster.start_all();

@@ -30,9 +30,9 @@ impl Pair {
         Some(([pair(2), pair(3)], cluster, redis))
     }
 
-    fn request(&mut self, words: &[&str]) -> [String; 2] {
+    fn request(&mut self, args: &[&str]) -> [String; 2] {
         // Redis shows this flag even if it was never set. Quorate always validates payloads.
-        let shown = |client: &mut Client| show(&client.query(words));
+        let shown = |client: &mut Client| show(&client.query(args));
         let without_flag = |text: String| {
             text.replace(" \"sanitize-payload\"", "").replace(" sanitize-payload", "")
         };
@@ -40,20 +40,20 @@ impl Pair {
     }
 
     #[track_caller]
-    fn assert_same(&mut self, words: &[&str]) -> String {
-        let [ours, theirs] = self.request(words);
-        assert_eq!(ours, theirs, "{words:?}");
+    fn assert_same(&mut self, args: &[&str]) -> String {
+        let [ours, theirs] = self.request(args);
+        assert_eq!(ours, theirs, "{args:?}");
         ours
     }
 
-    fn names(&mut self, words: &[&str]) -> [BTreeSet<String>; 2] {
+    fn names(&mut self, args: &[&str]) -> [BTreeSet<String>; 2] {
         self.0
             .each_mut()
-            .map(|client| redis::from_redis_value(client.query(words).unwrap()).unwrap())
+            .map(|client| redis::from_redis_value(client.query(args).unwrap()).unwrap())
     }
 
-    fn common(&mut self, words: &[&str]) -> BTreeSet<String> {
-        let [ours, theirs] = self.names(words);
+    fn common(&mut self, args: &[&str]) -> BTreeSet<String> {
+        let [ours, theirs] = self.names(args);
         &ours & &theirs
     }
 }
@@ -96,12 +96,12 @@ fn rule(rng: &mut SplitMix64, commands: &[&str], categories: &[&str]) -> String 
 /// Returns whether the `ACL DRYRUN` results may differ: the request is too malformed to locate its
 /// keys, or it sorts by pattern. Redis checks permissions for these cases only when it executes the
 /// command.
-fn may_differ(words: &[&str], ours: &str, admin: &mut Pair) -> bool {
-    let argv = ArgvBuf::from_iter(words);
+fn may_differ(args: &[&str], ours: &str, admin: &mut Pair) -> bool {
+    let argv = ArgvBuf::from_iter(args);
     let finds_keys = spec::find(argv.argv())
         .and_then(|spec| spec.data())
         .is_some_and(|data| data.visit_keys.is_some());
-    ours.contains("option of SORT") || finds_keys && admin.0[0].query(words).is_err()
+    ours.contains("option of SORT") || finds_keys && admin.0[0].query(args).is_err()
 }
 
 #[test]
@@ -138,27 +138,26 @@ fn random_acl_rules_match_redis() {
         user.assert_same(&["AUTH", "u", "pw"]);
         let requests = generator.round(150).into_iter().flat_map(|step| step.requests);
         let requests: Vec<Vec<String>> = requests
-            .filter_map(|words| {
-                words
-                    .into_iter()
-                    .map(|word| String::from_utf8(word).ok().filter(|word| !word.contains('\0')))
+            .filter_map(|args| {
+                args.into_iter()
+                    .map(|arg| String::from_utf8(arg).ok().filter(|arg| !arg.contains('\0')))
                     .collect()
             })
             .collect();
         let requests =
-            requests.iter().map(|words| words.iter().map(String::as_str).collect::<Vec<_>>());
-        for words in requests.chain(OTHER_COMMANDS.split(',').map(|line| line.split(' ').collect()))
+            requests.iter().map(|args| args.iter().map(String::as_str).collect::<Vec<_>>());
+        for args in requests.chain(OTHER_COMMANDS.split(',').map(|line| line.split(' ').collect()))
         {
-            let [ours, theirs] = admin.request(&[&["ACL", "DRYRUN", "u"], &words[..]].concat());
+            let [ours, theirs] = admin.request(&[&["ACL", "DRYRUN", "u"], &args[..]].concat());
             // // Compare only 128 bytes, because a denial message truncates a long key.
             if !ours.bytes().take(128).eq(theirs.bytes().take(128)) {
                 assert!(
-                    may_differ(&words, &ours, &mut admin),
-                    "{words:?}: {ours}, not {theirs}, for {:?}",
+                    may_differ(&args, &ours, &mut admin),
+                    "{args:?}: {ours}, not {theirs}, for {:?}",
                     admin.request(&["ACL", "LIST"])
                 );
             } else if ours.contains("no permissions") {
-                assert!(user.assert_same(&words).contains("NOPERM"), "{words:?}");
+                assert!(user.assert_same(&args).contains("NOPERM"), "{args:?}");
                 denied += 1;
             }
             allowed += usize::from(ours == "OK");

@@ -118,8 +118,8 @@ fn without_extras(value: Value) -> Value {
             Value::Array(all.into_iter().map(without_extras).collect())
         }
         Value::Map(pairs) => {
-            let kept = pairs.into_iter().filter(|(name, _)| !is_extra(name));
-            Value::Map(kept.map(|(name, value)| (name, without_extras(value))).collect())
+            let retained = pairs.into_iter().filter(|(name, _)| !is_extra(name));
+            Value::Map(retained.map(|(name, value)| (name, without_extras(value))).collect())
         }
         other => other,
     }

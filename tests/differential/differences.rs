@@ -46,7 +46,7 @@ pub enum Compare {
 /// An intentional difference for requests with a given prefix.
 pub struct Difference {
     /// The leading arguments of the request, matched case-insensitively.
-    pub words: &'static [&'static str],
+    pub args: &'static [&'static str],
     /// The comparison that replaces byte equality.
     pub compare: Compare,
     /// The reason for the difference.
@@ -54,8 +54,8 @@ pub struct Difference {
     pub reason: &'static str,
 }
 
-const fn row(words: &'static [&'static str], compare: Compare, reason: &'static str) -> Difference {
-    Difference { words, compare, reason }
+const fn row(args: &'static [&'static str], compare: Compare, reason: &'static str) -> Difference {
+    Difference { args, compare, reason }
 }
 
 /// A wildcard that matches any argument.
@@ -237,9 +237,9 @@ pub fn of(request: &[Vec<u8>]) -> Option<Compare> {
 
 fn find(list: &[Difference], request: &[Vec<u8>]) -> Option<Compare> {
     let fits = |difference: &&Difference| {
-        difference.words.iter().enumerate().all(|(at, word)| match request.get(at) {
-            Some(got) => *word == ANY || got.eq_ignore_ascii_case(word.as_bytes()),
-            None => *word == END,
+        difference.args.iter().enumerate().all(|(at, arg)| match request.get(at) {
+            Some(got) => *arg == ANY || got.eq_ignore_ascii_case(arg.as_bytes()),
+            None => *arg == END,
         })
     };
     list.iter().find(fits).map(|difference| difference.compare)

@@ -94,15 +94,15 @@ impl Lcg {
 
     fn command(&mut self) -> String {
         let shape = COMMANDS[self.below(COMMANDS.len())];
-        let words = shape.split(' ').map(|word| match word {
+        let args = shape.split(' ').map(|arg| match arg {
             "K" => KEYS[self.below(KEYS.len())].to_owned(),
             "M" => ["x", "y", "z"][self.below(3)].to_owned(),
-            word if word.ends_with('N') && word.len() < 4 => {
-                word.replace('N', &self.below(9).to_string())
+            arg if arg.ends_with('N') && arg.len() < 4 => {
+                arg.replace('N', &self.below(9).to_string())
             }
-            word => word.to_owned(),
+            arg => arg.to_owned(),
         });
-        words.collect::<Vec<_>>().join(" ")
+        args.collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -115,14 +115,14 @@ fn received_events(listener: &mut Client) -> BTreeMap<String, Vec<String>> {
     // first.
     while last < KEYS.len() {
         let message = listener.next(TIMEOUT).expect("an event");
-        let words: Vec<&str> = message.split('"').collect();
-        let (key, event) = (words[5].to_owned(), words[7].to_owned());
+        let args: Vec<&str> = message.split('"').collect();
+        let (key, event) = (args[5].to_owned(), args[7].to_owned());
         last += usize::from(key.contains(":end:"));
         received_events.entry(key).or_default().push(event);
     }
     while let Some(message) = listener.next(Duration::from_millis(500)) {
-        let words: Vec<&str> = message.split('"').collect();
-        received_events.entry(words[5].to_owned()).or_default().push(words[7].to_owned());
+        let args: Vec<&str> = message.split('"').collect();
+        received_events.entry(args[5].to_owned()).or_default().push(args[7].to_owned());
     }
     received_events
 }

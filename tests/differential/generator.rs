@@ -88,13 +88,13 @@ fn subcommands(name: &str, pattern: &str) -> Vec<String> {
     if !CONTAINERS.contains(&name) {
         return Vec::new();
     }
-    capitals(pattern, 0).map(|word| format!("{name}|{}", word.to_ascii_lowercase())).collect()
+    capitals(pattern, 0).map(|arg| format!("{name}|{}", arg.to_ascii_lowercase())).collect()
 }
 
 /// Returns the upper-case alternatives at position `at` of a pattern.
 fn capitals(pattern: &str, at: usize) -> impl Iterator<Item = &str> {
-    let words = pattern.split_whitespace().nth(at).into_iter().flat_map(|word| word.split('|'));
-    words.filter(|word| word.starts_with(|c: char| c.is_ascii_uppercase()))
+    let args = pattern.split_whitespace().nth(at).into_iter().flat_map(|arg| arg.split('|'));
+    args.filter(|arg| arg.starts_with(|c: char| c.is_ascii_uppercase()))
 }
 
 /// Returns whether `name` is a deliberately unknown command, for which both sides must return the
@@ -198,7 +198,7 @@ const FOCUS: u32 = 12;
 impl Generator {
     /// Creates a generator that uses only the commands in `known`.
     pub fn new(seed: u64, known: &BTreeSet<String>) -> Generator {
-        let is_known = |word: &str| known.contains(&word.to_ascii_lowercase());
+        let is_known = |arg: &str| known.contains(&arg.to_ascii_lowercase());
         let whole = |name: &str, pattern: &&str| {
             let about = if name == "command" { capitals(pattern, 1).collect() } else { Vec::new() };
             let about = about.into_iter().filter(|_| pattern.starts_with("GETKEYS"));
@@ -304,7 +304,7 @@ impl Generator {
     /// run between the writes and modify a watched key.
     fn transaction(&mut self, steps: &mut Vec<Step>) {
         let connection = self.rng.below(CONNECTIONS);
-        let bare_command = |word: &str| vec![word.as_bytes().to_vec()];
+        let bare_command = |arg: &str| vec![arg.as_bytes().to_vec()];
         let mut requests = Vec::new();
         if self.rng.once_in(2) {
             let mut watch = bare_command("WATCH");
@@ -348,9 +348,9 @@ impl Generator {
 
     /// Generates a request from a pattern that includes the command name.
     fn line(&mut self, line: &str) -> Vec<Vec<u8>> {
-        let mut words = Vec::new();
-        line.split_whitespace().for_each(|symbol| self.expand(symbol, &mut words));
-        words
+        let mut args = Vec::new();
+        line.split_whitespace().for_each(|symbol| self.expand(symbol, &mut args));
+        args
     }
 
     /// Generates a request that has the same effect on both sides.
@@ -378,26 +378,26 @@ impl Generator {
         while pattern.starts_with('!') && !self.rng.once_in(6) {
             pattern = self.rng.pick(&row.patterns);
         }
-        let mut words = vec![self.random_case(name)];
+        let mut args = vec![self.random_case(name)];
         for symbol in pattern.trim_start_matches("! ").split_whitespace() {
-            self.expand(symbol, &mut words);
+            self.expand(symbol, &mut args);
         }
         if name == "dump" {
             // // Dumping a missing key returns no payload, so the previous payload stays in use.
             self.dumped = if self.pool == LEXICAL { SORTED_SET } else { self.pool };
         }
         let lexical = format!("{LEXICAL}0").into_bytes();
-        let waits = |word: &Vec<u8>| word.eq_ignore_ascii_case(b"block") || *word == lexical;
-        if NEVER_MUTATED.contains(&name) || words.iter().any(waits) {
-            return words;
+        let waits = |arg: &Vec<u8>| arg.eq_ignore_ascii_case(b"block") || *arg == lexical;
+        if NEVER_MUTATED.contains(&name) || args.iter().any(waits) {
+            return args;
         }
         // // Occasionally make the request malformed.
         match self.rng.below(60) {
-            0 => words.push(self.value()),
-            1 if words.len() > 1 => drop(words.pop()),
-            2 if words.len() > 1 => {
-                let at = 1 + self.rng.below(words.len() - 1);
-                words[at] = if TABLE_SCANS.contains(&name) {
+            0 => args.push(self.value()),
+            1 if args.len() > 1 => drop(args.pop()),
+            2 if args.len() > 1 => {
+                let at = 1 + self.rng.below(args.len() - 1);
+                args[at] = if TABLE_SCANS.contains(&name) {
                     self.integer()
                 } else {
                     self.arbitrary_argument()
@@ -405,31 +405,31 @@ impl Generator {
             }
             _ => {}
         }
-        words
+        args
     }
 
-    fn random_case(&mut self, word: &str) -> Vec<u8> {
+    fn random_case(&mut self, arg: &str) -> Vec<u8> {
         match self.rng.below(4) {
-            0 => word.to_ascii_uppercase().into_bytes(),
-            1 => word
+            0 => arg.to_ascii_uppercase().into_bytes(),
+            1 => arg
                 .bytes()
                 .map(|b| if self.rng.once_in(2) { b } else { b.to_ascii_uppercase() })
                 .collect(),
-            _ => word.to_owned().into_bytes(),
+            _ => arg.to_owned().into_bytes(),
         }
     }
 
-    fn expand(&mut self, symbol: &str, words: &mut Vec<Vec<u8>>) {
+    fn expand(&mut self, symbol: &str, args: &mut Vec<Vec<u8>>) {
         let suffixed = |suffix| symbol.strip_suffix(suffix).filter(|symbol| !symbol.is_empty());
         if let Some(symbol) = suffixed('?') {
             if self.rng.once_in(2) {
-                self.expand(symbol, words);
+                self.expand(symbol, args);
             }
             return;
         }
         if let Some(symbol) = suffixed('*') {
             for _ in 0..self.rng.below(5) {
-                self.expand(symbol, words);
+                self.expand(symbol, args);
             }
             return;
         }
@@ -439,20 +439,20 @@ impl Generator {
             let begin = 129 * self.rng.below(5);
             for nth in begin..begin + count {
                 self.nth = Some(nth);
-                self.expand(symbol, words);
+                self.expand(symbol, args);
             }
             self.nth = None;
             return;
         }
         if symbol.contains(',') {
-            return symbol.split(',').for_each(|symbol| self.expand(symbol, words));
+            return symbol.split(',').for_each(|symbol| self.expand(symbol, args));
         }
         if symbol.contains('|') {
             let choices: Vec<&str> = symbol.split('|').collect();
             let chosen = self.rng.pick(&choices);
-            return self.expand(chosen, words);
+            return self.expand(chosen, args);
         }
-        let word = match symbol {
+        let arg = match symbol {
             "k" => self.key(STRING),
             "hash" => self.key(HASH),
             "list" => self.key(LIST),
@@ -504,9 +504,9 @@ impl Generator {
                     format!("{}.{part:04}", from + rng.below(to - from)).into_bytes()
                 };
                 if self.rng.once_in(40) {
-                    words.push(self.float());
+                    args.push(self.float());
                 } else {
-                    words.push(degrees(&mut self.rng, 0, 30));
+                    args.push(degrees(&mut self.rng, 0, 30));
                 }
                 degrees(&mut self.rng, 35, 60)
             }
@@ -575,7 +575,7 @@ impl Generator {
             }
             itself => itself.into(),
         };
-        words.push(word);
+        args.push(arg);
     }
 
     /// Returns a key from `pool`, or occasionally from another pool to cause a type error.
@@ -707,14 +707,14 @@ impl Generator {
     /// between the requests to the two servers.
     fn arbitrary_argument(&mut self) -> Vec<u8> {
         loop {
-            let word = match self.rng.below(3) {
+            let arg = match self.rng.below(3) {
                 0 => self.integer(),
                 1 => self.float(),
                 _ => self.value(),
             };
-            let time = std::str::from_utf8(&word).ok().and_then(|text| text.parse().ok());
+            let time = std::str::from_utf8(&arg).ok().and_then(|text| text.parse().ok());
             if !time.is_some_and(|time: i64| (1..100_000).contains(&time)) {
-                return word;
+                return arg;
             }
         }
     }

@@ -25,14 +25,15 @@ fn script_of(requests: &[Request], rng: &mut SplitMix64) -> Request {
     let mut text =
         String::from(rng.pick(&["", "", "", "redis.setresp(3) "])) + "local results = {}";
     for request in requests {
-        let mut words = Vec::new();
-        for (at, word) in request.iter().enumerate() {
+        let mut arguments = Vec::new();
+        for (at, arg) in request.iter().enumerate() {
             let is_declared = at == 1 && !rng.once_in(3);
             let (list, name) = if is_declared { (&mut keys, "KEYS") } else { (&mut args, "ARGV") };
-            list.push(word.clone());
-            words.push(format!("{name}[{}]", list.len()));
+            list.push(arg.clone());
+            arguments.push(format!("{name}[{}]", list.len()));
         }
-        let call = format!("redis.{}({})", rng.pick(&["pcall", "pcall", "call"]), words.join(", "));
+        let call =
+            format!("redis.{}({})", rng.pick(&["pcall", "pcall", "call"]), arguments.join(", "));
         text += &match rng.below(12) {
             0 => format!("\ntable.insert(results, type({call}))"),
             1 => format!(
@@ -176,7 +177,7 @@ fn script_and_function_management_matches_redis() {
     let Some(mut sides) = sides() else { return };
     let requests = LINES
         .iter()
-        .map(|line| line.split('|').map(|word| word.replace("ONE", ONE).into()).collect());
+        .map(|line| line.split('|').map(|arg| arg.replace("ONE", ONE).into()).collect());
     compare_each(&mut sides, "2", requests.clone());
     compare_each(&mut sides, "3", requests);
 }

@@ -40,18 +40,18 @@ impl RawConnection {
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
                 odd => {
                     let port = self.stream.peer_addr().map(|address| address.port());
-                    let words: Vec<String> =
-                        request.iter().map(|word| word.escape_ascii().to_string()).collect();
-                    panic!("no answer from port {port:?}, {odd:?}: {words:?}");
+                    let args: Vec<String> =
+                        request.iter().map(|arg| arg.escape_ascii().to_string()).collect();
+                    panic!("no answer from port {port:?}, {odd:?}: {args:?}");
                 }
             }
         }
     }
 
-    fn request<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Vec<u8> {
-        let words: Vec<Vec<u8>> = words.iter().map(|word| word.as_ref().to_vec()).collect();
-        self.send(std::slice::from_ref(&words));
-        self.receive(&words)
+    fn request<W: AsRef<[u8]>>(&mut self, args: &[W]) -> Vec<u8> {
+        let args: Vec<Vec<u8>> = args.iter().map(|arg| arg.as_ref().to_vec()).collect();
+        self.send(std::slice::from_ref(&args));
+        self.receive(&args)
     }
 
     /// Returns whether unread reply data has arrived.
@@ -95,7 +95,7 @@ impl Side {
     }
 
     fn send(&mut self, step: &Step) {
-        let mine = |word: &Vec<u8>| if word == DUMPED { self.dumped.clone() } else { word.clone() };
+        let mine = |arg: &Vec<u8>| if arg == DUMPED { self.dumped.clone() } else { arg.clone() };
         let requests: Vec<Vec<Vec<u8>>> =
             step.requests.iter().map(|request| request.iter().map(mine).collect()).collect();
         self.connections[step.connection].send(&requests);
@@ -367,17 +367,17 @@ fn same_alone(
             kind == b"+list\r\n" || kind == b"+set\r\n"
         }
         Compare::Unsorted if ours != theirs => {
-            let some = request.iter().any(|word| word.eq_ignore_ascii_case(b"limit"));
+            let some = request.iter().any(|arg| arg.eq_ignore_ascii_case(b"limit"));
             value(&their_wire.request(&[&b"TYPE"[..], &request[1]])) == Value::Simple("set".into())
                 && (some || elements(&our, false) == elements(&their, false))
         }
         Compare::Sample => {
-            let words: &[&[u8]] = match request[0].to_ascii_lowercase()[..] {
+            let args: &[&[u8]] = match request[0].to_ascii_lowercase()[..] {
                 [b'h', ..] => &[b"HGETALL", &request[1]],
                 [b's', ..] => &[b"SMEMBERS", &request[1]],
                 _ => &[b"ZRANGE", &request[1], b"0", b"-1", b"WITHSCORES"],
             };
-            let whole = value(&their_wire.request(words));
+            let whole = value(&their_wire.request(args));
             let with_values = request.len() > 3;
             let whole: BTreeSet<String> = match whole {
                 Value::Map(pairs) => {
@@ -390,7 +390,7 @@ fn same_alone(
                 Value::Set(members) => members.iter().map(|one| format!("{:?}", [one])).collect(),
                 whole if with_values => sampled_elements(&whole, true).into_iter().collect(),
                 // // Extract the field or member names and drop their values or scores.
-                Value::Array(all) if words[0] != b"SMEMBERS" => {
+                Value::Array(all) if args[0] != b"SMEMBERS" => {
                     let name = |pair: &[Value]| match &pair[0] {
                         Value::Array(pair) => format!("{:?}", [&pair[0]]),
                         name => format!("{:?}", [name]),
@@ -412,8 +412,8 @@ fn same_alone(
                 // // Rebuild the set from scratch, so that both sides use the same encoding.
                 wire.request(&[&b"DEL"[..], &request[1]]);
                 if !members.is_empty() {
-                    let words = [b"SADD".to_vec(), request[1].clone()];
-                    wire.request(&words.into_iter().chain(members.clone()).collect::<Vec<_>>());
+                    let args = [b"SADD".to_vec(), request[1].clone()];
+                    wire.request(&args.into_iter().chain(members.clone()).collect::<Vec<_>>());
                 }
                 members
             });
@@ -441,7 +441,7 @@ fn bytes_of(value: Value) -> Vec<Vec<u8>> {
 /// because a scan may return duplicates.
 fn finish_scan(wire: &mut RawConnection, request: &[Vec<u8>], first: Value) -> BTreeSet<String> {
     let at = if request[0].eq_ignore_ascii_case(b"scan") { 1 } else { 2 };
-    let has_values = !request.iter().any(|word| word.eq_ignore_ascii_case(b"novalues"));
+    let has_values = !request.iter().any(|arg| arg.eq_ignore_ascii_case(b"novalues"));
     let pairs = at == 2 && has_values && !request[0].eq_ignore_ascii_case(b"sscan");
     let (mut found, mut reply, mut request) = (BTreeSet::new(), first, request.to_vec());
     // // A non-zero cursor refers to a different position on each side, so the results are not

@@ -19,8 +19,8 @@ fn every_command_is_supported_or_names_an_alternative() {
             redis::from_redis_value(client.query(&["COMMAND", "LIST"]).unwrap()).unwrap();
         assert!(names.len() > 300);
         names.retain(|name| {
-            let words: ArgvBuf = name.split('|').collect();
-            spec::find(words.argv()).is_none() && unsupported::error(words.argv()).is_none()
+            let args: ArgvBuf = name.split('|').collect();
+            spec::find(args.argv()).is_none() && unsupported::error(args.argv()).is_none()
         });
         assert!(names.is_empty(), "unknown commands of {program}: {names:?}");
     }

@@ -48,29 +48,29 @@ impl AppendWorkload<'_> {
         if multi {
             let lines = std::iter::once(vec!["MULTI".to_owned()])
                 .chain(steps.iter().map(|step| self.command(std::slice::from_ref(step))));
-            for words in lines {
-                match outcome(&words.join(" "), client.query(&words)) {
+            for args in lines {
+                match outcome(&args.join(" "), client.query(&args)) {
                     Outcome::Answered(_) => {}
                     Outcome::Refused | Outcome::Unknown => return None,
                 }
             }
         }
-        let words = if multi {
+        let args = if multi {
             vec!["EXEC".to_owned()]
         } else {
             script.unwrap_or_else(|| self.command(&steps))
         };
         let called = self.now();
-        let reply = client.query(&words);
+        let reply = client.query(&args);
         let returned = self.now();
-        match outcome(&words.join(" "), reply) {
+        match outcome(&args.join(" "), reply) {
             Outcome::Refused => None,
             Outcome::Unknown => Some(Txn { steps, called, returned: None }),
             Outcome::Answered(reply) => {
                 let replies = match reply {
                     Value::Array(values) if values.len() == steps.len() => values,
                     reply if steps.len() == 1 => vec![reply],
-                    reply => panic!("{words:?} was answered with {reply:?}"),
+                    reply => panic!("{args:?} was answered with {reply:?}"),
                 };
                 for (step, reply) in steps.iter_mut().zip(replies) {
                     match (step, reply) {
@@ -228,7 +228,7 @@ pub fn run_and_check(
     let unknown = history.iter().filter(|txn| txn.returned.is_none()).count();
     match check_history(&history) {
         Ok(edges) => println!("{} transactions, {unknown} unknown, {edges} edges", history.len()),
-        Err(why) => panic!("{} transactions, {unknown} unknown: {why}", history.len()),
+        Err(reason) => panic!("{} transactions, {unknown} unknown: {reason}", history.len()),
     }
 }
 

@@ -41,12 +41,12 @@ impl Bank {
 
     /// Sends a command and retries while it is rejected. Panics on an unknown outcome, because no
     /// fault in these tests lasts long enough to cause one.
-    fn request(&self, client: &mut Client, words: &[String]) -> Value {
-        eventually(&format!("{words:?} is answered"), TIMEOUT, || {
-            match outcome(&words.join(" "), client.query(words)) {
+    fn request(&self, client: &mut Client, args: &[String]) -> Value {
+        eventually(&format!("{args:?} is answered"), TIMEOUT, || {
+            match outcome(&args.join(" "), client.query(args)) {
                 Outcome::Answered(value) => Some(value),
                 Outcome::Refused => None,
-                Outcome::Unknown => panic!("{words:?}: the outcome is unknown"),
+                Outcome::Unknown => panic!("{args:?}: the outcome is unknown"),
             }
         })
     }
@@ -122,8 +122,8 @@ impl Bank {
     }
 
     fn all(&self, client: &mut Client) -> Vec<i64> {
-        let words = std::iter::once("MGET".to_owned()).chain(self.accounts.iter().cloned());
-        let values = self.request(client, &words.collect::<Vec<_>>());
+        let args = std::iter::once("MGET".to_owned()).chain(self.accounts.iter().cloned());
+        let values = self.request(client, &args.collect::<Vec<_>>());
         redis::from_redis_value(values).expect("all balances")
     }
 

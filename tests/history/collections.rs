@@ -61,8 +61,8 @@ impl Worker<'_> {
             std::thread::sleep(BACKOFF);
             return Outcome::Refused;
         };
-        let words: Vec<&str> = line.split(' ').collect();
-        let outcome = outcome(line, client.query(&words));
+        let args: Vec<&str> = line.split(' ').collect();
+        let outcome = outcome(line, client.query(&args));
         match outcome {
             Outcome::Answered(_) => drop(self.shared.answered.fetch_add(1, Ordering::Relaxed)),
             Outcome::Refused => std::thread::sleep(BACKOFF),

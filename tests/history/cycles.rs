@@ -229,9 +229,9 @@ impl Graph {
         graph
     }
 
-    fn add(&mut self, from: usize, to: usize, why: EdgeKind) {
+    fn add(&mut self, from: usize, to: usize, reason: EdgeKind) {
         if from != to {
-            self.edges[from].push((to, why));
+            self.edges[from].push((to, reason));
         }
     }
 
@@ -300,9 +300,9 @@ impl Graph {
     fn format_cycle(&self, history: &[Txn], cycle: &[usize]) -> String {
         let lines = (0..cycle.len()).filter_map(|at| {
             let (from, to) = (cycle[at], cycle[(at + 1) % cycle.len()]);
-            let (_, why) = self.edges[from].iter().find(|(other, _)| *other == to)?;
+            let (_, reason) = self.edges[from].iter().find(|(other, _)| *other == to)?;
             let txn = history.get(from)?;
-            Some(format!("  {txn:?}\n    before, by {why:?},"))
+            Some(format!("  {txn:?}\n    before, by {reason:?},"))
         });
         lines.collect::<Vec<_>>().join("\n")
     }
@@ -344,7 +344,7 @@ fn valid_histories_pass_and_most_corrupted_ones_fail() {
     for seed in 0..SEEDS {
         let mut rng = SeededRng::new(seed);
         let mut history = serial_history(&mut rng);
-        check_history(&history).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+        check_history(&history).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
         // // Make one read stale by dropping its newest values.
         let reads: Vec<(usize, usize)> = (0..history.len() - 1)
             .filter(|at| history[*at].returned.is_some())

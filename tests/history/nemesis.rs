@@ -284,8 +284,8 @@ fn connected(connection: &mut Option<Client>, port: u16) -> Option<&mut Client> 
 /// had an unknown outcome.
 fn transfer(client: &mut Client, from: &str, to: &str, amount: i64, watch: bool) -> Option<bool> {
     let mut answered = |line: String| {
-        let words: Vec<&str> = line.split(' ').collect();
-        match outcome(&line, client.query(&words)) {
+        let args: Vec<&str> = line.split(' ').collect();
+        match outcome(&line, client.query(&args)) {
             Outcome::Answered(value) => Some(value),
             Outcome::Refused | Outcome::Unknown => None,
         }

@@ -121,10 +121,10 @@ impl Recording {
     /// the body.
     fn command(&self, op: &Op) -> Vec<String> {
         let name = |key: &Key| self.names[*key].clone();
-        let mut words = Vec::new();
+        let mut args = Vec::new();
         let mut line = |command: &str, rest: Vec<String>| {
-            words.push(command.to_owned());
-            words.extend(rest);
+            args.push(command.to_owned());
+            args.extend(rest);
         };
         let pairs = |pairs: &[(Key, i64)]| {
             pairs.iter().flat_map(|(key, value)| [name(key), value.to_string()]).collect()
@@ -141,7 +141,7 @@ impl Recording {
             Op::Queue(op) => return op.arguments(&self.names),
             Op::Exec { .. } => line("EXEC", Vec::new()),
         }
-        words
+        args
     }
 }
 
@@ -173,7 +173,7 @@ impl Recorder<'_> {
             // // Queued commands have no effect before `EXEC`, so a failure here is not recorded.
             let queued = std::iter::once(vec!["MULTI".to_owned()])
                 .chain(body.iter().map(|op| self.recording.command(op)))
-                .try_for_each(|words| match outcome(&words.join(" "), client.query(&words)) {
+                .try_for_each(|args| match outcome(&args.join(" "), client.query(&args)) {
                     Outcome::Answered(_) => Some(()),
                     _ => None,
                 });
@@ -183,9 +183,9 @@ impl Recorder<'_> {
                 return None;
             }
         }
-        let words = self.recording.command(&op);
+        let args = self.recording.command(&op);
         let called = self.recording.now();
-        let reply = client.query(&words);
+        let reply = client.query(&args);
         let returned = self.recording.now();
         if let (Op::Rename(..), Err(error)) = (&op, &reply)
             && error.detail().is_some_and(|detail| detail.contains("no such key"))
@@ -221,9 +221,9 @@ impl Recorder<'_> {
     /// Sends `WATCH` for `keys` and returns whether it succeeded.
     pub fn watch(&mut self, keys: &[Key]) -> bool {
         let Some(mut client) = self.connected() else { return false };
-        let mut words = vec!["WATCH".to_owned()];
-        words.extend(keys.iter().map(|key| self.recording.names[*key].clone()));
-        let granted = outcome("WATCH", client.query(&words)) == Outcome::Answered(Value::Okay);
+        let mut args = vec!["WATCH".to_owned()];
+        args.extend(keys.iter().map(|key| self.recording.names[*key].clone()));
+        let granted = outcome("WATCH", client.query(&args)) == Outcome::Answered(Value::Okay);
         if granted {
             self.connection = Some(client);
         }

@@ -35,7 +35,7 @@ pub struct UsersGossip {
     /// The latest revision that the sender has.
     pub known: Revision,
     /// The latest revision that the sender has persisted and that all its worker threads enforce.
-    pub settled: Revision,
+    pub durable: Revision,
     /// The sender's wall and monotonic clock readings, if it requests a response. The response
     /// echoes them, so that the lease counts from the time of the request.
     pub request: Option<(u64, u64)>,
@@ -150,15 +150,15 @@ impl UsersLease {
     /// the message requests a response.
     pub fn gossip(&self, known: Revision, request: Option<Now>) -> UsersGossip {
         let request = request.map(|now| (now.wall.0, now.mono));
-        UsersGossip { known, settled: self.durable_revision, request, response: None, text: None }
+        UsersGossip { known, durable: self.durable_revision, request, response: None, text: None }
     }
 
     /// Records the sender's durable revision and, if the message is a response, counts it towards
     /// this node's lease. `known` is this node's revision after it has applied any users in the
     /// message.
     pub fn on_gossip(&mut self, from: NodeId, gossip: &UsersGossip, known: Revision, now: Now) {
-        let Some((settled, requested_at)) = self.others.get_mut(&from) else { return };
-        *settled = gossip.settled;
+        let Some((durable, requested_at)) = self.others.get_mut(&from) else { return };
+        *durable = gossip.durable;
         // Ignore a request time in the future: the request was sent before the machine rebooted.
         if let Some((wall, mono)) =
             gossip.response.filter(|(_, mono)| *mono <= now.mono && gossip.known <= known)
@@ -214,9 +214,9 @@ impl UsersLease {
     /// Returns whether a change may be acknowledged: all nodes enforce it and have persisted it, or
     /// a majority has done so for long enough that every older lease has expired.
     pub fn is_complete(&self, rollout: &mut Rollout, now: Now) -> bool {
-        let settled =
-            self.others.values().map(|(settled, _)| *settled).chain([self.durable_revision]);
-        let count = settled.filter(|settled| *settled >= rollout.revision).count();
+        let durable =
+            self.others.values().map(|(durable, _)| *durable).chain([self.durable_revision]);
+        let count = durable.filter(|durable| *durable >= rollout.revision).count();
         count > self.others.len()
             || count >= self.majority()
                 && now.mono

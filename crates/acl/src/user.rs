@@ -48,8 +48,8 @@ impl UserError {
     pub fn reply(&self) -> String {
         let shown = String::from_utf8_lossy;
         match self {
-            UserError::Rule(_, rule, why) => {
-                format!("ERR Error in ACL SETUSER modifier '{}': {why}", shown(rule))
+            UserError::Rule(_, rule, reason) => {
+                format!("ERR Error in ACL SETUSER modifier '{}': {reason}", shown(rule))
             }
             UserError::Unclosed(word) => {
                 format!("ERR Unmatched parenthesis in acl selector starting at '{}'.", shown(word))
@@ -63,7 +63,7 @@ impl UserError {
     pub fn without_secrets(&self) -> String {
         match self {
             UserError::Name => "Usernames can't contain spaces or null characters".into(),
-            UserError::Rule(place, _, why) => format!("rule {place}: {why}"),
+            UserError::Rule(place, _, reason) => format!("rule {place}: {reason}"),
             UserError::Unclosed(_) => "selector is missing its closing parenthesis".into(),
             UserError::TooLarge => format!(
                 "a user name must be 1 to {NAME_BYTES_MAX} bytes, with at most {RULES_MAX} rules totalling {RULES_BYTES_MAX} bytes"
@@ -105,7 +105,7 @@ impl User {
         check_size(&rules)?;
         let mut user = self.clone();
         for (place, rule) in (1..).zip(join_selectors(&rules)?) {
-            user.apply(&rule).map_err(|why| UserError::Rule(place, rule, why))?;
+            user.apply(&rule).map_err(|reason| UserError::Rule(place, rule, reason))?;
         }
         // The serialised rules must be within the limits too, or they could not be parsed again.
         check_size(&[&user.rules()])?;

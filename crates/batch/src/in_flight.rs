@@ -54,7 +54,7 @@ pub fn op_keys<M: StateMachine>(op: &Op<'_>, hasher: KeyHasher, keys: &mut Vec<u
 pub struct InFlight {
     /// The source of each command's reply: a lane index, [`TRANSACTION`] or [`IMMEDIATE`].
     order: Vec<u16>,
-    lanes: Vec<DestinationQueue>,
+    queues: Vec<DestinationQueue>,
     immediate: Replies,
     /// The position of each transaction in `order`.
     transactions: Vec<u32>,
@@ -110,12 +110,12 @@ struct DestinationQueue {
 }
 
 impl InFlight {
-    /// Creates an empty group with `lanes` destinations. While more than `buffered_max` bytes of
+    /// Creates an empty group with `queues` destinations. While more than `buffered_max` bytes of
     /// replies are buffered, only the commands that block those replies make progress.
-    pub fn new(lanes: usize, buffered_max: usize) -> InFlight {
-        debug_assert!(lanes < usize::from(TRANSACTION));
-        let lanes = (0..lanes).map(|_| DestinationQueue::default()).collect();
-        InFlight { lanes, buffered_max, ..InFlight::default() }
+    pub fn new(queues: usize, buffered_max: usize) -> InFlight {
+        debug_assert!(queues < usize::from(TRANSACTION));
+        let queues = (0..queues).map(|_| DestinationQueue::default()).collect();
+        InFlight { queues, buffered_max, ..InFlight::default() }
     }
 
     /// Returns the number of commands.
@@ -144,22 +144,22 @@ impl InFlight {
     }
 
     /// Returns the number of lanes.
-    pub fn lanes(&self) -> usize {
-        self.lanes.len()
+    pub fn queues(&self) -> usize {
+        self.queues.len()
     }
 
-    /// Appends an operation for `lane`.
+    /// Appends an operation for `queue`.
     #[inline]
-    pub fn op<'b>(&mut self, lane: u16, head: OpHead, args: impl IntoIterator<Item = &'b [u8]>) {
-        self.lanes[usize::from(lane)].batch.push(head, args);
-        self.order.push(lane);
+    pub fn op<'b>(&mut self, queue: u16, head: OpHead, args: impl IntoIterator<Item = &'b [u8]>) {
+        self.queues[usize::from(queue)].batch.push(head, args);
+        self.order.push(queue);
     }
 
-    /// Appends all operations of `batch` for `lane`.
-    pub fn ops(&mut self, lane: u16, batch: &Batch) {
+    /// Appends all operations of `batch` for `queue`.
+    pub fn ops(&mut self, queue: u16, batch: &Batch) {
         for op in batch.iter() {
-            self.lanes[usize::from(lane)].batch.push_op(&op);
-            self.order.push(lane);
+            self.queues[usize::from(queue)].batch.push_op(&op);
+            self.order.push(queue);
         }
     }
 
@@ -215,8 +215,8 @@ impl InFlight {
         keys: impl Fn(usize, &mut Vec<u64>),
     ) {
         if self.transactions.is_empty() {
-            let with_ops = self.lanes.iter_mut().filter(|lane| !lane.batch.is_empty());
-            with_ops.for_each(|lane| lane.is_fresh = true);
+            let with_ops = self.queues.iter_mut().filter(|queue| !queue.batch.is_empty());
+            with_ops.for_each(|queue| queue.is_fresh = true);
             return;
         }
         let (pipeline, numbers) =
@@ -239,17 +239,17 @@ impl InFlight {
                     order.numbers.push(transactions as u32);
                     transactions += 1;
                 }
-                lane => {
-                    let of = &mut self.lanes[usize::from(lane)];
+                queue => {
+                    let of = &mut self.queues[usize::from(queue)];
                     let number = of.places.len();
                     let op = of.batch.op(number);
                     match M::scope(op.head.code) {
                         Scope::Keys => {
                             op_keys::<M>(&op, hasher, &mut named);
-                            order.pipeline.push(Some(lane), named.drain(..));
+                            order.pipeline.push(Some(queue), named.drain(..));
                         }
                         Scope::Partition | Scope::PartitionRead => {
-                            order.pipeline.push_exclusive(Some(lane));
+                            order.pipeline.push_exclusive(Some(queue));
                         }
                     }
                     of.places.push(place as u32);
@@ -278,8 +278,8 @@ impl InFlight {
             match turn {
                 IMMEDIATE => order.pipeline.end(command),
                 TRANSACTION => begun.push(number),
-                lane => {
-                    self.lanes[usize::from(lane)].queue.insert(number);
+                queue => {
+                    self.queues[usize::from(queue)].queue.insert(number);
                 }
             }
         }
@@ -292,11 +292,11 @@ impl InFlight {
         self.buffered > self.buffered_max
     }
 
-    /// Returns the next batch for `lane`, with an empty buffer for its replies. Returns `None` if
+    /// Returns the next batch for `queue`, with an empty buffer for its replies. Returns `None` if
     /// the lane has a batch in flight or nothing to send.
     #[inline]
-    pub fn send(&mut self, lane: usize) -> Option<(Batch, Replies)> {
-        let of = &mut self.lanes[lane];
+    pub fn send(&mut self, queue: usize) -> Option<(Batch, Replies)> {
+        let of = &mut self.queues[queue];
         if of.is_fresh {
             of.is_fresh = false;
             (of.is_whole, of.is_in_flight) = (true, true);
@@ -305,16 +305,16 @@ impl InFlight {
         if of.is_in_flight || of.queue.is_empty() {
             return None;
         }
-        self.send_some(lane)
+        self.send_some(queue)
     }
 
-    fn send_some(&mut self, lane: usize) -> Option<(Batch, Replies)> {
+    fn send_some(&mut self, queue: usize) -> Option<(Batch, Replies)> {
         let is_full = self.is_full();
-        let of = &mut self.lanes[lane];
+        let of = &mut self.queues[queue];
         of.park();
         if is_full {
             let awaited = self.order[self.next_reply..].iter();
-            let awaited = awaited.take_while(|turn| usize::from(**turn & !MUTE) == lane).count();
+            let awaited = awaited.take_while(|turn| usize::from(**turn & !MUTE) == queue).count();
             for number in of.next..of.next + awaited as u32 {
                 if !of.queue.remove(&number) {
                     break;
@@ -334,10 +334,10 @@ impl InFlight {
         Some((batch, std::mem::take(&mut of.received)))
     }
 
-    /// Returns whether `lane` has a batch in flight.
+    /// Returns whether `queue` has a batch in flight.
     #[inline]
-    pub fn is_in_flight(&self, lane: usize) -> bool {
-        self.lanes[lane].is_in_flight
+    pub fn is_in_flight(&self, queue: usize) -> bool {
+        self.queues[queue].is_in_flight
     }
 
     /// Returns the lane whose response is required for progress, or `None` if any response may
@@ -350,11 +350,11 @@ impl InFlight {
         }
     }
 
-    /// Completes the in-flight batch of `lane` with its replies. Returns `true` if some operations
+    /// Completes the in-flight batch of `queue` with its replies. Returns `true` if some operations
     /// were not executed and have been queued again.
     #[inline]
-    pub fn complete_batch(&mut self, lane: usize, batch: Batch, replies: Replies) -> bool {
-        let of = &mut self.lanes[lane];
+    pub fn complete_batch(&mut self, queue: usize, batch: Batch, replies: Replies) -> bool {
+        let of = &mut self.queues[queue];
         of.is_in_flight = false;
         self.buffered += replies.bytes.len();
         let sent_count = batch.len();
@@ -366,14 +366,14 @@ impl InFlight {
             && of.received.deferred.is_empty()
             && of.received.not_leader.is_empty();
         if !is_answered || self.dependencies.is_some() {
-            self.record_results(lane, sent_count);
+            self.record_results(queue, sent_count);
         }
         !is_answered
     }
 
     /// Marks the answered operations of the last batch as finished and requeues the rest.
-    fn record_results(&mut self, lane: usize, sent_count: usize) {
-        let of = &mut self.lanes[lane];
+    fn record_results(&mut self, queue: usize, sent_count: usize) {
+        let of = &mut self.queues[queue];
         for index in 0..sent_count {
             let number = if of.is_whole { index as u32 } else { of.sent[index] };
             match of.received.result(index) {
@@ -415,9 +415,9 @@ impl InFlight {
                     self.buffered -= reply.len();
                     self.next_transaction += 1;
                 }
-                lane => {
-                    let lane = &mut self.lanes[usize::from(lane)];
-                    match lane.take_next(|reply| give(place, reply, is_wanted)) {
+                queue => {
+                    let queue = &mut self.queues[usize::from(queue)];
+                    match queue.take_next(|reply| give(place, reply, is_wanted)) {
                         Some(bytes) => self.buffered -= bytes,
                         None => return,
                     }
@@ -447,7 +447,8 @@ impl InFlight {
         if self.next_reply > 0 || self.has_mute {
             return false;
         }
-        let Some(of) = self.order.first().and_then(|lane| self.lanes.get_mut(usize::from(*lane)))
+        let Some(of) =
+            self.order.first().and_then(|queue| self.queues.get_mut(usize::from(*queue)))
         else {
             return false;
         };
@@ -478,9 +479,9 @@ impl InFlight {
                 self.immediate = Replies::default();
             }
         }
-        for lane in &mut self.lanes {
-            if !lane.batch.is_empty() {
-                lane.clear();
+        for queue in &mut self.queues {
+            if !queue.batch.is_empty() {
+                queue.clear();
             }
         }
         (self.next_reply, self.next_immediate, self.next_transaction, self.buffered) = (0, 0, 0, 0);

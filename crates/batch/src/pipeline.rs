@@ -31,7 +31,7 @@ pub(crate) struct Pipeline {
 
 #[derive(Debug, Default)]
 struct PipelinedCommand {
-    lane: Option<u16>,
+    queue: Option<u16>,
     progress: CommandProgress,
     /// The number of earlier commands that this command still waits for.
     waits: u32,
@@ -55,8 +55,8 @@ impl Pipeline {
     }
 
     /// Appends a command that names `keys`. Returns its number, starting at 0.
-    pub(crate) fn push(&mut self, lane: Option<u16>, keys: impl IntoIterator<Item = u64>) -> u32 {
-        let number = self.add(lane);
+    pub(crate) fn push(&mut self, queue: Option<u16>, keys: impl IntoIterator<Item = u64>) -> u32 {
+        let number = self.add(queue);
         let mut before: Vec<u32> = self.last_exclusive.into_iter().collect();
         before.extend(keys.into_iter().filter_map(|key| self.latest.insert(key, number)));
         self.follow(number, before);
@@ -65,8 +65,8 @@ impl Pipeline {
 
     /// Appends an exclusive command, which waits for all earlier commands and blocks all later
     /// ones.
-    pub(crate) fn push_exclusive(&mut self, lane: Option<u16>) -> u32 {
-        let number = self.add(lane);
+    pub(crate) fn push_exclusive(&mut self, queue: Option<u16>) -> u32 {
+        let number = self.add(queue);
         let first = self.last_exclusive.unwrap_or(0);
         self.follow(number, (first..number).collect());
         // Unlike `clear`, this takes no time in proportion to the capacity when repeated.
@@ -86,9 +86,9 @@ impl Pipeline {
         let ready = self.ready.remove(&number);
         assert!(ready, "a command starts once, when it is ready");
         self.commands[number as usize].progress = CommandProgress::Started;
-        let lane = self.commands[number as usize].lane;
-        if lane.is_some() {
-            self.release(number, |follower| follower.lane == lane);
+        let queue = self.commands[number as usize].queue;
+        if queue.is_some() {
+            self.release(number, |follower| follower.queue == queue);
         }
     }
 
@@ -104,15 +104,15 @@ impl Pipeline {
         self.release(number, |_| true);
     }
 
-    fn add(&mut self, lane: Option<u16>) -> u32 {
-        self.commands.push(PipelinedCommand { lane, ..PipelinedCommand::default() });
+    fn add(&mut self, queue: Option<u16>) -> u32 {
+        self.commands.push(PipelinedCommand { queue, ..PipelinedCommand::default() });
         self.commands.len() as u32 - 1
     }
 
     fn follow(&mut self, number: u32, mut before: Vec<u32>) {
         before.sort_unstable();
         before.dedup();
-        let lane = self.commands[number as usize].lane;
+        let queue = self.commands[number as usize].queue;
         let mut waits = 0;
         if !enabled(Rule::PipelinesKeepOrder) {
             before.clear();
@@ -122,7 +122,7 @@ impl Pipeline {
             let earlier = &mut self.commands[earlier as usize];
             let over = match earlier.progress {
                 CommandProgress::Waiting => false,
-                CommandProgress::Started => lane.is_some() && earlier.lane == lane,
+                CommandProgress::Started => queue.is_some() && earlier.queue == queue,
                 CommandProgress::Done => true,
             };
             if !over {

@@ -329,7 +329,7 @@ mod tests {
                     other.settings[0].1 = args.key("partitions", "12".to_owned())?;
                     match self.barrier()?.hello().check_compatible(&other) {
                         Ok(()) => writeln!(output, "accepted")?,
-                        Err(why) => writeln!(output, "refused: {why}")?,
+                        Err(reason) => writeln!(output, "refused: {reason}")?,
                     }
                 }
                 name => return Err(format!("unknown command {name}").into()),

@@ -126,14 +126,14 @@ pub type StreamId = u64;
 /// The clocks of a node when it reported that it was busy. The peer echoes the stamp in its pings,
 /// and the busy node renews its serving lease from that time. Only that node interprets the clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BusyStamp {
+pub struct BusyTimestamp {
     /// Unix time in ms.
     pub wall: u64,
     /// Monotonic time in ms.
     pub mono: u64,
 }
 
-impl BusyStamp {
+impl BusyTimestamp {
     /// Returns the stamp's age in ms by the clock that has advanced more, so that a suspension
     /// counts. Returns `None` for a stamp from the future, which this process cannot have sent.
     pub fn age_ms(self, now: Now) -> Option<u64> {
@@ -162,7 +162,7 @@ pub enum LinkMessage {
         abandoned: u64,
         /// The stamp of the last busy report that restarted the sender's timeout, echoed so that
         /// the receiver can renew its serving lease.
-        busy: Option<BusyStamp>,
+        busy: Option<BusyTimestamp>,
         /// The additional time for which the sender promises to wait for its forwarded writes, in
         /// ms. It extends the receiver's serving lease.
         extension_ms: u64,
@@ -171,7 +171,7 @@ pub enum LinkMessage {
     Pong(u64),
     /// The sender cannot respond because it is running a long command. Repeated until the command
     /// finishes.
-    Busy(BusyStamp),
+    Busy(BusyTimestamp),
     /// Traffic for the data connection, sent with each ping, so that a stall of that connection
     /// alone is detected.
     Keepalive,
@@ -343,7 +343,7 @@ pub struct Link {
     pings_without_pong: u64,
     /// The stamp of the peer's last busy report that restarted the suspicion timeout. Pings echo
     /// it.
-    busy_seen: Option<BusyStamp>,
+    busy_seen: Option<BusyTimestamp>,
     /// The run time of the first busy report since the last pong, in ms. Used to warn about a peer
     /// that stays busy.
     busy_since_ms: Option<u64>,
@@ -643,9 +643,9 @@ impl Link {
                     hello.node, self.other
                 )),
             });
-        if let Err(why) = result {
+        if let Err(reason) = result {
             effects.push(LinkEffect::Close(stream));
-            self.warn(format!("refused node {}: {why}", self.other), now_ms, effects);
+            self.warn(format!("refused node {}: {reason}", self.other), now_ms, effects);
             return self.retry(now_ms, effects);
         }
         if self.is_own_incarnation_stale(&hello) {
@@ -691,9 +691,9 @@ impl Link {
                 }
             }
             DialFailure::Unreachable(_) => {}
-            DialFailure::Garbled(address, why) => {
+            DialFailure::Garbled(address, reason) => {
                 self.warn(
-                    format!("closed connection to node {other} at {address}: {why}"),
+                    format!("closed connection to node {other} at {address}: {reason}"),
                     now_ms,
                     effects,
                 );
@@ -719,8 +719,8 @@ impl Link {
     ) -> HandshakeResult {
         // Omit the port, which changes with every retry and would defeat log deduplication.
         let host = from.rsplit_once(':').map_or(from, |(host, _)| host);
-        if let Err(why) = self.own.check_compatible(&hello) {
-            let warning = format!("refused node {} at {host}: {why}", self.other);
+        if let Err(reason) = self.own.check_compatible(&hello) {
+            let warning = format!("refused node {} at {host}: {reason}", self.other);
             self.warn(warning, now_ms, effects);
             return HandshakeResult::Reject;
         }
@@ -729,8 +729,8 @@ impl Link {
             // it which incarnations it must not reuse.
             let (node, incarnation, seen) =
                 (hello.node, hello.incarnation.0, self.own.seen.incarnation.0);
-            let why = format!("stale incarnation of node {node}: {incarnation} < {seen}");
-            self.warn(why, now_ms, effects);
+            let reason = format!("stale incarnation of node {node}: {incarnation} < {seen}");
+            self.warn(reason, now_ms, effects);
             return HandshakeResult::Stale(self.own.clone());
         }
         if self.is_own_incarnation_stale(&hello) {
@@ -827,7 +827,7 @@ impl Link {
                 }
             }
             LinkMessage::Busy(_) if !self.up => return false,
-            LinkMessage::Busy(stamp) => self.on_busy(stamp, now_ms, effects),
+            LinkMessage::Busy(timestamp) => self.on_busy(timestamp, now_ms, effects),
             LinkMessage::Keepalive => return self.up,
         }
         true
@@ -845,7 +845,7 @@ impl Link {
     }
 
     /// Restarts the timeout for a busy node, unless it is suspected or does not receive pings.
-    fn on_busy(&mut self, stamp: BusyStamp, now_ms: u64, effects: &mut Vec<LinkEffect>) {
+    fn on_busy(&mut self, timestamp: BusyTimestamp, now_ms: u64, effects: &mut Vec<LinkEffect>) {
         if self.suspected || self.pings_without_pong >= PINGS {
             return;
         }
@@ -857,7 +857,7 @@ impl Link {
                 self.other
             )));
         }
-        (self.ponged_ms, self.busy_seen) = (ran_ms, Some(stamp));
+        (self.ponged_ms, self.busy_seen) = (ran_ms, Some(timestamp));
         effects.push(LinkEffect::Busy);
     }
 
@@ -866,9 +866,9 @@ impl Link {
         let place = self.pending.iter().position(|held| held.hello.nonce == nonce);
         let Some(held) = place.and_then(|place| self.pending.remove(place)) else { return };
         effects.push(LinkEffect::Close(held.stream));
-        let why = "that node did not send this handshake";
+        let reason = "that node did not send this handshake";
         let warning = format!(
-            "closed connection from {} claiming to be node {}: {why}",
+            "closed connection from {} claiming to be node {}: {reason}",
             held.from, self.other
         );
         self.warn(warning, now_ms, effects);
@@ -1016,14 +1016,16 @@ impl Link {
     pub fn closed(
         &mut self,
         stream: StreamId,
-        why: &str,
+        reason: &str,
         in_order: bool,
         now_ms: u64,
         effects: &mut Vec<LinkEffect>,
     ) {
         if let Some(from) = self.unlinked_address(stream) {
-            let warning =
-                format!("closed connection from {from} claiming to be node {}: {why}", self.other);
+            let warning = format!(
+                "closed connection from {from} claiming to be node {}: {reason}",
+                self.other
+            );
             self.warn(warning, now_ms, effects);
         }
         if let Some(place) = self.pending.iter().position(|held| held.stream == stream) {
@@ -1032,7 +1034,7 @@ impl Link {
         } else if !self.has(stream) {
         } else if self.up {
             self.closed_by_peer = in_order;
-            self.go_down(why, now_ms, effects);
+            self.go_down(reason, now_ms, effects);
         } else if self.dialled_stream() == Some(stream) {
             self.drop_dialled(effects);
             self.retry(now_ms, effects);
@@ -1047,7 +1049,7 @@ impl Link {
         accepted.into_iter().find(|one| one.stream == stream).map(|one| one.from.as_str())
     }
 
-    fn go_down(&mut self, why: &str, now_ms: u64, effects: &mut Vec<LinkEffect>) {
+    fn go_down(&mut self, reason: &str, now_ms: u64, effects: &mut Vec<LinkEffect>) {
         self.drop_dialled(effects);
         self.drop_accepted(effects);
         (self.lease_start_ms, self.extended_until_ms) = (None, 0);
@@ -1055,7 +1057,7 @@ impl Link {
             self.suspected = false;
             self.lost_link_pong_ms = Some(self.ponged_ms);
             self.lost_link_lease_ms = self.lease_granted_until_ms;
-            effects.push(LinkEffect::Down(why.to_owned()));
+            effects.push(LinkEffect::Down(reason.to_owned()));
         }
         self.retry(now_ms, effects);
     }
@@ -1089,9 +1091,9 @@ impl Link {
             && let Some(held) = self.pending.pop_front()
         {
             effects.push(LinkEffect::Close(held.stream));
-            let why = "handshake was not confirmed in time";
+            let reason = "handshake was not confirmed in time";
             let warning = format!(
-                "closed connection from {} claiming to be node {}: {why}",
+                "closed connection from {} claiming to be node {}: {reason}",
                 held.from, self.other
             );
             self.warn(warning, now_ms, effects);
@@ -1103,8 +1105,8 @@ impl Link {
         if !self.up {
             return self.drop_unpaired(now_ms, effects);
         }
-        if let Some(why) = self.silence() {
-            return self.go_down(&why, now_ms, effects);
+        if let Some(reason) = self.silence() {
+            return self.go_down(&reason, now_ms, effects);
         }
         let quiet_ms = self.ran_ms.saturating_sub(self.ponged_ms);
         if quiet_ms >= self.suspect_ms && !std::mem::replace(&mut self.suspected, true) {

@@ -106,13 +106,13 @@ impl Placement {
             return Err(format!("found {} partitions, expected {}", self.len(), expected.len()));
         }
         for id in self.partitions() {
-            let (nodes, copies) = (self.replicas(id), expected.replicas(id).len());
+            let (nodes, replicas) = (self.replicas(id), expected.replicas(id).len());
             if let Some(node) = nodes.iter().find(|node| !is_node(**node)) {
                 return Err(format!("node {node} is not in cluster.yaml"));
             }
-            if nodes.len() != copies {
+            if nodes.len() != replicas {
                 let found = nodes.len();
-                return Err(format!("partition {id} has {found} replicas, expected {copies}"));
+                return Err(format!("partition {id} has {found} replicas, expected {replicas}"));
             }
         }
         Ok(())
@@ -290,11 +290,11 @@ mod tests {
         let held: Vec<u16> = placement.held_by(NodeId(2)).map(|id| id.0).collect();
         assert_eq!(held, [0, 1]);
         assert_eq!((placement.len(), placement.replicas(PartitionId(3))), (3, &[][..]));
-        for (text, why) in [
+        for (text, reason) in [
             ("1,x", "invalid node id \"x\""),
             ("1 2,2", "partition 1 has two replicas on one node"),
         ] {
-            assert_eq!(Placement::parse(text), Err(why.to_owned()));
+            assert_eq!(Placement::parse(text), Err(reason.to_owned()));
         }
     }
 
@@ -304,13 +304,13 @@ mod tests {
             Placement::parse(text).unwrap().check(&placement(), |node| (1..=4).contains(&node.0))
         };
         assert_eq!(check("4,2,1 3,2,1 2"), Ok(()), "moved");
-        for (text, why) in [
+        for (text, reason) in [
             ("1,2,3 2,3,1", "found 2 partitions, expected 3"),
             ("1,2,3 2,3,1 5", "node 5 is not in cluster.yaml"),
             ("1,2,3 2,3 3", "partition 1 has 2 replicas, expected 3"),
             ("1,2,3 2,3,1 3,1", "partition 2 has 2 replicas, expected 1"),
         ] {
-            assert_eq!(check(text), Err(why.to_owned()));
+            assert_eq!(check(text), Err(reason.to_owned()));
         }
     }
 

@@ -118,8 +118,8 @@ impl AclCommand {
 /// Returns the number of leading arguments, including the command name, that are safe to log or
 /// display. The remaining arguments may contain a password.
 pub fn public_arg_count(argv: Argv<'_>) -> usize {
-    let is = |at: usize, word: &str| argv.get(at).eq_ignore_ascii_case(word.as_bytes());
-    let behind = |words: &[&str]| (1..argv.len()).find(|at| words.iter().any(|word| is(*at, word)));
+    let is = |at: usize, arg: &str| argv.get(at).eq_ignore_ascii_case(arg.as_bytes());
+    let behind = |args: &[&str]| (1..argv.len()).find(|at| args.iter().any(|arg| is(*at, arg)));
     let last = match () {
         () if is(0, "auth") => Some(0),
         () if is(0, "hello") => behind(&["auth"]).or((!is(2, "setname")).then_some(1)),

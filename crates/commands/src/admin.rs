@@ -114,9 +114,9 @@ fn shutdown(
     reply: &mut Reply<'_>,
 ) -> Option<NodeQuery> {
     const OPTIONS: [&[u8]; 5] = [b"nosave", b"save", b"now", b"force", b"abort"];
-    let is_known = |word: &[u8]| OPTIONS.iter().any(|option| word.eq_ignore_ascii_case(option));
+    let is_known = |arg: &[u8]| OPTIONS.iter().any(|option| arg.eq_ignore_ascii_case(option));
     let [no_save, save, now, force, abort] =
-        OPTIONS.map(|option| argv.from(1).any(|word| word.eq_ignore_ascii_case(option)));
+        OPTIONS.map(|option| argv.from(1).any(|arg| arg.eq_ignore_ascii_case(option)));
     if !argv.from(1).all(is_known) || no_save && save || abort && (no_save || save || now || force)
     {
         reply.error(SYNTAX);
@@ -181,8 +181,8 @@ fn wait(
     SessionAction::Continue
 }
 
-fn timeout(word: &[u8]) -> Result<(), &'static str> {
-    match parse_int(word) {
+fn timeout(arg: &[u8]) -> Result<(), &'static str> {
+    match parse_int(arg) {
         None => Err("ERR timeout is not an integer or out of range"),
         Some(..0) => Err("ERR timeout is negative"),
         Some(0..) => Ok(()),
@@ -230,7 +230,7 @@ const SLEEP_SECONDS_MAX: f64 = 3600.0;
 /// `DEBUG` surface only during `EXEC`.
 fn debug(_: &Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<NodeQuery> {
     let (name, value) = (argv.get(1), argv.get(2));
-    let is = |word: &str, len| name.eq_ignore_ascii_case(word.as_bytes()) && argv.len() == len;
+    let is = |arg: &str, len| name.eq_ignore_ascii_case(arg.as_bytes()) && argv.len() == len;
     match () {
         () if is("help", 2) => debug_help(reply),
         () if is("sleep", 3) => match seconds(value) {
@@ -251,8 +251,8 @@ fn debug(_: &Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> Op
     None
 }
 
-fn seconds(word: &[u8]) -> Option<f64> {
-    let seconds = std::str::from_utf8(word).ok()?.parse::<f64>().ok()?;
+fn seconds(arg: &[u8]) -> Option<f64> {
+    let seconds = std::str::from_utf8(arg).ok()?.parse::<f64>().ok()?;
     (0.0..=SLEEP_SECONDS_MAX).contains(&seconds).then_some(seconds)
 }
 

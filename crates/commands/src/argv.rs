@@ -70,8 +70,8 @@ impl<'a> Argv<'a> {
 
     /// Returns a range of arguments as a separate request, which is empty if the range is out of
     /// bounds.
-    pub fn part(&self, words: std::ops::Range<usize>) -> Argv<'a> {
-        Argv { bytes: self.bytes, spans: self.spans.get(words).unwrap_or_default() }
+    pub fn part(&self, args: std::ops::Range<usize>) -> Argv<'a> {
+        Argv { bytes: self.bytes, spans: self.spans.get(args).unwrap_or_default() }
     }
 
     /// Returns the total length of all arguments in bytes.
@@ -96,9 +96,9 @@ impl ArgvBuf {
     }
 
     /// Appends an argument.
-    pub fn push(&mut self, word: &[u8]) {
+    pub fn push(&mut self, arg: &[u8]) {
         let start = self.bytes.len() as u32;
-        self.bytes.extend_from_slice(word);
+        self.bytes.extend_from_slice(arg);
         self.spans.push(Span { start, end: self.bytes.len() as u32 });
     }
 
@@ -111,8 +111,8 @@ impl ArgvBuf {
 impl<W: AsRef<[u8]>> FromIterator<W> for ArgvBuf {
     fn from_iter<I: IntoIterator<Item = W>>(argv: I) -> ArgvBuf {
         let mut argv_buf = ArgvBuf::default();
-        for word in argv {
-            argv_buf.push(word.as_ref());
+        for arg in argv {
+            argv_buf.push(arg.as_ref());
         }
         argv_buf
     }

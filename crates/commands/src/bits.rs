@@ -49,10 +49,10 @@ const BAD_TYPE: &str = "ERR Invalid bitfield type. Use something like i16 u8. \
 
 /// Parses a bit offset. If `width` is given, `#3` means the offset of the fourth integer of that
 /// width.
-fn offset(word: &[u8], width: Option<u32>) -> Option<u64> {
-    let (number, unit) = match (word, width) {
+fn offset(arg: &[u8], width: Option<u32>) -> Option<u64> {
+    let (number, unit) = match (arg, width) {
         ([b'#', number @ ..], Some(width)) => (number, i64::from(width)),
-        _ => (word, 1),
+        _ => (arg, 1),
     };
     let bit = u64::try_from(parse_int(number)?.checked_mul(unit)?).ok()?;
     (bit / 8 < VALUE_BYTES_MAX as u64).then_some(bit)
@@ -114,10 +114,10 @@ fn setbit(call: &mut Call<'_>) {
 }
 
 /// Parses the unit of a range: `true` for `BIT`, `false` for `BYTE`, and `None` otherwise.
-fn counts_bits(word: &[u8]) -> Option<bool> {
+fn counts_bits(arg: &[u8]) -> Option<bool> {
     match () {
-        () if word.eq_ignore_ascii_case(b"bit") => Some(true),
-        () if word.eq_ignore_ascii_case(b"byte") => Some(false),
+        () if arg.eq_ignore_ascii_case(b"bit") => Some(true),
+        () if arg.eq_ignore_ascii_case(b"byte") => Some(false),
         () => None,
     }
 }
@@ -178,7 +178,7 @@ fn bitcount(call: &mut Call<'_>) {
         true => {
             let whole = value.get(range.start as usize / 8..range.end as usize / 8);
             let (argv, rest) = whole.unwrap_or_default().as_chunks::<8>();
-            let argv = argv.iter().map(|word| i64::from(u64::from_ne_bytes(*word).count_ones()));
+            let argv = argv.iter().map(|arg| i64::from(u64::from_ne_bytes(*arg).count_ones()));
             argv.sum::<i64>() + rest.iter().map(|byte| i64::from(byte.count_ones())).sum::<i64>()
         }
         false => masked(value, range, 0).map(|(_, byte)| i64::from(byte.count_ones())).sum(),
@@ -340,8 +340,8 @@ struct BitfieldType {
 }
 
 impl BitfieldType {
-    fn parse(word: &[u8]) -> Option<BitfieldType> {
-        let (signed, bits) = match word {
+    fn parse(arg: &[u8]) -> Option<BitfieldType> {
+        let (signed, bits) = match arg {
             [b'i', bits @ ..] => (true, bits),
             [b'u', bits @ ..] => (false, bits),
             _ => return None,
@@ -413,15 +413,15 @@ fn fields(args: Args<'_>) -> Result<Vec<BitfieldPart>, &'static str> {
     let mut overflow = Overflow::Wrap;
     let mut at = 1;
     while at < args.len() {
-        let word = args.get(at);
-        let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
+        let arg = args.get(at);
+        let is = |name: &[u8]| arg.eq_ignore_ascii_case(name);
         let left = args.len() - at - 1;
         if is(b"overflow") && left >= 1 {
-            let word = args.get(at + 1);
+            let arg = args.get(at + 1);
             overflow = match () {
-                () if word.eq_ignore_ascii_case(b"wrap") => Overflow::Wrap,
-                () if word.eq_ignore_ascii_case(b"sat") => Overflow::Saturate,
-                () if word.eq_ignore_ascii_case(b"fail") => Overflow::Fail,
+                () if arg.eq_ignore_ascii_case(b"wrap") => Overflow::Wrap,
+                () if arg.eq_ignore_ascii_case(b"sat") => Overflow::Saturate,
+                () if arg.eq_ignore_ascii_case(b"fail") => Overflow::Fail,
                 () => return Err("ERR Invalid OVERFLOW type specified"),
             };
             at += 2;

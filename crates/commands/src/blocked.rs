@@ -638,10 +638,10 @@ impl BlockedCall {
         }
         let first_id = argv.len() - self.keys.len();
         let mut resolved: ArgvBuf = argv.from(0).take(first_id).collect();
-        for (key, word) in self.keys.iter().zip(argv.from(first_id)) {
+        for (key, arg) in self.keys.iter().zip(argv.from(first_id)) {
             match decode_condition(&key.want) {
                 Some(WaitCondition::After(id)) => resolved.push(id.to_string().as_bytes()),
-                _ => resolved.push(word),
+                _ => resolved.push(arg),
             }
         }
         resolved

@@ -160,36 +160,36 @@ fn check_key_count(keys: usize) -> CommandResult {
 /// steps. Returns `Ok` if another argument is invalid, because that error takes precedence and the
 /// handler reports it.
 pub(super) fn check(spec: &Spec, argv: Argv<'_>) -> CommandResult {
-    let word = match spec.name {
+    let arg = match spec.name {
         "xread" | "xreadgroup" => return Ok(()),
         "blmove" if list_end(argv.get(3)).and(list_end(argv.get(4))).is_err() => return Ok(()),
-        "blmpop" if MultiPop::parse(words(argv).op(0).args, 1).is_err() => return Ok(()),
-        "bzmpop" if PopOptions::read(words(argv).op(0).args, 1).is_err() => return Ok(()),
+        "blmpop" if MultiPop::parse(arguments(argv).op(0).args, 1).is_err() => return Ok(()),
+        "bzmpop" if PopOptions::read(arguments(argv).op(0).args, 1).is_err() => return Ok(()),
         "blmpop" | "bzmpop" => argv.get(1),
         _ => argv.get(argv.len() - 1),
     };
-    timeout(word).map(|_| ())
+    timeout(arg).map(|_| ())
 }
 
 /// Returns a batch with one operation that holds the arguments after the command name. This lets
 /// the handlers' parsers read an `Argv`.
-fn words(argv: Argv<'_>) -> Batch {
-    let mut words = Batch::new();
+fn arguments(argv: Argv<'_>) -> Batch {
+    let mut arguments = Batch::new();
     let (partition, table) = (PartitionId(0), TableIndex::default());
     let head = OpHead { code: OpCode(0), partition, table, resp3: false, hash: 0 };
-    words.push(head, argv.from(1));
-    words
+    arguments.push(head, argv.from(1));
+    arguments
 }
 
 /// Parses a timeout in seconds, and returns it in milliseconds, rounded up.
-fn timeout(word: &[u8]) -> Result<u64, CommandError> {
+fn timeout(arg: &[u8]) -> Result<u64, CommandError> {
     const NEGATIVE: &str = "ERR timeout is negative";
     const OUT_OF_RANGE: &str = "ERR timeout is out of range";
-    let error = if word.starts_with(b"-") { NEGATIVE } else { OUT_OF_RANGE };
-    if is_infinite(word) {
+    let error = if arg.starts_with(b"-") { NEGATIVE } else { OUT_OF_RANGE };
+    if is_infinite(arg) {
         return Err(error.into());
     }
-    let seconds = Float::parse(word).and_then(|float| float.text().parse::<f64>().ok());
+    let seconds = Float::parse(arg).and_then(|float| float.text().parse::<f64>().ok());
     let Some(seconds) = seconds else {
         return Err("ERR timeout is not a float or out of range".into());
     };
@@ -214,8 +214,9 @@ pub(super) struct BlockingArgs {
 /// and must reply with an error.
 pub(super) fn parse_blocking_args(spec: &Spec, argv: Argv<'_>) -> Option<BlockingArgs> {
     let last = argv.len() - 1;
-    let all =
-        |words: Range<usize>, want: WaitCondition| words.map(|at| (at, want.clone())).collect();
+    let all = |arguments: Range<usize>, want: WaitCondition| {
+        arguments.map(|at| (at, want.clone())).collect()
+    };
     let (keys, elements, ms) = match spec.name {
         "blpop" | "brpop" => (all(1..last, WaitCondition::List), 1, timeout(argv.get(last)).ok()?),
         "blmove" | "brpoplpush" => {
@@ -229,8 +230,8 @@ pub(super) fn parse_blocking_args(spec: &Spec, argv: Argv<'_>) -> Option<Blockin
             (all(1..last, WaitCondition::SortedSet), 1, timeout(argv.get(last)).ok()?)
         }
         "blmpop" | "bzmpop" => {
-            let words = words(argv);
-            let args = words.op(0).args;
+            let arguments = arguments(argv);
+            let args = arguments.op(0).args;
             let (want, count) = match spec.name {
                 "blmpop" => (WaitCondition::List, MultiPop::parse(args, 1).ok()?.count),
                 _ => (WaitCondition::SortedSet, PopOptions::read(args, 1).ok()?.count),

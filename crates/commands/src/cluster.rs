@@ -127,8 +127,8 @@ fn get_keys(call: &mut Call<'_>) {
 }
 
 /// Parses an opaque identifier of 16 hexadecimal digits, such as a backup name or a token.
-fn name(word: &[u8]) -> Option<u64> {
-    let digits = std::str::from_utf8(word).ok().filter(|word| word.len() == 16)?;
+fn name(arg: &[u8]) -> Option<u64> {
+    let digits = std::str::from_utf8(arg).ok().filter(|arg| arg.len() == 16)?;
     u64::from_str_radix(digits, 16).ok()
 }
 
@@ -137,15 +137,15 @@ const NO_NAME: &str = "ERR invalid backup name: expected 16 hexadecimal digits";
 /// Parses the optional arguments `SKIP table [table ...]`, which exclude tables from a backup.
 /// Fails if the list is empty or names all tables.
 pub(super) fn skipped_tables<'a>(
-    mut words: impl Iterator<Item = &'a [u8]>,
+    mut args: impl Iterator<Item = &'a [u8]>,
 ) -> Result<TableSet, &'static str> {
     let mut skipped = TableSet::default();
-    let Some(keyword) = words.next() else { return Ok(skipped) };
+    let Some(keyword) = args.next() else { return Ok(skipped) };
     if !keyword.eq_ignore_ascii_case(b"skip") {
         return Err(SYNTAX);
     }
-    for word in words {
-        skipped.insert(table_index(word)?);
+    for arg in args {
+        skipped.insert(table_index(arg)?);
     }
     match skipped.iter().count() {
         0 => Err(SYNTAX),

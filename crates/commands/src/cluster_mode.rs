@@ -153,8 +153,8 @@ pub(super) mod tests {
         let place =
             RoutingContext { slot_map: &slot_map, hasher, table, resp3: false, key_bytes_max: 9 };
         let slot = |line: &str| {
-            let words: ArgvBuf = line.split(' ').collect();
-            redirectable_slot(spec::find(words.argv()).unwrap(), words.argv(), &place)
+            let args: ArgvBuf = line.split(' ').collect();
+            redirectable_slot(spec::find(args.argv()).unwrap(), args.argv(), &place)
         };
         for line in [
             "get a",

@@ -306,7 +306,7 @@ fn client_list(
         2 => {}
         4 if option("type") => selection.of_type = Some(client_type(argv.get(3), reply)?),
         4.. if option("id") => {
-            let id = |word| parse_int(word).map(|id| id as u64);
+            let id = |arg| parse_int(arg).map(|id| id as u64);
             let Some(mut ids) = argv.from(3).map(id).collect::<Option<Vec<u64>>>() else {
                 return reject(reply, "ERR Invalid client ID");
             };
@@ -324,10 +324,10 @@ fn reject(reply: &mut Reply<'_>, error: &str) -> Option<NodeQuery> {
 }
 
 /// Parses a client type. Writes an error reply and returns `None` if the type is unknown.
-fn client_type(word: &[u8], reply: &mut Reply<'_>) -> Option<ClientType> {
-    let named = ClientType::named(word);
+fn client_type(arg: &[u8], reply: &mut Reply<'_>) -> Option<ClientType> {
+    let named = ClientType::named(arg);
     if named.is_none() {
-        let shown = clip(word, usize::MAX);
+        let shown = clip(arg, usize::MAX);
         reply.error_bytes(&[b"ERR Unknown client type '".as_slice(), shown, b"'"].concat());
     }
     named
@@ -434,8 +434,8 @@ fn client_switch(
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> SessionAction {
-    let word = argv.get(2);
-    match word.eq_ignore_ascii_case(b"on") || word.eq_ignore_ascii_case(b"off") {
+    let arg = argv.get(2);
+    match arg.eq_ignore_ascii_case(b"on") || arg.eq_ignore_ascii_case(b"off") {
         true => reply.ok(),
         false => reply.error(SYNTAX),
     }
@@ -448,14 +448,14 @@ fn client_reply(
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> SessionAction {
-    let word = argv.get(2);
+    let arg = argv.get(2);
     match () {
-        () if word.eq_ignore_ascii_case(b"on") => {
+        () if arg.eq_ignore_ascii_case(b"on") => {
             client.reply_mode = ReplyMode::On;
             reply.ok();
         }
-        () if word.eq_ignore_ascii_case(b"off") => client.reply_mode = ReplyMode::Off,
-        () if word.eq_ignore_ascii_case(b"skip") => {
+        () if arg.eq_ignore_ascii_case(b"off") => client.reply_mode = ReplyMode::Off,
+        () if arg.eq_ignore_ascii_case(b"skip") => {
             if client.reply_mode != ReplyMode::Off {
                 client.reply_mode = ReplyMode::SkipNext;
             }

@@ -81,10 +81,10 @@ fn key_specs(spec: &Spec) -> Vec<KeySpec> {
         place: KeyPosition::Range(Keys { first, last, step: 1 }),
     };
     let counted = |flags, at| KeySpec { note: "", flags, place: KeyPosition::Counted(at, 1) };
-    let behind = |flags, word, from, run| KeySpec {
+    let behind = |flags, arg, from, run| KeySpec {
         note: "",
         flags,
-        place: KeyPosition::AfterKeyword(word, from, run),
+        place: KeyPosition::AfterKeyword(arg, from, run),
     };
     let unknown = |note, flags| KeySpec { note, flags, place: KeyPosition::Unknown };
     match spec.name {
@@ -104,7 +104,7 @@ fn key_specs(spec: &Spec) -> Vec<KeySpec> {
         }
         "georadius" | "georadiusbymember" => {
             let from = -spec.arity;
-            let store = |word| behind(REPLACE, word, from, KeywordKeys::One);
+            let store = |arg| behind(REPLACE, arg, from, KeywordKeys::One);
             vec![at(READ, 1, 1), store("STORE"), store("STOREDIST")]
         }
         "hstrlen" | "llen" | "scard" | "xlen" | "zcard" | "hlen" | "hexists" | "sismember" => {
@@ -269,7 +269,7 @@ fn describe_keys(spec: &KeySpec, reply: &mut Reply<'_>) {
                 reply.bulk(name.as_bytes());
                 match value {
                     KeySpecValue::Number(number) => reply.int((*number).into()),
-                    KeySpecValue::Word(word) => reply.bulk(word.as_bytes()),
+                    KeySpecValue::Word(arg) => reply.bulk(arg.as_bytes()),
                 }
             }
         };
@@ -291,8 +291,8 @@ fn describe_keys(spec: &KeySpec, reply: &mut Reply<'_>) {
                 [("keynumidx", Number(0)), ("firstkey", Number(1)), ("keystep", Number(step))];
             search(reply, "find_keys", "keynum", &fields);
         }
-        KeyPosition::AfterKeyword(word, from, run) => {
-            let fields = [("keyword", Word(word)), ("startfrom", Number(from))];
+        KeyPosition::AfterKeyword(arg, from, run) => {
+            let fields = [("keyword", Word(arg)), ("startfrom", Number(from))];
             search(reply, "begin_search", "keyword", &fields);
             let (last, limit) = if run == KeywordKeys::One { (0, 0) } else { (-1, 2) };
             search(reply, "find_keys", "range", &range(last, 1, limit));
@@ -328,7 +328,7 @@ fn only_gets(argv: Argv<'_>) -> bool {
 /// Returns the key flags of a request if they depend on its options, as for `SET` and `BITFIELD`.
 fn narrowed(spec: &Spec, argv: Argv<'_>) -> Option<&'static [&'static str]> {
     match spec.name {
-        "set" if argv.from(3).any(|word| word.eq_ignore_ascii_case(b"get")) => Some(CHANGE),
+        "set" if argv.from(3).any(|arg| arg.eq_ignore_ascii_case(b"get")) => Some(CHANGE),
         "set" if argv.from(3).any(strings::is_comparison) => Some(ALTER),
         "set" => Some(REPLACE),
         "delex" => Some(if argv.from(2).any(strings::is_comparison) { CUT } else { REMOVE }),
@@ -428,8 +428,8 @@ fn keys_of<'a>(spec: &Spec, argv: Argv<'a>) -> Option<Vec<(&'a [u8], &'static [&
                 let number = (1..=found().count()).contains(&number).then_some(number)?;
                 keys.extend(found().take(number).map(|key| (key, flags(run.flags))));
             }
-            KeyPosition::AfterKeyword(word, from, run_of) => {
-                let is_it = |at: &usize| argv.get(*at).eq_ignore_ascii_case(word.as_bytes());
+            KeyPosition::AfterKeyword(arg, from, run_of) => {
+                let is_it = |at: &usize| argv.get(*at).eq_ignore_ascii_case(arg.as_bytes());
                 let behind = (from as usize..argv.len()).find(is_it).map(|at| at + 1);
                 let first = behind.filter(|first| *first < argv.len());
                 // `STREAMS` is mandatory, but `STORE` and `STOREDIST` are optional.

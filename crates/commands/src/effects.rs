@@ -43,15 +43,16 @@ pub(super) const OPERATIONS: &[Spec] = &[
         doc: scripts::doc("7.0.0", "Applies a write made by a script, if enough memory is available.", "") },
 ];
 
-/// Appends the effect of a command that ran at `stamp`; `kind` is [`EFFECT`] or [`GROWING_EFFECT`].
+/// Appends the effect of a command that ran at `timestamp`; `kind` is [`EFFECT`] or
+/// [`GROWING_EFFECT`].
 pub(super) fn push<'a>(
     effects: &mut Batch,
     kind: OpCode,
-    (head, stamp): (OpHead, Millis),
+    (head, timestamp): (OpHead, Millis),
     args: impl Iterator<Item = &'a [u8]>,
 ) {
     let mut prefix = [0; 10];
-    prefix[..8].copy_from_slice(&stamp.0.to_le_bytes());
+    prefix[..8].copy_from_slice(&timestamp.0.to_le_bytes());
     prefix[8..].copy_from_slice(&head.code.0.to_le_bytes());
     effects.push_arg(&prefix);
     effects.push(OpHead { code: kind, ..head }, args);
@@ -61,7 +62,7 @@ pub(super) fn push<'a>(
 pub(super) fn push_state(
     effects: &mut Batch,
     kind: OpCode,
-    (head, stamp): (OpHead, Millis),
+    (head, timestamp): (OpHead, Millis),
     state: &KeyState,
 ) {
     let (mut expiry, mut bytes) = (Vec::new(), Vec::new());
@@ -74,14 +75,14 @@ pub(super) fn push_state(
         }
     }
     let args = [&state.key[..], &state.events, &expiry, &bytes];
-    push(effects, kind, (OpHead { code: STATE, ..head }, stamp), args.into_iter());
+    push(effects, kind, (OpHead { code: STATE, ..head }, timestamp), args.into_iter());
 }
 
 /// Appends an effect that postpones the expiry of `fields` by `ms` milliseconds. If `whole_key` is
 /// set, it also postpones the key's own expiry.
 pub(super) fn push_postponement(
     effects: &mut Batch,
-    (partition, key, stamp): (PartitionId, KeyRef<'_>, Millis),
+    (partition, key, timestamp): (PartitionId, KeyRef<'_>, Millis),
     ms: u64,
     whole_key: bool,
     fields: &[&[u8]],
@@ -89,7 +90,7 @@ pub(super) fn push_postponement(
     let head = OpHead { code: POSTPONE, partition, table: key.table, resp3: false, hash: key.hash };
     let (ms, whole_key) = (ms.to_le_bytes(), [u8::from(whole_key)]);
     let args = [key.name, &ms, &whole_key].into_iter().chain(fields.iter().copied());
-    push(effects, EFFECT, (head, stamp), args);
+    push(effects, EFFECT, (head, timestamp), args);
 }
 
 /// Returns a batch with one no-op effect. A read-only script waits for this effect when its reads
@@ -103,17 +104,17 @@ pub fn noop(partition: PartitionId) -> Batch {
 /// Decodes an effect into its timestamp, and the opcode and arguments of the command that it wraps.
 /// Returns `None` if the header is malformed, or names an unknown or scripting operation.
 fn read(args: Args<'_>) -> Option<(Millis, OpCode, Args<'_>)> {
-    let (stamp, code) = args.get(0).split_first_chunk()?;
+    let (timestamp, code) = args.get(0).split_first_chunk()?;
     let code = OpCode(u16::from_le_bytes(code.try_into().ok()?));
     let is_command = spec::by_code(code).is_some_and(|(spec, _)| spec.flags & SCRIPTING == 0);
     (is_command || matches!(code, STATE | POSTPONE))
-        .then(|| (Millis(u64::from_le_bytes(*stamp)), code, args.tail(1)))
+        .then(|| (Millis(u64::from_le_bytes(*timestamp)), code, args.tail(1)))
 }
 
 /// Returns the timestamp and the command of an effect.
 pub(super) fn command<'a>(effect: &Op<'a>) -> Option<(Millis, Op<'a>)> {
-    let (stamp, code, args) = read(effect.args)?;
-    Some((stamp, Op { head: OpHead { code, ..effect.head }, args }))
+    let (timestamp, code, args) = read(effect.args)?;
+    Some((timestamp, Op { head: OpHead { code, ..effect.head }, args }))
 }
 
 /// Returns the command inside a [`GROWING_EFFECT`], or `None` for any other operation. The effect's
@@ -147,8 +148,8 @@ fn visit_effect_keys(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(Ta
 /// Applies an effect. The reply is empty, because the script has already produced the client's
 /// reply.
 fn apply(call: &mut Call<'_>) {
-    let Some((stamp, code, args)) = read(call.args) else { return };
-    call.tables.begin(stamp, Access::Write);
+    let Some((timestamp, code, args)) = read(call.args) else { return };
+    call.tables.begin(timestamp, Access::Write);
     if code == STATE {
         return read_state(call.table, args).into_iter().for_each(|one| call.tables.install(one));
     }
@@ -157,7 +158,7 @@ fn apply(call: &mut Call<'_>) {
     }
     let Call { partition, table, hash, .. } = *call;
     let op = Op { head: OpHead { code, partition, table, resp3: false, hash }, args };
-    call.reply.discard(|reply| Redis::run(&op, call.tables, stamp, reply));
+    call.reply.discard(|reply| Redis::run(&op, call.tables, timestamp, reply));
 }
 
 #[cold]

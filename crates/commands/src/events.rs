@@ -307,7 +307,7 @@ fn record_events(spec: &Spec, op: &Op<'_>, call: &mut Call<'_>, keys: &[KeyBefor
 /// Returns the range of keys that a write command looks up for reading. As in a read-only command,
 /// a missing key in this range emits a miss event.
 fn keys_read(spec: &Spec, args: Args<'_>, keys: usize) -> Range<usize> {
-    let has = |word: &[u8]| args.iter().any(|arg| arg.eq_ignore_ascii_case(word));
+    let has = |argument: &[u8]| args.iter().any(|arg| arg.eq_ignore_ascii_case(argument));
     match spec.name {
         "bitop" | "sdiffstore" | "sinterstore" | "sunionstore" | "zrangestore" | "zdiffstore"
         | "zinterstore" | "zunionstore" | "geosearchstore" => 1..keys,
@@ -323,7 +323,7 @@ fn keys_read(spec: &Spec, args: Args<'_>, keys: usize) -> Range<usize> {
 /// Returns the events for the key at `index`, for commands whose events depend on the key's role or
 /// on the arguments. Returns `None` if the default event applies.
 fn special_events(spec: &Spec, args: Args<'_>, index: usize, exists: bool) -> Option<KeyEvents> {
-    let has = |word: &[u8]| args.iter().skip(1).any(|arg| arg.eq_ignore_ascii_case(word));
+    let has = |argument: &[u8]| args.iter().skip(1).any(|arg| arg.eq_ignore_ascii_case(argument));
     let expires = || [&b"ex"[..], b"px", b"exat", b"pxat"].into_iter().any(has);
     let end = |at: usize, left: EventCode, right: EventCode| {
         if args.get(at).eq_ignore_ascii_case(b"left") { left } else { right }

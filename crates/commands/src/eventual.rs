@@ -117,7 +117,7 @@ const BLIND: &[&str] =
 /// Returns whether a command can run on a key with several siblings without choosing between them.
 fn is_blind(spec: &Spec, args: Args<'_>) -> bool {
     let reads_value =
-        |word: &[u8]| word.eq_ignore_ascii_case(b"get") || word.eq_ignore_ascii_case(b"keepttl");
+        |arg: &[u8]| arg.eq_ignore_ascii_case(b"get") || arg.eq_ignore_ascii_case(b"keepttl");
     BLIND.contains(&spec.name) && !(spec.name == "set" && args.iter().skip(2).any(reads_value))
 }
 
@@ -168,11 +168,12 @@ pub(super) fn quorum_refusal(spec: &Spec, argv: Argv<'_>, replicas: u8) -> Optio
 /// `V.SET key context value WRITE n` and `V.DEL key context WRITE n` override the table's default,
 /// `usual`.
 pub(super) fn quorum(spec: &Spec, op: &Op<'_>, usual: Quorum) -> Quorum {
-    let explicit_quorum = |at: usize, word: &[u8]| {
-        let is_given = op.args.len() == at + 2 && op.args.get(at).eq_ignore_ascii_case(word);
+    let explicit_quorum = |at: usize, arg: &[u8]| {
+        let is_given = op.args.len() == at + 2 && op.args.get(at).eq_ignore_ascii_case(arg);
         // An out-of-range number counts as 1 here. The command's handler rejects it.
-        let copies = || parse_int(op.args.get(at + 1)).filter(|copies| (1..=7).contains(copies));
-        is_given.then(|| copies().map_or(1, |copies| copies as u8))
+        let replicas =
+            || parse_int(op.args.get(at + 1)).filter(|replicas| (1..=7).contains(replicas));
+        is_given.then(|| replicas().map_or(1, |replicas| replicas as u8))
     };
     let (read, write) = match spec.name {
         "v.get" => (explicit_quorum(1, b"read"), None),
@@ -193,13 +194,13 @@ pub(super) fn quorum(spec: &Spec, op: &Op<'_>, usual: Quorum) -> Quorum {
     }
 }
 
-/// Validates the optional `READ n` or `WRITE n` suffix at argument index `at`. `word` is the
+/// Validates the optional `READ n` or `WRITE n` suffix at argument index `at`. `arg` is the
 /// expected keyword.
-fn check_quorum(call: &Call<'_>, at: usize, word: &[u8]) -> Result<(), &'static str> {
+fn check_quorum(call: &Call<'_>, at: usize, arg: &[u8]) -> Result<(), &'static str> {
     let args = call.args;
     match args.len().saturating_sub(at) {
         0 => Ok(()),
-        2 if args.get(at).eq_ignore_ascii_case(word) => match parse_int(args.get(at + 1)) {
+        2 if args.get(at).eq_ignore_ascii_case(arg) => match parse_int(args.get(at + 1)) {
             Some(1..=7) => Ok(()),
             _ => Err("ERR replica count is out of range: expected 1 to 7"),
         },
@@ -220,8 +221,8 @@ pub(super) fn run(spec: &'static Spec, data: &Data, call: &mut Call<'_>, rule: S
     if keys.is_empty() && data.visit_keys.is_none() {
         return (data.run)(call);
     }
-    if let Some(why) = refusal(spec, call.args.iter()) {
-        return call.reply.error(&why);
+    if let Some(reason) = refusal(spec, call.args.iter()) {
+        return call.reply.error(&reason);
     }
     if rule != SiblingRule::Merged && merging::MERGING.contains(&spec.name) {
         let name = spec.name.to_uppercase();
@@ -320,7 +321,7 @@ fn try_fast_path(spec: &Spec, call: &mut Call<'_>) -> bool {
             Record::write_over(held, call.args.get(1), (copy.replica, call.now), &mut record);
             match write_bytes(call, &mut copy, key, (&record, None), RECORD_BYTES_MAX) {
                 Ok(()) => call.reply.ok(),
-                Err(why) => call.reply.error(why),
+                Err(reason) => call.reply.error(reason),
             }
             if record.capacity() <= SCRATCH_BYTES_MAX {
                 copy.scratch = record;
@@ -455,13 +456,13 @@ fn encode_context(context: &Context, key: KeyRef<'_>, hasher: KeyHasher) -> Vec<
 }
 
 /// Parses and validates a context from a client. An empty string is the empty context.
-fn context(word: &[u8], key: KeyRef<'_>, hasher: KeyHasher) -> Result<Context, &'static str> {
+fn context(arg: &[u8], key: KeyRef<'_>, hasher: KeyHasher) -> Result<Context, &'static str> {
     const NONE: &str =
         "ERR invalid context for this key: pass the context returned by V.GET, or an empty string";
-    if word.is_empty() {
+    if arg.is_empty() {
         return Ok(Context::default());
     }
-    let digits = std::str::from_utf8(word).map_err(|_| NONE)?;
+    let digits = std::str::from_utf8(arg).map_err(|_| NONE)?;
     let byte = |at: usize| digits.get(at..at + 2).and_then(|two| u8::from_str_radix(two, 16).ok());
     let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
     let bytes = bytes.ok_or(NONE)?;

@@ -69,8 +69,8 @@ pub(super) const COMMANDS: &[Spec] = &[
             "destination source FROMMEMBER member | FROMLONLAT longitude latitude BYRADIUS radius M | KM | FT | MI | BYBOX width height M | KM | FT | MI [ASC | DESC] [COUNT count [ANY]] [STOREDIST]") },
 ];
 
-fn number(word: &[u8], otherwise: &'static str) -> Result<f64, CommandError> {
-    double::parse(word).ok_or_else(|| otherwise.into())
+fn number(arg: &[u8], otherwise: &'static str) -> Result<f64, CommandError> {
+    double::parse(arg).ok_or_else(|| otherwise.into())
 }
 
 /// Parses the longitude at argument index `at` and the latitude that follows it.
@@ -83,8 +83,8 @@ fn position(args: Args<'_>, at: usize) -> Result<GeoPoint, CommandError> {
 }
 
 /// Parses a distance unit and returns its length in metres.
-fn unit(word: &[u8]) -> Result<f64, CommandError> {
-    let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
+fn unit(arg: &[u8]) -> Result<f64, CommandError> {
+    let is = |name: &[u8]| arg.eq_ignore_ascii_case(name);
     match () {
         () if is(b"m") => Ok(1.0),
         () if is(b"km") => Ok(1000.0),
@@ -107,8 +107,8 @@ fn geoadd(call: &mut Call<'_>) -> CommandResult {
         }
         first += 1;
     }
-    let words = args.len().saturating_sub(first);
-    if words == 0 || !words.is_multiple_of(3) || how.nx && how.xx {
+    let arguments = args.len().saturating_sub(first);
+    if arguments == 0 || !arguments.is_multiple_of(3) || how.nx && how.xx {
         return Err(SYNTAX.into());
     }
     let places = (first..args.len()).step_by(3);
@@ -251,8 +251,8 @@ fn rectangle(args: Args<'_>, at: usize) -> Result<(GeoShape, f64), CommandError>
 }
 
 /// Parses the argument of `COUNT`.
-fn count(word: &[u8]) -> Result<usize, CommandError> {
-    let count = parse_int(word).ok_or(NOT_AN_INTEGER)?;
+fn count(arg: &[u8]) -> Result<usize, CommandError> {
+    let count = parse_int(arg).ok_or(NOT_AN_INTEGER)?;
     let count = usize::try_from(count).ok().filter(|count| *count > 0);
     count.ok_or_else(|| "ERR COUNT must be > 0".into())
 }
@@ -286,7 +286,7 @@ impl<'a> GeoSearch<'a> {
         while at < args.len() {
             let is = |name: &[u8]| args.get(at).eq_ignore_ascii_case(name);
             let left = args.len() - at - 1;
-            let mut words = 1;
+            let mut arguments = 1;
             match () {
                 () if is(b"withdist") => shown.distance = true,
                 () if is(b"withhash") => shown.hash = true,
@@ -296,40 +296,40 @@ impl<'a> GeoSearch<'a> {
                 () if is(b"desc") => order = Some(GeoSortOrder::Farthest),
                 () if is(b"count") && left >= 1 => {
                     limit = Some(count(args.get(at + 1))?);
-                    words = 2;
+                    arguments = 2;
                 }
                 () if (is(b"store") || is(b"storedist")) && left >= 1 && may_store => {
                     destination = Some(args.get(at + 1));
                     distances = is(b"storedist");
-                    words = 2;
+                    arguments = 2;
                 }
                 () if is(b"storedist") && stores => distances = true,
                 () if !by_options => return Err(SYNTAX.into()),
                 () if is(b"frommember") && left >= 1 && place.is_none() => {
                     member = Some(centre(set, args.get(at + 1))?);
-                    words = 2;
+                    arguments = 2;
                 }
                 () if is(b"fromlonlat") && left >= 2 && member.is_none() => {
                     place = Some(position(args, at + 1)?);
-                    words = 3;
+                    arguments = 3;
                 }
                 () if is(b"byradius") && left >= 2 && inside.is_none() => {
                     around = Some(circle(args, at + 1)?);
-                    words = 3;
+                    arguments = 3;
                 }
                 () if is(b"bybox") && left >= 3 && around.is_none() => {
                     inside = Some(rectangle(args, at + 1)?);
-                    words = 4;
+                    arguments = 4;
                 }
                 () => return Err(SYNTAX.into()),
             }
-            at += words;
+            at += arguments;
         }
         let name = if stores { "GEOSEARCHSTORE" } else { "GEOSEARCH" };
         if destination.is_some() && shown != GeoReplyFields::default() {
             let option = if stores { name } else { "STORE option in GEORADIUS" };
-            let why = "is not compatible with WITHDIST, WITHHASH and WITHCOORD options";
-            return Err(format!("ERR {option} {why}").into());
+            let reason = "is not compatible with WITHDIST, WITHHASH and WITHCOORD options";
+            return Err(format!("ERR {option} {reason}").into());
         }
         let one_of = |these| format!("ERR exactly one of {these} can be specified for {name}");
         let centre = member.or(place).ok_or_else(|| one_of("FROMMEMBER or FROMLONLAT"))?;

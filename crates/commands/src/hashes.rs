@@ -415,8 +415,8 @@ enum ExpiryCondition {
 }
 
 impl ExpiryCondition {
-    fn named(word: &[u8]) -> Option<ExpiryCondition> {
-        let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
+    fn named(arg: &[u8]) -> Option<ExpiryCondition> {
+        let is = |name: &[u8]| arg.eq_ignore_ascii_case(name);
         match () {
             () if is(b"nx") => Some(ExpiryCondition::Absent),
             () if is(b"xx") => Some(ExpiryCondition::Present),
@@ -620,9 +620,9 @@ fn set_fields_options(args: Args<'_>, now: Millis) -> Result<SetFieldsOptions, C
     let mut options = SetFieldsOptions::default();
     let mut at = 1;
     while at < args.len() {
-        let word = args.get(at);
-        let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
-        let unit = Unit::named(word);
+        let arg = args.get(at);
+        let is = |name: &[u8]| arg.eq_ignore_ascii_case(name);
+        let unit = Unit::named(arg);
         if is(b"fields") {
             if at + 3 >= args.len() {
                 break;
@@ -656,9 +656,8 @@ fn set_fields_options(args: Args<'_>, now: Millis) -> Result<SetFieldsOptions, C
             }
             options.if_present = Some(is(b"fxx"));
         } else {
-            let word =
-                String::from_utf8_lossy(word.split(|byte| *byte == 0).next().unwrap_or(word));
-            return Err(format!("ERR unknown argument: {word}").into());
+            let arg = String::from_utf8_lossy(arg.split(|byte| *byte == 0).next().unwrap_or(arg));
+            return Err(format!("ERR unknown argument: {arg}").into());
         }
         at += 1;
     }

@@ -196,7 +196,7 @@ fn make_dense(call: &mut Call<'_>, key: KeyRef<'_>) -> Result<bool, CommandError
 fn pfselftest(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     match sketch::self_test(SPARSE_BYTES_MAX) {
         Ok(()) => reply.ok(),
-        Err(why) => reply.error(&format!("ERR TESTFAILED {why}")),
+        Err(reason) => reply.error(&format!("ERR TESTFAILED {reason}")),
     }
     SessionAction::Continue
 }

@@ -9,8 +9,8 @@ use std::fmt::{Display, Write as _};
 pub(super) fn report(node_stats: &NodeStats, requested: Argv<'_>) -> String {
     let is_requested = |section: &str| {
         let is_default = !matches!(section, "Commandstats" | "Latencystats");
-        let names = |word: &[u8]| {
-            let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
+        let names = |arg: &[u8]| {
+            let is = |name: &str| arg.eq_ignore_ascii_case(name.as_bytes());
             is(section) || is_default && is("default") || is("all") || is("everything")
         };
         requested.is_empty() && is_default || requested.from(0).any(names)

@@ -166,16 +166,16 @@ struct ExpireConditions {
 
 fn conditions(call: &mut Call<'_>) -> Option<ExpireConditions> {
     let mut conditions = ExpireConditions::default();
-    for word in call.args.iter().skip(2) {
+    for arg in call.args.iter().skip(2) {
         let condition = match () {
-            () if word.eq_ignore_ascii_case(b"nx") => &mut conditions.absent,
-            () if word.eq_ignore_ascii_case(b"xx") => &mut conditions.present,
-            () if word.eq_ignore_ascii_case(b"gt") => &mut conditions.later,
-            () if word.eq_ignore_ascii_case(b"lt") => &mut conditions.earlier,
+            () if arg.eq_ignore_ascii_case(b"nx") => &mut conditions.absent,
+            () if arg.eq_ignore_ascii_case(b"xx") => &mut conditions.present,
+            () if arg.eq_ignore_ascii_case(b"gt") => &mut conditions.later,
+            () if arg.eq_ignore_ascii_case(b"lt") => &mut conditions.earlier,
             () => {
                 // Redis formats the option as a C string, which ends at the first NUL.
-                let word = word.split(|byte| *byte == 0).next().unwrap_or_default();
-                call.reply.error_bytes(&[b"ERR Unsupported option ", word].concat());
+                let arg = arg.split(|byte| *byte == 0).next().unwrap_or_default();
+                call.reply.error_bytes(&[b"ERR Unsupported option ", arg].concat());
                 return None;
             }
         };

@@ -98,23 +98,23 @@ impl SlowArgs {
     /// Copies the arguments. As in Redis, a note replaces the omitted bytes and arguments.
     pub fn new<'w>(argv: impl ExactSizeIterator<Item = &'w [u8]>) -> SlowArgs {
         let count = argv.len();
-        let kept = if count > ARGS_MAX { ARGS_MAX - 1 } else { count };
+        let retained = if count > ARGS_MAX { ARGS_MAX - 1 } else { count };
         let mut args = SlowArgs(Vec::with_capacity(ARG_BYTES_MAX));
-        argv.take(kept).for_each(|word| args.push(word));
-        if count > kept {
-            args.push(format!("... ({} more arguments)", count - kept).as_bytes());
+        argv.take(retained).for_each(|arg| args.push(arg));
+        if count > retained {
+            args.push(format!("... ({} more arguments)", count - retained).as_bytes());
         }
         args
     }
 
     /// Appends an argument, truncated to 128 bytes and a note.
     #[inline]
-    pub fn push(&mut self, word: &[u8]) {
-        let (start, kept) = (self.0.len(), word.len().min(ARG_BYTES_MAX));
-        self.0.push(kept as u8);
-        self.0.extend_from_slice(&word[..kept]);
-        if word.len() > kept {
-            let note = format!("... ({} more bytes)", word.len() - kept);
+    pub fn push(&mut self, arg: &[u8]) {
+        let (start, retained) = (self.0.len(), arg.len().min(ARG_BYTES_MAX));
+        self.0.push(retained as u8);
+        self.0.extend_from_slice(&arg[..retained]);
+        if arg.len() > retained {
+            let note = format!("... ({} more bytes)", arg.len() - retained);
             self.0[start] += note.len() as u8;
             self.0.extend_from_slice(note.as_bytes());
         }
@@ -192,7 +192,7 @@ pub(super) fn write_slow_log(entries: &[SlowLogEntry], reply: &mut Reply<'_>) {
         reply.int((at.0 / 1000) as i64);
         reply.int(*micros as i64);
         reply.array(argv.iter().count());
-        argv.iter().for_each(|word| reply.bulk(word));
+        argv.iter().for_each(|arg| reply.bulk(arg));
         reply.bulk(address.as_bytes());
         reply.bulk(name.as_bytes());
     }

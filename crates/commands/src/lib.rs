@@ -365,8 +365,8 @@ impl StateMachine for Redis {
         let Some(steps) = steps else {
             return reply.error("ERR this node does not support the operation");
         };
-        (steps.conclude)(op.args, answers, &mut reply, &mut |question, code, args| {
-            if let Some(Answered { op, .. }) = answers.get(question) {
+        (steps.conclude)(op.args, answers, &mut reply, &mut |query, code, args| {
+            if let Some(Answered { op, .. }) = answers.get(query) {
                 follows(OpHead { code, ..op.head }, args);
             }
         });
@@ -660,13 +660,13 @@ fn unknown_command(argv: Argv<'_>, reply: &mut Reply<'_>) {
     text.extend_from_slice(clip(argv.name(), ECHOED_BYTES_MAX));
     text.extend_from_slice(if argv.len() > 1 { b"', with args beginning with: " } else { b"'" });
     let start = text.len();
-    for word in argv.from(1) {
+    for arg in argv.from(1) {
         let repeated = text.len() - start;
         if repeated >= ECHOED_BYTES_MAX {
             break;
         }
         text.push(b'\'');
-        text.extend_from_slice(clip(word, ECHOED_BYTES_MAX - repeated));
+        text.extend_from_slice(clip(arg, ECHOED_BYTES_MAX - repeated));
         text.extend_from_slice(b"' ");
     }
     reply.error_bytes(&text);
@@ -706,7 +706,7 @@ fn help(container: &str, subcommands: &[Spec], reply: &mut Reply<'_>) {
 
 /// Truncates an argument to `max` bytes or at its first NUL, as C's `printf` would. Error messages
 /// that echo an argument use this to match Redis's.
-fn clip(word: &[u8], max: usize) -> &[u8] {
-    let word = &word[..word.len().min(max)];
-    &word[..memchr::memchr(0, word).unwrap_or(word.len())]
+fn clip(arg: &[u8], max: usize) -> &[u8] {
+    let arg = &arg[..arg.len().min(max)];
+    &arg[..memchr::memchr(0, arg).unwrap_or(arg.len())]
 }

@@ -114,13 +114,13 @@ impl Reply<'_> {
     }
 }
 
-fn integer(word: &[u8]) -> Result<i64, CommandError> {
-    parse_int(word).ok_or_else(|| NOT_AN_INTEGER.into())
+fn integer(arg: &[u8]) -> Result<i64, CommandError> {
+    parse_int(arg).ok_or_else(|| NOT_AN_INTEGER.into())
 }
 
 /// Parses an integer of at least `least`, or returns `error`.
-fn at_least(least: i64, word: &[u8], error: &'static str) -> Result<usize, CommandError> {
-    let number = parse_int(word).filter(|&number| number >= least);
+fn at_least(least: i64, arg: &[u8], error: &'static str) -> Result<usize, CommandError> {
+    let number = parse_int(arg).filter(|&number| number >= least);
     number.and_then(|number| usize::try_from(number).ok()).ok_or_else(|| error.into())
 }
 
@@ -282,8 +282,8 @@ fn lset(call: &mut Call<'_>) -> CommandResult {
 fn linsert(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let behind = match args.get(1) {
-        word if word.eq_ignore_ascii_case(b"before") => 0,
-        word if word.eq_ignore_ascii_case(b"after") => 1,
+        arg if arg.eq_ignore_ascii_case(b"before") => 0,
+        arg if arg.eq_ignore_ascii_case(b"after") => 1,
         _ => return Err(SYNTAX.into()),
     };
     let length = call.tables.edit_list(call.key(), |list| {
@@ -321,12 +321,12 @@ fn lrem(call: &mut Call<'_>) -> CommandResult {
 fn ltrim(call: &mut Call<'_>) -> CommandResult {
     let (start, stop) = (integer(call.args.get(1))?, integer(call.args.get(2))?);
     call.tables.edit_list(call.key(), |list| {
-        let kept = places(start, stop, list.len());
-        if kept.is_empty() {
+        let retained = places(start, stop, list.len());
+        if retained.is_empty() {
             return list.remove(0..list.len());
         }
-        list.remove(kept.end..list.len());
-        list.remove(0..kept.start);
+        list.remove(retained.end..list.len());
+        list.remove(0..retained.start);
     })?;
     call.reply.ok();
     Ok(())
@@ -412,10 +412,10 @@ fn lpos(call: &mut Call<'_>) -> CommandResult {
 }
 
 /// Parses `LEFT` or `RIGHT`.
-pub(super) fn list_end(word: &[u8]) -> Result<ListEnd, CommandError> {
-    match word {
-        word if word.eq_ignore_ascii_case(b"left") => Ok(ListEnd::Front),
-        word if word.eq_ignore_ascii_case(b"right") => Ok(ListEnd::Back),
+pub(super) fn list_end(arg: &[u8]) -> Result<ListEnd, CommandError> {
+    match arg {
+        arg if arg.eq_ignore_ascii_case(b"left") => Ok(ListEnd::Front),
+        arg if arg.eq_ignore_ascii_case(b"right") => Ok(ListEnd::Back),
         _ => Err(SYNTAX.into()),
     }
 }

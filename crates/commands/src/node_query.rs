@@ -165,8 +165,8 @@ impl ClientType {
     }
 
     /// Parses a type name, ignoring case.
-    pub fn named(word: &[u8]) -> Option<ClientType> {
-        match word.to_ascii_lowercase().as_slice() {
+    pub fn named(arg: &[u8]) -> Option<ClientType> {
+        match arg.to_ascii_lowercase().as_slice() {
             b"normal" => Some(ClientType::Normal),
             b"pubsub" => Some(ClientType::PubSub),
             b"master" | b"replica" | b"slave" => Some(ClientType::Replica),

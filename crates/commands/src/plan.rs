@@ -172,11 +172,11 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
     }
     if is_eventual
         && has_keys
-        && let Some(why) = eventual::refusal(spec, argv.from(1)).or_else(|| {
+        && let Some(reason) = eventual::refusal(spec, argv.from(1)).or_else(|| {
             eventual::quorum_refusal(spec, argv, place.slot_map.eventual_replicas(place.table))
         })
     {
-        return Plan::Rejected(why);
+        return Plan::Rejected(reason);
     }
     if data.visit_keys.is_some() && touches_eventual_table(data, argv, place) {
         let name = spec.name.to_uppercase();
@@ -446,8 +446,8 @@ fn gather(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) 
         too_long |= key.len() > place.key_bytes_max;
         let lock_key = LockKey::Key(table, key.to_vec());
         let partition = place.slot_map.partition_of_key(table, key);
-        let claims = &mut parts.entry(partition).or_default().locks;
-        claims.push(LockRequest { key: lock_key, access: spec.access() });
+        let lock_requests = &mut parts.entry(partition).or_default().locks;
+        lock_requests.push(LockRequest { key: lock_key, access: spec.access() });
     });
     if too_long {
         return key_too_long(place);

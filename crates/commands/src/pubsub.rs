@@ -155,7 +155,7 @@ pub fn write_query_reply<L>(
 /// unsubscribed from all topics of a kind but had none. `left` is the client's current number of
 /// subscriptions.
 pub fn confirm(call: PubSubCall, topic: Option<&[u8]>, left: usize, reply: &mut Reply<'_>) {
-    let word: &[u8] = match call {
+    let arg: &[u8] = match call {
         PubSubCall::Subscribe(Channel) => b"subscribe",
         PubSubCall::Subscribe(Pattern) => b"psubscribe",
         PubSubCall::Subscribe(Shard) => b"ssubscribe",
@@ -164,7 +164,7 @@ pub fn confirm(call: PubSubCall, topic: Option<&[u8]>, left: usize, reply: &mut 
         _ => b"unsubscribe",
     };
     reply.push(3);
-    reply.bulk(word);
+    reply.bulk(arg);
     reply.bulk_or_nil(topic);
     reply.count(left);
 }

@@ -43,8 +43,8 @@ const NO_TABLE: &str = "ERR DB index is out of range";
 const SAME: &str = "ERR source and destination objects are the same";
 
 /// Parses a table number. As in Redis, a number outside the range of C's `int` has its own error.
-pub(super) fn table_index(word: &[u8]) -> Result<TableIndex, &'static str> {
-    let number = parse_int(word).ok_or(NOT_AN_INTEGER)?;
+pub(super) fn table_index(arg: &[u8]) -> Result<TableIndex, &'static str> {
+    let number = parse_int(arg).ok_or(NOT_AN_INTEGER)?;
     if i32::try_from(number).is_err() {
         return Err("ERR value is out of range, value must between -2147483648 and 2147483647");
     }
@@ -99,10 +99,10 @@ fn copy_options(table: TableIndex, args: Args<'_>) -> Result<(TableIndex, bool),
     let (mut table, mut replace) = (table, false);
     let mut at = 2;
     while at < args.len() {
-        let word = args.get(at);
-        if word.eq_ignore_ascii_case(b"replace") {
+        let arg = args.get(at);
+        if arg.eq_ignore_ascii_case(b"replace") {
             replace = true;
-        } else if word.eq_ignore_ascii_case(b"db") && at + 1 < args.len() {
+        } else if arg.eq_ignore_ascii_case(b"db") && at + 1 < args.len() {
             table = table_index(args.get(at + 1))?;
             at += 1;
         } else {

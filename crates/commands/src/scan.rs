@@ -96,18 +96,18 @@ impl ScanCursor {
     /// Returns the cursor after a step that ended at `place`. A `place` of 0 means that the
     /// partition is finished, so the cursor moves to the next one. Returns `None` at the end of the
     /// table.
-    fn advance(self, place: u64, ring: SlotRanges) -> Option<ScanCursor> {
+    fn advance(self, place: u64, slot_ranges: SlotRanges) -> Option<ScanCursor> {
         if place != 0 {
             return Some(ScanCursor { place, ..self });
         }
-        let slot = ring.slots_of(ring.partition_of(Slot(self.slot))).end() + 1;
+        let slot = slot_ranges.slots_of(slot_ranges.partition_of(Slot(self.slot))).end() + 1;
         (slot < SLOTS).then_some(ScanCursor { slot, place })
     }
 
     /// Returns the first position from here on that `share` covers, if any.
-    fn within(mut self, share: &NodeShare, ring: SlotRanges) -> Option<ScanCursor> {
-        while !share.covers(ring.partition_of(Slot(self.slot))) {
-            self = self.advance(0, ring)?;
+    fn within(mut self, share: &NodeShare, slot_ranges: SlotRanges) -> Option<ScanCursor> {
+        while !share.covers(slot_ranges.partition_of(Slot(self.slot))) {
+            self = self.advance(0, slot_ranges)?;
         }
         Some(self)
     }
@@ -116,8 +116,8 @@ impl ScanCursor {
 const ONLY_IN_HSCAN: &str = "ERR NOVALUES option can only be used in HSCAN";
 
 /// Parses a cursor. As in Redis, a NUL byte ends it.
-fn parse_cursor(word: &[u8]) -> Option<u64> {
-    super::streams::parse_unsigned(super::clip(word, usize::MAX))
+fn parse_cursor(arg: &[u8]) -> Option<u64> {
+    super::streams::parse_unsigned(super::clip(arg, usize::MAX))
 }
 
 /// The options of `SCAN`.
@@ -133,15 +133,15 @@ fn options<'a>(call: &Call<'a>) -> Result<ScanOptions<'a>, &'static str> {
     let mut options = ScanOptions { pattern: None, count: DEFAULT_COUNT, of_type: None };
     for at in (2..args.len()).step_by(2) {
         let is = |name: &[u8]| args.get(at).eq_ignore_ascii_case(name) && at + 1 < args.len();
-        let word = args.get(at + 1);
+        let arg = args.get(at + 1);
         match () {
             () if is(b"count") => {
-                let count = parse_int(word).ok_or(NOT_AN_INTEGER)?;
+                let count = parse_int(arg).ok_or(NOT_AN_INTEGER)?;
                 options.count =
                     usize::try_from(count).ok().filter(|count| *count > 0).ok_or(SYNTAX)?;
             }
-            () if is(b"match") => options.pattern = Some(pattern(word)?),
-            () if is(b"type") => options.of_type = Some(word),
+            () if is(b"match") => options.pattern = Some(pattern(arg)?),
+            () if is(b"type") => options.of_type = Some(arg),
             () if args.get(at).eq_ignore_ascii_case(b"novalues") => return Err(ONLY_IN_HSCAN),
             () => return Err(SYNTAX),
         }
@@ -149,8 +149,8 @@ fn options<'a>(call: &Call<'a>) -> Result<ScanOptions<'a>, &'static str> {
     Ok(options)
 }
 
-fn pattern(word: &[u8]) -> Result<&[u8], &'static str> {
-    if word.len() > glob::PATTERN_BYTES_MAX { Err(glob::LONG_PATTERN) } else { Ok(word) }
+fn pattern(arg: &[u8]) -> Result<&[u8], &'static str> {
+    if arg.len() > glob::PATTERN_BYTES_MAX { Err(glob::LONG_PATTERN) } else { Ok(arg) }
 }
 
 /// Runs one scan step in one partition. The arguments are the position, the number of keys that the
@@ -303,7 +303,7 @@ fn randomkey(call: &mut Call<'_>) {
 #[derive(Debug)]
 pub struct ClusterScan {
     table: TableIndex,
-    ring: SlotRanges,
+    slot_ranges: SlotRanges,
     partitions: Partitions,
     /// The slot ranges to visit, or `None` for all.
     share: Option<NodeShare>,
@@ -367,7 +367,7 @@ impl ClusterScan {
         };
         ClusterScan {
             table: place.table,
-            ring: place.slot_map.slot_ranges(),
+            slot_ranges: place.slot_map.slot_ranges(),
             partitions: place.partitions(),
             share: None,
             kind,
@@ -381,7 +381,8 @@ impl ClusterScan {
         else {
             return;
         };
-        let first = *self.ring.slots_of(self.ring.partition_of(Slot(cursor.slot))).start();
+        let first =
+            *self.slot_ranges.slots_of(self.slot_ranges.partition_of(Slot(cursor.slot))).start();
         let digest = cursor.slot - first;
         if *cursor == ScanCursor::default() || digest == share.digest {
             cursor.slot = first;
@@ -397,7 +398,7 @@ impl ClusterScan {
         if let Some(share) = &self.share
             && let ScanKind::Page { next, .. } | ScanKind::Keys { next, .. } = &mut self.kind
         {
-            *next = next.and_then(|cursor| cursor.within(share, self.ring));
+            *next = next.and_then(|cursor| cursor.within(share, self.slot_ranges));
         }
     }
 
@@ -419,7 +420,8 @@ impl ClusterScan {
             hash: 0,
         };
         let mut scan = |cursor: ScanCursor, budget: usize, options: Argv<'_>| {
-            let partition = self.partitions.at(self.ring.partition_of(Slot(cursor.slot)).0.into());
+            let partition =
+                self.partitions.at(self.slot_ranges.partition_of(Slot(cursor.slot)).0.into());
             let (place, budget) = (cursor.place.to_string(), budget.to_string());
             let args = [place.as_bytes(), budget.as_bytes()];
             batch.push(head(SCAN, partition), args.into_iter().chain(options.from(0)));
@@ -460,7 +462,7 @@ impl ClusterScan {
             ScanKind::Failed(_) => {}
             ScanKind::Page { next, budget, keys, count, .. } => {
                 let Some(step) = ScanStep::read(reply) else { return self.fail(reply) };
-                *next = next.and_then(|cursor| cursor.advance(step.place, self.ring));
+                *next = next.and_then(|cursor| cursor.advance(step.place, self.slot_ranges));
                 // A step that stops inside its partition has used up one of its budgets.
                 *budget = if step.place == 0 { step.budget } else { 0 };
                 keys.extend_from_slice(step.keys);
@@ -468,7 +470,7 @@ impl ClusterScan {
             }
             ScanKind::Keys { next, pages, count, first, seen, .. } => {
                 let Some(step) = ScanStep::read(reply) else { return self.fail(reply) };
-                *next = next.and_then(|cursor| cursor.advance(step.place, self.ring));
+                *next = next.and_then(|cursor| cursor.advance(step.place, self.slot_ranges));
                 let goes_on = step.place != 0;
                 if goes_on || pages.len() > *first {
                     *count += seen.add_page(pages, step.keys);
@@ -627,12 +629,12 @@ mod tests {
     #[test]
     fn cursors_are_parsed_like_redis() {
         let read = parse_cursor;
-        for (word, cursor) in [(&b"0"[..], 0), (b"17", 17), (b"+5", 5), (b"-0", 0), (b" 5", 5)] {
-            assert_eq!(read(word), Some(cursor), "{}", word.escape_ascii());
+        for (arg, cursor) in [(&b"0"[..], 0), (b"17", 17), (b"+5", 5), (b"-0", 0), (b" 5", 5)] {
+            assert_eq!(read(arg), Some(cursor), "{}", arg.escape_ascii());
         }
         assert_eq!(read(b"12\0rubbish"), Some(12));
-        for word in [&b""[..], b"-", b"-1", b"+-5", b"5 ", b"0x10", b"x", b"18446744073709551616"] {
-            assert_eq!(read(word), None, "{}", word.escape_ascii());
+        for arg in [&b""[..], b"-", b"-1", b"+-5", b"5 ", b"0x10", b"x", b"18446744073709551616"] {
+            assert_eq!(read(arg), None, "{}", arg.escape_ascii());
         }
     }
 
@@ -657,13 +659,13 @@ mod tests {
             RoutingContext { slot_map: &slot_map, hasher, table, resp3: false, key_bytes_max: 9 };
         let (mut cursor, mut visited) = (b"0".to_vec(), Vec::new());
         while visited.is_empty() || cursor != b"0" {
-            let words: ArgvBuf = [&b"scan"[..], &cursor].iter().collect();
-            let mut walk = ClusterScan::new(OpCode(SCAN), words.argv(), &place);
-            walk.restrict(share(1, if visited.is_empty() { before } else { after }));
-            visited.push(walk.step(&mut Batch::new()).unwrap().0);
-            walk.on_reply(&found(0, &[]));
+            let args: ArgvBuf = [&b"scan"[..], &cursor].iter().collect();
+            let mut scan = ClusterScan::new(OpCode(SCAN), args.argv(), &place);
+            scan.restrict(share(1, if visited.is_empty() { before } else { after }));
+            visited.push(scan.step(&mut Batch::new()).unwrap().0);
+            scan.on_reply(&found(0, &[]));
             let mut out = Vec::new();
-            walk.finish(&mut Reply::new(&mut out, false));
+            scan.finish(&mut Reply::new(&mut out, false));
             cursor = page(&out).unwrap().0.to_vec();
         }
         visited
@@ -671,11 +673,11 @@ mod tests {
 
     #[test]
     fn restricted_scan_covers_everything_once_the_masters_change() {
-        let (settled, without_third) = ([1, 1, 2, 2, 3, 3], [1, 1, 2, 2, 1, 2]);
-        assert_eq!(visited(settled, [2, 3, 1, 1, 2, 3]), [0, 1]);
+        let (resolved, without_third) = ([1, 1, 2, 2, 3, 3], [1, 1, 2, 2, 1, 2]);
+        assert_eq!(visited(resolved, [2, 3, 1, 1, 2, 3]), [0, 1]);
         assert_eq!(visited(without_third, without_third), [0, 1, 4]);
-        assert_eq!(visited(settled, without_third), [0, 0, 1, 2, 3, 4, 5]);
-        assert_eq!(visited(without_third, settled), [0, 0, 1, 2, 3, 4, 5]);
+        assert_eq!(visited(resolved, without_third), [0, 0, 1, 2, 3, 4, 5]);
+        assert_eq!(visited(without_third, resolved), [0, 0, 1, 2, 3, 4, 5]);
     }
 
     #[test]
@@ -691,7 +693,7 @@ mod tests {
             resp3: false,
             key_bytes_max: usize::MAX,
         };
-        let mut walk = ClusterScan::new(OpCode(KEYS), argv_buf.argv(), &place);
+        let mut scan = ClusterScan::new(OpCode(KEYS), argv_buf.argv(), &place);
         let steps = [
             (0, 5, &["a", "b", "$1"][..]),
             (0, 9, &["b", "c"]),
@@ -701,13 +703,13 @@ mod tests {
         ];
         for (partition, place, keys) in steps {
             let mut batch = Batch::new();
-            assert_eq!(walk.step(&mut batch), Some(PartitionId(partition)));
-            walk.on_reply(&found(place, keys));
+            assert_eq!(scan.step(&mut batch), Some(PartitionId(partition)));
+            scan.on_reply(&found(place, keys));
         }
-        assert_eq!(walk.step(&mut Batch::new()), None);
-        let pages = walk.take_pages();
+        assert_eq!(scan.step(&mut Batch::new()), None);
+        let pages = scan.take_pages();
         let mut out = Vec::new();
-        walk.finish(&mut Reply::new(&mut out, false));
+        scan.finish(&mut Reply::new(&mut out, false));
         pages.iter().for_each(|page| out.extend_from_slice(page));
         let mut expected = Vec::new();
         let mut reply = Reply::new(&mut expected, false);

@@ -154,17 +154,17 @@ fn misplaced(call: &mut Call<'_>) {
 }
 
 impl Callee {
-    /// Parses and validates a call's `numkeys` argument. `words` is the number of arguments that
+    /// Parses and validates a call's `numkeys` argument. `args` is the number of arguments that
     /// follow it.
     ///
     /// # Errors
-    /// Returns the error reply if `number` is not an integer from 0 to `words`.
-    pub fn keys(self, number: &[u8], words: usize) -> Result<usize, &'static str> {
+    /// Returns the error reply if `number` is not an integer from 0 to `args`.
+    pub fn keys(self, number: &[u8], args: usize) -> Result<usize, &'static str> {
         match parse_int(number).map(usize::try_from) {
             None if self == Callee::Function => Err("ERR Bad number of keys provided"),
             None => Err(super::NOT_AN_INTEGER),
             Some(Err(_)) => Err("ERR Number of keys can't be negative"),
-            Some(Ok(keys)) if keys <= words => Ok(keys),
+            Some(Ok(keys)) if keys <= args => Ok(keys),
             Some(Ok(_)) => Err("ERR Number of keys can't be greater than number of args"),
         }
     }
@@ -184,7 +184,7 @@ impl ScriptCommand {
             (ScriptCommand::FlushLibraries, 3) if !has_mode => {
                 reply.error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option");
             }
-            (ScriptCommand::Flush, words @ 3..) if words > 3 || !has_mode => {
+            (ScriptCommand::Flush, args @ 3..) if args > 3 || !has_mode => {
                 reply.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option");
             }
             _ => return true,

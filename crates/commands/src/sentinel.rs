@@ -185,21 +185,21 @@ impl SentinelConnection {
     /// Writes the events for the nodes that have become unavailable since the previous call.
     pub fn publish_changes(&mut self, view: &SentinelView, client: &Client, reply: &mut Reply<'_>) {
         let (name, master) = (&view.name, view.master(client));
-        let words = |node: &SentinelNode| format!("{} {}", node.host, node.port_for(client));
+        let args = |node: &SentinelNode| format!("{} {}", node.host, node.port_for(client));
         for node in &view.nodes {
             if node.is_available {
                 self.available.insert(node.id);
             } else if self.masters.remove(&node.id) {
                 self.available.remove(&node.id);
-                self.publish("+sdown", &format!("master {name} {}", words(node)), reply);
+                self.publish("+sdown", &format!("master {name} {}", args(node)), reply);
                 if let Some(new) = master.filter(|master| master.is_available) {
-                    let switch = format!("{name} {} {}", words(node), words(new));
+                    let switch = format!("{name} {} {}", args(node), args(new));
                     self.publish("+switch-master", &switch, reply);
                 }
             } else if self.available.remove(&node.id) {
                 let replica = address(&node.host, node.port_for(client));
-                let master = master.map(words).unwrap_or_default();
-                let event = format!("slave {replica} {} @ {name} {master}", words(node));
+                let master = master.map(args).unwrap_or_default();
+                let event = format!("slave {replica} {} @ {name} {master}", args(node));
                 self.publish("+sdown", &event, reply);
             }
         }

@@ -341,8 +341,8 @@ impl Settings {
     /// bytes, and the seconds for which the soft limit may be exceeded.
     pub fn pubsub_output_limits(&self) -> [usize; 3] {
         let limits = self.get("client-output-buffer-limit").unwrap_or_default();
-        let words = limits.split(' ').skip_while(|word| *word != "pubsub").skip(1);
-        let mut numbers = words.map(|word| word.parse().unwrap_or(0));
+        let args = limits.split(' ').skip_while(|arg| *arg != "pubsub").skip(1);
+        let mut numbers = args.map(|arg| arg.parse().unwrap_or(0));
         std::array::from_fn(|_| numbers.next().unwrap_or(0))
     }
 
@@ -430,8 +430,8 @@ impl Settings {
         &self,
         pairs: &[(&[u8], &[u8])],
     ) -> Result<Vec<(&'static str, String)>, Vec<u8>> {
-        let refused = |row: &str, why: &str| {
-            format!("ERR CONFIG SET failed (possibly related to argument '{row}') - {why}")
+        let refused = |row: &str, reason: &str| {
+            format!("ERR CONFIG SET failed (possibly related to argument '{row}') - {reason}")
                 .into_bytes()
         };
         let mut rows: Vec<&(&'static str, &str, SettingKind)> = Vec::new();
@@ -472,7 +472,7 @@ impl Settings {
                 )),
                 None => Ok(value),
             });
-            value.map(|value| (*row, value)).map_err(|why| refused(row, &why))
+            value.map(|value| (*row, value)).map_err(|reason| refused(row, &reason))
         });
         validated.collect()
     }
@@ -484,10 +484,10 @@ impl Settings {
 /// Only the `pubsub` class can change. Normal clients are limited by `limits.output_buffer`, and
 /// there are no Redis-style replicas.
 fn update_output_limits(value: &[u8], now: &str) -> Result<String, String> {
-    let words: Vec<&[u8]> =
-        value.split(|byte| *byte == b' ').filter(|word| !word.is_empty()).collect();
+    let args: Vec<&[u8]> =
+        value.split(|byte| *byte == b' ').filter(|arg| !arg.is_empty()).collect();
     let mut limits: Vec<String> = now.split(' ').map(str::to_owned).collect();
-    let (groups, rest) = words.as_chunks::<4>();
+    let (groups, rest) = args.as_chunks::<4>();
     if groups.is_empty() || !rest.is_empty() {
         return Err("Wrong number of arguments in buffer limit configuration.".into());
     }
@@ -498,7 +498,7 @@ fn update_output_limits(value: &[u8], now: &str) -> Result<String, String> {
             b"pubsub" => "pubsub",
             _ => "",
         };
-        let Some(at) = limits.iter().position(|word| word == class) else {
+        let Some(at) = limits.iter().position(|arg| arg == class) else {
             return Err("Invalid client class specified in buffer limit configuration.".into());
         };
         let wrong = || "Error in hard, soft or soft_seconds setting in buffer limit configuration.";
@@ -526,7 +526,7 @@ fn percentiles(value: &str) -> Result<String, String> {
     if value.split_whitespace().count() > PERCENTILES_MAX {
         return Err(format!("{NAME} takes at most {PERCENTILES_MAX} percentiles"));
     }
-    let percent = |word: &str| match word.parse::<f64>() {
+    let percent = |arg: &str| match arg.parse::<f64>() {
         Ok(percent @ 0.0..=100.0) => Ok(((percent.abs() * 1e6).round() / 1e6).to_string()),
         Ok(_) => Err(format!("{NAME} parameters should sit between [0.0,100.0]")),
         Err(_) => Err(format!("Invalid {NAME} parameters")),
@@ -558,8 +558,8 @@ fn validate(kind: SettingKind, value: &[u8], now: &str) -> Result<String, String
             _ => Err("argument must be 'yes' or 'no'".into()),
         },
         Choice(argv) => {
-            let is = |word: &&&str| word.as_bytes().eq_ignore_ascii_case(value);
-            let found = argv.iter().find(is).map(|word| (*word).to_owned());
+            let is = |arg: &&&str| arg.as_bytes().eq_ignore_ascii_case(value);
+            let found = argv.iter().find(is).map(|arg| (*arg).to_owned());
             let text = || format!("argument(s) must be one of the following: {}", argv.join(", "));
             found.ok_or_else(text)
         }
@@ -591,9 +591,9 @@ fn validate(kind: SettingKind, value: &[u8], now: &str) -> Result<String, String
                 _ => Ok(value),
             }
         }
-        Fixed(why, kind) => match validate(*kind, value, now)? {
+        Fixed(reason, kind) => match validate(*kind, value, now)? {
             value if value == now => Ok(value),
-            _ => Err(why.into()),
+            _ => Err(reason.into()),
         },
         Immutable => Err("can't set immutable config".into()),
     }
@@ -704,7 +704,7 @@ mod tests {
 
     #[test]
     fn unsupported_and_invalid_values_are_rejected() {
-        for (name, value, why) in [
+        for (name, value, reason) in [
             ("appendonly", "yes", DURABILITY),
             ("save", "900 1", NO_RDB),
             ("maxmemory-samples", "9", ADAPTIVE),
@@ -722,7 +722,7 @@ mod tests {
             ("activerehashing", "maybe", "argument must be 'yes' or 'no'"),
         ] {
             let expected =
-                format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}");
+                format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}");
             assert_eq!(set(name, value), Err(expected));
         }
         let unknown = "ERR Unknown option or number of arguments for CONFIG SET - 'nosuch'";

@@ -126,10 +126,10 @@ pub(super) fn has_dynamic_keys<'a>(spec: &Spec, args: impl Iterator<Item = &'a [
     let mut before: &[u8] = b"";
     // Skip the first argument, which is the key.
     spec.flags & SORTS != 0
-        && args.skip(1).any(|word| {
-            let option = std::mem::replace(&mut before, word);
+        && args.skip(1).any(|arg| {
+            let option = std::mem::replace(&mut before, arg);
             let names = option.eq_ignore_ascii_case(b"by") || option.eq_ignore_ascii_case(b"get");
-            names && word.contains(&b'*')
+            names && arg.contains(&b'*')
         })
 }
 

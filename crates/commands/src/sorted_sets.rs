@@ -178,8 +178,8 @@ pub(super) struct ZaddOptions {
 }
 
 impl ZaddOptions {
-    /// Sets the option that `word` names. Returns false if `word` is not an option.
-    fn parse_option(&mut self, word: &[u8]) -> bool {
+    /// Sets the option that `arg` names. Returns false if `arg` is not an option.
+    fn parse_option(&mut self, arg: &[u8]) -> bool {
         let options: [(&[u8], &mut bool); 6] = [
             (b"nx", &mut self.nx),
             (b"xx", &mut self.xx),
@@ -188,7 +188,7 @@ impl ZaddOptions {
             (b"ch", &mut self.ch),
             (b"incr", &mut self.incr),
         ];
-        let named = options.into_iter().find(|(name, _)| word.eq_ignore_ascii_case(name));
+        let named = options.into_iter().find(|(name, _)| arg.eq_ignore_ascii_case(name));
         named.map(|(_, option)| *option = true).is_some()
     }
 
@@ -235,8 +235,8 @@ fn zadd(call: &mut Call<'_>) -> CommandResult {
     while first < args.len() && how.parse_option(args.get(first)) {
         first += 1;
     }
-    let words = args.len().saturating_sub(first);
-    if words == 0 || !words.is_multiple_of(2) {
+    let arguments = args.len().saturating_sub(first);
+    if arguments == 0 || !arguments.is_multiple_of(2) {
         return Err(SYNTAX.into());
     }
     if how.nx && how.xx {
@@ -245,7 +245,7 @@ fn zadd(call: &mut Call<'_>) -> CommandResult {
     if how.nx && (how.gt || how.lt) || how.gt && how.lt {
         return Err("ERR GT, LT, and/or NX options at the same time are not compatible".into());
     }
-    if how.incr && words > 2 {
+    if how.incr && arguments > 2 {
         return Err("ERR INCR option supports a single increment-element pair".into());
     }
     // Parse all scores first, so that an invalid one changes nothing.
@@ -413,10 +413,10 @@ pub(super) enum ScoreEnd {
 
 impl ScoreEnd {
     /// Parses `MIN` or `MAX`.
-    pub(super) fn read(word: &[u8]) -> Option<ScoreEnd> {
-        match word {
-            _ if word.eq_ignore_ascii_case(b"min") => Some(ScoreEnd::Min),
-            _ if word.eq_ignore_ascii_case(b"max") => Some(ScoreEnd::Max),
+    pub(super) fn read(arg: &[u8]) -> Option<ScoreEnd> {
+        match arg {
+            _ if arg.eq_ignore_ascii_case(b"min") => Some(ScoreEnd::Min),
+            _ if arg.eq_ignore_ascii_case(b"max") => Some(ScoreEnd::Max),
             _ => None,
         }
     }
@@ -523,7 +523,7 @@ impl PopOptions {
     /// Parses the arguments, starting with `numkeys` at index `at`.
     pub(super) fn read(args: Args<'_>, at: usize) -> Result<PopOptions, CommandError> {
         let positive =
-            |word| parse_int(word).and_then(|n| usize::try_from(n).ok()).filter(|n| *n > 0);
+            |arg| parse_int(arg).and_then(|n| usize::try_from(n).ok()).filter(|n| *n > 0);
         let keys = positive(args.get(at)).ok_or("ERR numkeys should be greater than 0")?;
         let end = at.saturating_add(keys).saturating_add(1);
         if end >= args.len() {
@@ -533,10 +533,10 @@ impl PopOptions {
             PopOptions { keys, end: ScoreEnd::read(args.get(end)).ok_or(SYNTAX)?, count: 1 };
         match args.len() - end - 1 {
             0 => {}
-            words if words >= 2 && args.get(end + 1).eq_ignore_ascii_case(b"count") => {
+            arguments if arguments >= 2 && args.get(end + 1).eq_ignore_ascii_case(b"count") => {
                 let count = positive(args.get(end + 2));
                 options.count = count.ok_or("ERR count should be greater than 0")?;
-                if words > 2 {
+                if arguments > 2 {
                     return Err(SYNTAX.into());
                 }
             }

@@ -905,10 +905,10 @@ const fn name_slot(name: &[u8]) -> usize {
         [a] => (a as u64, 0),
         [] => (0, 0),
     };
-    let word = (head | SMALL) ^ (tail | SMALL).rotate_left(29) ^ ((name.len() as u64) << 58);
+    let arg = (head | SMALL) ^ (tail | SMALL).rotate_left(29) ^ ((name.len() as u64) << 58);
     // Fibonacci hashing (Knuth, volume 3, section 6.4): the upper bits of the product are the best
     // mixed.
-    (word.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - NAME_SLOTS.trailing_zeros())) as usize
+    (arg.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - NAME_SLOTS.trailing_zeros())) as usize
 }
 
 #[cfg(test)]

@@ -171,12 +171,12 @@ pub(super) fn parse_unsigned(text: &[u8]) -> Option<u64> {
 
 /// Parses an ID into its milliseconds and sequence number. The forms are `ms-seq`, `ms` alone,
 /// which uses the default `seq`, and `ms-*`, which yields `None` for the sequence number.
-fn parse_partial_id(word: &[u8], seq: u64) -> Result<(u64, Option<u64>), &'static str> {
-    let word = word.split(|byte| *byte == 0).next().unwrap_or_default();
+fn parse_partial_id(arg: &[u8], seq: u64) -> Result<(u64, Option<u64>), &'static str> {
+    let arg = arg.split(|byte| *byte == 0).next().unwrap_or_default();
     let read = || {
-        let (ms, rest) = match word.iter().position(|byte| *byte == b'-') {
-            Some(at) => (&word[..at], Some(&word[at + 1..])),
-            None => (word, None),
+        let (ms, rest) = match arg.iter().position(|byte| *byte == b'-') {
+            Some(at) => (&arg[..at], Some(&arg[at + 1..])),
+            None => (arg, None),
         };
         let ms = parse_unsigned(ms)?;
         Some(match rest {
@@ -185,54 +185,54 @@ fn parse_partial_id(word: &[u8], seq: u64) -> Result<(u64, Option<u64>), &'stati
             Some(rest) => (ms, Some(parse_unsigned(rest)?)),
         })
     };
-    (word.len() <= ID_BYTES_MAX).then(read).flatten().ok_or(INVALID_ID)
+    (arg.len() <= ID_BYTES_MAX).then(read).flatten().ok_or(INVALID_ID)
 }
 
 /// Parses an ID of the form `ms-seq`, or `ms` alone, which uses the default `seq`.
-pub(super) fn parse_id(word: &[u8], seq: u64) -> Result<EntryId, &'static str> {
-    match parse_partial_id(word, seq)? {
+pub(super) fn parse_id(arg: &[u8], seq: u64) -> Result<EntryId, &'static str> {
+    match parse_partial_id(arg, seq)? {
         (ms, Some(seq)) => Ok(EntryId { ms, seq }),
         (_, None) => Err(INVALID_ID),
     }
 }
 
 /// Parses an ID, and also accepts `-` for the smallest ID and `+` for the largest.
-fn parse_any_id(word: &[u8], seq: u64) -> Result<EntryId, &'static str> {
-    match word {
+fn parse_any_id(arg: &[u8], seq: u64) -> Result<EntryId, &'static str> {
+    match arg {
         b"-" => Ok(EntryId::MIN),
         b"+" => Ok(EntryId::MAX),
-        _ => parse_id(word, seq),
+        _ => parse_id(arg, seq),
     }
 }
 
 /// Parses the start of a range into an inclusive bound. A leading `(` excludes the given ID.
-fn parse_start(word: &[u8]) -> Result<EntryId, &'static str> {
-    match word {
+fn parse_start(arg: &[u8]) -> Result<EntryId, &'static str> {
+    match arg {
         [b'(', id @ ..] if !id.is_empty() => parse_id(id, 0)?.next().ok_or(INVALID_START),
-        _ => parse_any_id(word, 0),
+        _ => parse_any_id(arg, 0),
     }
 }
 
 /// Parses the end of a range into an inclusive bound. A leading `(` excludes the given ID.
-fn parse_end(word: &[u8]) -> Result<EntryId, &'static str> {
-    match word {
+fn parse_end(arg: &[u8]) -> Result<EntryId, &'static str> {
+    match arg {
         [b'(', id @ ..] if !id.is_empty() => parse_id(id, u64::MAX)?.previous().ok_or(INVALID_END),
-        _ => parse_any_id(word, u64::MAX),
+        _ => parse_any_id(arg, u64::MAX),
     }
 }
 
 /// Parses all arguments from index `first` onwards as IDs.
 fn parse_ids(args: Args<'_>, first: usize) -> Result<Vec<EntryId>, &'static str> {
-    args.iter().skip(first).map(|word| parse_id(word, 0)).collect()
+    args.iter().skip(first).map(|arg| parse_id(arg, 0)).collect()
 }
 
-fn integer(word: &[u8]) -> Result<i64, &'static str> {
-    parse_int(word).ok_or(NOT_AN_INTEGER)
+fn integer(arg: &[u8]) -> Result<i64, &'static str> {
+    parse_int(arg).ok_or(NOT_AN_INTEGER)
 }
 
 /// Parses a count, and treats a negative one as 0.
-fn count(word: &[u8]) -> Result<usize, &'static str> {
-    integer(word).map(|count| usize::try_from(count).unwrap_or(0))
+fn count(arg: &[u8]) -> Result<usize, &'static str> {
+    integer(arg).map(|count| usize::try_from(count).unwrap_or(0))
 }
 
 /// Maps a count of 0 to unlimited.
@@ -331,7 +331,7 @@ pub fn with_block_size(argv: Argv<'_>, size: BlockSize) -> Option<ArgvBuf> {
     let (entries, bytes) = (size.entries.to_string(), size.bytes.to_string());
     let head = [argv.name(), argv.get(1), NODE_SIZE, entries.as_bytes(), bytes.as_bytes()];
     let mut sized: ArgvBuf = head.into_iter().collect();
-    argv.from(2).for_each(|word| sized.push(word));
+    argv.from(2).for_each(|arg| sized.push(arg));
     Some(sized)
 }
 
@@ -360,10 +360,10 @@ fn add_options(call: &Call<'_>, adds: bool) -> Result<AddOptions, &'static str> 
     let mut limit = None;
     let mut at = 1;
     while at < args.len() {
-        let word = args.get(at);
-        let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
+        let arg = args.get(at);
+        let is = |name: &[u8]| arg.eq_ignore_ascii_case(name);
         let left = args.len() - at - 1;
-        if adds && word == b"*" {
+        if adds && arg == b"*" {
             break;
         } else if (is(b"maxlen") || is(b"minid")) && left > 0 {
             if options.trimming.is_some() {
@@ -392,14 +392,14 @@ fn add_options(call: &Call<'_>, adds: bool) -> Result<AddOptions, &'static str> 
         } else if adds && is(b"nomkstream") {
             options.no_create = true;
             at += 1;
-        } else if let Some(references) = References::named(word)
+        } else if let Some(references) = References::named(arg)
             && options.references.is_none()
             && !call.is_redis_7_0()
         {
             options.references = Some(references);
             at += 1;
         } else if adds {
-            parse_partial_id(word, 0)?;
+            parse_partial_id(arg, 0)?;
             break;
         } else {
             return Err(SYNTAX);
@@ -437,13 +437,13 @@ fn xadd(call: &mut Call<'_>) -> CommandResult {
     let (args, now) = (call.args, call.now);
     let options = add_options(call, true)?;
     let first = options.id + 1;
-    let words = args.len().saturating_sub(first);
-    if words == 0 || !words.is_multiple_of(2) {
+    let arguments = args.len().saturating_sub(first);
+    if arguments == 0 || !arguments.is_multiple_of(2) {
         return Err(wrong_arity_text("xadd").into());
     }
     let requested = match args.get(options.id) {
         b"*" => None,
-        word => Some(parse_partial_id(word, 0)?),
+        arg => Some(parse_partial_id(arg, 0)?),
     };
     if requested == Some((0, Some(0))) {
         return Err("ERR The ID specified in XADD must be greater than 0-0".into());
@@ -554,11 +554,11 @@ fn xsetid(call: &mut Call<'_>) -> CommandResult {
     let last = parse_id(args.get(1), 0)?;
     let (mut added, mut removed) = (None, None);
     for at in (2..args.len()).step_by(2) {
-        let (word, value) = (args.get(at), args.get(at + 1));
-        if at + 1 < args.len() && word.eq_ignore_ascii_case(b"entriesadded") {
+        let (arg, value) = (args.get(at), args.get(at + 1));
+        if at + 1 < args.len() && arg.eq_ignore_ascii_case(b"entriesadded") {
             let number = u64::try_from(integer(value)?);
             added = Some(number.map_err(|_| "ERR entries_added must be positive")?);
-        } else if at + 1 < args.len() && word.eq_ignore_ascii_case(b"maxdeletedid") {
+        } else if at + 1 < args.len() && arg.eq_ignore_ascii_case(b"maxdeletedid") {
             let id = parse_id(value, 0)?;
             if last < id {
                 return Err("ERR The ID specified in XSETID is smaller than the provided \

@@ -179,8 +179,8 @@ pub(super) enum Unit {
 
 impl Unit {
     /// Parses the option `EX`, `PX`, `EXAT` or `PXAT`.
-    pub(super) fn named(word: &[u8]) -> Option<Unit> {
-        let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
+    pub(super) fn named(arg: &[u8]) -> Option<Unit> {
+        let is = |name: &str| arg.eq_ignore_ascii_case(name.as_bytes());
         match () {
             () if is("ex") => Some(Unit::Seconds),
             () if is("px") => Some(Unit::Milliseconds),
@@ -225,14 +225,14 @@ fn options(args: Args<'_>, first: usize, getex: bool) -> Option<SetOptions<'_>> 
     let mut options = SetOptions::default();
     let mut at = first;
     while at < args.len() {
-        let word = args.get(at);
-        let is = |name: &str| word.eq_ignore_ascii_case(name.as_bytes());
-        let unit = Unit::named(word);
-        let settled = options.keep_ttl || options.persist;
+        let arg = args.get(at);
+        let is = |name: &str| arg.eq_ignore_ascii_case(name.as_bytes());
+        let unit = Unit::named(arg);
+        let has_ttl_option = options.keep_ttl || options.persist;
         if let Some(unit) = unit {
             // As in Redis, the same unit may be repeated, and the last value wins.
             let other = options.expiry.is_some_and(|(before, _)| before != unit);
-            if settled || other || at + 1 == args.len() {
+            if has_ttl_option || other || at + 1 == args.len() {
                 return None;
             }
             options.expiry = Some((unit, args.get(at + 1)));
@@ -252,7 +252,7 @@ fn options(args: Args<'_>, first: usize, getex: bool) -> Option<SetOptions<'_>> 
             false if is("keepttl") && free => options.keep_ttl = true,
             true => return None,
             false => {
-                let comparison = Comparison::named(word).filter(|_| at + 1 < args.len())?;
+                let comparison = Comparison::named(arg).filter(|_| at + 1 < args.len())?;
                 match options.when {
                     When::Always => {}
                     When::Passes(before, _) if before == comparison => {}
@@ -273,13 +273,13 @@ pub(super) fn expiry_option(args: Args<'_>) -> Option<(Unit, &[u8])> {
 }
 
 /// Returns whether an argument is an option that makes `SET` depend on the key's current state.
-pub(super) fn is_condition(word: &[u8]) -> bool {
-    word.eq_ignore_ascii_case(b"nx") || word.eq_ignore_ascii_case(b"xx") || is_comparison(word)
+pub(super) fn is_condition(arg: &[u8]) -> bool {
+    arg.eq_ignore_ascii_case(b"nx") || arg.eq_ignore_ascii_case(b"xx") || is_comparison(arg)
 }
 
 /// Returns whether an argument is `IFEQ`, `IFNE`, `IFDEQ` or `IFDNE`.
-pub(super) fn is_comparison(word: &[u8]) -> bool {
-    Comparison::named(word).is_some()
+pub(super) fn is_comparison(arg: &[u8]) -> bool {
+    Comparison::named(arg).is_some()
 }
 
 /// Parses an expiry argument into an absolute time. If it is invalid, writes the error and returns

@@ -96,8 +96,8 @@ impl Cluster {
             Plan::Node(run) => {
                 route.push_str("node");
                 match run(&self.client, &self.stats, argv, &mut reply) {
-                    Some(NodeQuery::Broadcast(question, show)) => {
-                        let actual = match question {
+                    Some(NodeQuery::Broadcast(request, show)) => {
+                        let actual = match request {
                             WorkerRequest::Clients => {
                                 WorkerResponse::Clients(vec![self.client.info()])
                             }
@@ -130,14 +130,14 @@ impl Cluster {
                     .collect();
                 layout.merge(&replies, &mut reply);
             }
-            Plan::Scan(mut walk) => {
+            Plan::Scan(mut scan) => {
                 route.push_str("walk");
                 let mut batch = Batch::new();
-                while let Some(partition) = walk.step(&mut batch) {
-                    walk.on_reply(self.run(partition, &batch).get(0));
+                while let Some(partition) = scan.step(&mut batch) {
+                    scan.on_reply(self.run(partition, &batch).get(0));
                     batch.clear();
                 }
-                walk.finish(&mut reply);
+                scan.finish(&mut reply);
             }
             Plan::MultiPartition { work, layout } => {
                 self.run_transaction(&work, &layout, &mut reply, &mut route);
@@ -156,9 +156,9 @@ impl Cluster {
         write!(route, "{:?}", work.mode).unwrap();
         for (partition, part) in &work.parts {
             write!(route, " {partition}: {}", show(&part.batch)).unwrap();
-            for claim in &part.locks {
-                let LockKey::Key(_, key) = &claim.key else { panic!("commands claim keys") };
-                write!(route, "[{:?} {}]", claim.access, key.escape_ascii()).unwrap();
+            for lock_request in &part.locks {
+                let LockKey::Key(_, key) = &lock_request.key else { panic!("commands claim keys") };
+                write!(route, "[{:?} {}]", lock_request.access, key.escape_ascii()).unwrap();
             }
         }
         if work.mode != Mode::ReadModifyWrite {
@@ -174,8 +174,8 @@ impl Cluster {
         let access = Redis::access(work.coordinator_ops.head(0).code);
         let mut claimed = Vec::new();
         for (partition, part) in &work.parts {
-            for claim in &part.locks {
-                let LockKey::Key(table, key) = &claim.key else { continue };
+            for lock_request in &part.locks {
+                let LockKey::Key(table, key) = &lock_request.key else { continue };
                 claimed.push((*partition, *table, key.clone()));
             }
         }
@@ -274,10 +274,10 @@ impl goldenscript::Runner for Cluster {
     ) -> Result<String, Box<dyn Error>> {
         let mut argv = vec![command.name.as_str()];
         for argument in &command.args {
-            let goldenscript::Argument::Positional(word) = argument else {
+            let goldenscript::Argument::Positional(arg) = argument else {
                 return Err("commands have no named arguments".into());
             };
-            argv.push(word);
+            argv.push(arg);
         }
         if let ["clock", ms] = argv[..] {
             self.now = Millis(1_700_000_000_000 + ms.parse::<u64>()?);
@@ -729,14 +729,14 @@ fn merge_rejects_malformed_replies() {
 
 #[test]
 fn reply_estimate_is_small_for_few_elements_of_large_collection() {
-    let bytes = |words: &[&[u8]]| {
-        let Some(spec::Spec { run: spec::Run::Data(data), .. }) = spec::lookup(words[0]) else {
+    let bytes = |args: &[&[u8]]| {
+        let Some(spec::Spec { run: spec::Run::Data(data), .. }) = spec::lookup(args[0]) else {
             panic!("a data command");
         };
         let (partition, table) = (PartitionId(0), Default::default());
         let head = OpHead { code: data.code, partition, table, resp3: true, hash: 0 };
         let mut batch = Batch::new();
-        batch.push(head, words[1..].iter().copied());
+        batch.push(head, args[1..].iter().copied());
         Redis::reply_bytes(&batch.op(0), &mut || 1 << 30)
     };
     for name in [&b"spop"[..], b"srandmember", b"hrandfield", b"zrandmember", b"zpopmin", b"lpop"] {
@@ -880,8 +880,8 @@ fn a_transaction_plans_in_proportion_to_its_commands() {
         else {
             panic!("the command is planned");
         };
-        let claims = work.parts.iter().map(|(_, part)| part.batch.len() + part.locks.len());
-        claims.sum::<usize>() + work.coordinator_ops.len()
+        let lock_requests = work.parts.iter().map(|(_, part)| part.batch.len() + part.locks.len());
+        lock_requests.sum::<usize>() + work.coordinator_ops.len()
     };
     for commands in [
         &["SET k# v", "DBSIZE"][..],
@@ -927,8 +927,8 @@ fn bitfield_may_extend_past_the_maximum_bit_offset() {
 #[test]
 fn small_requests_cannot_produce_unbounded_output() {
     let mut cluster = Cluster::new(1);
-    let mut send = |words: &[&[u8]]| {
-        let reply = cluster.execute(words).0;
+    let mut send = |args: &[&[u8]]| {
+        let reply = cluster.execute(args).0;
         String::from_utf8_lossy(&reply[..reply.len().min(200)]).trim_end().to_owned()
     };
     let too_long = &*format!("-{}", crate::refusal_text(&quorate_batch::refusal::Refusal::TooLong));
@@ -1027,9 +1027,9 @@ fn patterns_and_prefixes_are_bounded() {
     assert!(sorted.starts_with("-ERR the request or its reply is too large"), "{sorted}");
 
     let prefixes = (0..1025).flat_map(|n| ["prefix".to_owned(), format!("{n}:")]);
-    let words = ["client", "tracking", "on", "bcast"].map(String::from).into_iter().chain(prefixes);
-    let words: ArgvBuf = words.collect::<Vec<_>>().iter().collect();
-    let error = super::tracking::read_mode(&cluster.client, words.argv()).unwrap_err();
+    let args = ["client", "tracking", "on", "bcast"].map(String::from).into_iter().chain(prefixes);
+    let args: ArgvBuf = args.collect::<Vec<_>>().iter().collect();
+    let error = super::tracking::read_mode(&cluster.client, args.argv()).unwrap_err();
     assert!(error.contains("at most 1024 prefixes"), "{error}");
 }
 

@@ -25,7 +25,7 @@ const PREFIX_BYTES_MAX: usize = 128 << 10;
 /// Returns the error reply, in Redis's wording, if the options are invalid or conflict with the
 /// current mode.
 pub fn read_mode(client: &Client, argv: Argv<'_>) -> Result<TrackingMode, String> {
-    let is = |at: usize, word: &str| argv.get(at).eq_ignore_ascii_case(word.as_bytes());
+    let is = |at: usize, arg: &str| argv.get(at).eq_ignore_ascii_case(arg.as_bytes());
     let mut mode = TrackingMode { is_on: is(2, "on"), ..TrackingMode::default() };
     let mut at = 3;
     while at < argv.len() {
@@ -120,7 +120,7 @@ pub(super) fn caching(
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> SessionAction {
-    let is = |word: &str| argv.get(2).eq_ignore_ascii_case(word.as_bytes());
+    let is = |arg: &str| argv.get(2).eq_ignore_ascii_case(arg.as_bytes());
     let mode = &mut client.tracking;
     match () {
         () if !mode.opts_in && !mode.opts_out => reply.error(

@@ -299,7 +299,7 @@ impl Queue {
 
     /// Returns the queued commands in order.
     pub fn commands(&self) -> impl Iterator<Item = (&'static Spec, Argv<'_>)> {
-        self.commands.iter().map(|(spec, words)| (*spec, words.argv()))
+        self.commands.iter().map(|(spec, args)| (*spec, args.argv()))
     }
 
     /// Consumes the queue and returns its commands in order.
@@ -481,11 +481,11 @@ impl ExecBuilder {
         }
         self.unsplit.push(place.head_of(spec, &data, argv), argv.from(1));
         let op = self.unsplit.op(self.unsplit.len() - 1);
-        let (claims, touched) = (&mut self.locks, &mut self.touched);
+        let (lock_requests, touched) = (&mut self.locks, &mut self.touched);
         Redis::keys(&op, &mut |table, key| {
             let partition = place.slot_map.partition_of_key(table, key);
             let lock_key = LockKey::Key(table, key.to_vec());
-            claims
+            lock_requests
                 .entry(partition)
                 .or_default()
                 .push(LockRequest { key: lock_key, access: spec.access() });
@@ -581,7 +581,10 @@ impl ExecBuilder {
             if self.touched.swapped {
                 // After `SWAPDB`, a key name may refer to another table's key, so lock the name in
                 // every table that could be swapped in.
-                locks = locks.iter().flat_map(|claim| in_all_tables(claim, slot_map)).collect();
+                locks = locks
+                    .iter()
+                    .flat_map(|lock_request| in_all_tables(lock_request, slot_map))
+                    .collect();
             }
             locks.sort_unstable();
             locks.dedup();
@@ -679,12 +682,12 @@ impl ExecBuilder {
 
 /// Returns write lock requests for the same key name in every table that shares its table's
 /// partitions. After a `SWAPDB`, the name may refer to a key of any of those tables.
-fn in_all_tables(claim: &LockRequest, slot_map: &SlotMap) -> Vec<LockRequest> {
-    let LockKey::Key(own, key) = &claim.key else { return Vec::new() };
+fn in_all_tables(lock_request: &LockRequest, slot_map: &SlotMap) -> Vec<LockRequest> {
+    let LockKey::Key(own, key) = &lock_request.key else { return Vec::new() };
     let tables = TableIndex::all().filter(|table| slot_map.share_partitions(*own, *table));
-    let claim =
+    let lock_request =
         |table| LockRequest { key: LockKey::Key(table, key.clone()), access: Access::Write };
-    tables.map(claim).collect()
+    tables.map(lock_request).collect()
 }
 
 /// Returns the header of an `EXISTS` operation on the key.

@@ -36,7 +36,7 @@ fn expiry_argument<'a>(name: &str, op: &Op<'a>) -> Option<(Unit, &'a [u8])> {
         "expireat" | "hexpireat" => Unit::UnixSeconds,
         "pexpireat" | "hpexpireat" => Unit::UnixMilliseconds,
         "restore" if args.get(1) == b"0" => return None,
-        "restore" if args.iter().skip(3).any(|word| word.eq_ignore_ascii_case(b"absttl")) => {
+        "restore" if args.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(b"absttl")) => {
             Unit::UnixMilliseconds
         }
         "psetex" | "pexpire" | "hpexpire" | "restore" => Unit::Milliseconds,
@@ -75,14 +75,14 @@ impl ScriptTtls {
     /// Records the relative TTLs that these effects set. Absolute expiries, as in `EXPIREAT`, are
     /// ignored because they are never postponed.
     pub fn record(&mut self, effects: &Batch) {
-        for (stamp, op) in effects.iter().filter_map(|effect| effects::command(&effect)) {
+        for (timestamp, op) in effects.iter().filter_map(|effect| effects::command(&effect)) {
             let Some((spec, _)) = spec::by_code(op.head.code) else { continue };
             let relative = expiry_argument(spec.name, &op).filter(|(unit, _)| !unit.is_absolute());
             let expiry =
-                relative.and_then(|(unit, number)| unit.expires_at(parse_int(number)?, stamp));
+                relative.and_then(|(unit, number)| unit.expires_at(parse_int(number)?, timestamp));
             let Some(expiry) = expiry else { continue };
             self.expiries.insert(expiry);
-            let ms = expiry.0.saturating_sub(stamp.0);
+            let ms = expiry.0.saturating_sub(timestamp.0);
             self.shortest_ms = Some(self.shortest_ms.map_or(ms, |shortest| shortest.min(ms)));
             if spec.doc.group == spec::CommandGroup::Hash {
                 let key = (op.head.table, op.args.get(0).to_vec());
@@ -101,14 +101,14 @@ impl ScriptTtls {
     /// the key's final state, and `old_expiry` its expiry before the transaction.
     pub fn postpone(
         &self,
-        (partition, key, stamp): (PartitionId, KeyRef<'_>, Millis),
+        (partition, key, timestamp): (PartitionId, KeyRef<'_>, Millis),
         (held, old_expiry): (&HeldValue, Option<Millis>),
         ms: u64,
         writes: &mut BTreeMap<PartitionId, Batch>,
     ) {
         let is_recorded = |at: Option<Millis>| at.is_some_and(|at| self.expiries.contains(&at));
         let whole_key = held.expires != old_expiry && is_recorded(held.expires);
-        let hash = HashRef::of(held.value.borrow(), stamp).unwrap_or(HashRef::EMPTY);
+        let hash = HashRef::of(held.value.borrow(), timestamp).unwrap_or(HashRef::EMPTY);
         let named = self.fields.get(&(key.table, key.name.to_vec())).into_iter().flatten();
         let fields: Vec<&[u8]> = named
             .map(Vec::as_slice)
@@ -116,7 +116,7 @@ impl ScriptTtls {
             .collect();
         if whole_key || !fields.is_empty() {
             let batch = writes.entry(partition).or_default();
-            effects::push_postponement(batch, (partition, key, stamp), ms, whole_key, &fields);
+            effects::push_postponement(batch, (partition, key, timestamp), ms, whole_key, &fields);
         }
     }
 }

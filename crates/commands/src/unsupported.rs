@@ -96,8 +96,8 @@ const SETTINGS: &[(&str, &str)] = &[
 #[cold]
 pub fn error(argv: Argv<'_>) -> Option<String> {
     let is_requested = |name: &&str| {
-        let mut words = name.split(' ').enumerate();
-        words.all(|(at, word)| argv.get(at).eq_ignore_ascii_case(word.as_bytes()))
+        let mut args = name.split(' ').enumerate();
+        args.all(|(at, arg)| argv.get(at).eq_ignore_ascii_case(arg.as_bytes()))
     };
     UNSUPPORTED.iter().find_map(|(names, alternative)| {
         let name = names.split(", ").find(is_requested)?;

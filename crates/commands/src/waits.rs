@@ -164,17 +164,17 @@ pub(crate) fn push(
         QueueStep::Leave => (2, 0),
         QueueStep::Yield => (3, 0),
     };
-    let mut words = Vec::with_capacity(HEAD_BYTES + want.len());
-    words.push(step);
-    words.extend_from_slice(&elements.to_le_bytes());
-    words.extend_from_slice(&place.to_le_bytes());
-    words.extend_from_slice(&waiter.node.0.to_le_bytes());
-    words.extend_from_slice(&waiter.worker.to_le_bytes());
-    words.extend_from_slice(&waiter.client.to_le_bytes());
-    words.extend_from_slice(&waiter.call.to_le_bytes());
-    words.extend_from_slice(&waiter.key.to_le_bytes());
-    words.extend_from_slice(want);
-    batch.push(OpHead { code: WAIT, resp3: false, ..head }, [key, &words]);
+    let mut args = Vec::with_capacity(HEAD_BYTES + want.len());
+    args.push(step);
+    args.extend_from_slice(&elements.to_le_bytes());
+    args.extend_from_slice(&place.to_le_bytes());
+    args.extend_from_slice(&waiter.node.0.to_le_bytes());
+    args.extend_from_slice(&waiter.worker.to_le_bytes());
+    args.extend_from_slice(&waiter.client.to_le_bytes());
+    args.extend_from_slice(&waiter.call.to_le_bytes());
+    args.extend_from_slice(&waiter.key.to_le_bytes());
+    args.extend_from_slice(want);
+    batch.push(OpHead { code: WAIT, resp3: false, ..head }, [key, &args]);
 }
 
 /// The length of the fixed-size fields that precede the wait condition.

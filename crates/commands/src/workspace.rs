@@ -221,9 +221,9 @@ impl Workspace {
                 return Ok(());
             }
         }
-        let stamp = self.copy(op.head.partition, key, access, source)?;
-        if self.run(spec, op, stamp, source.memory_budget(op.head.table), reply)? {
-            self.record_effect(op, stamp)?;
+        let timestamp = self.copy(op.head.partition, key, access, source)?;
+        if self.run(spec, op, timestamp, source.memory_budget(op.head.table), reply)? {
+            self.record_effect(op, timestamp)?;
         }
         Ok(())
     }
@@ -233,7 +233,7 @@ impl Workspace {
         &mut self,
         spec: &Spec,
         op: &Op<'_>,
-        stamp: Millis,
+        timestamp: Millis,
         budget: usize,
         reply: &mut Vec<u8>,
     ) -> Result<bool, AbortReason> {
@@ -248,14 +248,14 @@ impl Workspace {
             self.cost.add(growth).map_err(|_| AbortReason::LimitExceeded)?;
             self.grown = self.grown.saturating_add(growth);
         }
-        self.scratch.begin(stamp, access);
+        self.scratch.begin(timestamp, access);
         match &mut self.changed {
             Some(changed) if access == Access::Write && !self.scratch.is_recording_events() => {
                 self.scratch.record_events(true);
-                Redis::run(op, &mut self.scratch, stamp, reply);
+                Redis::run(op, &mut self.scratch, timestamp, reply);
                 changed.extend(self.scratch.take_changed_keys().into_keys().map(|(_, key)| key));
             }
-            _ => Redis::run(op, &mut self.scratch, stamp, reply),
+            _ => Redis::run(op, &mut self.scratch, timestamp, reply),
         }
         // An `UNKNOWN` error means that the write was applied but its reply was too long.
         let written = &reply[begun..];
@@ -263,11 +263,11 @@ impl Workspace {
             && (!Redis::has_failed(written) || written.starts_with(b"-UNKNOWN")))
     }
 
-    /// Records an operation as an effect, to be logged and replayed at `stamp`. Fails if the
+    /// Records an operation as an effect, to be logged and replayed at `timestamp`. Fails if the
     /// effects then exceed `bytes_max`.
-    fn record_effect(&mut self, op: &Op<'_>, stamp: Millis) -> Result<(), AbortReason> {
+    fn record_effect(&mut self, op: &Op<'_>, timestamp: Millis) -> Result<(), AbortReason> {
         let kind = self.kind.unwrap_or(EFFECT);
-        effects::push(&mut self.effects, kind, (op.head, stamp), op.args.iter());
+        effects::push(&mut self.effects, kind, (op.head, timestamp), op.args.iter());
         if self.effects.encoded_len() > self.bytes_max {
             Err(AbortReason::LimitExceeded)
         } else {

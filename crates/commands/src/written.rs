@@ -42,7 +42,7 @@ impl WrittenTables {
             "copy" => 3,
             _ => return,
         };
-        let named = argv.from(first_table_argument).filter_map(|word| table_index(word).ok());
+        let named = argv.from(first_table_argument).filter_map(|arg| table_index(arg).ok());
         named.for_each(|table| self.insert(table));
     }
 

@@ -476,8 +476,8 @@ impl Config {
     }
 }
 
-fn unreadable(path: &Path, why: impl fmt::Display) -> Error {
-    Error::Config(format!("cannot read {}: {why}", path.display()))
+fn unreadable(path: &Path, reason: impl fmt::Display) -> Error {
+    Error::Config(format!("cannot read {}: {reason}", path.display()))
 }
 
 /// Reads a file of at most `FILE_BYTES_MAX` bytes. `kind` describes the file in error messages.

@@ -74,14 +74,14 @@ impl Config {
     /// Returns the real partitions that replicate each virtual partition, in virtual ID order. See
     /// [`Config::first_virtual_partition`].
     pub fn virtual_partition_replicas(&self) -> Vec<Vec<PartitionId>> {
-        let copies = self.classes.first_replicas().flat_map(|class| {
-            let copies = class..class + usize::from(self.classes.list[class].replicas);
+        let replicas = self.classes.first_replicas().flat_map(|class| {
+            let replicas = class..class + usize::from(self.classes.list[class].replicas);
             (0..self.partitions).map(move |partition| {
                 let number = |copy: usize| PartitionId(copy as u16 * self.partitions + partition);
-                copies.clone().map(number).collect()
+                replicas.clone().map(number).collect()
             })
         });
-        copies.collect()
+        replicas.collect()
     }
 
     /// Returns the number of partitions in each storage class.
@@ -150,8 +150,8 @@ impl Config {
         let class = self.class_of(partition);
         let Mode::Eventual { copy } = class.mode else { return Vec::new() };
         let first = partition.0 - u16::from(copy) * self.partitions;
-        let copies = (0..class.replicas).filter(|other| *other != copy);
-        copies.map(|other| PartitionId(first + u16::from(other) * self.partitions)).collect()
+        let replicas = (0..class.replicas).filter(|other| *other != copy);
+        replicas.map(|other| PartitionId(first + u16::from(other) * self.partitions)).collect()
     }
 
     /// Returns a partition's preferred leader, the first node of [`Config::replicas_of`].

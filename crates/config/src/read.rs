@@ -406,14 +406,14 @@ fn tables(list: Option<Field<'_>>, defaults: Class, nodes: usize) -> Result<Vec<
             }
             Some(field) => field.word(&Conflict::ALL.map(|rule| (rule.name(), rule)))?,
         };
-        let copies = |name| match section.get(name) {
+        let replicas = |name| match section.get(name) {
             None => Ok(1),
             Some(field) if !class.is_eventual() => {
                 Err(field.error("applies only to eventual tables; set mode: eventual"))
             }
             Some(field) => field.number(1..=class.replicas),
         };
-        let (read, write) = (copies("read")?, copies("write")?);
+        let (read, write) = (replicas("read")?, replicas("write")?);
         let eviction = eviction(&section, class)?;
         let memory = section.get("memory").map_or(Ok(Size::Bytes(0)), |field| field.size())?;
         let class = with_failover(&section, class, nodes)?;

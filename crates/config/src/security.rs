@@ -196,7 +196,8 @@ impl Security {
 fn read_acl_file(file: &Path) -> Result<UserMap> {
     let (text, mut users) = (read_bounded(file, "ACL file")?, UserMap::new());
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
-        let refused = |why: &str| Error::Config(format!("{}:{number}: {why}", file.display()));
+        let refused =
+            |reason: &str| Error::Config(format!("{}:{number}: {reason}", file.display()));
         let mut words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
         let user = match (words.next(), words.next()) {
             (None | Some([b'#', ..]), _) => continue,

@@ -76,8 +76,8 @@ impl ClockReports {
             return Bytes::new();
         }
         let mut answer = vec![REPLY];
-        if let Some((stamp, then)) = self.own {
-            let time = stamp.0.saturating_add(mono.saturating_sub(then));
+        if let Some((timestamp, then)) = self.own {
+            let time = timestamp.0.saturating_add(mono.saturating_sub(then));
             answer.extend(time.to_le_bytes());
         }
         answer.into()

@@ -850,11 +850,11 @@ impl World {
         // A node that is still being replaced may lose its disk again. Any other node must wait
         // until the previous membership change is complete.
         let again = self.members.1.of_node(NodeId(number)).iter().any(is_lost);
-        let is_settled = self.leader().and_then(|leader| self.nodes[&leader].group.as_ref());
-        let is_settled = is_settled.is_some_and(|group| {
+        let is_stable = self.leader().and_then(|leader| self.nodes[&leader].group.as_ref());
+        let is_stable = is_stable.is_some_and(|group| {
             group.may_change() && !group.needs_noop_change && *group.members() == self.members.1
         });
-        if !tolerates_loss(&self.members.1) || !again && !is_settled {
+        if !tolerates_loss(&self.members.1) || !again && !is_stable {
             return;
         }
         self.losses += 1;

@@ -1126,8 +1126,8 @@ fn append_conflicting_with_committed_entry_is_rejected() {
     (append.index, append.log_term) = (end - 1, term);
     let entry = Entry { index: end, term: term + 1, ..Entry::default() };
     append.mut_entries().push(entry);
-    let why = step(&mut cluster, 2, &append).unwrap_err();
-    assert!(why.contains(&format!("lost entry {end}")), "{why}");
+    let reason = step(&mut cluster, 2, &append).unwrap_err();
+    assert!(reason.contains(&format!("lost entry {end}")), "{reason}");
     let mut probe = message(MessageType::MsgAppend, 1, 2, term + 1);
     (probe.index, probe.log_term) = (end, term + 1);
     assert!(step(&mut cluster, 2, &probe).unwrap_err().contains("lost entry"));

@@ -118,8 +118,8 @@ pub(crate) fn read(bytes: &Bytes, receiver: &Receiver) -> Result<Option<Message>
     if to.node() == receiver.id.node() && to < receiver.id {
         return Ok(None);
     }
-    check(&message, receiver).map_err(|why| {
-        format!("{:?} from replica {}: {why}", message.msg_type, ReplicaId(message.from))
+    check(&message, receiver).map_err(|reason| {
+        format!("{:?} from replica {}: {reason}", message.msg_type, ReplicaId(message.from))
     })?;
     Ok(Some(message))
 }

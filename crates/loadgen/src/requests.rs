@@ -144,23 +144,23 @@ impl FromStr for Pattern {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let words: Vec<&str> = text.split_whitespace().collect();
+        let args: Vec<&str> = text.split_whitespace().collect();
         let mut pattern = Self { bytes: Vec::new(), numbers: Vec::new(), commands: 0 };
-        words.split(|word| *word == ";").try_for_each(|command| pattern.push(command))?;
+        args.split(|arg| *arg == ";").try_for_each(|command| pattern.push(command))?;
         Ok(pattern)
     }
 }
 
 impl Pattern {
-    fn push(&mut self, words: &[&str]) -> Result<(), String> {
-        if words.is_empty() {
+    fn push(&mut self, args: &[&str]) -> Result<(), String> {
+        if args.is_empty() {
             return Err("the command is empty".to_owned());
         }
         let Self { bytes, numbers, commands } = self;
         *commands += 1;
-        bytes.extend_from_slice(format!("*{}\r\n", words.len()).as_bytes());
-        for &word in words {
-            let (mut encoded, mut inside, mut rest) = (Vec::new(), Vec::new(), word);
+        bytes.extend_from_slice(format!("*{}\r\n", args.len()).as_bytes());
+        for &arg in args {
+            let (mut encoded, mut inside, mut rest) = (Vec::new(), Vec::new(), arg);
             while let Some((before, behind)) = rest.split_once('{') {
                 let number = behind.split_once('}').and_then(|(bound, behind)| {
                     rest = behind;
@@ -175,7 +175,7 @@ impl Pattern {
                 });
                 let number = number.ok_or_else(|| {
                     format!(
-                        "invalid placeholder in '{word}'; expected {{}} \
+                        "invalid placeholder in '{arg}'; expected {{}} \
                      or {{100}}"
                     )
                 })?;
@@ -291,8 +291,8 @@ impl Template {
             Kind::MultiGet => ("MGET", workload.multi, false),
             Kind::Command => unreachable!("a mix never contains a custom command"),
         };
-        let words = 1 + keys * if valued { 2 } else { 1 };
-        let mut bytes = format!("*{words}\r\n${}\r\n{name}\r\n", name.len()).into_bytes();
+        let args = 1 + keys * if valued { 2 } else { 1 };
+        let mut bytes = format!("*{args}\r\n${}\r\n{name}\r\n", name.len()).into_bytes();
         let mut digits = Vec::with_capacity(keys);
         for _ in 0..keys {
             bytes.extend_from_slice(format!("${}\r\n", workload.key_size).as_bytes());

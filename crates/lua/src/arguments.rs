@@ -40,20 +40,20 @@ impl<'a> Stack<'a> {
     }
 
     #[cold]
-    pub(crate) fn bad_argument(&mut self, at: i32, why: &str) -> Thrown {
+    pub(crate) fn bad_argument(&mut self, at: i32, reason: &str) -> Thrown {
         let this = self.activation(0);
         let is_method = this.as_ref().is_some_and(|this| this.is_method);
         let name = this.and_then(|this| this.name);
         let name = String::from_utf8_lossy(name.as_deref().unwrap_or(b"?"));
         match at - i32::from(is_method) {
-            0 if is_method => self.fail(format!("calling '{name}' on bad self ({why})")),
-            at => self.fail(format!("bad argument #{at} to '{name}' ({why})")),
+            0 if is_method => self.fail(format!("calling '{name}' on bad self ({reason})")),
+            at => self.fail(format!("bad argument #{at} to '{name}' ({reason})")),
         }
     }
 
     /// Raises "bad argument" unless the condition holds.
-    pub(crate) fn require(&mut self, holds: bool, at: i32, why: &str) -> Fallible {
-        if holds { Ok(()) } else { Err(self.bad_argument(at, why)) }
+    pub(crate) fn require(&mut self, holds: bool, at: i32, reason: &str) -> Fallible {
+        if holds { Ok(()) } else { Err(self.bad_argument(at, reason)) }
     }
 
     /// Returns the type of an argument, or `Absent` if it was not passed.

@@ -83,7 +83,7 @@ impl Interpreter {
         source: &[u8],
         is_late: &dyn Fn() -> bool,
     ) -> Result<ScriptFlags, Vec<u8>> {
-        let (flags, body) = shebang::parse_script(source).map_err(|why| error_line(&why))?;
+        let (flags, body) = shebang::parse_script(source).map_err(|reason| error_line(&reason))?;
         self.load(sha, body, false, is_late).map(|()| flags)
     }
 
@@ -95,7 +95,7 @@ impl Interpreter {
         source: &[u8],
         is_late: &dyn Fn() -> bool,
     ) -> Result<LibraryInfo, Vec<u8>> {
-        let (name, body) = shebang::parse_library(source).map_err(|why| error_line(&why))?;
+        let (name, body) = shebang::parse_library(source).map_err(|reason| error_line(&reason))?;
         // Use a new state, so that the work count does not depend on earlier runs.
         let functions =
             LuaRuntime::new(self.hash_seed).list_functions(sha, body, self.memory_max, is_late)?;
@@ -108,7 +108,7 @@ impl Interpreter {
     /// Compiles and caches a library that was already validated but is missing from this thread's
     /// cache, without running its top-level code.
     pub fn reload_library(&mut self, sha: Sha, source: &[u8]) -> Result<(), Vec<u8>> {
-        let (_, body) = shebang::parse_library(source).map_err(|why| error_line(&why))?;
+        let (_, body) = shebang::parse_library(source).map_err(|reason| error_line(&reason))?;
         self.load(sha, body, true, &|| false)
     }
 
@@ -216,8 +216,8 @@ impl LuaRuntime {
         } else {
             (b"@user_script", b"ERR Error compiling script (new function): ")
         };
-        let words = body.split(|byte| !byte.is_ascii_alphabetic());
-        if words.filter(|word| JUMP_KEYWORDS.contains(word)).nth(JUMP_KEYWORDS_MAX).is_some() {
+        let args = body.split(|byte| !byte.is_ascii_alphabetic());
+        if args.filter(|arg| JUMP_KEYWORDS.contains(arg)).nth(JUMP_KEYWORDS_MAX).is_some() {
             return Err([preface, b"too many conditions"].concat());
         }
         let is_late = &|| body.len() > UNTIMED_BYTES_MAX && is_late();
@@ -227,12 +227,12 @@ impl LuaRuntime {
             lua.push_from_registry(RegistrySlot::Chunks);
             if lua.charge_argument_bytes(body.len()).and_then(|()| lua.compile(body, name)).is_err()
             {
-                let why = match lua.budget().interrupted() {
+                let reason = match lua.budget().interrupted() {
                     None => lua.bytes(-1).unwrap_or(NO_MEMORY),
                     Some(Interrupted::Stopped) => b"timeout",
                     Some(_) => NO_MEMORY,
                 };
-                return Err(error_line(&[preface, why].concat()));
+                return Err(error_line(&[preface, reason].concat()));
             }
             let bytes = lua.budget().requested().wrapping_sub(before).max(body.len());
             self.chunk_bytes += bytes;
@@ -269,12 +269,12 @@ impl LuaRuntime {
             |lua| {
                 push_chunk(lua, chunk);
                 library::list(lua).map_err(|_| {
-                    let why = match lua.budget().interrupted() {
+                    let reason = match lua.budget().interrupted() {
                         None => error_text(lua),
                         Some(Interrupted::Stopped) => b"ERR FUNCTION LOAD timeout".into(),
                         Some(_) => [b"ERR ", NO_MEMORY].concat(),
                     };
-                    error_line(&[b"ERR Error registering functions: ", &why[..]].concat())
+                    error_line(&[b"ERR Error registering functions: ", &reason[..]].concat())
                 })
             },
         )
@@ -332,18 +332,18 @@ fn push_chunk(lua: &Stack<'_>, chunk: CompiledChunk) {
 
 fn set_keys_and_args(lua: &mut Stack<'_>, keys: &[&[u8]], args: &[&[u8]]) -> Fallible {
     lua.push_from_registry(RegistrySlot::ScriptGlobals);
-    for (name, words) in [(RegistrySlot::KeysName, keys), (RegistrySlot::ArgvName, args)] {
+    for (name, arguments) in [(RegistrySlot::KeysName, keys), (RegistrySlot::ArgvName, args)] {
         lua.push_from_registry(name);
-        push_list(lua, words)?;
+        push_list(lua, arguments)?;
         lua.set(-3)?;
     }
     Ok(())
 }
 
-fn push_list(lua: &mut Stack<'_>, words: &[&[u8]]) -> Fallible {
-    lua.push_table(words.len());
-    for (index, word) in (1..).zip(words) {
-        lua.push_bytes(word)?;
+fn push_list(lua: &mut Stack<'_>, args: &[&[u8]]) -> Fallible {
+    lua.push_table(args.len());
+    for (index, arg) in (1..).zip(args) {
+        lua.push_bytes(arg)?;
         lua.set_element(-2, index);
     }
     Ok(())

@@ -137,8 +137,8 @@ fn check_option(lua: &mut Stack<'_>, at: i32, values: OptionValues) -> Fallible<
     match values {
         OptionValues::Between(low, high) => {
             let value = lua.check_integer(at)? as i32;
-            let why = format!("expected integer between {low} and {high}");
-            lua.require((low..=high).contains(&value), 1, &why).map(|()| value)
+            let reason = format!("expected integer between {low} and {high}");
+            lua.require((low..=high).contains(&value), 1, &reason).map(|()| value)
         }
         OptionValues::Switch(_) if lua.kind(at) == LuaType::Boolean => Ok(lua.is_true(at).into()),
         OptionValues::Switch(count) => {
@@ -262,6 +262,6 @@ impl JsonWriter<'_, '_> {
     }
 }
 
-fn serialise_error(lua: &mut Stack<'_>, kind: LuaType, why: &str) -> Thrown {
-    lua.fail(format!("Cannot serialise {}: {why}", kind.name()))
+fn serialise_error(lua: &mut Stack<'_>, kind: LuaType, reason: &str) -> Thrown {
+    lua.fail(format!("Cannot serialise {}: {reason}", kind.name()))
 }

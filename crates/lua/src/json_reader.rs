@@ -218,7 +218,7 @@ impl JsonReader<'_> {
             JsonToken::Boolean => "T_BOOLEAN",
             JsonToken::Null => "T_NULL",
             JsonToken::End => "T_END",
-            JsonToken::Invalid(why) => why,
+            JsonToken::Invalid(reason) => reason,
         };
         lua.fail(format!("Expected {wanted} but found {found} at character {}", self.token_at + 1))
     }

@@ -92,12 +92,12 @@ pub struct Stop;
 
 /// The interface through which a running script reaches the server.
 pub trait Host {
-    /// Executes a command and appends exactly one RESP reply, which may be an error. `words` is not
+    /// Executes a command and appends exactly one RESP reply, which may be an error. `args` is not
     /// empty.
-    fn call(&mut self, words: &[&[u8]], resp3: bool, reply: &mut Vec<u8>) -> Result<(), Stop>;
+    fn call(&mut self, args: &[&[u8]], resp3: bool, reply: &mut Vec<u8>) -> Result<(), Stop>;
 
     /// Returns whether the client may run a command, or `None` if the command does not exist.
-    fn permits(&mut self, words: &[&[u8]]) -> Option<bool>;
+    fn permits(&mut self, args: &[&[u8]]) -> Option<bool>;
 
     /// Logs a line from `redis.log`. Levels range from 0 (debug) to 3 (warning).
     fn log(&mut self, level: u8, line: &[u8]);

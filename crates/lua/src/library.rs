@@ -111,8 +111,8 @@ fn register_function(lua: &mut Stack<'_>) -> Fallible<i32> {
     let mut registration = lua.settings().registration.borrow_mut();
     match &mut *registration {
         Registration::Closed => {
-            let why = "redis.register_function can only be called on FUNCTION LOAD command";
-            return Err(raise_error_reply(lua, why));
+            let reason = "redis.register_function can only be called on FUNCTION LOAD command";
+            return Err(raise_error_reply(lua, reason));
         }
         Registration::Seeking(sought) => {
             push_declaration(lua)?;
@@ -143,7 +143,7 @@ fn register_function(lua: &mut Stack<'_>) -> Fallible<i32> {
 /// Validates the arguments of `redis.register_function`, and pushes the name, the description or
 /// nil, and the callback. Returns the flags.
 fn push_declaration(lua: &mut Stack<'_>) -> Fallible<ScriptFlags> {
-    let why = match lua.arguments() {
+    let reason = match lua.arguments() {
         1 if lua.kind(1) == LuaType::Table => return push_named_declaration(lua),
         1 => {
             "calling redis.register_function with a single argument is only applicable to Lua \
@@ -163,7 +163,7 @@ fn push_declaration(lua: &mut Stack<'_>) -> Fallible<ScriptFlags> {
         }
         _ => "wrong number of arguments to redis.register_function",
     };
-    Err(raise_error_reply(lua, why))
+    Err(raise_error_reply(lua, reason))
 }
 
 fn push_named_declaration(lua: &mut Stack<'_>) -> Fallible<ScriptFlags> {
@@ -197,9 +197,9 @@ fn push_named_declaration(lua: &mut Stack<'_>) -> Fallible<ScriptFlags> {
             _ => (lua.bytes(-1).is_some(), "string"),
         };
         if !fits {
-            let why =
+            let reason =
                 format!("{name} argument given to redis.register_function must be a {wanted}");
-            return Err(raise_error_reply(lua, &why));
+            return Err(raise_error_reply(lua, &reason));
         }
         lua.replace(slot);
     }
@@ -216,9 +216,9 @@ fn push_named_declaration(lua: &mut Stack<'_>) -> Fallible<ScriptFlags> {
 
 fn read_flags(lua: &mut Stack<'_>) -> Fallible<ScriptFlags> {
     if lua.kind(-1) != LuaType::Table {
-        let why = "flags argument to redis.register_function must be a table representing \
+        let reason = "flags argument to redis.register_function must be a table representing \
             function flags";
-        return Err(raise_error_reply(lua, why));
+        return Err(raise_error_reply(lua, reason));
     }
     let mut flags = ScriptFlags::DECLARED;
     for index in 1.. {

@@ -94,7 +94,7 @@ fn return_bool(lua: &Stack<'_>, value: bool) -> Fallible<i32> {
     Ok(1)
 }
 
-fn collect_arguments<'a>(lua: &mut Stack<'a>, words: &mut CallArguments<'a>) -> Fallible {
+fn collect_arguments<'a>(lua: &mut Stack<'a>, args: &mut CallArguments<'a>) -> Fallible {
     if lua.arguments() == 0 {
         return Err(raise_error_reply(
             lua,
@@ -108,27 +108,27 @@ fn collect_arguments<'a>(lua: &mut Stack<'a>, words: &mut CallArguments<'a>) -> 
             lua.push_bytes(&number::argument(lua.number(at)))?;
             lua.replace(at);
         }
-        let Some(word) = lua.pinned(at) else {
+        let Some(arg) = lua.pinned(at) else {
             return Err(raise_error_reply(
                 lua,
                 "Lua redis lib command arguments must be strings or integers",
             ));
         };
-        bytes = bytes.saturating_add(word.len());
-        words.push(word);
+        bytes = bytes.saturating_add(arg.len());
+        args.push(arg);
     }
     lua.charge_argument_bytes(bytes)?;
-    lua.spend(HOST_WORK + 32 * words.len())
+    lua.spend(HOST_WORK + 32 * args.len())
 }
 
 /// Executes a command and pushes its reply. Raises the reply if it is an error.
 fn call(lua: &mut Stack<'_>) -> Fallible {
-    let mut words = CallArguments::new();
-    collect_arguments(lua, &mut words)?;
+    let mut args = CallArguments::new();
+    collect_arguments(lua, &mut args)?;
     let settings = lua.settings();
     let mut reply = settings.reply.take();
     reply.clear();
-    let pushed = match lua.host(|host| host.call(&words, settings.resp3.get(), &mut reply))? {
+    let pushed = match lua.host(|host| host.call(&args, settings.resp3.get(), &mut reply))? {
         Ok(()) => conversion::push_reply(lua, &mut &reply[..]),
         Err(_) => Err(lua.interrupt(Interrupted::Stopped)),
     };
@@ -140,9 +140,9 @@ fn call(lua: &mut Stack<'_>) -> Fallible {
 }
 
 fn acl_check_cmd(lua: &mut Stack<'_>) -> Fallible<i32> {
-    let mut words = CallArguments::new();
-    collect_arguments(lua, &mut words)?;
-    match lua.host(|host| host.permits(&words))? {
+    let mut args = CallArguments::new();
+    collect_arguments(lua, &mut args)?;
+    match lua.host(|host| host.permits(&args))? {
         Some(permitted) => return_bool(lua, permitted),
         None => Err(raise_error_reply(lua, "Invalid command passed to redis.acl_check_cmd()")),
     }
@@ -200,8 +200,9 @@ fn set_repl(lua: &mut Stack<'_>) -> Fallible<i32> {
         return Err(raise_error_reply(lua, "redis.set_repl() requires one argument."));
     }
     if !(0..=3).contains(&number::truncate(lua.number(1))) {
-        let why = "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.";
-        return Err(raise_error_reply(lua, why));
+        let reason =
+            "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.";
+        return Err(raise_error_reply(lua, reason));
     }
     Ok(0)
 }
@@ -219,9 +220,9 @@ fn log(lua: &mut Stack<'_>) -> Fallible<i32> {
     let mut bytes = Vec::new();
     let mut line = Metered::new(lua.budget(), &mut bytes);
     for at in 2..=lua.arguments() {
-        if let Some(word) = lua.pinned(at) {
+        if let Some(arg) = lua.pinned(at) {
             line.put(lua, if at > 2 { b" " } else { b"" })?;
-            line.put(lua, word)?;
+            line.put(lua, arg)?;
         }
     }
     // Skip logging from a library's top-level code, which runs again before every call.

@@ -73,8 +73,8 @@ impl<'a> StructFormat<'a> {
                 count => return Err(lua.fail(format!("alignment {count} is not a power of 2"))),
             },
             _ => {
-                let why = format!("invalid format option '{}'", char::from(letter));
-                return Err(lua.bad_argument(1, &why));
+                let reason = format!("invalid format option '{}'", char::from(letter));
+                return Err(lua.bad_argument(1, &reason));
             }
         }
         Ok(())

@@ -168,7 +168,7 @@ pub struct Bucket<M> {
     next: u64,
     lock_wait_ms: u64,
     timeout_clock: TimeoutClock,
-    copies: EventualReplicas,
+    replicas: EventualReplicas,
     reply_bytes_max: usize,
     /// The number of bytes by which each table may grow. At zero, operations that need memory are
     /// rejected. An operation that enlarges a value by more than the budget is rejected too.
@@ -233,7 +233,7 @@ impl<M: StateMachine> Bucket<M> {
             next: first_ticket,
             lock_wait_ms,
             timeout_clock: TimeoutClock::default(),
-            copies: EventualReplicas::default(),
+            replicas: EventualReplicas::default(),
             reply_bytes_max: REPLY_BYTES_MAX,
             budget: MemoryBudget::of(usize::MAX),
             evictor: Evictor::default(),
@@ -407,11 +407,11 @@ impl<M: StateMachine> Bucket<M> {
                             late =
                                 late.saturating_add(partition.estimate_reply_size(&op, &mut waits));
                         }
-                        ExecuteStatus::Blocked(claims) => {
+                        ExecuteStatus::Blocked(lock_requests) => {
                             holes += 1;
                             late =
                                 late.saturating_add(partition.estimate_reply_size(&op, &mut waits));
-                            self.wait(waiter, id, claims, now, out);
+                            self.wait(waiter, id, lock_requests, now, out);
                         }
                         ExecuteStatus::NotLeader => replies.not_leader.push(waiter.index),
                     }
@@ -449,7 +449,7 @@ impl<M: StateMachine> Bucket<M> {
         &mut self,
         waiter: OpWaiter,
         id: PartitionId,
-        claims: Vec<LockRequest>,
+        lock_requests: Vec<LockRequest>,
         now: Now,
         out: &mut Outbox,
     ) {
@@ -458,7 +458,7 @@ impl<M: StateMachine> Bucket<M> {
         let until = self.timeout_clock.advance(now.mono).saturating_add(self.lock_wait_ms);
         self.tickets.insert(ticket, (waiter, id, until));
         if let Some(Some(partition)) = self.partitions.get_mut(id.index()) {
-            partition.wait(ticket, claims, &mut out.effects);
+            partition.wait(ticket, lock_requests, &mut out.effects);
         }
     }
 
@@ -589,9 +589,9 @@ impl<M: StateMachine> Bucket<M> {
         out: &mut Outbox,
     ) {
         if let Some(pipeline) = self.partition_mut(id).and_then(Partition::pipeline_mut)
-            && let Err(why) = pipeline.group_mut().fetched(fetch, entries)
+            && let Err(reason) = pipeline.group_mut().fetched(fetch, entries)
         {
-            out.fatal = Some(format!("partition {id}: {why}"));
+            out.fatal = Some(format!("partition {id}: {reason}"));
         }
     }
 
@@ -655,8 +655,8 @@ impl<M: StateMachine> Bucket<M> {
                 continue;
             }
             let mut turn = self.ready_output.take().unwrap_or_default();
-            if let Err(why) = partition.handle_ready(now, &mut out.effects, &mut turn) {
-                out.fatal = Some(why);
+            if let Err(reason) = partition.handle_ready(now, &mut out.effects, &mut turn) {
+                out.fatal = Some(reason);
                 return;
             }
             partition.wake(now, &mut out.effects);

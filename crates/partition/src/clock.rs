@@ -38,7 +38,7 @@ const WINDOW_MS: u64 = 1_000;
 /// A timestamp and the monotonic time at which it was current.
 #[derive(Clone, Copy, Debug)]
 struct Anchor {
-    stamp: Millis,
+    timestamp: Millis,
     mono: u64,
 }
 
@@ -48,7 +48,7 @@ impl Anchor {
     fn at(self, mono: u64, slower: Option<u64>) -> Millis {
         let elapsed = mono.saturating_sub(self.mono);
         let lost = slower.map_or(0, |part| elapsed / part);
-        Millis(self.stamp.0.saturating_add(elapsed - lost))
+        Millis(self.timestamp.0.saturating_add(elapsed - lost))
     }
 }
 
@@ -87,35 +87,35 @@ impl HybridClock {
         }
         let Some(anchor) = self.anchor else {
             self.clock = self.clock.max(now.wall);
-            self.anchor = Some(Anchor { stamp: self.clock, mono: now.mono });
+            self.anchor = Some(Anchor { timestamp: self.clock, mono: now.mono });
             return;
         };
         let elapsed = now.mono.saturating_sub(anchor.mono);
         let slack = elapsed.min(WINDOW_MS) / SLEW_PART;
         let steady = match enabled(Rule::ClockRateIsBounded) {
             true => anchor.at(now.mono, None),
-            false => anchor.stamp,
+            false => anchor.timestamp,
         };
         let most = Millis(steady.0.saturating_add(slack));
         let least = Millis(steady.0.saturating_sub(slack));
         self.clock = self.clock.max(now.wall.clamp(least, most));
         if elapsed >= WINDOW_MS || self.clock > most {
-            self.anchor = Some(Anchor { stamp: self.clock, mono: now.mono });
+            self.anchor = Some(Anchor { timestamp: self.clock, mono: now.mono });
         }
     }
 
     /// Raises the issued timestamps to a transaction's timestamp. Returns the timestamp to use,
     /// which is lower only if the requested one is more than [`RAISE_MAX_MS`] ahead. Call
     /// [`HybridClock::next`] first.
-    pub(crate) fn raise(&mut self, stamp: Millis) -> Millis {
+    pub(crate) fn raise(&mut self, timestamp: Millis) -> Millis {
         let limit = Millis(self.clock.0.saturating_add(RAISE_MAX_MS));
-        self.latest = self.latest.max(stamp.min(limit));
-        stamp.min(self.latest)
+        self.latest = self.latest.max(timestamp.min(limit));
+        timestamp.min(self.latest)
     }
 
-    /// Advances the clock so that all future timestamps are greater than `stamp`.
-    pub(crate) fn advance_past(&mut self, stamp: Millis) {
-        self.clock = self.clock.max(Millis(stamp.0.saturating_add(1)));
+    /// Advances the clock so that all future timestamps are greater than `timestamp`.
+    pub(crate) fn advance_past(&mut self, timestamp: Millis) {
+        self.clock = self.clock.max(Millis(timestamp.0.saturating_add(1)));
         self.latest = self.latest.max(self.clock);
     }
 
@@ -124,14 +124,14 @@ impl HybridClock {
     /// permitted rate.
     pub(crate) fn follow(&mut self, applied: Millis, mono: u64) {
         let least = self.anchor.map(|anchor| anchor.at(mono, Some(SLEW_PART)));
-        self.anchor = Some(Anchor { stamp: applied.max(least.unwrap_or_default()), mono });
+        self.anchor = Some(Anchor { timestamp: applied.max(least.unwrap_or_default()), mono });
     }
 
     /// Returns a timestamp and the monotonic time at which it was current, or `None` if the time
     /// since the latest timestamp is unknown. Replicas report this reading so that a new leader can
     /// continue the clock.
     pub(crate) fn known(&self) -> Option<(Millis, u64)> {
-        self.anchor.map(|anchor| (anchor.stamp, anchor.mono))
+        self.anchor.map(|anchor| (anchor.timestamp, anchor.mono))
     }
 
     /// Returns how many ms this process's first timestamp will jump past the recovered one, if that
@@ -156,31 +156,31 @@ mod tests {
 
     /// Runs a leader's clock for `ms` of real time, with its wall clock offset by `ahead` after the
     /// first reading. Returns how many ms the timestamps advanced.
-    fn advanced(stamps: &mut HybridClock, ms: u64, ahead: i64) -> u64 {
-        let first = stamps.next(at(START, 7), Millis(0));
+    fn advanced(timestamps: &mut HybridClock, ms: u64, ahead: i64) -> u64 {
+        let first = timestamps.next(at(START, 7), Millis(0));
         let mut last = first;
         for passed in 1..=ms {
             let wall = (START + passed).saturating_add_signed(ahead);
-            let stamp = stamps.next(at(wall, 7 + passed), Millis(0));
-            assert!(stamp >= last);
-            last = stamp;
+            let timestamp = timestamps.next(at(wall, 7 + passed), Millis(0));
+            assert!(timestamp >= last);
+            last = timestamp;
         }
         last.0 - first.0
     }
 
     #[test]
     fn timestamps_match_a_correct_wall_clock() {
-        let mut stamps = HybridClock::default();
-        assert_eq!(advanced(&mut stamps, 10_000, 0), 10_000);
-        assert_eq!(stamps.next(at(START + 10_000, 10_007), Millis(0)).0, START + 10_000);
+        let mut timestamps = HybridClock::default();
+        assert_eq!(advanced(&mut timestamps, 10_000, 0), 10_000);
+        assert_eq!(timestamps.next(at(START + 10_000, 10_007), Millis(0)).0, START + 10_000);
     }
 
     #[test]
     fn possibly_issued_timestamps_are_skipped() {
-        let mut stamps = HybridClock::default();
-        stamps.advance_past(Millis(START + 5_000));
+        let mut timestamps = HybridClock::default();
+        timestamps.advance_past(Millis(START + 5_000));
         let behind = at(START - YEAR, 0);
-        assert_eq!(stamps.next(behind, Millis(START)), Millis(START + 5_001));
+        assert_eq!(timestamps.next(behind, Millis(START)), Millis(START + 5_001));
     }
 
     #[test]
@@ -200,24 +200,24 @@ mod tests {
 
     #[test]
     fn transactions_raise_timestamps_without_speeding_up_the_clock() {
-        let (mut stamps, mut applied) = (HybridClock::default(), Millis(0));
+        let (mut timestamps, mut applied) = (HybridClock::default(), Millis(0));
         for passed in 0..5_000 {
-            let stamp = stamps.next(at(START + passed, passed), applied);
-            applied = stamps.raise(Millis(stamp.0 + 2));
+            let timestamp = timestamps.next(at(START + passed, passed), applied);
+            applied = timestamps.raise(Millis(timestamp.0 + 2));
             assert!(applied.0 <= START + passed + RAISE_MAX_MS);
         }
-        assert_eq!(stamps.next(at(START + 5_000, 5_000), applied), applied);
-        assert_eq!(stamps.next(at(START + 5_300, 5_300), applied).0, START + 5_300);
-        assert_eq!(stamps.raise(Millis(START)), Millis(START));
+        assert_eq!(timestamps.next(at(START + 5_000, 5_000), applied), applied);
+        assert_eq!(timestamps.next(at(START + 5_300, 5_300), applied).0, START + 5_300);
+        assert_eq!(timestamps.raise(Millis(START)), Millis(START));
     }
 
     #[test]
     fn timestamps_converge_on_the_wall_clock() {
         for ahead in [3_000, -3_000] {
-            let mut stamps = HybridClock::default();
-            advanced(&mut stamps, 40_000, ahead);
+            let mut timestamps = HybridClock::default();
+            advanced(&mut timestamps, 40_000, ahead);
             let wall = (START + 40_000).saturating_add_signed(ahead);
-            assert_eq!(stamps.next(at(wall, 40_007), Millis(0)).0, wall);
+            assert_eq!(timestamps.next(at(wall, 40_007), Millis(0)).0, wall);
         }
     }
 
@@ -227,13 +227,13 @@ mod tests {
     #[cfg_attr(not(feature = "testing"), ignore = "needs --features testing")]
     fn clock_keeps_running_after_a_fast_previous_leader() {
         let after = || {
-            let (mut stamps, fast) = (HybridClock::default(), START + 30_000);
+            let (mut timestamps, fast) = (HybridClock::default(), START + 30_000);
             for tick in 0..50 {
-                stamps.follow(Millis(fast + tick * 10), 1_000 + tick * 10);
+                timestamps.follow(Millis(fast + tick * 10), 1_000 + tick * 10);
             }
             // After a second without contact, this node becomes leader.
-            let first = stamps.next(at(START + 1_500, 2_490), Millis(fast + 490));
-            let later = stamps.next(at(START + 2_000, 2_990), Millis(fast + 490));
+            let first = timestamps.next(at(START + 1_500, 2_490), Millis(fast + 490));
+            let later = timestamps.next(at(START + 2_000, 2_990), Millis(fast + 490));
             (first.0 - fast, later.0 - first.0)
         };
         let (first, later) = after();
@@ -245,34 +245,34 @@ mod tests {
 
     #[test]
     fn idle_time_counts_and_a_wrong_wall_clock_does_not() {
-        let mut stamps = HybridClock::default();
-        stamps.follow(Millis(START), 1_000);
+        let mut timestamps = HybridClock::default();
+        timestamps.follow(Millis(START), 1_000);
         let hour = 3_600_000;
-        let stamp = stamps.next(at(START + YEAR, 1_000 + hour), Millis(START));
-        assert!(stamp.0.abs_diff(START + hour) <= WINDOW_MS / SLEW_PART);
+        let timestamp = timestamps.next(at(START + YEAR, 1_000 + hour), Millis(START));
+        assert!(timestamp.0.abs_diff(START + hour) <= WINDOW_MS / SLEW_PART);
     }
 
     /// After all nodes were down, only the wall clock can measure the downtime.
     #[test]
     fn process_that_has_seen_no_leader_trusts_its_wall_clock() {
-        let mut stamps = HybridClock::default();
-        assert_eq!(stamps.initial_jump(at(START + YEAR, 5), Millis(START)), Some(YEAR));
-        assert_eq!(stamps.next(at(START + YEAR, 5), Millis(START)).0, START + YEAR);
-        assert_eq!(stamps.initial_jump(at(START + YEAR, 5), Millis(START)), None);
+        let mut timestamps = HybridClock::default();
+        assert_eq!(timestamps.initial_jump(at(START + YEAR, 5), Millis(START)), Some(YEAR));
+        assert_eq!(timestamps.next(at(START + YEAR, 5), Millis(START)).0, START + YEAR);
+        assert_eq!(timestamps.initial_jump(at(START + YEAR, 5), Millis(START)), None);
         // A process whose wall clock is behind continues from the last timestamp.
-        let mut stamps = HybridClock::default();
-        assert_eq!(stamps.next(at(START - 60_000, 5), Millis(START)).0, START);
-        let later = stamps.next(at(START - 59_000, 1_005), Millis(START)).0;
+        let mut timestamps = HybridClock::default();
+        assert_eq!(timestamps.next(at(START - 60_000, 5), Millis(START)).0, START);
+        let later = timestamps.next(at(START - 59_000, 1_005), Millis(START)).0;
         assert_eq!(later, START + 900);
     }
 
     /// Old entries that a follower applies while catching up do not set its clock back.
     #[test]
     fn old_entries_do_not_rewind_the_clock() {
-        let mut stamps = HybridClock::default();
-        stamps.follow(Millis(START), 1_000);
-        stamps.follow(Millis(START + 1), 2_000);
-        let stamp = stamps.next(at(START, 2_000), Millis(START + 1));
-        assert_eq!(stamp.0, START + 900);
+        let mut timestamps = HybridClock::default();
+        timestamps.follow(Millis(START), 1_000);
+        timestamps.follow(Millis(START + 1), 2_000);
+        let timestamp = timestamps.next(at(START, 2_000), Millis(START + 1));
+        assert_eq!(timestamp.0, START + 900);
     }
 }

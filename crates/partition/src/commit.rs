@@ -105,8 +105,8 @@ impl<M: StateMachine> Partition<M> {
                 }
                 self.on_status(txn, None, status, now, liveness, effects);
             }
-            ToPartition::Applied { floors, txns, from } => {
-                self.on_applied(floors, txns, from, now, effects)
+            ToPartition::Applied { watermarks, txns, from } => {
+                self.on_applied(watermarks, txns, from, now, effects)
             }
             ToPartition::Votes { txns, from } => self.on_votes(&txns, from, effects),
         }
@@ -208,8 +208,8 @@ impl<M: StateMachine> Partition<M> {
                 pipeline.propose(mutation, completion);
             }
             None => {
-                let stamp = self.timestamp(now);
-                let applied = self.replica.apply(mutation, stamp, &mut Vec::new());
+                let timestamp = self.timestamp(now);
+                let applied = self.replica.apply(mutation, timestamp, &mut Vec::new());
                 self.run_completion(completion, applied, effects);
             }
         }

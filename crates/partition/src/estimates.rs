@@ -205,13 +205,13 @@ impl<M: StateMachine> Partition<M> {
                 if bytes(images) <= budget {
                     return Ok(0);
                 }
-                let claim = |image: &KeyState| LockRequest {
+                let lock_request = |image: &KeyState| LockRequest {
                     key: LockKey::Key(image.table, image.key.clone()),
                     access: Access::Read,
                 };
-                let claims: Vec<LockRequest> = images.iter().map(claim).collect();
-                let stamp = self.timestamp(now);
-                let before = self.replica.key_snapshots(&claims, stamp);
+                let lock_requests: Vec<LockRequest> = images.iter().map(lock_request).collect();
+                let timestamp = self.timestamp(now);
+                let before = self.replica.key_snapshots(&lock_requests, timestamp);
                 match bytes(images).saturating_sub(bytes(&before)) > budget {
                     true => Err(prepare.txn),
                     false => Ok(0),

@@ -50,8 +50,8 @@ impl<M: StateMachine> Partition<M> {
         let mutation = Mutation::Evict { table, key, only_expiring };
         let skips_log = self.is_leader_only && self.is_absent_from_log(table, key);
         let Some(pipeline) = self.pipeline.as_mut().filter(|_| !skips_log) else {
-            let stamp = self.timestamp(now);
-            self.replica.apply(mutation, stamp, &mut Vec::new());
+            let timestamp = self.timestamp(now);
+            self.replica.apply(mutation, timestamp, &mut Vec::new());
             return true;
         };
         pipeline.propose(mutation, Completion::Nothing);

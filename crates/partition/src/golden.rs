@@ -66,8 +66,8 @@ struct TxnArg(TxnId);
 
 impl FromStr for TxnArg {
     type Err = Failure;
-    fn from_str(word: &str) -> Result<TxnArg, Failure> {
-        let name = word.strip_prefix('t').ok_or("a transaction is t1, t1/2, t1@3 or t1@3.2")?;
+    fn from_str(arg: &str) -> Result<TxnArg, Failure> {
+        let name = arg.strip_prefix('t').ok_or("a transaction is t1, t1/2, t1@3 or t1@3.2")?;
         let (name, of) = name.split_once('@').unwrap_or((name, "2"));
         let (sequence, attempt) = name.split_once('/').unwrap_or((name, "1"));
         let (node, number) = of.split_once('.').unwrap_or((of, "1"));
@@ -107,8 +107,8 @@ struct DecisionArg(Decision);
 
 impl FromStr for DecisionArg {
     type Err = Failure;
-    fn from_str(word: &str) -> Result<DecisionArg, Failure> {
-        match word {
+    fn from_str(arg: &str) -> Result<DecisionArg, Failure> {
+        match arg {
             "commit" => Ok(DecisionArg(Decision::Commit)),
             "abort" => Ok(DecisionArg(Decision::Abort)),
             _ => Err("a decision is commit or abort".into()),
@@ -128,8 +128,8 @@ struct TxnStatusArg(TxnStatus);
 
 impl FromStr for TxnStatusArg {
     type Err = Failure;
-    fn from_str(word: &str) -> Result<TxnStatusArg, Failure> {
-        match word {
+    fn from_str(arg: &str) -> Result<TxnStatusArg, Failure> {
+        match arg {
             "committed" => Ok(TxnStatusArg(TxnStatus::Committed)),
             "aborted" => Ok(TxnStatusArg(TxnStatus::Aborted)),
             "undecided" => Ok(TxnStatusArg(TxnStatus::Undecided)),
@@ -151,12 +151,12 @@ fn push(
     batch: &mut Batch,
     hasher: KeyHasher,
     partition: PartitionId,
-    words: &[&str],
+    arguments: &[&str],
 ) -> Result<(), Failure> {
     let (command, args) =
-        words.split_first().ok_or("an operation is a command and its arguments")?;
+        arguments.split_first().ok_or("an operation is a command and its arguments")?;
     let code = code(&command.to_lowercase());
-    let args: Vec<Vec<u8>> = args.iter().map(|word| bytes_of(word)).collect::<Result<_, _>>()?;
+    let args: Vec<Vec<u8>> = args.iter().map(|arg| bytes_of(arg)).collect::<Result<_, _>>()?;
     let hash = match args.first() {
         Some(key) if Redis::scope(code) == Scope::Keys => hasher.hash(key),
         _ => 0,
@@ -166,10 +166,10 @@ fn push(
     Ok(())
 }
 
-fn bytes_of(word: &str) -> Result<Vec<u8>, Failure> {
-    match word.split_once('@') {
+fn bytes_of(arg: &str) -> Result<Vec<u8>, Failure> {
+    match arg.split_once('@') {
         Some((byte, count)) => Ok(byte.repeat(count.parse()?).into_bytes()),
-        None => Ok(word.as_bytes().to_vec()),
+        None => Ok(arg.as_bytes().to_vec()),
     }
 }
 
@@ -184,8 +184,8 @@ fn format_op(op: &Op<'_>) -> String {
     let is_it = |(code, _): &(&str, &str)| *code == op.head.code.0.to_string();
     let row = codes.lines().filter_map(|line| line.split_once(' ')).find(is_it);
     let command = row.map_or("?".to_owned(), |(_, command)| command.to_uppercase());
-    let words = op.args.iter().map(text);
-    std::iter::once(command).chain(words).collect::<Vec<_>>().join(" ")
+    let args = op.args.iter().map(text);
+    std::iter::once(command).chain(args).collect::<Vec<_>>().join(" ")
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -239,9 +239,9 @@ fn answers(replies: &Replies) -> String {
 
 /// Parses lock requests: `w.a` writes key `a`, `r.a` reads it, and `w.whole` writes the whole
 /// partition.
-fn claims_from(words: &str) -> Result<Vec<LockRequest>, Failure> {
-    let claim = |word: &str| -> Result<LockRequest, Failure> {
-        let (access, key) = word.split_once('.').ok_or("a lock request is r.KEY or w.KEY")?;
+fn lock_requests_from(args: &str) -> Result<Vec<LockRequest>, Failure> {
+    let lock_request = |arg: &str| -> Result<LockRequest, Failure> {
+        let (access, key) = arg.split_once('.').ok_or("a lock request is r.KEY or w.KEY")?;
         let access = if access == "w" { Access::Write } else { Access::Read };
         let lock_key = match key {
             "whole" => LockKey::Whole,
@@ -249,7 +249,7 @@ fn claims_from(words: &str) -> Result<Vec<LockRequest>, Failure> {
         };
         Ok(LockRequest { key: lock_key, access })
     };
-    words.split_whitespace().map(claim).collect()
+    args.split_whitespace().map(lock_request).collect()
 }
 
 fn lock_key(lock_key: &LockKey) -> String {
@@ -259,24 +259,24 @@ fn lock_key(lock_key: &LockKey) -> String {
     }
 }
 
-fn claim(claim: &LockRequest) -> String {
-    let access = if claim.access == Access::Write { "write" } else { "read" };
-    format!("{} to {access}", lock_key(&claim.key))
+fn lock_request(lock_request: &LockRequest) -> String {
+    let access = if lock_request.access == Access::Write { "write" } else { "read" };
+    format!("{} to {access}", lock_key(&lock_request.key))
 }
 
-fn claims(claims: &[LockRequest]) -> String {
-    list(claims.iter().map(claim))
+fn lock_requests(lock_requests: &[LockRequest]) -> String {
+    list(lock_requests.iter().map(lock_request))
 }
 
 /// Parses key states: `a=5` is a key with a value, and `b` is an absent key.
-fn images_from(words: &str) -> Vec<KeyState> {
-    let image = |word: &str| {
+fn images_from(args: &str) -> Vec<KeyState> {
+    let image = |arg: &str| {
         let (key, value) =
-            word.split_once('=').map_or((word, None), |(key, value)| (key, Some(value)));
+            arg.split_once('=').map_or((arg, None), |(key, value)| (key, Some(value)));
         let held = value.map(|value| HeldValue { value: ValueBuf::string(value), expires: None });
         KeyState { table: TableIndex::default(), key: key.into(), held, events: Vec::new() }
     };
-    words.split_whitespace().map(image).collect()
+    args.split_whitespace().map(image).collect()
 }
 
 fn image(image: &KeyState) -> String {
@@ -294,8 +294,8 @@ fn age(txn: TxnId, time: u64) -> Age {
     Age { time, node: txn.node, tie: txn.sequence }
 }
 
-fn partitions_from(words: &str) -> Result<Vec<PartitionId>, Failure> {
-    words.split_whitespace().map(|word| Ok(PartitionId(word.parse()?))).collect()
+fn partitions_from(args: &str) -> Result<Vec<PartitionId>, Failure> {
+    args.split_whitespace().map(|arg| Ok(PartitionId(arg.parse()?))).collect()
 }
 
 fn part_from(
@@ -304,7 +304,7 @@ fn part_from(
     hasher: KeyHasher,
     versions: &Versions,
 ) -> Result<TxnPart, Failure> {
-    let locks = claims_from(&args.key("claims", String::new())?)?;
+    let locks = lock_requests_from(&args.key("claims", String::new())?)?;
     let mut watched = Vec::new();
     for key in args.key("watched", String::new())?.split_whitespace() {
         let version = *versions.get(key).ok_or("it is not watched")?;
@@ -312,8 +312,8 @@ fn part_from(
     }
     let mut batch = Batch::new();
     for line in args.positional() {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        push(&mut batch, hasher, own, &words)?;
+        let arguments: Vec<&str> = line.split_whitespace().collect();
+        push(&mut batch, hasher, own, &arguments)?;
     }
     Ok(TxnPart { batch, locks, watched })
 }
@@ -349,7 +349,7 @@ fn prepare_from(
         key: LockKey::Key(image.table, image.key.clone()),
         access: Access::Write,
     }));
-    let claims = locks_for_part::<Redis>(&part);
+    let lock_requests = locks_for_part::<Redis>(&part);
     let work = match (images.is_empty(), part.batch.is_empty()) {
         (true, _) => Prepared::Part(part),
         (false, true) => Prepared::KeyStates(images),
@@ -362,7 +362,7 @@ fn prepare_from(
         primary_incarnation,
         participants: participants.into(),
         voters,
-        checked: pinned.filter(|stamp| stamp.0 > 0),
+        checked: pinned.filter(|timestamp| timestamp.0 > 0),
         synced,
         term: (term > 0).then_some(Term(term)),
         work,
@@ -370,7 +370,7 @@ fn prepare_from(
         is_direct,
         is_group: false,
     };
-    Ok((prepare, claims))
+    Ok((prepare, lock_requests))
 }
 
 /// Formats a replica's keys, intents and unconfirmed commits, one per line.
@@ -399,7 +399,7 @@ fn contents(replica: &Replica<Redis>) -> Vec<String> {
             name(*txn),
             intent.since.0,
             intent.primary,
-            claims(&intent.claims())
+            lock_requests(&intent.lock_requests())
         ));
     }
     for (txn, outcome) in &replica.outcomes().by_commit() {
@@ -430,8 +430,8 @@ fn effect(effect: &PartitionEffect) -> String {
 
 fn to_coordinator(message: &ToCoordinator) -> String {
     match message {
-        ToCoordinator::Granted { txn, term, stamp, replies, images, .. } => {
-            let mut line = format!("{} locked in term {} at {}", name(*txn), term.0, stamp.0);
+        ToCoordinator::Granted { txn, term, timestamp, replies, images, .. } => {
+            let mut line = format!("{} locked in term {} at {}", name(*txn), term.0, timestamp.0);
             if !replies.is_empty() {
                 line += &format!(", reads {}", answers(replies));
             }
@@ -496,9 +496,13 @@ fn to_partition(message: &ToPartition) -> String {
         ToPartition::Status { txn, from, status } => {
             format!("status from p{from} for {}: {}", name(*txn), known(*status))
         }
-        ToPartition::Applied { floors, txns, from } => {
-            let floors = floors.iter().map(|floor| format!("all below t{}", floor.sequence));
-            format!("p{from} has applied {}", list(floors.chain(txns.iter().copied().map(name))))
+        ToPartition::Applied { watermarks, txns, from } => {
+            let watermarks =
+                watermarks.iter().map(|watermark| format!("all below t{}", watermark.sequence));
+            format!(
+                "p{from} has applied {}",
+                list(watermarks.chain(txns.iter().copied().map(name)))
+            )
         }
         ToPartition::Votes { txns, from } => format!("p{from} votes for {}", names(txns)),
         ToPartition::Lock(lock) => format!("lock {}", name(lock.txn)),
@@ -528,7 +532,11 @@ fn to_locks(message: &ToLocks) -> String {
                     format!("; held: {}", list(held))
                 }
             };
-            format!("request {}, {owner} wants {}{held}", acquire.ticket.0, claims(&acquire.locks))
+            format!(
+                "request {}, {owner} wants {}{held}",
+                acquire.ticket.0,
+                lock_requests(&acquire.locks)
+            )
         }
         ToLocks::Cancel { ticket, .. } => format!("request {} is cancelled", ticket.0),
         ToLocks::Released { lock_keys, txn, .. } => {

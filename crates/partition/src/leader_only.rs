@@ -54,21 +54,23 @@ impl<M: StateMachine> Partition<M> {
 
     /// Removes all keys of the client tables.
     pub(crate) fn discard_keys(&mut self) {
-        let stamp = self.replica.last_timestamp();
+        let timestamp = self.replica.last_timestamp();
         let tables = self.replica.tables_mut();
         tables.set_ephemeral(true);
-        tables.begin(stamp, Access::Write);
+        tables.begin(timestamp, Access::Write);
         tables.clear_all();
     }
 
     /// Removes the keys that an inherited intent may have written.
-    pub(crate) fn discard_inherited_writes(&mut self, claims: &[LockRequest]) {
-        let stamp = self.replica.last_timestamp();
-        for claim in claims.iter().filter(|claim| claim.access == Access::Write) {
-            match &claim.key {
+    pub(crate) fn discard_inherited_writes(&mut self, lock_requests: &[LockRequest]) {
+        let timestamp = self.replica.last_timestamp();
+        for lock_request in
+            lock_requests.iter().filter(|lock_request| lock_request.access == Access::Write)
+        {
+            match &lock_request.key {
                 LockKey::Key(TableIndex::CATALOG, _) => {}
                 LockKey::Key(table, key) => {
-                    self.replica.tables_mut().evict(*table, key, false, stamp)
+                    self.replica.tables_mut().evict(*table, key, false, timestamp)
                 }
                 LockKey::Whole => self.discard_keys(),
             }

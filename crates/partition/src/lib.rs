@@ -270,14 +270,14 @@ enum WaitingRequest {
 /// A request that is queued at the lock manager.
 #[derive(Debug)]
 struct QueuedRequest {
-    claims: Vec<LockRequest>,
+    lock_requests: Vec<LockRequest>,
     waiting: WaitingRequest,
 }
 
 /// A transaction that holds locks in this partition.
 #[derive(Debug)]
 struct LockOwner {
-    claims: Vec<LockRequest>,
+    lock_requests: Vec<LockRequest>,
     /// The term that granted the locks, while they are unlogged. `None` once an intent has been
     /// proposed for them.
     unlogged: Option<Term>,
@@ -512,9 +512,9 @@ impl<M: StateMachine> Partition<M> {
             return ExecuteStatus::NotLeader;
         }
         if !self.locks.is_empty() && self.blocks(op) {
-            let claims = locks_for_ops::<M>(std::iter::once(*op));
-            let Some(refusal) = self.fail_fast_reason(&claims) else {
-                return ExecuteStatus::Blocked(claims);
+            let lock_requests = locks_for_ops::<M>(std::iter::once(*op));
+            let Some(refusal) = self.fail_fast_reason(&lock_requests) else {
+                return ExecuteStatus::Blocked(lock_requests);
             };
             M::refuse(&refusal, reply);
             return ExecuteStatus::Done;
@@ -537,21 +537,25 @@ impl<M: StateMachine> Partition<M> {
         reply: &mut Vec<u8>,
     ) -> ExecuteStatus {
         let reads = M::access(op.head.code) == Access::Read;
-        let stamp = self.timestamp(now);
+        let timestamp = self.timestamp(now);
         if self.is_leader_only && !reads && self.may_skip_log(op, now, waiter, may_overtake) {
-            self.replica.run(op, stamp, reply);
+            self.replica.run(op, timestamp, reply);
             return ExecuteStatus::Done;
         }
         let Some(pipeline) = &mut self.pipeline else {
             match reads {
-                true => self.replica.read(op, stamp, reply),
-                false => self.replica.run(op, stamp, reply),
+                true => self.replica.read(op, timestamp, reply),
+                false => self.replica.run(op, timestamp, reply),
             }
             if let Some(expired) = self.replica.expired() {
                 for (table, key) in expired {
                     // The holder of a read lock may still read the key at an earlier timestamp.
                     if !self.locks.blocks(table, &key, Access::Write) {
-                        self.replica.apply(Mutation::Expire(table, &key), stamp, &mut Vec::new());
+                        self.replica.apply(
+                            Mutation::Expire(table, &key),
+                            timestamp,
+                            &mut Vec::new(),
+                        );
                     }
                 }
             }
@@ -560,7 +564,7 @@ impl<M: StateMachine> Partition<M> {
         if reads && (may_overtake || pipeline.backlog() == 0) && pipeline.may_read(now, waiter) {
             let start = reply.len();
             self.replica.clear_expired();
-            self.replica.read(op, stamp, reply);
+            self.replica.read(op, timestamp, reply);
             if self.replica.expired().is_none() {
                 return ExecuteStatus::Done;
             }
@@ -634,8 +638,9 @@ impl<M: StateMachine> Partition<M> {
             *self.replica.waiters_mut() = Waiters::default();
             return;
         }
-        let stamp = self.timestamp(now);
-        effects.extend(self.replica.serve_waiters(stamp).into_iter().map(PartitionEffect::Wake));
+        let timestamp = self.timestamp(now);
+        effects
+            .extend(self.replica.serve_waiters(timestamp).into_iter().map(PartitionEffect::Wake));
     }
 
     /// Removes the blocked clients of an unreachable node. They register again when the node
@@ -652,8 +657,8 @@ impl<M: StateMachine> Partition<M> {
     /// Reads the locally applied state without checking leadership. Intended for external
     /// consistency checks.
     pub fn peek(&mut self, op: &Op<'_>, reply: &mut Vec<u8>) {
-        let stamp = self.replica.last_timestamp();
-        self.replica.read(op, stamp, reply);
+        let timestamp = self.replica.last_timestamp();
+        self.replica.read(op, timestamp, reply);
     }
 
     /// Performs one step of incremental table work: lazily freeing deleted collections and
@@ -676,10 +681,10 @@ impl<M: StateMachine> Partition<M> {
             };
             self.tombstone_sweep = SweepCursor { table, cursor: 0 };
         }
-        let stamp = self.timestamp(now);
+        let timestamp = self.timestamp(now);
         let SweepCursor { table, cursor } = self.tombstone_sweep;
         self.replica.clear_expired();
-        self.tombstone_sweep.cursor = self.replica.sweep(table, cursor, EXPIRE_CELLS, stamp);
+        self.tombstone_sweep.cursor = self.replica.sweep(table, cursor, EXPIRE_CELLS, timestamp);
         self.replica.expired().unwrap_or_default()
     }
 
@@ -719,16 +724,16 @@ impl<M: StateMachine> Partition<M> {
             let table = TableIndex::all().chain(TableIndex::all()).skip(next).find(volatile)?;
             self.sweep = SweepCursor { table, cursor: 0 };
         }
-        let stamp = self.timestamp(now);
+        let timestamp = self.timestamp(now);
         let SweepCursor { table, cursor } = self.sweep;
         self.replica.clear_expired();
-        self.sweep.cursor = self.replica.sweep(table, cursor, EXPIRE_CELLS, stamp);
+        self.sweep.cursor = self.replica.sweep(table, cursor, EXPIRE_CELLS, timestamp);
         let mut removed = 0;
         for (table, key) in self.replica.expired().into_iter().flatten() {
             if !self.locks.is_empty() && self.locks.blocks(table, &key, Access::Write) {
                 continue;
             }
-            for _ in 0..self.replica.tables().expiry_steps(table, &key, stamp) {
+            for _ in 0..self.replica.tables().expiry_steps(table, &key, timestamp) {
                 let mutation = Mutation::Expire(table, &key);
                 removed += usize::from(match &mut self.pipeline {
                     Some(pipeline) => {
@@ -742,7 +747,9 @@ impl<M: StateMachine> Partition<M> {
                         }
                         true
                     }
-                    None => self.replica.apply(mutation, stamp, &mut Vec::new()) == Applied::Done,
+                    None => {
+                        self.replica.apply(mutation, timestamp, &mut Vec::new()) == Applied::Done
+                    }
                 });
             }
         }
@@ -778,14 +785,14 @@ impl<M: StateMachine> Partition<M> {
     pub fn wait(
         &mut self,
         ticket: Ticket,
-        claims: Vec<LockRequest>,
+        lock_requests: Vec<LockRequest>,
         effects: &mut Vec<PartitionEffect>,
     ) {
         self.clock += 1;
         // Coordinator sequence numbers never set the top bit, so this tie-breaker keeps all ages
         // distinct.
         let age = Age { time: self.clock, node: self.node, tie: (1 << 63) | ticket.0 };
-        self.queue(ticket, age, None, claims, WaitingRequest::Op, effects);
+        self.queue(ticket, age, None, lock_requests, WaitingRequest::Op, effects);
     }
 
     /// Resumes the request that the lock manager has granted. For a single operation, `op` supplies
@@ -800,21 +807,21 @@ impl<M: StateMachine> Partition<M> {
     ) -> Option<ExecuteStatus> {
         // The request may have been cancelled meanwhile. The lock manager has then already been
         // notified.
-        let QueuedRequest { claims, waiting } = self.queued.remove(&ticket)?;
+        let QueuedRequest { lock_requests, waiting } = self.queued.remove(&ticket)?;
         let mut took = None;
         match waiting {
             WaitingRequest::Op => {
-                let uncontended = self.locks.remove_waiter(&claims);
+                let uncontended = self.locks.remove_waiter(&lock_requests);
                 took = op.map(|(op, waiter)| self.run(op, now, waiter, false, reply));
                 self.report_uncontended(uncontended, effects);
             }
             WaitingRequest::Lock(lock) => {
-                self.hold_granted(lock.txn, lock.age, claims, Some(self.term), now, effects);
+                self.hold_granted(lock.txn, lock.age, lock_requests, Some(self.term), now, effects);
                 self.lock(lock, now, effects);
             }
-            WaitingRequest::Extend(lock) => self.extended(lock, &claims, now, effects),
+            WaitingRequest::Extend(lock) => self.extended(lock, &lock_requests, now, effects),
             WaitingRequest::Prepare(prepare, since) => {
-                self.hold_granted(prepare.txn, prepare.age, claims, None, now, effects);
+                self.hold_granted(prepare.txn, prepare.age, lock_requests, None, now, effects);
                 match prepare.voters > 0 && now.mono >= since.saturating_add(QUEUED_MAX_MS) {
                     true => self.vote_against(prepare.txn, effects),
                     false => self.prepare(prepare, now, effects),
@@ -833,15 +840,15 @@ impl<M: StateMachine> Partition<M> {
         &mut self,
         txn: TxnId,
         age: Age,
-        claims: Vec<LockRequest>,
+        lock_requests: Vec<LockRequest>,
         unlogged: Option<Term>,
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
         self.tickets.remove(&txn);
-        self.hold(txn, age, claims, unlogged, now.mono);
-        let claims = self.held.get(&txn).map_or(&[][..], |held| &held.claims);
-        let uncontended = self.locks.remove_waiter(claims);
+        self.hold(txn, age, lock_requests, unlogged, now.mono);
+        let lock_requests = self.held.get(&txn).map_or(&[][..], |held| &held.lock_requests);
+        let uncontended = self.locks.remove_waiter(lock_requests);
         self.report_uncontended(uncontended, effects);
     }
 
@@ -849,7 +856,7 @@ impl<M: StateMachine> Partition<M> {
     /// notify the requester.
     pub(crate) fn cancel(&mut self, ticket: Ticket, effects: &mut Vec<PartitionEffect>) {
         let Some(queued) = self.queued.remove(&ticket) else { return };
-        let uncontended = self.locks.remove_waiter(&queued.claims);
+        let uncontended = self.locks.remove_waiter(&queued.lock_requests);
         effects.push(PartitionEffect::Locks(ToLocks::Cancel { ticket, partition: self.id }));
         self.report_uncontended(uncontended, effects);
     }
@@ -865,8 +872,8 @@ impl<M: StateMachine> Partition<M> {
             // Other replicas may have received writes that a power failure removed from this log.
             // Their version numbers derive from timestamps, so skip past those timestamps
             // regardless of the wall clock.
-            let stamped = self.replica.last_timestamp().0;
-            self.hybrid_clock.advance_past(Millis(stamped.saturating_add(UNSYNCED_MS)));
+            let timestamped = self.replica.last_timestamp().0;
+            self.hybrid_clock.advance_past(Millis(timestamped.saturating_add(UNSYNCED_MS)));
         }
         self.update_event_recording();
         if let Some(events) = self.replica.tables_mut().events_mut() {
@@ -881,17 +888,17 @@ impl<M: StateMachine> Partition<M> {
             .replica
             .intents()
             .iter()
-            .map(|(txn, intent)| (*txn, intent.age, intent.claims()))
+            .map(|(txn, intent)| (*txn, intent.age, intent.lock_requests()))
             .collect();
         self.inherited = locked.iter().map(|(txn, ..)| *txn).collect();
-        for (txn, age, claims) in locked {
+        for (txn, age, lock_requests) in locked {
             self.clock = self.clock.max(age.time);
             match self.replica.txn_status(txn) {
                 // This replica applied the intent as leader of an earlier term, or was restored
                 // from a snapshot of a replica that did.
                 Some(TxnStatus::Committed) => self.queue_marker(txn, Decision::Commit),
                 _ => {
-                    self.hold(txn, age, claims, None, 0);
+                    self.hold(txn, age, lock_requests, None, 0);
                     // The previous leader may not have sent its replies to the Coordinator.
                     self.cast_vote(txn, true);
                 }
@@ -932,24 +939,27 @@ impl<M: StateMachine> Partition<M> {
         effects.push(PartitionEffect::Coordinator(txn.node, refused));
     }
 
-    fn conflict(&self, txn: TxnId, claims: &[LockRequest]) -> bool {
+    fn conflict(&self, txn: TxnId, lock_requests: &[LockRequest]) -> bool {
         enabled(Rule::LocksAreAuthoritative)
-            && claims.iter().any(|claim| self.locks.conflicts(Some(txn), claim))
+            && lock_requests
+                .iter()
+                .any(|lock_request| self.locks.conflicts(Some(txn), lock_request))
     }
 
     fn hold(
         &mut self,
         txn: TxnId,
         age: Age,
-        claims: Vec<LockRequest>,
+        lock_requests: Vec<LockRequest>,
         unlogged: Option<Term>,
         since: u64,
     ) {
-        for claim in &claims {
-            self.locks.hold(claim, txn, age);
+        for lock_request in &lock_requests {
+            self.locks.hold(lock_request, txn, age);
         }
-        let replaced =
-            self.held.insert(txn, LockOwner { claims, unlogged, since, scan_timestamp: None });
+        let replaced = self
+            .held
+            .insert(txn, LockOwner { lock_requests, unlogged, since, scan_timestamp: None });
         assert!(replaced.is_none(), "a transaction locks a partition once");
     }
 
@@ -958,17 +968,23 @@ impl<M: StateMachine> Partition<M> {
         ticket: Ticket,
         age: Age,
         owner: Option<TxnId>,
-        claims: Vec<LockRequest>,
+        lock_requests: Vec<LockRequest>,
         waiting: WaitingRequest,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        let holders = self.locks.add_waiter(&claims);
+        let holders = self.locks.add_waiter(&lock_requests);
         if let Some(txn) = owner {
             self.tickets.insert(txn, ticket);
         }
-        let acquire =
-            Acquire { ticket, partition: self.id, age, owner, locks: claims.clone(), holders };
-        self.queued.insert(ticket, QueuedRequest { claims, waiting });
+        let acquire = Acquire {
+            ticket,
+            partition: self.id,
+            age,
+            owner,
+            locks: lock_requests.clone(),
+            holders,
+        };
+        self.queued.insert(ticket, QueuedRequest { lock_requests, waiting });
         effects.push(PartitionEffect::Locks(ToLocks::Acquire(acquire)));
     }
 
@@ -980,20 +996,20 @@ impl<M: StateMachine> Partition<M> {
         }
         if let Some(held) = self.held.remove(&txn) {
             if self.is_leader_only && self.inherited.contains(&txn) {
-                self.discard_inherited_writes(&held.claims);
+                self.discard_inherited_writes(&held.lock_requests);
             }
-            self.release_claims(held.claims, txn, effects);
+            self.release_requested_locks(held.lock_requests, txn, effects);
         }
     }
 
-    fn release_claims(
+    fn release_requested_locks(
         &mut self,
-        claims: Vec<LockRequest>,
+        lock_requests: Vec<LockRequest>,
         txn: TxnId,
         effects: &mut Vec<PartitionEffect>,
     ) {
         let (mut contended, mut uncontended) = (Vec::new(), Vec::new());
-        for LockRequest { key, .. } in claims {
+        for LockRequest { key, .. } in lock_requests {
             match self.locks.release(&key, txn) {
                 Released::Untracked => {}
                 Released::Contended => contended.push(key),

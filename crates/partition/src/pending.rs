@@ -57,16 +57,16 @@ impl PendingWrites {
         PendingWrites { keys, fence: proposed, sweep_at: SWEEP_KEYS_MIN, idle_ticks: 0 }
     }
 
-    /// Returns a key's future value, given that `settled` mutations have been applied.
-    pub(super) fn pending_value(&mut self, key: KeyRef<'_>, settled: u64) -> PendingValue<'_> {
+    /// Returns a key's future value, given that `resolved` mutations have been applied.
+    pub(super) fn pending_value(&mut self, key: KeyRef<'_>, resolved: u64) -> PendingValue<'_> {
         self.idle_ticks = 0;
         if self.keys.len() >= self.sweep_at {
-            self.sweep(settled);
+            self.sweep(resolved);
         }
-        if self.fence > settled {
+        if self.fence > resolved {
             return PendingValue::Unknown;
         }
-        let write = self.keys.get(&(key.table, key.hash)).filter(|write| write.until > settled);
+        let write = self.keys.get(&(key.table, key.hash)).filter(|write| write.until > resolved);
         match write.map(|write| &write.outcome) {
             None => PendingValue::Applied,
             Some(Some((name, held))) if **name == *key.name => PendingValue::Known(held),
@@ -96,9 +96,14 @@ impl PendingWrites {
     }
 
     /// Marks the keys of a proposed transaction that holds no locks as unknown.
-    pub(super) fn note_claims(&mut self, claims: &[LockRequest], hasher: KeyHasher, until: u64) {
-        for claim in claims {
-            match &claim.key {
+    pub(super) fn note_lock_requests(
+        &mut self,
+        lock_requests: &[LockRequest],
+        hasher: KeyHasher,
+        until: u64,
+    ) {
+        for lock_request in lock_requests {
+            match &lock_request.key {
                 LockKey::Key(table, key) => self.mark_unknown(*table, hasher.hash(key), until),
                 LockKey::Whole => self.fence = until,
             }
@@ -107,14 +112,14 @@ impl PendingWrites {
 
     /// Prunes applied writes. Returns false after `IDLE_TICKS_MAX` ticks without a lookup, and the
     /// caller then drops the tracker.
-    pub(super) fn tick(&mut self, settled: u64) -> bool {
-        self.sweep(settled);
+    pub(super) fn tick(&mut self, resolved: u64) -> bool {
+        self.sweep(resolved);
         self.idle_ticks += 1;
         self.idle_ticks < IDLE_TICKS_MAX
     }
 
-    fn sweep(&mut self, settled: u64) {
-        self.keys.retain(|_, write| write.until > settled);
+    fn sweep(&mut self, resolved: u64) {
+        self.keys.retain(|_, write| write.until > resolved);
         self.sweep_at = SWEEP_KEYS_MIN.max(2 * self.keys.len());
         self.keys.shrink_to(self.sweep_at);
     }

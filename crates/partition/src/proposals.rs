@@ -289,10 +289,12 @@ impl ProposalPipeline {
             Mutation::Evict { table, key, only_expiring } => {
                 self.writer.evict(table, key, only_expiring)
             }
-            Mutation::Prepare(prepare, claims) => self.writer.prepare(&prepare, claims),
+            Mutation::Prepare(prepare, lock_requests) => {
+                self.writer.prepare(&prepare, lock_requests)
+            }
             Mutation::Decide(txn, decision) => self.writer.decide(txn, decision),
             Mutation::Applied(txns, from) => self.writer.applied(&txns, from),
-            Mutation::Watermarks(floors, from) => self.writer.low_watermarks(&floors, from),
+            Mutation::Watermarks(watermarks, from) => self.writer.low_watermarks(&watermarks, from),
             Mutation::Began(node, incarnation) => self.writer.new_incarnation(node, incarnation),
         }
         self.completions.push(completion);
@@ -342,12 +344,12 @@ impl ProposalPipeline {
     }
 
     /// Proposes an entry that contains only the queued markers.
-    fn propose_markers(&mut self, stamp: Millis, mono: u64) {
+    fn propose_markers(&mut self, timestamp: Millis, mono: u64) {
         self.marker_ticks = 0;
         if self.markers.is_empty() || !self.leads {
             return;
         }
-        let entry = EntryWriter::new().take_with_markers(&self.markers, stamp);
+        let entry = EntryWriter::new().take_with_markers(&self.markers, timestamp);
         if let Some(position) = self.group.propose(entry) {
             let (completions, markers) = (Vec::new(), std::mem::take(&mut self.markers));
             self.in_flight.push_back(ProposedEntry::new(position, mono, completions, markers));
@@ -418,10 +420,14 @@ impl ProposalPipeline {
     /// Proposes the open entry to raft, with the queued outcome markers first. If there is no open
     /// entry, proposes any overdue markers alone. Returns the entry's completions if it was
     /// rejected.
-    fn propose_entry(&mut self, stamp: quorate_base::ids::Millis, mono: u64) -> Vec<Completion> {
+    fn propose_entry(
+        &mut self,
+        timestamp: quorate_base::ids::Millis,
+        mono: u64,
+    ) -> Vec<Completion> {
         if self.writer.is_empty() {
             if self.markers_are_due() {
-                self.propose_markers(stamp, mono);
+                self.propose_markers(timestamp, mono);
             }
             return Vec::new();
         }
@@ -430,7 +436,7 @@ impl ProposalPipeline {
             markers = std::mem::take(&mut self.markers);
             self.marker_ticks = 0;
         }
-        let entry = self.writer.take_with_markers(&markers, stamp);
+        let entry = self.writer.take_with_markers(&markers, timestamp);
         let completions = std::mem::take(&mut self.completions);
         self.batch = None;
         match self.leads.then(|| self.group.propose(entry)).flatten() {
@@ -460,7 +466,7 @@ impl<M: StateMachine> Partition<M> {
         effects: &mut Vec<PartitionEffect>,
         turn: &mut ReadyOutput,
     ) -> Result<(), String> {
-        let stamp = match self.is_led_here() {
+        let timestamp = match self.is_led_here() {
             true => {
                 self.warn_of_clock_jump(now);
                 self.timestamp(now)
@@ -469,7 +475,7 @@ impl<M: StateMachine> Partition<M> {
             false => self.replica.last_timestamp(),
         };
         let Some(pipeline) = &mut self.pipeline else { return Ok(()) };
-        let unproposed = pipeline.propose_entry(stamp, now.mono);
+        let unproposed = pipeline.propose_entry(timestamp, now.mono);
         self.reject_unproposed(unproposed, effects, turn);
         let mut output = std::mem::take(&mut turn.output);
         let result = self.drive(now, &mut output, effects, turn);
@@ -552,7 +558,7 @@ impl<M: StateMachine> Partition<M> {
         turn.persists.append(&mut output.persist);
         turn.fetches.append(&mut output.fetches);
         let committed = std::mem::take(&mut output.committed);
-        let stamped = self.replica.last_timestamp();
+        let timestamped = self.replica.last_timestamp();
         for entry in &committed {
             self.apply(entry.index, entry.term, &entry.data, effects, turn)?;
         }
@@ -564,7 +570,7 @@ impl<M: StateMachine> Partition<M> {
                 // An election commits an entry without a timestamp, and possibly old entries.
                 // Following those would put this partition's clock behind the clocks of other
                 // partitions.
-                let is_recent = self.replica.last_timestamp() > stamped
+                let is_recent = self.replica.last_timestamp() > timestamped
                     && last.term == pipeline.group.term()
                     && !last.data.is_empty();
                 if is_recent || self.hybrid_clock.known().is_none() {
@@ -589,16 +595,16 @@ impl<M: StateMachine> Partition<M> {
     ) -> Result<(), String> {
         let Some(pipeline) = &mut self.pipeline else { return Ok(()) };
         let (mut own, mut markers) = (None, Vec::new());
-        while let Some(flight) = pipeline.in_flight.front()
-            && flight.position.index <= index
+        while let Some(proposal) = pipeline.in_flight.front()
+            && proposal.position.index <= index
         {
-            let Some(flight) = pipeline.in_flight.pop_front() else { break };
-            pipeline.resolved += flight.rejected;
-            if flight.position == (Position { term, index }) {
-                (own, markers) = (Some(flight.completions), flight.markers);
+            let Some(proposal) = pipeline.in_flight.pop_front() else { break };
+            pipeline.resolved += proposal.rejected;
+            if proposal.position == (Position { term, index }) {
+                (own, markers) = (Some(proposal.completions), proposal.markers);
             } else {
-                pipeline.resolved += flight.completions.len() as u64;
-                fail_completions(flight.completions, OpOutcome::LeadershipLost, turn);
+                pipeline.resolved += proposal.completions.len() as u64;
+                fail_completions(proposal.completions, OpOutcome::LeadershipLost, turn);
             }
         }
         self.snapshots.applied(entry.len());
@@ -620,9 +626,9 @@ impl<M: StateMachine> Partition<M> {
             confirm_to.into_iter().for_each(|to| self.confirm_commit(txn, to, effects));
         }
         let (mut run, mut others) = (0, answers.applied.drain(..));
-        let mut settled = 0;
+        let mut resolved = 0;
         for completion in own.into_iter().flatten() {
-            settled += 1;
+            resolved += 1;
             match completion {
                 Completion::Reply(waiter) => {
                     let outcome = match answers.replies.result(run) {
@@ -645,7 +651,7 @@ impl<M: StateMachine> Partition<M> {
         answers.clear();
         turn.answers = answers;
         if let Some(pipeline) = &mut self.pipeline {
-            pipeline.resolved += settled;
+            pipeline.resolved += resolved;
         }
         Ok(())
     }
@@ -680,8 +686,8 @@ impl<M: StateMachine> Partition<M> {
             pipeline.leads = true;
             // Every proposal of an earlier term is either applied by now or can never commit,
             // because entries of this term will replace it.
-            for flight in pipeline.in_flight.drain(..) {
-                fail_completions(flight.completions, OpOutcome::LeadershipLost, turn);
+            for proposal in pipeline.in_flight.drain(..) {
+                fail_completions(proposal.completions, OpOutcome::LeadershipLost, turn);
             }
             (pipeline.proposed, pipeline.resolved) = (0, 0);
             pipeline.confirmed = None;
@@ -703,16 +709,16 @@ impl<M: StateMachine> Partition<M> {
     /// initialised, if a voter has reported the time, or if no voter knows the time.
     fn try_init_clock(&mut self, now: Now) -> bool {
         let Some(pipeline) = &self.pipeline else { return true };
-        let nothing_stamped = self.replica.last_timestamp() == Millis(0);
+        let nothing_timestamped = self.replica.last_timestamp() == Millis(0);
         if self.hybrid_clock.known().is_some()
-            || nothing_stamped
+            || nothing_timestamped
             || !enabled(Rule::NewLeadersUseClockReports)
         {
             return true;
         }
         match pipeline.group.reported_time() {
-            ReportedTime::Time(stamp) => {
-                self.hybrid_clock.follow(stamp.max(self.replica.last_timestamp()), now.mono);
+            ReportedTime::Time(timestamp) => {
+                self.hybrid_clock.follow(timestamp.max(self.replica.last_timestamp()), now.mono);
                 true
             }
             ReportedTime::Unknown => true,
@@ -730,7 +736,7 @@ impl<M: StateMachine> Partition<M> {
     ) {
         if let Some(pipeline) = &mut self.pipeline {
             match pipeline.in_flight.back_mut() {
-                Some(flight) => flight.rejected += completions.len() as u64,
+                Some(proposal) => proposal.rejected += completions.len() as u64,
                 None => pipeline.resolved += completions.len() as u64,
             }
         }
@@ -770,12 +776,12 @@ impl<M: StateMachine> Partition<M> {
             return;
         }
         // The group may commit nothing for a long time, or may never commit an entry at this index.
-        while let Some(flight) = pipeline.in_flight.front()
-            && flight.since.saturating_add(UNKNOWN_AFTER_MS) <= mono
-            && let Some(flight) = pipeline.in_flight.pop_front()
+        while let Some(proposal) = pipeline.in_flight.front()
+            && proposal.since.saturating_add(UNKNOWN_AFTER_MS) <= mono
+            && let Some(proposal) = pipeline.in_flight.pop_front()
         {
-            pipeline.resolved += flight.completions.len() as u64 + flight.rejected;
-            fail_completions(flight.completions, OpOutcome::Unknown, turn);
+            pipeline.resolved += proposal.completions.len() as u64 + proposal.rejected;
+            fail_completions(proposal.completions, OpOutcome::Unknown, turn);
         }
     }
 }

@@ -177,18 +177,18 @@ impl EntryWriter {
         });
     }
 
-    /// Appends a prepare, which creates an intent that keeps `claims` locked.
-    pub fn prepare(&mut self, prepare: &Prepare, claims: &[LockRequest]) {
+    /// Appends a prepare, which creates an intent that keeps `lock_requests` locked.
+    pub fn prepare(&mut self, prepare: &Prepare, lock_requests: &[LockRequest]) {
         if let Prepared::Part(part) = &prepare.work {
-            // Watched keys are included in `claims`. Their versions were checked earlier and need
-            // not be logged.
+            // Watched keys are included in `lock_requests`. Their versions were checked earlier and
+            // need not be logged.
             self.section(SectionKind::Part, |out| {
-                prepared_part::put(out, prepare, &part.batch, claims)
+                prepared_part::put(out, prepare, &part.batch, lock_requests)
             });
             return;
         }
         self.section(SectionKind::Prepare, |out| {
-            let written = rmp_serde::encode::write(out, &(prepare, claims));
+            let written = rmp_serde::encode::write(out, &(prepare, lock_requests));
             assert!(written.is_ok(), "serializing to memory cannot fail");
         });
     }
@@ -204,8 +204,8 @@ impl EntryWriter {
     }
 
     /// Appends a participant's confirmation of all commits below these low watermarks.
-    pub fn low_watermarks(&mut self, floors: &[TxnId], from: PartitionId) {
-        self.confirmations(SectionKind::Watermarks, floors, from);
+    pub fn low_watermarks(&mut self, watermarks: &[TxnId], from: PartitionId) {
+        self.confirmations(SectionKind::Watermarks, watermarks, from);
     }
 
     fn confirmations(&mut self, kind: SectionKind, txns: &[TxnId], from: PartitionId) {
@@ -229,19 +229,21 @@ impl EntryWriter {
         self.synced = true;
     }
 
-    /// Returns an entry with all mutations appended since the last call, to be applied at `stamp`.
-    pub fn take(&mut self, stamp: Millis) -> Bytes {
-        self.take_with_markers(&[], stamp)
+    /// Returns an entry with all mutations appended since the last call, to be applied at
+    /// `timestamp`.
+    pub fn take(&mut self, timestamp: Millis) -> Bytes {
+        self.take_with_markers(&[], timestamp)
     }
 
-    /// Returns an entry with `markers` followed by all appended mutations, to be applied at `stamp`.
-    pub fn take_with_markers(&mut self, markers: &[OutcomeMarker], stamp: Millis) -> Bytes {
+    /// Returns an entry with `markers` followed by all appended mutations, to be applied at
+    /// `timestamp`.
+    pub fn take_with_markers(&mut self, markers: &[OutcomeMarker], timestamp: Millis) -> Bytes {
         let markers_bytes = markers.len() * MARKER_BYTES;
         let section_bytes = if markers.is_empty() { 0 } else { SECTION_BYTES + markers_bytes };
         let mut entry = Vec::with_capacity(self.bytes() + section_bytes);
         let synced = std::mem::take(&mut self.synced) || markers.iter().any(|mark| mark.synced);
         entry.push(if synced { VERSION | SYNCED } else { VERSION });
-        entry.extend_from_slice(&stamp.0.to_le_bytes());
+        entry.extend_from_slice(&timestamp.0.to_le_bytes());
         if !markers.is_empty() {
             entry.push(SectionKind::CommitMarkers as u8);
             entry.extend_from_slice(&(markers_bytes as u32).to_le_bytes());
@@ -291,7 +293,7 @@ impl EntryWriter {
 pub struct Entry<'a> {
     entry: &'a [u8],
     at: usize,
-    stamp: Millis,
+    timestamp: Millis,
 }
 
 /// A decoded section of an entry.
@@ -322,7 +324,7 @@ pub enum Section<'a> {
 impl<'a> Entry<'a> {
     /// Validates an entry's prefix and returns a decoder for its sections.
     pub fn read(entry: &'a [u8]) -> Result<Entry<'a>, Damaged> {
-        let Some((&[version, ref stamp @ ..], _)) = entry.split_first_chunk::<PREFIX_BYTES>()
+        let Some((&[version, ref timestamp @ ..], _)) = entry.split_first_chunk::<PREFIX_BYTES>()
         else {
             return Err(Damaged::new(0, "truncated entry"));
         };
@@ -333,12 +335,12 @@ impl<'a> Entry<'a> {
                 format!("unsupported entry version {version}, expected {VERSION}"),
             ));
         }
-        Ok(Entry { entry, at: PREFIX_BYTES, stamp: Millis(u64::from_le_bytes(*stamp)) })
+        Ok(Entry { entry, at: PREFIX_BYTES, timestamp: Millis(u64::from_le_bytes(*timestamp)) })
     }
 
     /// Returns the timestamp at which the entry's mutations are applied.
-    pub fn stamp(&self) -> Millis {
-        self.stamp
+    pub fn timestamp(&self) -> Millis {
+        self.timestamp
     }
 
     /// Returns the byte offset of the next section.
@@ -377,9 +379,8 @@ impl<'a> Entry<'a> {
             kind if kind == SectionKind::Applied as u8 => {
                 read_confirmations(content).map(|(txns, from)| Section::Applied(txns, from))
             }
-            kind if kind == SectionKind::Watermarks as u8 => {
-                read_confirmations(content).map(|(floors, from)| Section::Watermarks(floors, from))
-            }
+            kind if kind == SectionKind::Watermarks as u8 => read_confirmations(content)
+                .map(|(watermarks, from)| Section::Watermarks(watermarks, from)),
             kind if kind == SectionKind::Began as u8 => read_began(content),
             kind if kind == SectionKind::Part as u8 => {
                 PreparedPart::read(content, at).map(Section::Part)
@@ -401,8 +402,9 @@ fn read_evict(content: &[u8]) -> Option<Section<'_>> {
 }
 
 fn read_prepare(content: &[u8]) -> Option<Section<'_>> {
-    let (prepare, claims): (Prepare, Vec<LockRequest>) = rmp_serde::from_slice(content).ok()?;
-    Some(Section::Prepare(Box::new(prepare), claims))
+    let (prepare, lock_requests): (Prepare, Vec<LockRequest>) =
+        rmp_serde::from_slice(content).ok()?;
+    Some(Section::Prepare(Box::new(prepare), lock_requests))
 }
 
 fn read_markers(content: &[u8]) -> Option<Section<'_>> {

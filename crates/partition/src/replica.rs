@@ -154,7 +154,7 @@ pub struct Replica<M> {
     /// Finished transactions, according to the log.
     finished: FinishedTxns,
     /// The timestamp of the latest mutation.
-    stamp: Millis,
+    timestamp: Millis,
     /// Finished transactions, according to messages from Coordinators. This state is leader-only.
     reported_finished: FinishedTxns,
     /// The total number of items in the snapshot in progress, if there is one.
@@ -180,7 +180,7 @@ impl<M: StateMachine> Replica<M> {
             locked: LockedHashes::default(),
             outcomes: Outcomes::default(),
             finished: FinishedTxns::default(),
-            stamp: Millis(0),
+            timestamp: Millis(0),
             reported_finished: FinishedTxns::default(),
             snapshot: None,
             restored_progress: None,
@@ -220,23 +220,23 @@ impl<M: StateMachine> Replica<M> {
 
     /// Returns the timestamp of the latest applied mutation.
     pub fn last_timestamp(&self) -> Millis {
-        self.stamp
+        self.timestamp
     }
 
     /// Runs a read-only operation. Expired items are not removed, but are recorded for
     /// [`Replica::expired`].
     #[inline]
-    pub fn read(&mut self, op: &Op<'_>, stamp: Millis, reply: &mut Vec<u8>) {
-        self.tables.begin(stamp, Access::Read);
-        M::run(op, &mut self.tables, stamp, reply);
+    pub fn read(&mut self, op: &Op<'_>, timestamp: Millis, reply: &mut Vec<u8>) {
+        self.tables.begin(timestamp, Access::Read);
+        M::run(op, &mut self.tables, timestamp, reply);
     }
 
     /// Runs a single operation that may write. This is a shortcut for applying [`Mutation::Run`].
     #[inline]
-    pub fn run(&mut self, op: &Op<'_>, stamp: Millis, reply: &mut Vec<u8>) {
-        self.stamp = stamp;
-        self.tables.begin(stamp, Access::Write);
-        M::run(op, &mut self.tables, stamp, reply);
+    pub fn run(&mut self, op: &Op<'_>, timestamp: Millis, reply: &mut Vec<u8>) {
+        self.timestamp = timestamp;
+        self.tables.begin(timestamp, Access::Write);
+        M::run(op, &mut self.tables, timestamp, reply);
     }
 
     /// Clears the recorded expired items, so that [`Replica::expired`] reports only those that
@@ -263,7 +263,7 @@ impl<M: StateMachine> Replica<M> {
     /// Returns whether an item had expired by the log's latest timestamp. No later leader can issue
     /// an earlier timestamp, so such an expiry is final.
     pub(crate) fn is_expired_in_log(&self, table: TableIndex, key: &[u8]) -> bool {
-        self.tables.was_expired(table, key, self.stamp)
+        self.tables.was_expired(table, key, self.timestamp)
     }
 
     /// Scans for expired items and records them for [`Replica::expired`]. See [`Tables::sweep`].
@@ -272,9 +272,9 @@ impl<M: StateMachine> Replica<M> {
         table: TableIndex,
         cursor: u64,
         cells: usize,
-        stamp: Millis,
+        timestamp: Millis,
     ) -> u64 {
-        self.tables.begin(stamp, Access::Read);
+        self.tables.begin(timestamp, Access::Read);
         self.tables.sweep(table, cursor, cells)
     }
 
@@ -282,44 +282,57 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Errors
     /// Fails if the replies exceed a transaction's size limits.
-    pub(crate) fn read_all(&mut self, batch: &Batch, stamp: Millis) -> Result<Replies, CostLimit> {
+    pub(crate) fn read_all(
+        &mut self,
+        batch: &Batch,
+        timestamp: Millis,
+    ) -> Result<Replies, CostLimit> {
         let mut replies = Replies::default();
         let tables = &self.tables;
         let value = |table, key: &[u8]| tables.value_bytes(table, tables.hasher().hash(key), key);
         if may_exceed_reply_limit::<M>(batch.iter(), value) {
             let mut answered = TxnReplyBytes::default();
             for op in batch.iter() {
-                self.read(&op, stamp, &mut replies.bytes);
+                self.read(&op, timestamp, &mut replies.bytes);
                 answered.add(replies.bytes.len())?;
                 replies.clear();
             }
         }
         let mut answered = TxnReplyBytes::default();
         for op in batch.iter() {
-            self.read(&op, stamp, &mut replies.bytes);
+            self.read(&op, timestamp, &mut replies.bytes);
             answered.end(&mut replies)?;
         }
         Ok(replies)
     }
 
-    /// Returns snapshots of the requested keys as of `stamp`.
-    pub fn key_snapshots(&mut self, claims: &[LockRequest], stamp: Millis) -> Vec<KeyState> {
-        self.tables.begin(stamp, Access::Read);
-        let keys = claims.iter().filter_map(|claim| match &claim.key {
+    /// Returns snapshots of the requested keys as of `timestamp`.
+    pub fn key_snapshots(
+        &mut self,
+        lock_requests: &[LockRequest],
+        timestamp: Millis,
+    ) -> Vec<KeyState> {
+        self.tables.begin(timestamp, Access::Read);
+        let keys = lock_requests.iter().filter_map(|lock_request| match &lock_request.key {
             LockKey::Key(table, key) => Some((*table, key)),
             LockKey::Whole => None,
         });
         keys.map(|(table, key)| self.tables.key_state(table, key)).collect()
     }
 
-    /// Returns the expiry information of the requested keys as of `stamp`, for a grant in this
+    /// Returns the expiry information of the requested keys as of `timestamp`, for a grant in this
     /// mode.
-    pub(crate) fn expiries(&self, claims: &[LockRequest], mode: Mode, stamp: Millis) -> Expiries {
-        let each = claims.iter().map(|claim| match &claim.key {
-            LockKey::Key(table, key) => self.tables.expiries(*table, key, stamp),
+    pub(crate) fn expiries(
+        &self,
+        lock_requests: &[LockRequest],
+        mode: Mode,
+        timestamp: Millis,
+    ) -> Expiries {
+        let each = lock_requests.iter().map(|lock_request| match &lock_request.key {
+            LockKey::Key(table, key) => self.tables.expiries(*table, key, timestamp),
             // A script may go on to read any key of the partition, and any of them may expire next.
             LockKey::Whole if matches!(mode, Mode::Interactive { .. }) => {
-                Expiries { next: Some(Millis(stamp.0.saturating_add(1))), any_missing: false }
+                Expiries { next: Some(Millis(timestamp.0.saturating_add(1))), any_missing: false }
             }
             LockKey::Whole => Expiries::default(),
         });
@@ -327,10 +340,10 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Returns whether all watched keys still have the versions that their watcher saw. A key that
-    /// has expired by `stamp` counts as changed, even if it has not been removed yet.
-    pub(crate) fn is_unchanged(&self, watched: &[Watched], stamp: Millis) -> bool {
+    /// has expired by `timestamp` counts as changed, even if it has not been removed yet.
+    pub(crate) fn is_unchanged(&self, watched: &[Watched], timestamp: Millis) -> bool {
         let tables = &self.tables;
-        watched.iter().all(|key| tables.is_unchanged((key.table, &key.key), key.version, stamp))
+        watched.iter().all(|key| tables.is_unchanged((key.table, &key.key), key.version, timestamp))
     }
 
     /// Starts a new epoch of watch versions, so that no earlier `WATCH` can match. Discards all
@@ -347,8 +360,8 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Checks the changed keys that clients are blocked on, and returns the clients to wake.
-    pub fn serve_waiters(&mut self, stamp: Millis) -> Vec<Waiter> {
-        self.tables.begin(stamp, Access::Read);
+    pub fn serve_waiters(&mut self, timestamp: Millis) -> Vec<Waiter> {
+        self.tables.begin(timestamp, Access::Read);
         self.tables.serve_waiters(M::available);
         self.tables.waiters_mut().take_notifications()
     }
@@ -444,7 +457,7 @@ impl<M: StateMachine> Replica<M> {
         answers: &mut ApplyResults,
     ) -> Result<(), Damaged> {
         answers.clear();
-        let stamp = entry.stamp();
+        let timestamp = entry.timestamp();
         loop {
             let at = entry.at();
             let Some(section) = entry.next_section()? else { return Ok(()) };
@@ -455,7 +468,7 @@ impl<M: StateMachine> Replica<M> {
                     if !M::knows_all(ops.heads(0, ops.len())) {
                         return Err(Damaged::new(at, "unknown operation"));
                     }
-                    self.run_all(ops, stamp, leads.then_some(*waiting), replies);
+                    self.run_all(ops, timestamp, leads.then_some(*waiting), replies);
                     continue;
                 }
                 Section::Expire(table, key) => Mutation::Expire(table, key),
@@ -467,7 +480,7 @@ impl<M: StateMachine> Replica<M> {
                     if !M::knows_all(ops.heads(0, ops.len())) {
                         return Err(Damaged::new(at, "unknown operation"));
                     }
-                    self.stamp = self.stamp.max(stamp);
+                    self.timestamp = self.timestamp.max(timestamp);
                     let applied = self.prepare_part(
                         part.head,
                         part.participants(),
@@ -478,16 +491,16 @@ impl<M: StateMachine> Replica<M> {
                     answers.applied.push(applied);
                     continue;
                 }
-                Section::Prepare(prepare, claims) => {
+                Section::Prepare(prepare, lock_requests) => {
                     if !prepare.work.is_known::<M>() {
                         return Err(Damaged::new(at, "unknown operation"));
                     }
-                    self.stamp = self.stamp.max(stamp);
-                    answers.applied.push(self.prepare(*prepare, &claims));
+                    self.timestamp = self.timestamp.max(timestamp);
+                    answers.applied.push(self.prepare(*prepare, &lock_requests));
                     continue;
                 }
                 Section::CommitMarkers(markers) => {
-                    self.stamp = self.stamp.max(stamp);
+                    self.timestamp = self.timestamp.max(timestamp);
                     self.prefetch_intents(markers.iter().map(|(txn, _)| txn));
                     if !markers.iter().all(|(txn, decision)| self.apply_outcome(txn, decision)) {
                         return Err(Damaged::new(at, CONTRADICTED));
@@ -496,10 +509,10 @@ impl<M: StateMachine> Replica<M> {
                 }
                 Section::Decide(txn, decision) => Mutation::Decide(txn, decision),
                 Section::Applied(txns, from) => Mutation::Applied(txns, from),
-                Section::Watermarks(floors, from) => Mutation::Watermarks(floors, from),
+                Section::Watermarks(watermarks, from) => Mutation::Watermarks(watermarks, from),
                 Section::Began(node, incarnation) => Mutation::Began(node, incarnation),
             };
-            answers.applied.push(self.apply(mutation, stamp, &mut Vec::new()));
+            answers.applied.push(self.apply(mutation, timestamp, &mut Vec::new()));
         }
     }
 
@@ -524,14 +537,14 @@ impl<M: StateMachine> Replica<M> {
     fn run_all(
         &mut self,
         ops: BatchRef<'_>,
-        stamp: Millis,
+        timestamp: Millis,
         waiting: Option<usize>,
         replies: &mut Replies,
     ) {
         let leads = waiting.is_some();
         let waiting = waiting.unwrap_or(0);
-        self.stamp = self.stamp.max(stamp);
-        let stamp = self.stamp;
+        self.timestamp = self.timestamp.max(timestamp);
+        let timestamp = self.timestamp;
         for from in (0..ops.len()).step_by(PREFETCHED_OPS) {
             let to = ops.len().min(from + PREFETCHED_OPS);
             self.prefetch(ops, from);
@@ -539,7 +552,7 @@ impl<M: StateMachine> Replica<M> {
                 let op = ops.op(index);
                 if !leads {
                     replies.bytes.clear();
-                    self.run_one(&op, stamp, leads, &mut replies.bytes);
+                    self.run_one(&op, timestamp, leads, &mut replies.bytes);
                     continue;
                 }
                 let start = replies.bytes.len();
@@ -549,7 +562,7 @@ impl<M: StateMachine> Replica<M> {
                     replies.end();
                     continue;
                 }
-                self.run_one(&op, stamp, leads, &mut replies.bytes);
+                self.run_one(&op, timestamp, leads, &mut replies.bytes);
                 if waiting + replies.bytes.len() > REPLIES_BYTES_MAX {
                     replies.bytes.truncate(start);
                     M::refuse(&too_long::<M>(op.head), &mut replies.bytes);
@@ -563,28 +576,33 @@ impl<M: StateMachine> Replica<M> {
     }
 
     #[inline]
-    fn run_one(&mut self, op: &Op<'_>, stamp: Millis, leads: bool, reply: &mut Vec<u8>) {
+    fn run_one(&mut self, op: &Op<'_>, timestamp: Millis, leads: bool, reply: &mut Vec<u8>) {
         match M::access(op.head.code) {
             Access::Read if !leads => {}
-            Access::Read => self.read(op, stamp, reply),
+            Access::Read => self.read(op, timestamp, reply),
             Access::Write if self.locked_by_another(op) => M::refuse(&Refusal::Locked, reply),
-            Access::Write => self.run(op, stamp, reply),
+            Access::Write => self.run(op, timestamp, reply),
         }
     }
 
     /// Applies a logged mutation. The reply of a [`Mutation::Run`] is appended to `reply`.
     ///
-    /// Timestamps never decrease: if `stamp` is older than the latest applied timestamp, the latest
-    /// is used.
-    pub fn apply(&mut self, mutation: Mutation<'_>, stamp: Millis, reply: &mut Vec<u8>) -> Applied {
-        self.stamp = self.stamp.max(stamp);
-        let stamp = self.stamp;
+    /// Timestamps never decrease: if `timestamp` is older than the latest applied timestamp, the
+    /// latest is used.
+    pub fn apply(
+        &mut self,
+        mutation: Mutation<'_>,
+        timestamp: Millis,
+        reply: &mut Vec<u8>,
+    ) -> Applied {
+        self.timestamp = self.timestamp.max(timestamp);
+        let timestamp = self.timestamp;
         match mutation {
             Mutation::Run(op) => {
                 if self.locked_by_another(&op) {
                     return Applied::Refused;
                 }
-                self.run(&op, stamp, reply);
+                self.run(&op, timestamp, reply);
                 Applied::Done
             }
             Mutation::Expire(table, key) => {
@@ -592,7 +610,7 @@ impl<M: StateMachine> Replica<M> {
                 if self.locks_key(table, key) || self.tables.rule(table).is_some() {
                     return Applied::Refused;
                 }
-                self.tables.expire(table, key, stamp);
+                self.tables.expire(table, key, timestamp);
                 Applied::Done
             }
             Mutation::Evict { table, key, only_expiring } => {
@@ -600,17 +618,19 @@ impl<M: StateMachine> Replica<M> {
                 if is_locked || self.tables.rule(table).is_some() {
                     return Applied::Refused;
                 }
-                self.tables.evict(table, key, only_expiring, stamp);
+                self.tables.evict(table, key, only_expiring, timestamp);
                 Applied::Done
             }
-            Mutation::Prepare(prepare, claims) => self.prepare(*prepare, claims),
+            Mutation::Prepare(prepare, lock_requests) => self.prepare(*prepare, lock_requests),
             Mutation::Decide(txn, decision) => self.decide(txn, decision),
             Mutation::Applied(txns, from) => {
                 txns.into_iter().for_each(|txn| self.outcomes.confirm(txn, from));
                 Applied::Done
             }
-            Mutation::Watermarks(floors, from) => {
-                floors.into_iter().for_each(|floor| self.outcomes.confirm_below(floor, from));
+            Mutation::Watermarks(watermarks, from) => {
+                watermarks
+                    .into_iter()
+                    .for_each(|watermark| self.outcomes.confirm_below(watermark, from));
                 Applied::Done
             }
             Mutation::Began(node, incarnation) => {

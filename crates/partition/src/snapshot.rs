@@ -35,7 +35,7 @@ pub(crate) struct SnapshotHead {
     /// The partition that the snapshot belongs to.
     pub partition: PartitionId,
     /// The timestamp of the latest mutation in the snapshot.
-    pub stamp: Millis,
+    pub timestamp: Millis,
     /// The number of items in each table.
     pub items: [u64; STORED_TABLES],
 }

@@ -318,7 +318,7 @@ impl<M: StateMachine> Partition<M> {
         let Some(pipeline) = &mut self.pipeline else { return };
         match pipeline.group_mut().step(&arrived.message, now) {
             Ok(()) => self.snapshots.arrived = Some(arrived),
-            Err(why) => log::warn!(target: "raft", "partition {id}: {why}"),
+            Err(reason) => log::warn!(target: "raft", "partition {id}: {reason}"),
         }
     }
 
@@ -344,9 +344,9 @@ impl<M: StateMachine> Partition<M> {
         let Some(pipeline) = &mut self.pipeline else { return Ok(()) };
         // The snapshot may or may not include the entries that this node proposed as an earlier
         // leader.
-        while pipeline.in_flight.front().is_some_and(|flight| flight.position.index <= index) {
-            let Some(flight) = pipeline.in_flight.pop_front() else { break };
-            fail_completions(flight.completions, OpOutcome::Unknown, turn);
+        while pipeline.in_flight.front().is_some_and(|proposal| proposal.position.index <= index) {
+            let Some(proposal) = pipeline.in_flight.pop_front() else { break };
+            fail_completions(proposal.completions, OpOutcome::Unknown, turn);
         }
         let token = token(&meta);
         pipeline.group_mut().offer_snapshot(meta, token);

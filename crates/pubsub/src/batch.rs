@@ -99,16 +99,16 @@ mod tests {
             },
             PublishedMessage { workers: 6, kind: TopicKind::Shard, channel: b"", payload: &long },
         ];
-        let mut post = PublishBatch::default();
-        sent.iter().for_each(|message| post.push(*message));
-        assert_eq!((post.workers, post.messages), (7, 2));
-        let mut rest = post.bytes.as_slice();
+        let mut batch = PublishBatch::default();
+        sent.iter().for_each(|message| batch.push(*message));
+        assert_eq!((batch.workers, batch.messages), (7, 2));
+        let mut rest = batch.bytes.as_slice();
         let taken: Vec<_> = std::iter::from_fn(|| PublishedMessage::take(&mut rest)).collect();
         assert_eq!(taken, sent);
         assert!(rest.is_empty());
         // A truncated batch yields only complete messages.
-        for end in 0..post.bytes.len() {
-            let mut rest = &post.bytes[..end];
+        for end in 0..batch.bytes.len() {
+            let mut rest = &batch.bytes[..end];
             while PublishedMessage::take(&mut rest).is_some() {}
             assert!(end == 0 || !rest.is_empty() || end == 15, "{end}");
         }

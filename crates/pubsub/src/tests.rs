@@ -194,10 +194,10 @@ impl World {
         here.into_iter().for_each(|client| self.receive(client, &payload));
         for (to, workers) in reached.nodes {
             assert_eq!(workers, worker_bit(0));
-            let mut post = PublishBatch::default();
+            let mut batch = PublishBatch::default();
             let (kind, payload) = (TopicKind::Channel, &payload[..]);
-            post.push(PublishedMessage { workers, kind, channel, payload });
-            self.send(at, to.0, NodeMessage::Published(post.bytes));
+            batch.push(PublishedMessage { workers, kind, channel, payload });
+            self.send(at, to.0, NodeMessage::Published(batch.bytes));
         }
     }
 

@@ -334,20 +334,20 @@ impl RequestParser {
 pub fn split_line(line: &[u8], argv: &mut ArgvBuf) -> Option<()> {
     let is_space = |byte: u8| matches!(byte, b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c);
     let mut rest = line;
-    let mut word = Vec::new();
+    let mut arg = Vec::new();
     loop {
         let begin = rest.iter().position(|byte| !is_space(*byte));
         let Some(begin) = begin else { return Some(()) };
         rest = &rest[begin..];
-        word.clear();
+        arg.clear();
         loop {
             match *rest {
                 [] => break,
-                [b'"', ref quoted @ ..] => rest = double_quoted(quoted, &mut word)?,
-                [b'\'', ref quoted @ ..] => rest = single_quoted(quoted, &mut word)?,
+                [b'"', ref quoted @ ..] => rest = double_quoted(quoted, &mut arg)?,
+                [b'\'', ref quoted @ ..] => rest = single_quoted(quoted, &mut arg)?,
                 [byte, ..] if is_space(byte) => break,
                 [byte, ref more @ ..] => {
-                    word.push(byte);
+                    arg.push(byte);
                     rest = more;
                     continue;
                 }
@@ -359,12 +359,12 @@ pub fn split_line(line: &[u8], argv: &mut ArgvBuf) -> Option<()> {
                 _ => return None,
             }
         }
-        argv.push(&word);
+        argv.push(&arg);
     }
 }
 
-/// Unescapes a double-quoted string into `word`. Returns the input after the closing quote.
-fn double_quoted<'a>(mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
+/// Unescapes a double-quoted string into `arg`. Returns the input after the closing quote.
+fn double_quoted<'a>(mut rest: &'a [u8], arg: &mut Vec<u8>) -> Option<&'a [u8]> {
     let hex = |digit: u8| (digit as char).to_digit(16).map(|digit| digit as u8);
     loop {
         rest = match *rest {
@@ -373,11 +373,11 @@ fn double_quoted<'a>(mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]>
             [b'\\', b'x', high, low, ref more @ ..]
                 if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
             {
-                word.push(hex(high)? * 16 + hex(low)?);
+                arg.push(hex(high)? * 16 + hex(low)?);
                 more
             }
             [b'\\', escaped, ref more @ ..] => {
-                word.push(match escaped {
+                arg.push(match escaped {
                     b'n' => b'\n',
                     b'r' => b'\r',
                     b't' => b'\t',
@@ -388,25 +388,25 @@ fn double_quoted<'a>(mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]>
                 more
             }
             [byte, ref more @ ..] => {
-                word.push(byte);
+                arg.push(byte);
                 more
             }
         };
     }
 }
 
-/// Unescapes a single-quoted string into `word`. Returns the input after the closing quote.
-fn single_quoted<'a>(mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
+/// Unescapes a single-quoted string into `arg`. Returns the input after the closing quote.
+fn single_quoted<'a>(mut rest: &'a [u8], arg: &mut Vec<u8>) -> Option<&'a [u8]> {
     loop {
         rest = match *rest {
             [] => return None,
             [b'\'', ref more @ ..] => return Some(more),
             [b'\\', b'\'', ref more @ ..] => {
-                word.push(b'\'');
+                arg.push(b'\'');
                 more
             }
             [byte, ref more @ ..] => {
-                word.push(byte);
+                arg.push(byte);
                 more
             }
         };
@@ -448,7 +448,7 @@ mod tests {
     }
 
     fn requests(lines: &[&[&str]]) -> Vec<Request> {
-        let argv = |line: &&[&str]| line.iter().map(|word| word.as_bytes().to_vec()).collect();
+        let argv = |line: &&[&str]| line.iter().map(|arg| arg.as_bytes().to_vec()).collect();
         lines.iter().map(argv).collect()
     }
 

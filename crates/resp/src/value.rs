@@ -294,8 +294,8 @@ fn lossy(bytes: &[u8]) -> String {
 pub fn encode_request<W: AsRef<[u8]>>(args: &[W], out: &mut Vec<u8>) {
     let mut request = Reply::new(out, false);
     request.array(args.len());
-    for word in args {
-        request.bulk(word.as_ref());
+    for arg in args {
+        request.bulk(arg.as_ref());
     }
 }
 

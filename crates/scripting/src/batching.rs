@@ -121,9 +121,9 @@ impl PredictedKeys {
         let keys = keys.filter(|(_, key)| key.len() <= place.key_bytes_max).take(SCRIPT_KEYS_MAX);
         let (mut parts, access) = (BTreeMap::<PartitionId, TxnPart>::new(), Job::access(calls));
         for (table, key) in keys.collect::<BTreeSet<_>>() {
-            let claims =
+            let lock_requests =
                 &mut parts.entry(place.slot_map.partition_of_key(table, key)).or_default().locks;
-            claims.push(LockRequest { key: LockKey::Key(table, key.to_vec()), access });
+            lock_requests.push(LockRequest { key: LockKey::Key(table, key.to_vec()), access });
         }
         parts
     }
@@ -339,9 +339,9 @@ mod tests {
             let mut calls = CallList::default();
             for keys in client.split(',') {
                 let count = keys.len().to_string();
-                let words = [&b"eval"[..], b"", count.as_bytes()].into_iter();
-                let words: ArgvBuf = words.chain(keys.as_bytes().chunks(1)).collect();
-                calls.push(eval, words.argv(), &program, &place, (0, 0)).unwrap();
+                let args = [&b"eval"[..], b"", count.as_bytes()].into_iter();
+                let args: ArgvBuf = args.chain(keys.as_bytes().chunks(1)).collect();
+                calls.push(eval, args.argv(), &program, &place, (0, 0)).unwrap();
             }
             QueuedCall {
                 key_hashes: PredictedKeys::default().key_hashes(&calls, &place),

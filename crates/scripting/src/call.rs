@@ -205,11 +205,11 @@ impl CallList {
         &mut self,
         call: &ScriptCall,
         function: &[u8],
-        words: Argv<'_>,
+        args: Argv<'_>,
         place: &RoutingContext<'_>,
     ) {
         let code = if call.flags.has(ScriptFlags::NO_WRITES) { READ_ONLY_CALL } else { CALL };
-        let hash = if call.keys > 0 { place.hasher.hash(words.get(0)) } else { 0 };
+        let hash = if call.keys > 0 { place.hasher.hash(args.get(0)) } else { 0 };
         // The partition is chosen when it is sent.
         let head = OpHead {
             code,
@@ -222,7 +222,7 @@ impl CallList {
         let restrictions =
             if call.kind == CallKind::Command { &[] } else { &self.restrictions[..] };
         [&call.head(), function, b"", restrictions].iter().for_each(|arg| self.ops.push_arg(arg));
-        self.ops.push(head, words.from(0));
+        self.ops.push(head, args.from(0));
     }
 
     /// Appends a range of calls from another list.
@@ -325,24 +325,24 @@ impl<'a> NoticeWords<'a> {
     pub fn iter(self) -> impl Iterator<Item = &'a [u8]> {
         let mut rest = self.0;
         std::iter::from_fn(move || {
-            let word;
-            (word, rest) = split_length_prefixed(rest)?;
-            Some(word)
+            let arg;
+            (arg, rest) = split_length_prefixed(rest)?;
+            Some(arg)
         })
     }
 }
 
 impl Notice<'_> {
     /// Returns the number of bytes that [`Notice::write_command`] appends.
-    pub(super) fn command_len(words: &[&[u8]]) -> usize {
+    pub(super) fn command_len(args: &[&[u8]]) -> usize {
         // The tag, the table and two length prefixes precede the words.
-        10 + words.iter().map(|word| 4 + word.len()).sum::<usize>()
+        10 + args.iter().map(|arg| 4 + arg.len()).sum::<usize>()
     }
 
     /// Appends a [`Notice::Command`].
-    pub(super) fn write_command(table: TableIndex, words: &[&[u8]], out: &mut Vec<u8>) {
+    pub(super) fn write_command(table: TableIndex, args: &[&[u8]], out: &mut Vec<u8>) {
         let mut encoded = Vec::new();
-        words.iter().for_each(|word| push_length_prefixed(word, &mut encoded));
+        args.iter().for_each(|arg| push_length_prefixed(arg, &mut encoded));
         Notice::Command(table, NoticeWords(&encoded)).write(out);
     }
 
@@ -354,9 +354,9 @@ impl Notice<'_> {
             Notice::Log(level, line) => (2, std::slice::from_ref(level), *line),
             Notice::Denied(reason, object) => (3 + *reason as u8, &[][..], *object),
             Notice::Changed(key) => (u8::MAX, *key, &[][..]),
-            Notice::Command(table, words) => {
+            Notice::Command(table, args) => {
                 index = [u8::from(*table)];
-                (COMMAND_NOTICE, &index[..], words.0)
+                (COMMAND_NOTICE, &index[..], args.0)
             }
         };
         out.push(kind);

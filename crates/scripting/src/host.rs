@@ -42,7 +42,7 @@ const MONITORED_BYTES_MAX: usize = 256 << 10;
 #[derive(Debug, Default)]
 pub(super) struct HostBuffers {
     /// The arguments of the current command.
-    words: ArgvBuf,
+    args: ArgvBuf,
     /// The commands of the latest run.
     pub(super) tally: CommandTally,
 }
@@ -116,25 +116,25 @@ impl<'a> ScriptHost<'a> {
     /// size limit.
     pub(super) fn command(
         &mut self,
-        words: &[&[u8]],
+        args: &[&[u8]],
         resp3: bool,
         out: &mut Vec<u8>,
     ) -> Result<(), Stop> {
         // A script can pass the same string many times, so Lua's memory limit does not bound this
         // total.
-        let bytes: usize = words.iter().map(|word| word.len()).sum();
+        let bytes: usize = args.iter().map(|arg| arg.len()).sum();
         if bytes > self.limits.written {
             return Err(Stop);
         }
-        let mut buffer = std::mem::take(&mut self.buffers.words);
+        let mut buffer = std::mem::take(&mut self.buffers.args);
         buffer.clear();
-        words.iter().for_each(|word| buffer.push(word));
+        args.iter().for_each(|arg| buffer.push(arg));
         self.place.resp3 = resp3;
         let done = match self.admit(buffer.argv(), bytes) {
             Ok(spec) => {
                 let begun = out.len();
                 let done = self.execute(spec, buffer.argv(), out);
-                self.record(spec, words, out.get(begun) == Some(&b'-'));
+                self.record(spec, args, out.get(begun) == Some(&b'-'));
                 done
             }
             Err(error) => {
@@ -147,14 +147,14 @@ impl<'a> ScriptHost<'a> {
             }
         };
         if bytes <= KEEP_BYTES_MAX {
-            self.buffers.words = buffer;
+            self.buffers.args = buffer;
         }
         done
     }
 
     /// Counts an executed command, and reports it if the client's node has a monitor.
     #[inline]
-    fn record(&mut self, spec: &'static Spec, words: &[&[u8]], has_failed: bool) {
+    fn record(&mut self, spec: &'static Spec, args: &[&[u8]], has_failed: bool) {
         // The Session has recorded the ordinary commands of a transaction when it queued them.
         if self.call.kind == CallKind::Command {
             return;
@@ -162,19 +162,19 @@ impl<'a> ScriptHost<'a> {
         let counts = CallCounts { calls: 1, rejected: 0, failed: has_failed.into() };
         self.buffers.tally.add(spec, counts);
         if self.call.flags.has(REPORTS_COMMANDS) && spec.flags & ADMIN == 0 {
-            self.report_to_monitors(words);
+            self.report_to_monitors(args);
         }
     }
 
     #[cold]
-    fn report_to_monitors(&mut self, words: &[&[u8]]) {
-        let bytes = Notice::command_len(words);
+    fn report_to_monitors(&mut self, args: &[&[u8]]) {
+        let bytes = Notice::command_len(args);
         if self.monitored_bytes + bytes > MONITORED_BYTES_MAX {
             self.unmonitored += 1;
             return;
         }
         self.monitored_bytes += bytes;
-        Notice::write_command(self.place.table, words, &mut self.notices);
+        Notice::write_command(self.place.table, args, &mut self.notices);
     }
 
     /// Returns the command's spec if the script may call it, or the error reply otherwise.
@@ -200,7 +200,7 @@ impl<'a> ScriptHost<'a> {
             return Err("ERR Write commands are not allowed from read-only scripts.".into());
         }
         let longest = self.limits.value;
-        if bytes > longest && argv.from(0).any(|word| word.len() > longest) {
+        if bytes > longest && argv.from(0).any(|arg| arg.len() > longest) {
             return Err(format!("ERR an argument exceeds the limit of {longest} bytes"));
         }
         Ok(spec)
@@ -279,16 +279,16 @@ impl<'a> ScriptHost<'a> {
 }
 
 impl Host for ScriptHost<'_> {
-    fn call(&mut self, words: &[&[u8]], resp3: bool, reply: &mut Vec<u8>) -> Result<(), Stop> {
-        self.command(words, resp3, reply)
+    fn call(&mut self, args: &[&[u8]], resp3: bool, reply: &mut Vec<u8>) -> Result<(), Stop> {
+        self.command(args, resp3, reply)
     }
 
-    fn permits(&mut self, words: &[&[u8]]) -> Option<bool> {
-        if words.iter().map(|word| word.len()).sum::<usize>() > self.limits.written {
+    fn permits(&mut self, args: &[&[u8]]) -> Option<bool> {
+        if args.iter().map(|arg| arg.len()).sum::<usize>() > self.limits.written {
             return Some(false);
         }
-        let words: ArgvBuf = words.iter().collect();
-        spec::find(words.argv()).map(|spec| self.check(spec, words.argv()).is_ok())
+        let args: ArgvBuf = args.iter().collect();
+        spec::find(args.argv()).map(|spec| self.check(spec, args.argv()).is_ok())
     }
 
     fn log(&mut self, level: u8, line: &[u8]) {

@@ -60,7 +60,7 @@ impl LibraryChange {
         match command {
             ScriptCommand::LoadLibrary => {
                 let mut options = argv.from(2).take(argv.len() - 3);
-                if let Some(other) = options.find(|word| !word.eq_ignore_ascii_case(b"replace")) {
+                if let Some(other) = options.find(|arg| !arg.eq_ignore_ascii_case(b"replace")) {
                     return Err([b"ERR Unknown option given: ", other].concat());
                 }
                 change.replaces = argv.len() > 3;
@@ -87,20 +87,20 @@ impl LibraryChange {
     /// # Errors
     /// Returns the error reply for the client. Nothing is changed.
     pub fn apply(&self, before: &Libraries, added: &[Library]) -> Result<Libraries, Vec<u8>> {
-        let mut kept = if self.flushes { BTreeMap::new() } else { before.libraries.clone() };
+        let mut retained = if self.flushes { BTreeMap::new() } else { before.libraries.clone() };
         if let Some(name) = &self.deleted
-            && kept.remove(name).is_none()
+            && retained.remove(name).is_none()
             && !self.is_repeatable
         {
             return Err("ERR Library not found".into());
         }
         for library in added {
-            let is_loaded = kept.get(library.name()).is_some_and(|old| old.sha == library.sha);
+            let is_loaded = retained.get(library.name()).is_some_and(|old| old.sha == library.sha);
             if self.replaces || self.is_repeatable && is_loaded {
-                kept.remove(library.name());
+                retained.remove(library.name());
             }
         }
-        Libraries::of(kept.values().chain(added))
+        Libraries::of(retained.values().chain(added))
     }
 }
 
@@ -185,17 +185,17 @@ impl Libraries {
 
     /// Appends the reply to `FUNCTION LIST`.
     pub fn list(&self, argv: Argv<'_>, reply: &mut Reply<'_>) {
-        let (mut words, mut with_code, mut pattern) = (argv.from(2), false, None);
-        while let Some(word) = words.next() {
-            if !with_code && word.eq_ignore_ascii_case(b"withcode") {
+        let (mut args, mut with_code, mut pattern) = (argv.from(2), false, None);
+        while let Some(arg) = args.next() {
+            if !with_code && arg.eq_ignore_ascii_case(b"withcode") {
                 with_code = true;
-            } else if pattern.is_none() && word.eq_ignore_ascii_case(b"libraryname") {
-                pattern = words.next();
+            } else if pattern.is_none() && arg.eq_ignore_ascii_case(b"libraryname") {
+                pattern = args.next();
                 if pattern.is_none() {
                     return reply.error("ERR library name argument was not given");
                 }
             } else {
-                return reply.error_bytes(&[b"ERR Unknown argument ", word].concat());
+                return reply.error_bytes(&[b"ERR Unknown argument ", arg].concat());
             }
         }
         if pattern.is_some_and(|pattern| pattern.len() > glob::PATTERN_BYTES_MAX) {
@@ -222,13 +222,13 @@ impl Libraries {
 
 fn describe(library: &Library, with_code: bool, reply: &mut Reply<'_>) {
     reply.map(3 + usize::from(with_code));
-    for word in [b"library_name", library.name(), b"engine", b"LUA", b"functions"] {
-        reply.bulk(word);
+    for arg in [b"library_name", library.name(), b"engine", b"LUA", b"functions"] {
+        reply.bulk(arg);
     }
     reply.array(library.info.functions.len());
     for function in &library.info.functions {
         reply.map(3);
-        [b"name", &function.name[..], b"description"].iter().for_each(|word| reply.bulk(word));
+        [b"name", &function.name[..], b"description"].iter().for_each(|arg| reply.bulk(arg));
         reply.bulk_or_nil(function.description.as_deref());
         reply.bulk(b"flags");
         reply.set(function.flags.names().count());

@@ -89,7 +89,7 @@ struct LockedKey {
     table: TableIndex,
     hash: u64,
     name: Vec<u8>,
-    stamp: Millis,
+    timestamp: Millis,
     was_there: bool,
     /// The key's expiry time when it was read.
     old_expiry: Option<Millis>,
@@ -214,7 +214,7 @@ impl LockedKeys {
             let Some(held) = &key.value else { continue };
             let name = KeyRef { table: key.table, hash: key.hash, name: &key.name };
             ttls.postpone(
-                (key.partition, name, self.stamp(at)),
+                (key.partition, name, self.timestamp(at)),
                 (held, key.old_expiry),
                 ms,
                 writes,
@@ -223,9 +223,9 @@ impl LockedKeys {
     }
 
     /// Returns the timestamp at which commands run on the key at index `at`.
-    fn stamp(&self, at: usize) -> Millis {
+    fn timestamp(&self, at: usize) -> Millis {
         let (common, count) = self.common;
-        if at < count { common } else { self.keys[at].stamp }
+        if at < count { common } else { self.keys[at].timestamp }
     }
 
     /// Returns whether the run is speculative, that is, whether it has needed a missing key or
@@ -265,8 +265,9 @@ impl LockedKeys {
         self.opened.clear();
         let missing = std::mem::take(&mut self.missing);
         // The placeholders for missing keys are at the end of `keys`.
-        let claims = missing.values().flat_map(|part| &part.locks);
-        let held = self.keys.len() - claims.filter(|claim| claim.key != LockKey::Whole).count();
+        let lock_requests = missing.values().flat_map(|part| &part.locks);
+        let held = self.keys.len()
+            - lock_requests.filter(|lock_request| lock_request.key != LockKey::Whole).count();
         self.name_bytes -= self.keys.drain(held..).map(|key| key.name.len()).sum::<usize>();
         self.index.retain(|at| *at < held);
         let reads = missing.iter().filter(|(_, part)| !part.batch.is_empty());
@@ -281,7 +282,7 @@ impl LockedKeys {
         self.index.find(key.hash, is_it).copied()
     }
 
-    fn add(&mut self, partition: PartitionId, key: KeyRef<'_>, stamp: Millis) -> usize {
+    fn add(&mut self, partition: PartitionId, key: KeyRef<'_>, timestamp: Millis) -> usize {
         let (KeyRef { table, hash, .. }, name, at) = (key, key.name.to_vec(), self.keys.len());
         self.name_bytes += name.len();
         self.keys.push(LockedKey {
@@ -289,7 +290,7 @@ impl LockedKeys {
             table,
             hash,
             name,
-            stamp,
+            timestamp,
             was_there: false,
             old_expiry: None,
             value: None,
@@ -312,7 +313,7 @@ impl KeySource for LockedKeySource<'_, '_> {
     fn open(&mut self, partition: PartitionId, key: KeyRef<'_>) -> Option<Millis> {
         let LockedKeySource(held, on_missing) = self;
         if let Some(at) = held.find(key) {
-            return Some(held.stamp(at));
+            return Some(held.timestamp(at));
         }
         if held.keys.len() >= SCRIPT_KEYS_MAX || held.name_bytes > held.bytes_max {
             return None;
@@ -321,7 +322,7 @@ impl KeySource for LockedKeySource<'_, '_> {
         if let OnMissingKey::Fetch(fetch) = on_missing {
             let shown = fetch(std::mem::take(&mut held.missing))?;
             held.add_round(shown, true);
-            return held.find(key).map(|at| held.stamp(at));
+            return held.find(key).map(|at| held.timestamp(at));
         }
         held.add(partition, key, held.latest);
         matches!(on_missing, OnMissingKey::Speculate).then_some(held.latest)
@@ -338,13 +339,15 @@ impl KeySource for LockedKeySource<'_, '_> {
     }
 
     fn open_whole(&mut self, partition: PartitionId) -> Option<Millis> {
-        let stamp = self.0.whole.get(&partition).copied();
+        let timestamp = self.0.whole.get(&partition).copied();
         // Do not lock a whole table for a run that is already speculating about a key.
-        let is_whole = |part: &TxnPart| part.locks.iter().all(|claim| claim.key == LockKey::Whole);
-        if stamp.is_none() && self.0.missing.values().next().is_none_or(is_whole) {
+        let is_whole = |part: &TxnPart| {
+            part.locks.iter().all(|lock_request| lock_request.key == LockKey::Whole)
+        };
+        if timestamp.is_none() && self.0.missing.values().next().is_none_or(is_whole) {
             self.0.add_missing(partition, LockKey::Whole);
         }
-        stamp
+        timestamp
     }
 
     fn read_table(&mut self, op: &Op<'_>) -> Option<&[u8]> {
@@ -358,8 +361,8 @@ impl KeySource for LockedKeySource<'_, '_> {
     fn changes(&self, table: TableIndex) -> TableChanges {
         let keys = self.0.keys.iter().enumerate().filter(|(_, key)| key.table == table);
         let keys = keys.map(|(place, key)| {
-            let stamp = self.0.stamp(place);
-            let live = key.latest().filter(|held| held.expires.is_none_or(|at| at > stamp));
+            let timestamp = self.0.timestamp(place);
+            let live = key.latest().filter(|held| held.expires.is_none_or(|at| at > timestamp));
             let holds = live.map(|held| held.value.borrow().encoding().value_type());
             (key.name.clone(), KeyChange { was_there: key.was_there, holds })
         });

@@ -190,8 +190,8 @@ pub(super) fn two_of_three_restart_with_wrong_clocks() -> Result<(), String> {
             let key = id.index();
             run.submit_and_wait(&[key], APPEND, BYSTANDER, key)?;
             let partition = leader(&run).and_then(|node| run.world.partition(node, id));
-            let stamp = partition.map_or(Millis(0), |one| one.replica().last_timestamp());
-            let ahead = stamp.0.saturating_sub(run.world.now(right).wall.0);
+            let timestamp = partition.map_or(Millis(0), |one| one.replica().last_timestamp());
+            let ahead = timestamp.0.saturating_sub(run.world.now(right).wall.0);
             if ahead > SOON_MS {
                 return Err(format!("timestamps of partition {} are {ahead} ms ahead", id.0));
             }

@@ -83,35 +83,35 @@ pub(super) struct Pipeline {
     txn_positions: Vec<usize>,
     waiting: BTreeMap<SessionRequestId, SentBatch>,
     /// The commands in flight. `None` once all are answered or the node has crashed.
-    flight: Option<InFlight>,
+    in_flight: Option<InFlight>,
 }
 
 impl World {
     /// Sends a pipeline of commands to a node.
     pub(super) fn submit_pipeline(&mut self, node: usize, sent: &[(Vec<usize>, OpCode)]) {
-        let mut flight = InFlight::new(NODES_AND_BUCKETS, self.reply_bytes());
+        let mut in_flight = InFlight::new(NODES_AND_BUCKETS, self.reply_bytes());
         let (mut requests, mut txn_positions) = (Vec::new(), Vec::new());
         for (place, (keys, code)) in sent.iter().enumerate() {
             let tag = self.requests.len();
             self.requests.push(Request::begun(tag as u32, keys.clone(), *code, self.step, node));
             requests.push(tag);
             if keys.len() > 1 {
-                flight.push_transaction();
+                in_flight.push_transaction();
                 txn_positions.push(place);
                 continue;
             }
-            let lane = self.route(node, partition_of(keys[0]));
-            flight.ops(lane as u16, &batch(*code, partition_of(keys[0]), keys, tag as u32));
+            let queue = self.route(node, partition_of(keys[0]));
+            in_flight.ops(queue as u16, &batch(*code, partition_of(keys[0]), keys, tag as u32));
         }
-        flight.seal::<Lists>(hasher(), |number, named| {
+        in_flight.seal::<Lists>(hasher(), |number, named| {
             let (keys, _) = &sent[txn_positions[number]];
             let known =
                 |key: &usize| pipeline_key(hasher(), TableIndex::default(), &key_name(*key));
             named.extend(keys.iter().map(known));
         });
         let parts = (0..NODES_AND_BUCKETS).map(|_| DestinationBatch::default()).collect();
-        let (flight, waiting) = (Some(flight), BTreeMap::new());
-        self.pipelines.push(Pipeline { node, requests, parts, txn_positions, waiting, flight });
+        let (in_flight, waiting) = (Some(in_flight), BTreeMap::new());
+        self.pipelines.push(Pipeline { node, requests, parts, txn_positions, waiting, in_flight });
         self.advance_pipeline(self.pipelines.len() - 1);
     }
 
@@ -120,14 +120,15 @@ impl World {
     fn advance_pipeline(&mut self, number: usize) {
         loop {
             let pipeline = &mut self.pipelines[number];
-            let Some(flight) = &mut pipeline.flight else { return };
+            let Some(in_flight) = &mut pipeline.in_flight else { return };
             let mut replies = Vec::new();
-            flight.collect(|place, reply, _| replies.push((place, reply.to_vec())));
-            let begun = flight.start();
-            let batches = (0..flight.lanes()).filter_map(|lane| Some((lane, flight.send(lane)?.0)));
+            in_flight.collect(|place, reply, _| replies.push((place, reply.to_vec())));
+            let begun = in_flight.start();
+            let batches =
+                (0..in_flight.queues()).filter_map(|queue| Some((queue, in_flight.send(queue)?.0)));
             let batches: Vec<_> = batches.collect();
             let is_idle = replies.is_empty() && begun.is_empty() && batches.is_empty();
-            let is_over = flight.is_done();
+            let is_over = in_flight.is_done();
             for (place, reply) in replies {
                 // A transaction's result was already recorded when it finished.
                 if !self.pipelines[number].txn_positions.contains(&place) {
@@ -143,12 +144,12 @@ impl World {
                 let begin = Message::Begin(request, work);
                 self.send(Actor::Client(request), Actor::Coordinator(node), begin);
             }
-            for (lane, batch) in batches {
-                self.pipelines[number].parts[lane].batch = batch.clone();
-                self.send_to_destination(number, lane, lane, batch, None);
+            for (queue, batch) in batches {
+                self.pipelines[number].parts[queue].batch = batch.clone();
+                self.send_to_destination(number, queue, queue, batch, None);
             }
             if is_over {
-                self.pipelines[number].flight = None;
+                self.pipelines[number].in_flight = None;
                 self.check_pipeline_order(number);
             }
             if is_idle {
@@ -165,8 +166,8 @@ impl World {
         let found =
             self.pipelines.iter().enumerate().find_map(|(n, one)| Some((n, transaction(one)?)));
         let Some((number, transaction)) = found else { return };
-        if let Some(flight) = &mut self.pipelines[number].flight {
-            flight.end(transaction as u32, Vec::new());
+        if let Some(in_flight) = &mut self.pipelines[number].in_flight {
+            in_flight.end(transaction as u32, Vec::new());
             self.advance_pipeline(number);
         }
     }
@@ -329,16 +330,16 @@ impl World {
 
     /// Completes a destination's batch after all responses have arrived, unless some operations
     /// must be redirected.
-    fn complete_batch(&mut self, number: usize, lane: usize) {
-        self.resolve_redirects(number, lane);
+    fn complete_batch(&mut self, number: usize, queue: usize) {
+        self.resolve_redirects(number, queue);
         let pipeline = &mut self.pipelines[number];
-        if pipeline.waiting.values().any(|sent| sent.destination == lane) {
+        if pipeline.waiting.values().any(|sent| sent.destination == queue) {
             return;
         }
-        let part = &mut pipeline.parts[lane];
+        let part = &mut pipeline.parts[queue];
         let (batch, replies) = (std::mem::take(&mut part.batch), std::mem::take(&mut part.replies));
-        if let Some(flight) = &mut pipeline.flight {
-            let is_left = flight.complete_batch(lane, batch, replies);
+        if let Some(in_flight) = &mut pipeline.in_flight {
+            let is_left = in_flight.complete_batch(queue, batch, replies);
             self.counts[0] += u64::from(is_left);
             self.advance_pipeline(number);
         }
@@ -395,7 +396,7 @@ impl World {
     pub(super) fn end_sessions(&mut self, node: usize) {
         for number in 0..self.pipelines.len() {
             let pipeline = &mut self.pipelines[number];
-            if pipeline.node != node || pipeline.flight.take().is_none() {
+            if pipeline.node != node || pipeline.in_flight.take().is_none() {
                 continue;
             }
             pipeline.waiting.clear();

@@ -149,12 +149,12 @@ impl<T: Clone + Default> SharedSlice<T> {
     /// Truncates the slice to `len` elements, or extends it with default values.
     pub(crate) fn resize(&mut self, len: usize) {
         let mut fresh = SharedSlice::filled(len, T::default());
-        let kept = len.min(self.len as usize);
-        let into = &mut fresh.make_mut()[..kept];
+        let retained = len.min(self.len as usize);
+        let into = &mut fresh.make_mut()[..retained];
         if self.is_sole() {
-            into.swap_with_slice(&mut self.make_mut()[..kept]);
+            into.swap_with_slice(&mut self.make_mut()[..retained]);
         } else {
-            into.clone_from_slice(&self[..kept]);
+            into.clone_from_slice(&self[..retained]);
         }
         *self = fresh;
     }

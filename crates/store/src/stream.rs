@@ -246,10 +246,10 @@ impl Stream {
         let before = self.log.clone();
         let trimmed = self.log.trim(keep, true, limit);
         if let Some(first) = before.first().filter(|_| trimmed > 0) {
-            let kept = self.log.first().map(|entry| entry.id);
+            let retained = self.log.first().map(|entry| entry.id);
             self.drop_references(|group| {
                 let ids = group.pending(first.id).map(|entry| entry.id);
-                let older = ids.take_while(|id| kept.is_none_or(|kept| *id < kept));
+                let older = ids.take_while(|id| retained.is_none_or(|retained| *id < retained));
                 older.filter(|id| before.get(*id).is_some()).collect()
             });
         }

@@ -50,6 +50,6 @@ pub fn run_all<R: Runner>(dir: &str, runner: impl Fn() -> R) {
     assert!(!paths.is_empty(), "{dir} contains no golden scripts");
     for path in paths {
         let ran = goldenscript::run(&mut runner(), &path);
-        ran.unwrap_or_else(|why| panic!("{}: {why}", path.display()));
+        ran.unwrap_or_else(|reason| panic!("{}: {reason}", path.display()));
     }
 }

@@ -384,7 +384,7 @@ impl Cluster {
 
 /// Sends one command and returns its reply.
 fn call(link: &mut Link, args: &[&str]) -> Result<Value, String> {
-    let args: Vec<Vec<u8>> = args.iter().map(|word| word.as_bytes().to_vec()).collect();
+    let args: Vec<Vec<u8>> = args.iter().map(|arg| arg.as_bytes().to_vec()).collect();
     link.send(&args).and_then(|()| link.receive()).map_err(|error| error.to_string())
 }
 

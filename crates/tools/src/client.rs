@@ -159,9 +159,9 @@ fn run_interactive(shell: &mut Shell) -> io::Result<()> {
 /// Returns whether `line` belongs in the history. Empty lines and lines with a password do not.
 fn belongs_in_history(line: &str) -> bool {
     // The line may start with a repeat count and may have an unclosed quote.
-    let words = line.split_whitespace().skip_while(|word| word.parse::<i64>().is_ok());
-    let words: ArgvBuf = words.map(|word| word.trim_matches(['"', '\''])).collect();
-    !words.argv().is_empty() && public_arg_count(words.argv()) == words.argv().len()
+    let args = line.split_whitespace().skip_while(|arg| arg.parse::<i64>().is_ok());
+    let args: ArgvBuf = args.map(|arg| arg.trim_matches(['"', '\''])).collect();
+    !args.argv().is_empty() && public_arg_count(args.argv()) == args.argv().len()
 }
 
 fn history_file() -> Option<PathBuf> {
@@ -215,8 +215,8 @@ fn run_line(shell: &mut Shell, line: &[u8]) -> io::Result<Next> {
 }
 
 /// Parses the optional repeat count at the start of a line.
-fn repetitions(word: &[u8]) -> Option<u32> {
-    std::str::from_utf8(word).ok()?.parse().ok().filter(|times| *times > 0)
+fn repetitions(arg: &[u8]) -> Option<u32> {
+    std::str::from_utf8(arg).ok()?.parse().ok().filter(|times| *times > 0)
 }
 
 #[cfg(test)]

@@ -291,10 +291,10 @@ impl Queues {
             watching: None,
         });
         let mut wounded = BTreeSet::new();
-        let entered = drain_within_budget(locks, steps, |claim| {
-            let number = self.slot_for(claim.key);
-            let want = WantedLock { number, access: claim.access };
-            self.keys[number.index()].enter(place, claim.access);
+        let entered = drain_within_budget(locks, steps, |lock_request| {
+            let number = self.slot_for(lock_request.key);
+            let want = WantedLock { number, access: lock_request.access };
+            self.keys[number.index()].enter(place, lock_request.access);
             self.wound(&entering, want, &mut wounded);
             entering.wants.push(want);
         });
@@ -666,7 +666,7 @@ mod tests {
         Age { time, node: NodeId(1), tie: time }
     }
 
-    fn claim(word: &str) -> Result<LockRequest, Box<dyn Error>> {
+    fn lock_request(word: &str) -> Result<LockRequest, Box<dyn Error>> {
         let (access, name) = word.split_once('.').ok_or("a lock request is r.KEY or w.KEY")?;
         let access = if access == "w" { Access::Write } else { Access::Read };
         let key = match name {
@@ -694,11 +694,14 @@ mod tests {
                     let mut holders = Vec::new();
                     if let Some((held, word)) = args.key("held", String::new())?.split_once('.') {
                         let held: u64 = held.parse()?;
-                        let LockRequest { key, access } = claim(word)?;
+                        let LockRequest { key, access } = lock_request(word)?;
                         holders.push((key, Holder { txn: txn(held), age: age(held), access }));
                     }
-                    let locks =
-                        args.positional().into_iter().map(claim).collect::<Result<_, _>>()?;
+                    let locks = args
+                        .positional()
+                        .into_iter()
+                        .map(lock_request)
+                        .collect::<Result<_, _>>()?;
                     let acquire = Acquire {
                         ticket: Ticket(time),
                         partition: PARTITION,
@@ -712,7 +715,7 @@ mod tests {
                 "release" => {
                     let txn = txn(args.next()?);
                     for word in args.positional() {
-                        let lock_keys = vec![claim(word)?.key];
+                        let lock_keys = vec![lock_request(word)?.key];
                         let released = ToLocks::Released { partition: PARTITION, lock_keys, txn };
                         self.0.push(released);
                     }
@@ -724,7 +727,7 @@ mod tests {
                 }
                 "forget" => {
                     for word in args.positional() {
-                        let lock_keys = vec![claim(word)?.key];
+                        let lock_keys = vec![lock_request(word)?.key];
                         self.0.push(ToLocks::Uncontended { partition: PARTITION, lock_keys });
                     }
                 }
@@ -750,11 +753,11 @@ mod tests {
     /// All requests need the same 20,000 keys. They wait for one holder, and then for each other.
     #[test]
     fn steps_per_lock_are_bounded() {
-        const CLAIMS: u32 = 20_000;
+        const LOCK_REQUESTS: u32 = 20_000;
         const REQUESTS: u64 = 6;
-        const STEPS_A_CLAIM: usize = 10;
+        const STEPS_PER_REQUEST: usize = 10;
         let key = |number: u32| LockKey::Key(TableIndex::default(), number.to_be_bytes().to_vec());
-        let lock_keys: Vec<LockKey> = (0..CLAIMS).map(key).collect();
+        let lock_keys: Vec<LockKey> = (0..LOCK_REQUESTS).map(key).collect();
         let write =
             |lock_key: &LockKey| LockRequest { key: lock_key.clone(), access: Access::Write };
         let mut table = LockQueue::new();
@@ -791,8 +794,8 @@ mod tests {
         let expected = (2..=whole)
             .map(|time| LockEffect::Grant { partition: PARTITION, ticket: Ticket(time) });
         assert_eq!(granted, expected.collect::<Vec<_>>());
-        let (used, locks) = (usize::MAX - steps, CLAIMS as usize * REQUESTS as usize);
-        assert!(used <= STEPS_A_CLAIM * locks, "{used} steps for {locks} locks");
+        let (used, locks) = (usize::MAX - steps, LOCK_REQUESTS as usize * REQUESTS as usize);
+        assert!(used <= STEPS_PER_REQUEST * locks, "{used} steps for {locks} locks");
     }
 
     #[test]

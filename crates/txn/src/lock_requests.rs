@@ -8,37 +8,37 @@ use quorate_store::tables::Access;
 /// Returns the locks that a part needs: the keys of its operations, its additional locks and its
 /// watched keys. The result is sorted by key, without duplicates.
 pub fn locks_for_part<M: StateMachine>(part: &TxnPart) -> Vec<LockRequest> {
-    let mut claims = locks_for_ops::<M>(part.batch.iter());
-    claims.extend(part.locks.iter().cloned());
-    claims.extend(part.watched.iter().map(|watched| LockRequest {
+    let mut lock_requests = locks_for_ops::<M>(part.batch.iter());
+    lock_requests.extend(part.locks.iter().cloned());
+    lock_requests.extend(part.watched.iter().map(|watched| LockRequest {
         key: LockKey::Key(watched.table, watched.key.clone()),
         access: Access::Read,
     }));
-    merge(claims)
+    merge(lock_requests)
 }
 
 /// Returns the locks that the operations need, sorted by key, without duplicates.
 pub fn locks_for_ops<'a, M: StateMachine>(ops: impl Iterator<Item = Op<'a>>) -> Vec<LockRequest> {
-    let mut claims = Vec::new();
+    let mut lock_requests = Vec::new();
     for op in ops {
         let access = M::access(op.head.code);
         match M::scope(op.head.code) {
             Scope::PartitionRead | Scope::Partition => {
-                claims.push(LockRequest { key: LockKey::Whole, access })
+                lock_requests.push(LockRequest { key: LockKey::Whole, access })
             }
             Scope::Keys => M::keys(&op, &mut |table, key| {
                 let lock_key = LockKey::Key(table, key.to_vec());
-                claims.push(LockRequest { key: lock_key, access });
+                lock_requests.push(LockRequest { key: lock_key, access });
             }),
         }
     }
-    merge(claims)
+    merge(lock_requests)
 }
 
-fn merge(mut claims: Vec<LockRequest>) -> Vec<LockRequest> {
+fn merge(mut lock_requests: Vec<LockRequest>) -> Vec<LockRequest> {
     // Sort writes before reads, so that deduplication keeps the write lock.
-    claims
+    lock_requests
         .sort_unstable_by(|one, other| one.key.cmp(&other.key).then(other.access.cmp(&one.access)));
-    claims.dedup_by(|later, kept| later.key == kept.key);
-    claims
+    lock_requests.dedup_by(|later, retained| later.key == retained.key);
+    lock_requests
 }

@@ -91,26 +91,26 @@ impl LockTable {
 
     /// Returns whether a lock request from `owner` must wait, because of a conflicting holder or
     /// any queued waiter. `owner` is `None` for a single operation.
-    pub fn conflicts(&self, owner: Option<TxnId>, claim: &LockRequest) -> bool {
-        if claim.key == LockKey::Whole {
-            return self.locks.values().any(|lock| lock.blocks(owner, claim.access));
+    pub fn conflicts(&self, owner: Option<TxnId>, lock_request: &LockRequest) -> bool {
+        if lock_request.key == LockKey::Whole {
+            return self.locks.values().any(|lock| lock.blocks(owner, lock_request.access));
         }
-        let key = self.lock(&claim.key);
+        let key = self.lock(&lock_request.key);
         let whole = self.whole_waiting > 0 || self.whole_held > 0;
-        whole || key.is_some_and(|lock| lock.blocks(owner, claim.access))
+        whole || key.is_some_and(|lock| lock.blocks(owner, lock_request.access))
     }
 
     /// Records `txn` as a holder of a lock. It does not check for conflicts: the lock must be free
     /// or granted.
-    pub fn hold(&mut self, claim: &LockRequest, txn: TxnId, age: quorate_base::ids::Age) {
-        if claim.key == LockKey::Whole {
+    pub fn hold(&mut self, lock_request: &LockRequest, txn: TxnId, age: quorate_base::ids::Age) {
+        if lock_request.key == LockKey::Whole {
             self.whole_held += 1;
         }
-        let lock = self.locks.entry(OwnedLockKey(claim.key.clone())).or_insert_with(|| {
+        let lock = self.locks.entry(OwnedLockKey(lock_request.key.clone())).or_insert_with(|| {
             self.untracked += 1;
             KeyLock::default()
         });
-        lock.holders.push(Holder { txn, age, access: claim.access });
+        lock.holders.push(Holder { txn, age, access: lock_request.access });
     }
 
     /// Returns whether the transaction holds a lock on the key.
@@ -119,11 +119,12 @@ impl LockTable {
     }
 
     /// Returns whether a lock held by this transaction conflicts with the request.
-    pub fn is_blocked_by(&self, txn: TxnId, claim: &LockRequest) -> bool {
-        let conflicts =
-            |held: &Holder| held.txn == txn && held.access.max(claim.access) == Access::Write;
+    pub fn is_blocked_by(&self, txn: TxnId, lock_request: &LockRequest) -> bool {
+        let conflicts = |held: &Holder| {
+            held.txn == txn && held.access.max(lock_request.access) == Access::Write
+        };
         let is_held = |lock: &KeyLock| lock.holders.iter().any(conflicts);
-        match &claim.key {
+        match &lock_request.key {
             LockKey::Whole => self.locks.values().any(is_held),
             key => [key, &LockKey::Whole].into_iter().filter_map(|one| self.lock(one)).any(is_held),
         }
@@ -153,16 +154,17 @@ impl LockTable {
 
     /// Records that a request waits for these locks. Returns the holders that must be reported to
     /// the lock manager with the request.
-    pub fn add_waiter(&mut self, claims: &[LockRequest]) -> Vec<(LockKey, Holder)> {
+    pub fn add_waiter(&mut self, lock_requests: &[LockRequest]) -> Vec<(LockKey, Holder)> {
         let mut report = Vec::new();
-        for claim in claims {
-            let lock = self.locks.entry(OwnedLockKey(claim.key.clone())).or_insert_with(|| {
-                self.untracked += 1;
-                KeyLock::default()
-            });
+        for lock_request in lock_requests {
+            let lock =
+                self.locks.entry(OwnedLockKey(lock_request.key.clone())).or_insert_with(|| {
+                    self.untracked += 1;
+                    KeyLock::default()
+                });
             lock.waiting += 1;
-            self.untracked -= lock.start_tracking(&claim.key, &mut report);
-            if claim.key == LockKey::Whole {
+            self.untracked -= lock.start_tracking(&lock_request.key, &mut report);
+            if lock_request.key == LockKey::Whole {
                 self.whole_waiting += 1;
             }
         }
@@ -189,16 +191,16 @@ impl LockTable {
 
     /// Records that a request has stopped waiting. Returns the keys that the lock manager should
     /// forget, sorted.
-    pub fn remove_waiter(&mut self, claims: &[LockRequest]) -> Vec<LockKey> {
-        for claim in claims {
-            if let Some(lock) = self.lock_mut(&claim.key) {
+    pub fn remove_waiter(&mut self, lock_requests: &[LockRequest]) -> Vec<LockKey> {
+        for lock_request in lock_requests {
+            if let Some(lock) = self.lock_mut(&lock_request.key) {
                 lock.waiting -= 1;
             }
-            if claim.key == LockKey::Whole {
+            if lock_request.key == LockKey::Whole {
                 self.whole_waiting -= 1;
             }
         }
-        self.untrack_uncontended(claims.iter().map(|claim| &claim.key))
+        self.untrack_uncontended(lock_requests.iter().map(|lock_request| &lock_request.key))
     }
 
     /// Stops tracking the given keys that have no waiters, and returns them. If the last waiter for

@@ -144,7 +144,7 @@ impl<'a> PreparedPart<'a> {
             is_direct: flags & DIRECT != 0,
             is_group_commit: flags & GROUP_COMMIT != 0,
             voters: u16::from_le_bytes(*voters),
-            checked: checked.first_chunk().map(|stamp| Millis(u64::from_le_bytes(*stamp))),
+            checked: checked.first_chunk().map(|timestamp| Millis(u64::from_le_bytes(*timestamp))),
         };
         let runs = EncodedOps::read(ops, at)?;
         let locks = LockRequests::read(locks)?;
@@ -153,7 +153,7 @@ impl<'a> PreparedPart<'a> {
 }
 
 /// Encodes a prepare of operations in the format that [`PreparedPart::read`] decodes.
-pub fn put(out: &mut Vec<u8>, prepare: &Prepare, batch: &Batch, claims: &[LockRequest]) {
+pub fn put(out: &mut Vec<u8>, prepare: &Prepare, batch: &Batch, lock_requests: &[LockRequest]) {
     let head = PrepareHead::from(prepare);
     put_txn(out, head.txn);
     out.extend_from_slice(&head.age.time.to_le_bytes());
@@ -170,8 +170,8 @@ pub fn put(out: &mut Vec<u8>, prepare: &Prepare, batch: &Batch, claims: &[LockRe
             | flag(head.is_group_commit, GROUP_COMMIT)
             | flag(head.checked.is_some(), CHECKED),
     );
-    if let Some(stamp) = head.checked {
-        out.extend_from_slice(&stamp.0.to_le_bytes());
+    if let Some(timestamp) = head.checked {
+        out.extend_from_slice(&timestamp.0.to_le_bytes());
     }
     out.extend_from_slice(&head.voters.to_le_bytes());
     out.extend_from_slice(&(prepare.participants.len() as u16).to_le_bytes());
@@ -180,19 +180,19 @@ pub fn put(out: &mut Vec<u8>, prepare: &Prepare, batch: &Batch, claims: &[LockRe
     }
     let at = out.len();
     out.extend_from_slice(&[0; 4]);
-    put_locks(out, claims);
+    put_locks(out, lock_requests);
     let bytes = (out.len() - at - 4) as u32;
     out[at..at + 4].copy_from_slice(&bytes.to_le_bytes());
     batch.encode(out);
 }
 
-fn put_locks(out: &mut Vec<u8>, claims: &[LockRequest]) {
-    for claim in claims {
-        let (table, key) = match &claim.key {
+fn put_locks(out: &mut Vec<u8>, lock_requests: &[LockRequest]) {
+    for lock_request in lock_requests {
+        let (table, key) = match &lock_request.key {
             LockKey::Whole => (WHOLE, &[][..]),
             LockKey::Key(table, key) => (u8::from(*table), key.as_slice()),
         };
-        out.extend_from_slice(&[u8::from(claim.access == Access::Write), table]);
+        out.extend_from_slice(&[u8::from(lock_request.access == Access::Write), table]);
         out.extend_from_slice(&(key.len() as u32).to_le_bytes());
         out.extend_from_slice(key);
     }
@@ -224,9 +224,9 @@ impl<'a> LockRequests<'a> {
     pub fn iter(&self) -> impl Iterator<Item = LockRequestRef<'a>> + use<'a> {
         let mut rest = self.0;
         std::iter::from_fn(move || {
-            let (claim, behind) = LockRequestRef::read(rest)?;
+            let (lock_request, behind) = LockRequestRef::read(rest)?;
             rest = behind;
-            Some(claim)
+            Some(lock_request)
         })
     }
 }
@@ -246,12 +246,12 @@ impl<'a> LockRequestRef<'a> {
 }
 
 impl From<LockRequestRef<'_>> for LockRequest {
-    fn from(claim: LockRequestRef<'_>) -> LockRequest {
-        let lock_key = match claim.key {
+    fn from(lock_request: LockRequestRef<'_>) -> LockRequest {
+        let lock_key = match lock_request.key {
             None => LockKey::Whole,
             Some((table, key)) => LockKey::Key(table, key.to_vec()),
         };
-        LockRequest { key: lock_key, access: claim.access }
+        LockRequest { key: lock_key, access: lock_request.access }
     }
 }
 
@@ -261,9 +261,9 @@ pub struct PackedLockRequests(SmallVec<[u8; 40]>);
 
 impl PackedLockRequests {
     /// Encodes the lock requests.
-    pub fn of(claims: &[LockRequest]) -> PackedLockRequests {
+    pub fn of(lock_requests: &[LockRequest]) -> PackedLockRequests {
         let mut bytes = Vec::new();
-        put_locks(&mut bytes, claims);
+        put_locks(&mut bytes, lock_requests);
         PackedLockRequests(bytes.into())
     }
 
@@ -274,8 +274,8 @@ impl PackedLockRequests {
 }
 
 impl From<LockRequests<'_>> for PackedLockRequests {
-    fn from(claims: LockRequests<'_>) -> PackedLockRequests {
-        PackedLockRequests(SmallVec::from_slice(claims.0))
+    fn from(lock_requests: LockRequests<'_>) -> PackedLockRequests {
+        PackedLockRequests(SmallVec::from_slice(lock_requests.0))
     }
 }
 
@@ -295,9 +295,9 @@ impl<'de> Deserialize<'de> for PackedLockRequests {
     /// Rejects bytes that [`LockRequests::iter`] could not decode completely.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let bytes: &serde_bytes::Bytes = Deserialize::deserialize(deserializer)?;
-        let claims = LockRequests::read(bytes)
+        let lock_requests = LockRequests::read(bytes)
             .ok_or_else(|| de::Error::custom("truncated lock requests"))?;
-        Ok(PackedLockRequests::from(claims))
+        Ok(PackedLockRequests::from(lock_requests))
     }
 }
 

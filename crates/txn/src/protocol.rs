@@ -216,7 +216,7 @@ pub enum ToPartition {
     /// Sent from a participant to the primary, and from the primary to the other voters.
     Applied {
         /// Low watermarks. Each covers all earlier attempts of the same Coordinator node.
-        floors: Vec<TxnId>,
+        watermarks: Vec<TxnId>,
         /// Commits above the watermarks: the most recent ones, and any that follow a long-running
         /// transaction.
         txns: Vec<TxnId>,
@@ -365,7 +365,7 @@ pub struct FollowerRead {
     /// The partition's Lamport time, which the follower reports to the Coordinator in its grant.
     pub time: u64,
     /// The timestamp at which the keys are read.
-    pub stamp: Millis,
+    pub timestamp: Millis,
 }
 
 /// A request to log one part of a transaction as an intent.
@@ -489,9 +489,9 @@ pub enum ToCoordinator {
         /// transaction ages comparable across nodes.
         time: u64,
         /// The timestamp of the read. The snapshots omit values that had expired by then.
-        stamp: Millis,
-        /// The next expiry among the locked keys as of `stamp`, and whether any may have expired
-        /// already. The Coordinator uses this to choose the transaction's timestamp.
+        timestamp: Millis,
+        /// The next expiry among the locked keys as of `timestamp`, and whether any may have
+        /// expired already. The Coordinator uses this to choose the transaction's timestamp.
         expiries: Expiries,
         /// The replies of the operations.
         replies: Replies,

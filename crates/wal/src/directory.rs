@@ -316,8 +316,8 @@ impl<D: Disk> Directory<D> {
         for &partition in replaced {
             next.replaced.insert(partition, next_generation(self.replica_of(partition), second));
         }
-        let settled: BTreeSet<PartitionId> = replaced.iter().chain(trusted).copied().collect();
-        next.unverified.retain(|partition| !settled.contains(partition));
+        let resolved: BTreeSet<PartitionId> = replaced.iter().chain(trusted).copied().collect();
+        next.unverified.retain(|partition| !resolved.contains(partition));
         self.change(|record| *record = next)
     }
 
@@ -401,15 +401,15 @@ impl<D: Disk> Directory<D> {
     }
 
     /// Assigns a new writer id to eventual-table replicas that may have lost their own writes after
-    /// other nodes received them. `copies` lists each partition with the last term of its log.
+    /// other nodes received them. `replicas` lists each partition with the last term of its log.
     /// `second` is the wall clock, as for [`Directory::reset_replicas`].
     pub fn rename_writers(
         &mut self,
-        copies: impl IntoIterator<Item = (PartitionId, u64)>,
+        replicas: impl IntoIterator<Item = (PartitionId, u64)>,
         second: u64,
     ) -> Result<()> {
         let number = next_generation(self.latest_replica(), second);
-        let fresh = copies.into_iter().map(|(copy, after)| WriterName { copy, after, number });
+        let fresh = replicas.into_iter().map(|(copy, after)| WriterName { copy, after, number });
         let fresh: Vec<WriterName> = fresh.collect();
         self.change(|record| record.writers.extend(fresh))
     }

@@ -464,9 +464,9 @@ impl<D: Disk> SegmentLog<D> {
     fn usable(&self) -> Result<()> {
         match &self.broken {
             None => Ok(()),
-            Some(why) => Err(Error::Io(
+            Some(reason) => Err(Error::Io(
                 format!("the log in {} is disabled after an I/O error", self.dir.display()),
-                io::Error::other(why.clone()),
+                io::Error::other(reason.clone()),
             )),
         }
     }

@@ -22,7 +22,7 @@ use quorate_base::ids::{NodeId, PartitionId};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::availability::AvailabilityReport;
 use quorate_cluster::barrier::Hello;
-use quorate_cluster::link::BusyStamp;
+use quorate_cluster::link::BusyTimestamp;
 use quorate_cluster::topology::Placement;
 use quorate_pubsub::PublishedMessage;
 use quorate_pubsub::updates::SubscriptionUpdate;
@@ -136,14 +136,14 @@ pub enum Packet {
         abandoned: u64,
         /// The stamp of the last [`Packet::Busy`] that restarted the sender's timeout, echoed so
         /// that the receiver can renew its serving lease.
-        busy: Option<BusyStamp>,
+        busy: Option<BusyTimestamp>,
         /// The additional time for which the sender waits for its forwarded writes, in ms.
         extension_ms: u64,
     },
     /// The response to the ping with this number.
     Pong(u64),
     /// The sender cannot respond because it is running a long command.
-    Busy(BusyStamp),
+    Busy(BusyTimestamp),
     /// The state of the sender's ACL users. Sent twice a second and after every change.
     Users(Box<UsersGossip>),
     /// Traffic for the data connection, sent with each ping, so that a stall of that connection
@@ -329,9 +329,9 @@ impl PacketBounds<'_> {
                 self.partition(*from)?;
                 *txn
             }
-            ToPartition::Applied { floors, txns, from } => {
+            ToPartition::Applied { watermarks, txns, from } => {
                 self.partition(*from)?;
-                return floors.iter().chain(txns).try_for_each(|txn| self.node(txn.node));
+                return watermarks.iter().chain(txns).try_for_each(|txn| self.node(txn.node));
             }
             ToPartition::Votes { txns, from } => {
                 self.partition(*from)?;
@@ -557,7 +557,8 @@ mod tests {
         let voted = |partition, time| {
             Packet::Coordinator(ToCoordinator::Voted { txn: txn(1), partition, time, vote: None })
         };
-        let applied = ToPartition::Applied { floors: vec![txn(1)], txns: vec![txn(4)], from: some };
+        let applied =
+            ToPartition::Applied { watermarks: vec![txn(1)], txns: vec![txn(4)], from: some };
         let inquire = ToPartition::QueryStatus { txn: txn(1), requester: none };
         let relay = |to, id, message| Packet::Relay(NodeId(to), Relayed::Partition(id, message));
         let query = ToPartition::QueryStatus { txn: txn(1), requester: some };

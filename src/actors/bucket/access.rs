@@ -8,8 +8,8 @@ impl Handler<SetUsers> for Bucket {
     type Result = ();
 
     fn handle(&mut self, SetUsers(update): SetUsers, _: &mut Context<Self>) {
-        if let Some((local, (users, term))) = self.local.as_ref().zip(update) {
-            local.set_users(&users, term);
+        if let Some((worker, (users, term))) = self.worker.as_ref().zip(update) {
+            worker.set_users(&users, term);
         }
     }
 }
@@ -19,7 +19,7 @@ impl Handler<ShowDenials> for Bucket {
 
     fn handle(&mut self, show: ShowDenials, _: &mut Context<Self>) -> Self::Result {
         MessageResult(
-            self.local.as_ref().map(|local| local.denials(show.reset)).unwrap_or_default(),
+            self.worker.as_ref().map(|worker| worker.denials(show.reset)).unwrap_or_default(),
         )
     }
 }
@@ -28,8 +28,8 @@ impl Handler<AuthenticateHttp> for Bucket {
     type Result = ();
 
     fn handle(&mut self, AuthenticateHttp(admit): AuthenticateHttp, _: &mut Context<Self>) {
-        if let Some(local) = &self.local {
-            actix_rt::spawn(session::admit(admit, local.clone()));
+        if let Some(worker) = &self.worker {
+            actix_rt::spawn(session::admit(admit, worker.clone()));
         }
     }
 }

@@ -46,9 +46,9 @@ impl Bucket {
     /// Sends the room in this node's replicated caches to the other nodes, whose leaders fill them.
     /// Only the first Bucket does this.
     pub(super) fn send_cache_rooms(&self) {
-        let Some(local) = self.local.as_ref().filter(|local| local.is_own(0)) else { return };
+        let Some(worker) = self.worker.as_ref().filter(|worker| worker.is_own(0)) else { return };
         let rooms = self.core.cache_rooms();
-        for peer in local.router.peers.values().filter(|_| !rooms.is_empty()) {
+        for peer in worker.router.peers.values().filter(|_| !rooms.is_empty()) {
             // The next tick replaces a report that does not fit in the mailbox.
             let _ = peer.try_send(SendPacket(Packet::CacheRooms(rooms.clone())));
         }
@@ -64,8 +64,8 @@ impl Bucket {
         self.core.release_reservations();
         let now = self.now();
         let is_alarmed =
-            |local: &Rc<WorkerState>| local.router.memory_alarm.is_raised(self.epoch + now.mono);
-        if self.local.as_ref().is_some_and(is_alarmed) {
+            |worker: &Rc<WorkerState>| worker.router.memory_alarm.is_raised(self.epoch + now.mono);
+        if self.worker.as_ref().is_some_and(is_alarmed) {
             self.core.allow_growth(0);
             // The next call must restore the budget if the alarm has ended.
             self.memory.version = u64::MAX;
@@ -79,8 +79,8 @@ impl Bucket {
         let mut full = TableSet::default();
         let is_full = |table: &TableIndex| self.core.budget().is_full(*table);
         TableIndex::all().filter(is_full).for_each(|table| full.insert(table));
-        if let Some(local) = &self.local {
-            local.full_tables.set(full);
+        if let Some(worker) = &self.worker {
+            worker.full_tables.set(full);
         }
     }
 

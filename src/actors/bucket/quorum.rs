@@ -95,7 +95,7 @@ impl Bucket {
         replies: Replies,
         requester: Requester,
     ) -> Option<(Batch, Replies, Requester)> {
-        let (Some(own), Some(local)) = (&self.own, &self.local) else {
+        let (Some(own), Some(worker)) = (&self.own, &self.worker) else {
             return Some((batch, replies, requester));
         };
         let requests = self.core.quorum_requests(&batch, &replies, QuorumPhase::Before);
@@ -113,8 +113,8 @@ impl Bucket {
         self.quorum_reads.last += 1;
         let number = self.quorum_reads.last;
         self.quorum_reads.batches.insert(number, (batch, replies, requester));
-        let (own, router, hasher) = (own.clone(), local.router.clone(), self.setup.hasher);
-        let until = Instant::now() + local.limits().failover_wait;
+        let (own, router, hasher) = (own.clone(), worker.router.clone(), self.setup.hasher);
+        let until = Instant::now() + worker.limits().failover_wait;
         actix_rt::spawn(async move {
             let (mut merges, mut refused) = (Batch::new(), Refused::new());
             let answers = requests.iter().map(|one| read(one, &router, hasher, until));
@@ -122,15 +122,15 @@ impl Bucket {
             for (one, (address, records)) in requests.iter().zip(answers) {
                 if records.len() < one.needed {
                     let (few, wanted) = (records.len() + 1, one.needed + 1);
-                    let why = format!(
+                    let reason = format!(
                         "only {few} of {wanted} required replicas responded: nothing was executed"
                     );
-                    refused.insert(one.index, format!("-NOREPLICAS {why}\r\n").into());
+                    refused.insert(one.index, format!("-NOREPLICAS {reason}\r\n").into());
                 }
-                let local = (one.own, address);
+                let worker = (one.own, address);
                 messages::push_read_repairs(
                     &mut merges,
-                    local,
+                    worker,
                     key_of(one, hasher),
                     &one.held.record,
                     &records,
@@ -158,15 +158,15 @@ impl Bucket {
     /// Replies to an executed batch, after waiting for the write quorum if the batch needs one. A
     /// write that misses its quorum gets `NOREPLICAS` but is not undone.
     pub(super) fn reply_after_quorum(&self, batch: Batch, replies: Replies, requester: Requester) {
-        let (Some(own), Some(local)) = (&self.own, &self.local) else {
+        let (Some(own), Some(worker)) = (&self.own, &self.worker) else {
             return requester.reply(batch, replies);
         };
         let requests = self.core.quorum_requests(&batch, &replies, QuorumPhase::After);
         if requests.is_empty() {
             return requester.reply(batch, replies);
         }
-        let (own, router, hasher) = (own.clone(), local.router.clone(), self.setup.hasher);
-        let until = Instant::now() + local.limits().failover_wait;
+        let (own, router, hasher) = (own.clone(), worker.router.clone(), self.setup.hasher);
+        let until = Instant::now() + worker.limits().failover_wait;
         actix_rt::spawn(async move {
             let acks = requests.iter().map(|one| write(one, &own, &router, hasher, until));
             let acks = futures::future::join_all(acks).await;
@@ -174,11 +174,11 @@ impl Bucket {
             let refused: Refused = few
                 .map(|(one, acks)| {
                     let (few, wanted) = (acks + 1, one.needed + 1);
-                    let why =
+                    let reason =
                         format!("only {few} of {wanted} required replicas acknowledged the write");
                     (
                         one.index,
-                        format!("-NOREPLICAS {why}; the rest will receive it later\r\n").into(),
+                        format!("-NOREPLICAS {reason}; the rest will receive it later\r\n").into(),
                     )
                 })
                 .collect();
@@ -234,10 +234,10 @@ async fn read(
     let (mut address, mut records) = (one.address, Vec::new());
     if one.may_be_flushed {
         // The local read waits for the flush. Repairs for the earlier address would be rejected.
-        let Ok(Some(local)) = timeout_at(until, fetch(one.own)).await else {
+        let Ok(Some(worker)) = timeout_at(until, fetch(one.own)).await else {
             return (address, records);
         };
-        address = local.address;
+        address = worker.address;
     }
     let mut fetches: FuturesUnordered<_> =
         one.others.iter().map(|(copy, _)| fetch(*copy)).collect();

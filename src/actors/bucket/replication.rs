@@ -39,8 +39,8 @@ impl Bucket {
     /// Runs on each tick for the replicas of eventual tables: garbage collects tombstones, and
     /// sends the anti-entropy requests that are due.
     pub(super) fn maintain_replicas(&mut self) {
-        let (Some(own), Some(local)) = (&self.own, &self.local) else { return };
-        let (own, router) = (own.clone(), local.router.clone());
+        let (Some(own), Some(worker)) = (&self.own, &self.worker) else { return };
+        let (own, router) = (own.clone(), worker.router.clone());
         let now = self.refresh_budget();
         let messages = self.core.collect_garbage(now);
         self.send_to_replicas(messages, &router);

@@ -208,11 +208,11 @@ impl Handler<Observe> for Bucket {
 
     fn handle(&mut self, _: Observe, _: &mut Context<Self>) -> MessageResult<Observe> {
         let mut report = Report { core: self.core.counts(), ..Report::default() };
-        if let Some(local) = &self.local {
-            report.counts = local.session_stats();
-            report.memory_limit = local.stats().settings.size("maxmemory");
+        if let Some(worker) = &self.worker {
+            report.counts = worker.session_stats();
+            report.memory_limit = worker.stats().settings.size("maxmemory");
         }
-        report.is_loading = !self.local.as_ref().is_some_and(|local| local.serves());
+        report.is_loading = !self.worker.as_ref().is_some_and(|worker| worker.serves());
         report.met = self.core.liveness().incarnations.keys().copied().collect();
         report.unreachable = self.core.liveness().unreachable.clone();
         report.suspected = self.core.liveness().suspected.clone();

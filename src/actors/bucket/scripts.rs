@@ -15,11 +15,11 @@ impl Bucket {
     #[inline]
     pub(super) fn run(&mut self, batch: Batch, replies: Replies, now: Now) -> Executed {
         let first = batch.heads().next().map(|head| head.code);
-        match (first, &self.local) {
-            (Some(CALL | READ_ONLY_CALL), Some(local)) => {
-                let mut evaluator = local.scripts.evaluator.borrow_mut();
-                let turn = &mut local.time_slice(Instant::now());
-                let count = |tally: &CommandTally| local.count_script_commands(tally);
+        match (first, &self.worker) {
+            (Some(CALL | READ_ONLY_CALL), Some(worker)) => {
+                let mut evaluator = worker.scripts.evaluator.borrow_mut();
+                let turn = &mut worker.time_slice(Instant::now());
+                let count = |tally: &CommandTally| worker.count_script_commands(tally);
                 evaluator.run_in_place(&mut self.core, (batch, replies), now, turn, &count)
             }
             (Some(KILL | REVOKE), _) => self.control_scripts(batch, replies),
@@ -31,12 +31,12 @@ impl Bucket {
     #[cold]
     fn control_scripts(&self, batch: Batch, mut replies: Replies) -> Executed {
         let op = batch.op(0);
-        let is_done = self.local.as_ref().is_some_and(|local| match op.head.code {
+        let is_done = self.worker.as_ref().is_some_and(|worker| match op.head.code {
             REVOKE => {
-                local.revoke_script_leases();
+                worker.revoke_script_leases();
                 true
             }
-            _ => local.kill_scripts(op.args.get(0) == [1], op.args.get(1) == [1]),
+            _ => worker.kill_scripts(op.args.get(0) == [1], op.args.get(1) == [1]),
         });
         replies.push(&[u8::from(is_done)]);
         Executed::Done(batch, replies)

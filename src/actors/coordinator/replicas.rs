@@ -132,8 +132,8 @@ impl Replicas {
             let Some(logged) = self.logged.get(id) else { continue };
             all.entry(logged.bucket).or_default().push((*id, None));
         }
-        for (bucket, settled) in all {
-            router.buckets[bucket].do_send(bucket::ResolveReplicas(settled));
+        for (bucket, resolved) in all {
+            router.buckets[bucket].do_send(bucket::ResolveReplicas(resolved));
         }
         self.broadcast_generations(router);
     }

@@ -25,7 +25,7 @@ use quorate_base::error::{Error, Result};
 use quorate_base::ids::{Incarnation, LastSeen, NodeId, PartitionId, TABLES};
 use quorate_batch::machine::Quorum;
 use quorate_cluster::barrier::{Barrier, Hello, PROTOCOL_VERSION};
-use quorate_cluster::link::BusyStamp;
+use quorate_cluster::link::BusyTimestamp;
 use quorate_cluster::link::Link;
 use quorate_cluster::slots::{SlotMap, SlotRanges};
 use quorate_cluster::topology::{Placement, Topology};
@@ -62,7 +62,7 @@ struct StartupContext {
     setup: WorkerSetup,
     /// The channel on which the watchdog reports that this node is busy. The control connections
     /// forward each report to the other nodes.
-    busy: watch::Sender<BusyStamp>,
+    busy: watch::Sender<BusyTimestamp>,
 }
 
 /// The state that the node has persisted in earlier runs, and its new incarnation.
@@ -391,7 +391,7 @@ impl StartupContext {
         if persisted.recovered.is_some() && !persisted.is_formed() && config.nodes().len() > 1 {
             core.pause_raft();
         }
-        let copies = self.partitions().filter(|id| {
+        let replicas = self.partitions().filter(|id| {
             config.class_of(*id).is_eventual() && config.replicas_of(*id) == [self.id]
         });
         let mut rules = [None; TABLES];
@@ -403,7 +403,7 @@ impl StartupContext {
                 Conflict::Merge => SiblingRule::Merged,
             });
         }
-        let others = copies.map(|copy| (copy, config.peer_partitions(copy))).collect();
+        let others = replicas.map(|copy| (copy, config.peer_partitions(copy))).collect();
         let writers =
             persisted.recovered.as_ref().map_or(&[][..], |recovered| recovered.directory.writers());
         core.set_eventual(rules, others, &config.virtual_partition_replicas(), writers);

@@ -9,7 +9,7 @@ use super::{Closed, Peer};
 use crate::net::frame;
 use actix::Addr;
 use actix_rt::ArbiterHandle;
-use quorate_cluster::link::{BusyStamp, StreamId};
+use quorate_cluster::link::{BusyTimestamp, StreamId};
 use quorate_transport::stream::{DetachedStream, Stream, Writer};
 use quorate_wire::Packet;
 use std::io;
@@ -24,7 +24,7 @@ pub struct ControlThread {
     /// The handle that starts actors and tasks on the control thread.
     pub arbiter: ArbiterHandle,
     /// Signalled by the watchdog while the node is busy.
-    pub busy: watch::Receiver<BusyStamp>,
+    pub busy: watch::Receiver<BusyTimestamp>,
 }
 
 impl ControlThread {
@@ -54,7 +54,7 @@ impl ControlThread {
                     Err(error) => Err(error),
                 };
                 if let Err(error) = served {
-                    peer.do_send(Closed { stream: id, why: error.to_string() });
+                    peer.do_send(Closed { stream: id, reason: error.to_string() });
                 }
             });
         });
@@ -69,7 +69,7 @@ async fn write(
     mut queue: mpsc::Receiver<Vec<u8>>,
     mut opened: oneshot::Receiver<()>,
     open_reader: oneshot::Sender<()>,
-    mut busy: watch::Receiver<BusyStamp>,
+    mut busy: watch::Receiver<BusyTimestamp>,
 ) -> io::Result<()> {
     let mut open_reader = Some(open_reader);
     loop {

@@ -68,8 +68,8 @@ pub(super) async fn dial_and_handshake(
     }
 }
 
-fn invalid_data(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
+fn invalid_data(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
 async fn write_packet(stream: &mut Stream, packet: &Packet) -> io::Result<()> {
@@ -115,8 +115,8 @@ pub async fn accept(
     let mut log_limiter = LogRateLimiter::default();
     let mut handshakes: JoinSet<Result<(), String>> = JoinSet::new();
     let mut order: VecDeque<(u128, AbortHandle)> = VecDeque::new();
-    let mut warn = |why: String| {
-        if let Some(line) = log_limiter.filter(why, epoch.elapsed().as_millis() as u64) {
+    let mut warn = |reason: String| {
+        if let Some(line) = log_limiter.filter(reason, epoch.elapsed().as_millis() as u64) {
             log::warn!(target: "peer", "{line}");
         }
     };
@@ -124,8 +124,8 @@ pub async fn accept(
         let accepted = tokio::select! {
             Some(met) = handshakes.join_next() => {
                 refused.unauthenticated.fetch_add(usize::from(!matches!(met, Ok(Ok(())))), Ordering::Relaxed);
-                if let Ok(Err(why)) = met {
-                    warn(why);
+                if let Ok(Err(reason)) = met {
+                    warn(reason);
                 }
                 continue;
             }
@@ -160,7 +160,7 @@ pub async fn accept(
                 timeout(HANDSHAKE_MAX, receive(stream, &from, &router, &config, &credentials))
                     .await;
             let received = received.unwrap_or_else(|_| Err(invalid_data("handshake timed out")));
-            received.map_err(|why| format!("refused {from}: {why}"))
+            received.map_err(|reason| format!("refused {from}: {reason}"))
         };
         order.push_back((network, handshakes.spawn_local(received)));
     }
@@ -178,7 +178,7 @@ async fn receive(
     let (Packet::Hello(hello), rest) = read_first_packet(&mut stream).await? else {
         return Err(invalid_data("peer sent no handshake"));
     };
-    let why = match router.peers.get(&hello.node).zip(config.node(hello.node)) {
+    let reason = match router.peers.get(&hello.node).zip(config.node(hello.node)) {
         None => format!("node {} is not in the cluster file of node {}", hello.node, router.node),
         // The same authority may sign the certificates of clients.
         Some((_, node)) if credentials.peers.is_some() && !stream.is_certified_for(&node.host) => {
@@ -190,7 +190,7 @@ async fn receive(
         }
     };
     refuse(stream).await;
-    Err(invalid_data(&why))
+    Err(invalid_data(&reason))
 }
 
 /// Returns the reply to a `Hello`. It omits the settings, because the dialler is not verified yet.

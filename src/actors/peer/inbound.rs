@@ -49,8 +49,8 @@ impl Peer {
             virtual_partitions: router.shared_count(),
             nodes: &self.nodes,
         };
-        if let Err(why) = packet.check(&extent) {
-            return self.close(stream, &why, ctx);
+        if let Err(reason) = packet.check(&extent) {
+            return self.close(stream, &reason, ctx);
         }
         match packet {
             Packet::Execute { id, batch } => self.on_execute(stream, id, batch, &router, ctx),
@@ -199,7 +199,9 @@ impl Peer {
             }
             Packet::Keepalive => self.on_link_message(stream, LinkMessage::Keepalive, ctx),
             Packet::Pong(number) => self.on_link_message(stream, LinkMessage::Pong(number), ctx),
-            Packet::Busy(stamp) => self.on_link_message(stream, LinkMessage::Busy(stamp), ctx),
+            Packet::Busy(timestamp) => {
+                self.on_link_message(stream, LinkMessage::Busy(timestamp), ctx)
+            }
             Packet::Hello(_) => self.close(stream, "peer sent a second handshake", ctx),
             Packet::Refused => self.close(stream, "peer rejected this node", ctx),
         }

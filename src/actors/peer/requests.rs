@@ -47,15 +47,15 @@ impl Peer {
         }
         let only_reads = |batch: &Batch| batch.heads().all(|head| reads(head.code));
         let may_abandon_writes = self.link.may_abandon_writes();
-        let settled = |batch: &Batch| {
+        let resolved = |batch: &Batch| {
             can_abandon(batch, other, &router) && (may_abandon_writes || only_reads(batch))
         };
-        for (_, (batch, answer)) in self.pending.extract_if(.., |_, (batch, _)| settled(batch)) {
+        for (_, (batch, answer)) in self.pending.extract_if(.., |_, (batch, _)| resolved(batch)) {
             fail(answer, batch, Failure::Unknown(other));
         }
         // Orphaned writes wait until the link reports them final, which happens soon.
-        let settled = |batch: &Batch| only_reads(batch) && settled(batch);
-        for (batch, answer) in self.in_doubt.extract_if(.., |(batch, _)| settled(batch)) {
+        let resolved = |batch: &Batch| only_reads(batch) && resolved(batch);
+        for (batch, answer) in self.in_doubt.extract_if(.., |(batch, _)| resolved(batch)) {
             fail(answer, batch, Failure::Unknown(other));
         }
     }

@@ -206,10 +206,10 @@ pub(super) async fn read(
     peer: Addr<Peer>,
 ) {
     if let Err(error) = handshake(&mut reader, &mut buffer, stream, opened, &peer).await {
-        peer.do_send(Closed { stream, why: error });
+        peer.do_send(Closed { stream, reason: error });
         return;
     }
-    let why = loop {
+    let reason = loop {
         let mut packets = Vec::new();
         let taken = frame::take(&mut buffer, &mut packets);
         if !packets.is_empty() && peer.send(Inbound { stream, packets }).await.is_err() {
@@ -228,7 +228,7 @@ pub(super) async fn read(
             Err(error) => break error.to_string(),
         }
     };
-    peer.do_send(Closed { stream, why });
+    peer.do_send(Closed { stream, reason });
 }
 
 /// Forwards handshake packets until the link is up. Other packets stay unread until then, so an

@@ -58,7 +58,7 @@ impl Session {
         argv: Argv<'_>,
         reply: &mut Reply<'_>,
     ) -> Result<(), Vec<u8>> {
-        let users = self.local.users();
+        let users = self.worker.users();
         match command {
             AclCommand::Auth
                 if argv.len() == 2
@@ -80,9 +80,11 @@ impl Session {
                 self.denials(true).await;
                 reply.ok();
             }
-            AclCommand::Log => {
-                self.denials(false).await.reply(number(argv, 10)?, self.local.setup.steady(), reply)
-            }
+            AclCommand::Log => self.denials(false).await.reply(
+                number(argv, 10)?,
+                self.worker.setup.steady(),
+                reply,
+            ),
             AclCommand::SetUser => {
                 self.change(|client| Change(UsersEdit::Set(argv.from(2).collect()), client))
                     .await?;
@@ -104,10 +106,10 @@ impl Session {
         let password = PasswordHash::of(password);
         let user = tokio::select! {
             biased;
-            user = self.local.authenticate(&self.state.client, name, password) => user?,
+            user = self.worker.authenticate(&self.state.client, name, password) => user?,
             _ = self.wait(|_| std::task::Poll::Pending) => return Err("ERR the connection is being closed".into()),
         };
-        self.local.log_in(&self.entry, Some(user), Some(password));
+        self.worker.log_in(&self.entry, Some(user), Some(password));
         self.state.reload_user();
         // Subscriptions and monitoring started under the previous user must be checked against the
         // new user's rules.
@@ -135,10 +137,10 @@ impl Session {
 
     async fn denials(&self, reset: bool) -> DenialLog {
         let mut logs = Vec::new();
-        for bucket in &self.local.router.buckets {
+        for bucket in &self.worker.router.buckets {
             logs.extend(bucket.send(ShowDenials { reset }).await);
         }
-        DenialLog::merge(logs, self.local.stats().settings.size("acllog-max-len"))
+        DenialLog::merge(logs, self.worker.stats().settings.size("acllog-max-len"))
     }
 
     async fn change<M>(
@@ -150,7 +152,7 @@ impl Session {
         UserStore: Handler<M>,
     {
         // Wait even if the cluster appears to need no login, because that may have changed.
-        if !self.local.await_confirmed_users().await {
+        if !self.worker.await_confirmed_users().await {
             return Err(UNCONFIRMED.into());
         }
         let rules = self.state.guard.restrictions();
@@ -161,7 +163,7 @@ impl Session {
             );
         }
         let (client, outcome) = oneshot::channel();
-        self.local.router.users.do_send(order(client));
+        self.worker.router.users.do_send(order(client));
         outcome
             .await
             .map_err(|_| "UNKNOWN the node stopped during the change: it may have been applied")?
@@ -179,10 +181,10 @@ impl Session {
     ///
     /// # Errors
     /// The error text for the client.
-    pub(super) fn check_user_filter(&self, question: &WorkerRequest) -> Result<(), String> {
-        match question {
+    pub(super) fn check_user_filter(&self, query: &WorkerRequest) -> Result<(), String> {
+        match query {
             WorkerRequest::Kill(ClientFilter { user: Some(name), .. })
-                if self.local.users().get(name).is_none() =>
+                if self.worker.users().get(name).is_none() =>
             {
                 Err(format!("ERR No such user '{}'", String::from_utf8_lossy(name)))
             }

@@ -100,7 +100,7 @@ impl Session {
     pub(super) async fn block(&mut self, mut call: BlockedCall, ms: u64) -> io::Result<()> {
         let until = Instant::now().checked_add(Duration::from_millis(ms)).filter(|_| ms > 0);
         let late = until.map(|until| Box::pin(sleep_until(until)));
-        call.set_waiter(self.local.new_waiter(&self.entry.waker, self.state.client.id));
+        call.set_waiter(self.worker.new_waiter(&self.entry.waker, self.state.client.id));
         let reply = self.wait_for_turn(&mut call, Wait { late, ..Wait::default() }).await;
         self.entry.waker.unset();
         self.entry.login.ongoing.take();
@@ -119,11 +119,11 @@ impl Session {
     /// the leaders have answered. A lost request leaves only the consumer's idle time too high.
     fn check_in(&self, call: &mut BlockedCall) -> impl Future + use<> {
         let may_write =
-            self.local.are_users_confirmed() && !self.local.is_paused(call.spec(), None);
+            self.worker.are_users_confirmed() && !self.worker.is_paused(call.spec(), None);
         let requests = call.check_in().into_iter().filter(|_| may_write);
         join_all(
             requests
-                .map(|(partition, batch)| send(&self.local, partition, batch))
+                .map(|(partition, batch)| send(&self.worker, partition, batch))
                 .collect::<Vec<_>>(),
         )
     }
@@ -132,7 +132,7 @@ impl Session {
     /// client after a timeout.
     fn leave_queues(&self, call: &mut BlockedCall) {
         for (partition, batch) in call.leave() {
-            send(&self.local, partition, batch);
+            send(&self.worker, partition, batch);
         }
     }
 
@@ -140,7 +140,7 @@ impl Session {
     /// queues, so any client that sees it blocked and then blocks is behind it in every queue.
     fn mark_blocked(&mut self, blocked: bool) {
         if self.state.client.blocked != blocked {
-            self.local.count_waiting(blocked);
+            self.worker.count_waiting(blocked);
             self.state.client.blocked = blocked;
             self.update_info();
         }
@@ -170,7 +170,7 @@ impl Session {
             }
             if wait.leaders_changed {
                 wait.leaders_changed = !wait.joins.is_empty();
-                call.on_queues_lost(|partition| !wait.is_same_leader(partition, &self.local));
+                call.on_queues_lost(|partition| !wait.is_same_leader(partition, &self.worker));
             }
             if call.is_timed_out() {
                 return Ok(self.timeout_reply());
@@ -182,10 +182,10 @@ impl Session {
                 }
             }
             for (partition, batch) in call.release() {
-                send(&self.local, partition, batch);
+                send(&self.worker, partition, batch);
             }
             if wait.pause.is_none() && !wait.is_paused {
-                wait.join_queues(call, &self.local);
+                wait.join_queues(call, &self.worker);
             }
             match poll_fn(|context| self.poll_event(&mut wait, context)).await? {
                 Event::Gone => return Err(io::Error::other("the client disconnected")),
@@ -195,7 +195,7 @@ impl Session {
                 }
                 Event::TimedOut if call.is_expired() => {
                     call.skip_queues();
-                    let left = self.local.limits().failover_wait.saturating_sub(GRACE_PERIOD);
+                    let left = self.worker.limits().failover_wait.saturating_sub(GRACE_PERIOD);
                     wait.late = Some(Box::pin(sleep(left)));
                 }
                 Event::TimedOut => {
@@ -244,7 +244,7 @@ impl Session {
         call: &mut BlockedCall,
         wait: &mut Wait,
     ) -> io::Result<Option<Vec<u8>>> {
-        if !call.only_confirms() && self.local.is_paused(call.spec(), None) {
+        if !call.only_confirms() && self.worker.is_paused(call.spec(), None) {
             // Let other clients go first during the pause. This client keeps its position for when
             // it rejoins.
             wait.is_paused = true;
@@ -275,19 +275,20 @@ impl Session {
         call: &mut BlockedCall,
     ) -> io::Result<(Vec<u8>, Option<PartitionId>)> {
         // The client's user may have been deleted while this node was stalled.
-        if !self.local.are_users_confirmed() {
-            self.local.await_users().await;
+        if !self.worker.are_users_confirmed() {
+            self.worker.await_users().await;
             if self.entry.signal.is_killed() {
                 return Err(super::killed());
             }
         }
-        let local = self.local.clone();
+        let worker = self.worker.clone();
         let mut reply = Vec::new();
         let mut left = None;
-        match call.pop(&place(&self.state.client, &local)) {
+        match call.pop(&place(&self.state.client, &worker)) {
             Pop::One(partition, batch, at) => {
                 let count = batch.len();
-                let replies = await_replies(local.clone(), send(&local, partition, batch)).await?;
+                let replies =
+                    await_replies(worker.clone(), send(&worker, partition, batch)).await?;
                 let has_left;
                 (reply, has_left) = BlockedCall::parse_replies(&replies, at, count);
                 left = has_left.then_some(partition);
@@ -307,10 +308,10 @@ impl Session {
     /// Runs an attempt that spans partitions. If the client disconnects meanwhile, the attempt is
     /// cancelled, because the element that it pops would be lost.
     async fn run_transaction(&mut self, work: TxnRequest) -> io::Result<TxnResult> {
-        self.local.counters.borrow_mut().transactions += 1;
+        self.worker.counters.borrow_mut().transactions += 1;
         let (connection, (ended, mut result)) = (self.state.client.id, oneshot::channel());
         let start = Some(Start { work, ended });
-        self.local.router.coordinator.do_send(BlockingAttempt { connection, start });
+        self.worker.router.coordinator.do_send(BlockingAttempt { connection, start });
         let is_gone = poll_fn(|context| match self.poll_input(context) {
             Ok(false) if !self.entry.signal.poll(context) => Poll::Pending,
             _ => Poll::Ready(()),
@@ -320,7 +321,7 @@ impl Session {
             ended = &mut result => return ended.map_err(|_| stopping()),
             () = is_gone => {}
         }
-        self.local.router.coordinator.do_send(BlockingAttempt { connection, start: None });
+        self.worker.router.coordinator.do_send(BlockingAttempt { connection, start: None });
         result.await.map_err(|_| stopping())
     }
 
@@ -348,7 +349,7 @@ impl Session {
             wait.pause = None;
             return Poll::Ready(Ok(Event::Resume));
         }
-        if wait.is_paused && !self.local.poll_pause(context) {
+        if wait.is_paused && !self.worker.poll_pause(context) {
             wait.is_paused = false;
             return Poll::Ready(Ok(Event::Resume));
         }
@@ -368,7 +369,7 @@ impl Session {
     /// disconnected or has filled the query buffer. In the latter case a disconnect could no longer
     /// be detected, and a popped element might be lost.
     fn poll_input(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
-        let most = node_query::limits(&self.local).request_bytes;
+        let most = node_query::limits(&self.worker).request_bytes;
         while self.input.len() < most {
             if self.input.spare_capacity_mut().is_empty() {
                 self.input.reserve(READ_BYTES);
@@ -381,7 +382,7 @@ impl Session {
             if read == 0 {
                 return Ok(true);
             }
-            self.local.counters.borrow_mut().bytes_in += read as u64;
+            self.worker.counters.borrow_mut().bytes_in += read as u64;
         }
         Ok(true)
     }
@@ -389,13 +390,13 @@ impl Session {
 
 impl Wait {
     /// Joins the queues of the leaders that do not have the client yet.
-    fn join_queues(&mut self, call: &mut BlockedCall, local: &Rc<WorkerState>) {
+    fn join_queues(&mut self, call: &mut BlockedCall, worker: &Rc<WorkerState>) {
         for (partition, batch) in call.join_requests() {
             self.leaders.retain(|(known, _)| *known != partition);
-            self.leaders.push((partition, local.leader_tenure(partition)));
-            let (outcome, local) = (send(local, partition, batch), local.clone());
+            self.leaders.push((partition, worker.leader_tenure(partition)));
+            let (outcome, worker) = (send(worker, partition, batch), worker.clone());
             self.joins.push(Box::pin(async move {
-                Ok((partition, await_replies(local, outcome).await?))
+                Ok((partition, await_replies(worker, outcome).await?))
             }));
             if call.has_several_keys() {
                 self.stall.get_or_insert_with(|| Box::pin(sleep(STALL)));
@@ -404,9 +405,9 @@ impl Wait {
     }
 
     /// Returns whether the partition's leader is still the one whose queues the client joined.
-    fn is_same_leader(&self, partition: PartitionId, local: &WorkerState) -> bool {
+    fn is_same_leader(&self, partition: PartitionId, worker: &WorkerState) -> bool {
         self.leaders
             .iter()
-            .any(|(id, tenure)| *id == partition && *tenure == local.leader_tenure(partition))
+            .any(|(id, tenure)| *id == partition && *tenure == worker.leader_tenure(partition))
     }
 }

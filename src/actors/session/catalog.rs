@@ -41,18 +41,18 @@ const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 type Refused = Vec<u8>;
 
 async fn query_catalog(
-    local: &Rc<WorkerState>,
+    worker: &Rc<WorkerState>,
     query: CatalogQuery<'_>,
 ) -> Result<CatalogReply, Refused> {
     let (partition, mut error) =
-        (local.setup.catalog, b"CLUSTERDOWN the node is stopping".to_vec());
+        (worker.setup.catalog, b"CLUSTERDOWN the node is stopping".to_vec());
     for _ in 0..TRIES_MAX {
-        let ticket = local.scripts.cache.borrow_mut().begin_request((local.setup.clock)());
-        let pending = send(local, partition, query.batch(partition));
-        let Ok(replies) = await_replies(local.clone(), pending).await else { break };
+        let ticket = worker.scripts.cache.borrow_mut().begin_request((worker.setup.clock)());
+        let pending = send(worker, partition, query.batch(partition));
+        let Ok(replies) = await_replies(worker.clone(), pending).await else { break };
         let OpResult::Answered(reply) = replies.result(0) else { continue };
         if let Some(answer) = CatalogReply::read(reply) {
-            local.scripts.cache.borrow_mut().on_response(ticket, &answer);
+            worker.scripts.cache.borrow_mut().on_response(ticket, &answer);
             return Ok(answer);
         }
         // Once an attempt may have been applied, report that regardless of later errors.
@@ -69,26 +69,26 @@ async fn query_catalog(
 /// Returns whether the script cache's lease has expired, in which case the call must wait for
 /// [`renew`]. Returns false if the catalog is not responding. Also starts a background renewal once
 /// half of the lease has elapsed.
-pub(super) fn lease_expired(local: &Rc<WorkerState>, now: Now) -> bool {
-    local.observe_revocations();
-    let age = local.scripts.cache.borrow().age(now);
-    if age >= LEASE_MS / 2 && local.scripts.renewal.get().is_none() {
-        local.scripts.renewal.set(Some(now.mono));
-        let local = local.clone();
+pub(super) fn lease_expired(worker: &Rc<WorkerState>, now: Now) -> bool {
+    worker.observe_revocations();
+    let age = worker.scripts.cache.borrow().age(now);
+    if age >= LEASE_MS / 2 && worker.scripts.renewal.get().is_none() {
+        worker.scripts.renewal.set(Some(now.mono));
+        let worker = worker.clone();
         actix_rt::spawn(async move {
-            while query_catalog(&local, CatalogQuery::Exists(b"")).await.is_err() {
+            while query_catalog(&worker, CatalogQuery::Exists(b"")).await.is_err() {
                 sleep(Duration::from_millis(LEASE_MS)).await;
             }
-            local.scripts.renewal.set(None);
+            worker.scripts.renewal.set(None);
         });
     }
-    age >= LEASE_MS && !is_unresponsive(local, now)
+    age >= LEASE_MS && !is_unresponsive(worker, now)
 }
 
 /// Returns whether the catalog is not responding. Cached scripts may still run then, because a
 /// digest always identifies the same source.
-fn is_unresponsive(local: &WorkerState, now: Now) -> bool {
-    let since = local.scripts.renewal.get();
+fn is_unresponsive(worker: &WorkerState, now: Now) -> bool {
+    let since = worker.scripts.renewal.get();
     since.is_some_and(|since| {
         u128::from(now.mono.saturating_sub(since)) >= REQUEST_TIMEOUT.as_millis()
     })
@@ -96,19 +96,19 @@ fn is_unresponsive(local: &WorkerState, now: Now) -> bool {
 
 /// Renews the script cache's lease with a catalog request, which checks that the cached entries are
 /// still valid. Gives up silently after `REQUEST_TIMEOUT`.
-pub(super) async fn renew(local: &Rc<WorkerState>) {
-    let _ = timeout(REQUEST_TIMEOUT, query_catalog(local, CatalogQuery::Exists(b""))).await;
+pub(super) async fn renew(worker: &Rc<WorkerState>) {
+    let _ = timeout(REQUEST_TIMEOUT, query_catalog(worker, CatalogQuery::Exists(b""))).await;
 }
 
 /// Resolves the script or function of a call after a cache miss.
 pub(super) async fn find(
-    local: &Rc<WorkerState>,
+    worker: &Rc<WorkerState>,
     callee: Callee,
     argv: Argv<'_>,
 ) -> Result<Program, Refused> {
     let name = argv.get(1);
     if callee == Callee::Function {
-        let (libraries, _) = libraries(local).await?;
+        let (libraries, _) = libraries(worker).await?;
         return Ok(libraries.function(name).ok_or("ERR Function not found")?.clone());
     }
     // Check in the same order as Redis.
@@ -118,66 +118,66 @@ pub(super) async fn find(
     callee.keys(argv.get(2), argv.len() - 3)?;
     let (program, answer) = if callee == Callee::Digest {
         let answer =
-            query_catalog(local, CatalogQuery::Source(Sha::parse(name).ok_or(NO_SCRIPT)?)).await?;
-        (compile(local, answer.content.as_deref().ok_or(NO_SCRIPT)?, Duration::MAX)?, Some(answer))
-    } else if is_unresponsive(local, (local.setup.clock)()) {
-        (compile(local, name, LOAD_MAX)?, None)
+            query_catalog(worker, CatalogQuery::Source(Sha::parse(name).ok_or(NO_SCRIPT)?)).await?;
+        (compile(worker, answer.content.as_deref().ok_or(NO_SCRIPT)?, Duration::MAX)?, Some(answer))
+    } else if is_unresponsive(worker, (worker.setup.clock)()) {
+        (compile(worker, name, LOAD_MAX)?, None)
     } else {
-        let program = compile(local, name, LOAD_MAX)?;
+        let program = compile(worker, name, LOAD_MAX)?;
         let response =
-            timeout(REQUEST_TIMEOUT, query_catalog(local, CatalogQuery::Cache(program.sha, name)))
+            timeout(REQUEST_TIMEOUT, query_catalog(worker, CatalogQuery::Cache(program.sha, name)))
                 .await;
         (program, response.ok().and_then(Result::ok))
     };
-    local.scripts.cache.borrow_mut().insert_script(program.clone(), answer.as_ref());
+    worker.scripts.cache.borrow_mut().insert_script(program.clone(), answer.as_ref());
     Ok(program)
 }
 
 /// Returns whether a call names a script or function with the flag `no-writes`.
-pub(super) async fn is_read_only(local: &Rc<WorkerState>, callee: Callee, argv: Argv<'_>) -> bool {
-    let (name, now) = (argv.get(1), (local.setup.clock)());
-    local.observe_revocations();
-    let known = local.scripts.cache.borrow().program(callee, name, now).map(|known| known.flags);
+pub(super) async fn is_read_only(worker: &Rc<WorkerState>, callee: Callee, argv: Argv<'_>) -> bool {
+    let (name, now) = (argv.get(1), (worker.setup.clock)());
+    worker.observe_revocations();
+    let known = worker.scripts.cache.borrow().program(callee, name, now).map(|known| known.flags);
     let flags = match known {
         Some(flags) => Some(flags),
-        None => find(local, callee, argv).await.ok().map(|program| program.flags),
+        None => find(worker, callee, argv).await.ok().map(|program| program.flags),
     };
     flags.is_some_and(|flags| flags.has(quorate_lua::ScriptFlags::NO_WRITES))
 }
 
-fn compile(local: &WorkerState, text: &[u8], max: Duration) -> Result<Program, Refused> {
+fn compile(worker: &WorkerState, text: &[u8], max: Duration) -> Result<Program, Refused> {
     let (sha, begun) = (Sha::of(text), Instant::now());
     let flags =
-        local.scripts.evaluator.borrow_mut().compile(sha, text, &|| begun.elapsed() > max)?;
+        worker.scripts.evaluator.borrow_mut().compile(sha, text, &|| begun.elapsed() > max)?;
     Ok(Program { sha, text: text.into(), function: None, flags })
 }
 
 /// Returns the current libraries and their version.
-async fn libraries(local: &Rc<WorkerState>) -> Result<(Arc<Libraries>, Sha), Refused> {
-    let (known, version) = local.scripts.cache.borrow().libraries();
-    let answer = query_catalog(local, CatalogQuery::Libraries(version)).await?;
+async fn libraries(worker: &Rc<WorkerState>) -> Result<(Arc<Libraries>, Sha), Refused> {
+    let (known, version) = worker.scripts.cache.borrow().libraries();
+    let answer = query_catalog(worker, CatalogQuery::Libraries(version)).await?;
     let texts = match answer.content.as_deref() {
         None => return Ok((known, version)),
         Some([]) => Vec::new(),
         Some(payload) => read_libraries(payload, LIBRARIES_BYTES_MAX)?,
     };
     let libraries =
-        Arc::new(Libraries::of(compile_all(local, &texts, Duration::MAX).await?.iter())?);
-    local.scripts.cache.borrow_mut().set_libraries(libraries.clone(), answer.version);
+        Arc::new(Libraries::of(compile_all(worker, &texts, Duration::MAX).await?.iter())?);
+    worker.scripts.cache.borrow_mut().set_libraries(libraries.clone(), answer.version);
     Ok((libraries, answer.version))
 }
 
 async fn compile_all(
-    local: &WorkerState,
+    worker: &WorkerState,
     texts: &[Vec<u8>],
     each_max: Duration,
 ) -> Result<Vec<Library>, Refused> {
     let mut compiled = Vec::new();
     for text in texts {
-        let (known, _) = local.scripts.cache.borrow().libraries();
+        let (known, _) = worker.scripts.cache.borrow().libraries();
         let begun = Instant::now();
         let is_late = || begun.elapsed() > each_max;
-        compiled.push(known.compile(text, &mut local.scripts.evaluator.borrow_mut(), &is_late)?);
+        compiled.push(known.compile(text, &mut worker.scripts.evaluator.borrow_mut(), &is_late)?);
         tokio::task::yield_now().await;
     }
     Ok(compiled)
@@ -186,21 +186,21 @@ async fn compile_all(
 /// Executes a subcommand of `SCRIPT` or `FUNCTION`. See [`LibraryChange::is_repeatable`] for
 /// `is_repeatable`.
 pub(super) async fn serve(
-    local: &Rc<WorkerState>,
+    worker: &Rc<WorkerState>,
     command: ScriptCommand,
     argv: Argv<'_>,
     is_repeatable: bool,
     reply: &mut Reply<'_>,
 ) {
     if command.check_options(argv, reply)
-        && let Err(error) = execute(local, command, argv, is_repeatable, reply).await
+        && let Err(error) = execute(worker, command, argv, is_repeatable, reply).await
     {
         reply.error_bytes(&error);
     }
 }
 
 async fn execute(
-    local: &Rc<WorkerState>,
+    worker: &Rc<WorkerState>,
     command: ScriptCommand,
     argv: Argv<'_>,
     is_repeatable: bool,
@@ -209,41 +209,42 @@ async fn execute(
     match command {
         ScriptCommand::Call(_) => return Err("ERR a script cannot be called here".into()),
         ScriptCommand::Load => {
-            let program = compile(local, argv.get(2), LOAD_MAX)?;
-            let answer = query_catalog(local, CatalogQuery::Load(program.sha, argv.get(2))).await?;
+            let program = compile(worker, argv.get(2), LOAD_MAX)?;
+            let answer =
+                query_catalog(worker, CatalogQuery::Load(program.sha, argv.get(2))).await?;
             answer
                 .content
                 .as_ref()
                 .ok_or("ERR too many scripts are loaded: remove them with SCRIPT FLUSH")?;
             reply.bulk(&program.sha.hex());
-            local.scripts.cache.borrow_mut().insert_script(program, Some(&answer));
+            worker.scripts.cache.borrow_mut().insert_script(program, Some(&answer));
         }
         ScriptCommand::Exists => {
             let digests = argv.from(2).flat_map(|hex| Sha::parse(hex).map_or([0; 20], |sha| sha.0));
             let answer =
-                query_catalog(local, CatalogQuery::Exists(&digests.collect::<Vec<u8>>())).await?;
+                query_catalog(worker, CatalogQuery::Exists(&digests.collect::<Vec<u8>>())).await?;
             let known = answer.content.unwrap_or_default();
             reply.array(known.len());
             known.into_iter().for_each(|is_there| reply.int(is_there.into()));
         }
         ScriptCommand::Flush => {
-            query_catalog(local, CatalogQuery::Flush).await?;
-            end_leases(local).await;
+            query_catalog(worker, CatalogQuery::Flush).await?;
+            end_leases(worker).await;
             reply.ok();
         }
-        ScriptCommand::Kill { function } if kill(local, function).await => reply.ok(),
+        ScriptCommand::Kill { function } if kill(worker, function).await => reply.ok(),
         ScriptCommand::Kill { .. } => reply.error("NOTBUSY No scripts in execution right now."),
-        ScriptCommand::DumpLibraries => reply.bulk(&libraries(local).await?.0.dump()),
-        ScriptCommand::ListLibraries => libraries(local).await?.0.list(argv, reply),
-        ScriptCommand::Stats => stats(local, &libraries(local).await?.0, reply),
+        ScriptCommand::DumpLibraries => reply.bulk(&libraries(worker).await?.0.dump()),
+        ScriptCommand::ListLibraries => libraries(worker).await?.0.list(argv, reply),
+        ScriptCommand::Stats => stats(worker, &libraries(worker).await?.0, reply),
         ScriptCommand::LoadLibrary
         | ScriptCommand::DeleteLibrary
         | ScriptCommand::FlushLibraries
         | ScriptCommand::RestoreLibraries => {
             let mut change = LibraryChange::read(command, argv)?;
             change.is_repeatable = is_repeatable;
-            let added = compile_all(local, &change.added, LOAD_MAX).await?;
-            swap(local, &change, &added).await?;
+            let added = compile_all(worker, &change.added, LOAD_MAX).await?;
+            swap(worker, &change, &added).await?;
             match added.first().filter(|_| command == ScriptCommand::LoadLibrary) {
                 Some(library) => reply.bulk(library.name()),
                 None => reply.ok(),
@@ -256,7 +257,7 @@ async fn execute(
 /// Changes the libraries with a compare-and-swap, and retries if another client has changed them
 /// first.
 async fn swap(
-    local: &Rc<WorkerState>,
+    worker: &Rc<WorkerState>,
     change: &LibraryChange,
     added: &[Library],
 ) -> Result<(), Refused> {
@@ -265,18 +266,18 @@ async fn swap(
             // Do not load the libraries: the flush may be meant to remove one that no longer
             // compiles.
             true => {
-                (Arc::default(), query_catalog(local, CatalogQuery::Exists(b"")).await?.version)
+                (Arc::default(), query_catalog(worker, CatalogQuery::Exists(b"")).await?.version)
             }
-            false => libraries(local).await?,
+            false => libraries(worker).await?,
         };
         let after = change.apply(&before, added)?;
         let payload = after.dump();
-        if query_catalog(local, CatalogQuery::Swap(version, &payload)).await?.version
+        if query_catalog(worker, CatalogQuery::Swap(version, &payload)).await?.version
             == Sha::of(&payload)
         {
             // This is needed even if nothing has changed: a cache may hold a library that another
             // client has just removed.
-            end_leases(local).await;
+            end_leases(worker).await;
             return Ok(());
         }
     }
@@ -285,10 +286,10 @@ async fn swap(
 
 /// Waits until no script cache in the cluster has a lease from before this call: all nodes have
 /// revoked their leases, or the leases have expired.
-async fn end_leases(local: &WorkerState) {
+async fn end_leases(worker: &WorkerState) {
     let expired = Instant::now() + Duration::from_millis(LEASE_EXPIRY_WAIT_MS);
-    local.revoke_script_leases();
-    if ask_peers(local, REVOKE, &[], expired).await.contains(&false) {
+    worker.revoke_script_leases();
+    if ask_peers(worker, REVOKE, &[], expired).await.contains(&false) {
         sleep_until(expired).await;
     }
 }
@@ -298,23 +299,23 @@ async fn end_leases(local: &WorkerState) {
 ///
 /// If some have exceeded `lua-time-limit`, only those are stopped: killing a runaway script must
 /// not fail the long scripts of other clients.
-async fn kill(local: &WorkerState, function: bool) -> bool {
-    kill_everywhere(local, function, true).await || kill_everywhere(local, function, false).await
+async fn kill(worker: &WorkerState, function: bool) -> bool {
+    kill_everywhere(worker, function, true).await || kill_everywhere(worker, function, false).await
 }
 
-async fn kill_everywhere(local: &WorkerState, function: bool, only_busy: bool) -> bool {
+async fn kill_everywhere(worker: &WorkerState, function: bool, only_busy: bool) -> bool {
     let flags = [u8::from(function), u8::from(only_busy)];
-    let here = local.kill_scripts(function, only_busy);
-    let elsewhere = ask_peers(local, KILL, &flags, Instant::now() + REQUEST_TIMEOUT).await;
+    let here = worker.kill_scripts(function, only_busy);
+    let elsewhere = ask_peers(worker, KILL, &flags, Instant::now() + REQUEST_TIMEOUT).await;
     here || elsewhere.contains(&true)
 }
 
 /// Sends an operation to every other node, with one argument per flag. Returns for each node
 /// whether it has confirmed the operation before the deadline.
-async fn ask_peers(local: &WorkerState, code: OpCode, flags: &[u8], until: Instant) -> Vec<bool> {
-    let pending = local.router.peers.values().map(|peer| {
+async fn ask_peers(worker: &WorkerState, code: OpCode, flags: &[u8], until: Instant) -> Vec<bool> {
+    let pending = worker.router.peers.values().map(|peer| {
         let mut batch = Batch::new();
-        batch.push(OpHead::without_keys(code, local.setup.catalog), flags.chunks(1));
+        batch.push(OpHead::without_keys(code, worker.setup.catalog), flags.chunks(1));
         let (answer, outcome) = oneshot::channel();
         peer.do_send(Execute {
             batch,
@@ -327,18 +328,18 @@ async fn ask_peers(local: &WorkerState, code: OpCode, flags: &[u8], until: Insta
     responses.map(|one| matches!(one, Ok(Ok(Ok((_, replies)))) if replies.bytes == [1])).collect()
 }
 
-fn stats(local: &WorkerState, libraries: &Libraries, reply: &mut Reply<'_>) {
-    let running = local.setup.runners.running(true).min_by_key(|running| running.since);
+fn stats(worker: &WorkerState, libraries: &Libraries, reply: &mut Reply<'_>) {
+    let running = worker.setup.runners.running(true).min_by_key(|running| running.since);
     reply.map(2);
     reply.bulk(b"running_script");
     match running.as_ref().and_then(|running| Some((running, running.function.as_ref()?))) {
         None => reply.nil(),
         Some((running, name)) => {
             reply.map(3);
-            [b"name", &name[..], b"command"].iter().for_each(|word| reply.bulk(word));
+            [b"name", &name[..], b"command"].iter().for_each(|arg| reply.bulk(arg));
             reply.array(2 + running.args.iter().count());
-            [b"fcall", &name[..]].iter().for_each(|word| reply.bulk(word));
-            running.args.iter().for_each(|word| reply.bulk(word));
+            [b"fcall", &name[..]].iter().for_each(|arg| reply.bulk(arg));
+            running.args.iter().for_each(|arg| reply.bulk(arg));
             reply.bulk(b"duration_ms");
             reply.count(running.since.elapsed().as_millis() as usize);
         }

@@ -10,8 +10,8 @@ use quorate_commands::spec::{READONLY, Spec};
 use std::ops::ControlFlow::{self, Break, Continue};
 
 /// Returns the slot ranges that this node currently covers.
-pub(super) fn share(local: &WorkerState) -> NodeShare {
-    NodeShare::new(local.router.node, &local.router.topology, local.setup.slot_map.slot_ranges())
+pub(super) fn share(worker: &WorkerState) -> NodeShare {
+    NodeShare::new(worker.router.node, &worker.router.topology, worker.setup.slot_map.slot_ranges())
 }
 
 /// Breaks with `None` after redirecting a request, or with the action for a `DBSIZE`.
@@ -19,18 +19,18 @@ pub(super) fn intercept(
     spec: &'static Spec,
     argv: Argv<'_>,
     state: &State,
-    local: &WorkerState,
+    worker: &WorkerState,
     reply: &mut Reply<'_>,
 ) -> ControlFlow<Option<Next>> {
     // A redirect would abort the transaction, which this node can run wherever its keys are.
     if state.queue.is_some() {
         return Continue(());
     }
-    let place = place(&state.client, local);
+    let place = place(&state.client, worker);
     if spec.name == "dbsize"
-        && let Some((batches, layout)) = share(local).count_keys(spec, &place)
+        && let Some((batches, layout)) = share(worker).count_keys(spec, &place)
     {
-        local.count_call(spec);
+        worker.count_call(spec);
         return Break(Some(Next::FanOut(batches, layout)));
     }
     if !state.watching.is_empty() || state.client.is_readonly && spec.flags & READONLY != 0 {
@@ -38,15 +38,15 @@ pub(super) fn intercept(
     }
     let Some(slot) = redirectable_slot(spec, argv, &place) else { return Continue(()) };
     // The slot map describes table 0, whose partitions come first.
-    let leader = local.router.leader(place.slot_map.slot_ranges().partition_of(slot));
-    if leader == local.router.node {
+    let leader = worker.router.leader(place.slot_map.slot_ranges().partition_of(slot));
+    if leader == worker.router.node {
         return Continue(());
     }
     // The addresses are unknown until the first statistics arrive. The request is then forwarded.
-    let stats = local.stats();
+    let stats = worker.stats();
     let leader = stats.cluster.iter().find(|node| node.node == leader.0);
     let Some(error) = leader.and_then(|leader| moved(slot, leader)) else { return Continue(()) };
     reply.error(&error);
-    local.reject(spec);
+    worker.reject(spec);
     Break(None)
 }

@@ -37,7 +37,7 @@ impl Session {
     ) -> io::Result<()> {
         let mut owners = Vec::new();
         for (owner, (partition, batch)) in batches.iter().enumerate() {
-            let destination = self.local.router.route(*partition) as u16;
+            let destination = self.worker.router.route(*partition) as u16;
             self.gathered.in_flight.ops(destination, batch);
             owners.extend(std::iter::repeat_n(owner, batch.len()));
         }
@@ -56,20 +56,20 @@ impl Session {
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
         // Bypass the cached routes, because the leader may have changed.
-        let destination = self.local.router.route(head.partition) as u16;
+        let destination = self.worker.router.route(head.partition) as u16;
         self.gathered.in_flight.op(destination, head, args);
         self.execute_gathered(Sink::Callback(&mut |_, reply| out.extend_from_slice(reply))).await
     }
 
     /// Runs a command that visits partitions in sequence, and writes the reply.
-    pub(super) async fn scan(&mut self, mut walk: ClusterScan) -> io::Result<()> {
+    pub(super) async fn scan(&mut self, mut scan: ClusterScan) -> io::Result<()> {
         if self.state.client.is_cluster_mode {
-            walk.restrict(cluster_mode::share(&self.local));
+            scan.restrict(cluster_mode::share(&self.worker));
         }
-        self.run_scan(&mut walk).await?;
-        let pages = walk.take_pages();
+        self.run_scan(&mut scan).await?;
+        let pages = scan.take_pages();
         let mut out = std::mem::take(&mut self.out);
-        walk.finish(&mut Reply::new(&mut out, self.state.client.resp3));
+        scan.finish(&mut Reply::new(&mut out, self.state.client.resp3));
         self.check_output_limit(out.len() + pages.iter().map(Vec::len).sum::<usize>())?;
         self.out = out;
         self.write_out().await?;
@@ -85,26 +85,26 @@ impl Session {
     /// Runs a command that visits partitions in sequence inside an `EXEC`, and appends the reply.
     pub(super) async fn scan_into(
         &mut self,
-        mut walk: ClusterScan,
+        mut scan: ClusterScan,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
-        self.run_scan(&mut walk).await?;
-        walk.finish(&mut Reply::new(out, self.state.client.resp3));
+        self.run_scan(&mut scan).await?;
+        scan.finish(&mut Reply::new(out, self.state.client.resp3));
         Ok(())
     }
 
     /// Runs the steps of a cluster scan. Other clients are served between steps.
-    async fn run_scan(&mut self, walk: &mut ClusterScan) -> io::Result<()> {
+    async fn run_scan(&mut self, scan: &mut ClusterScan) -> io::Result<()> {
         self.scans += 1;
         let seed =
-            [self.local.stats().now.0, self.state.client.id, self.scans].map(u64::to_le_bytes);
-        walk.seed(self.local.setup.hasher.hash(seed.as_flattened()));
+            [self.worker.stats().now.0, self.state.client.id, self.scans].map(u64::to_le_bytes);
+        scan.seed(self.worker.setup.hasher.hash(seed.as_flattened()));
         let mut batch = Batch::new();
-        while let Some(partition) = walk.step(&mut batch) {
-            let destination = self.local.router.route(partition) as u16;
+        while let Some(partition) = scan.step(&mut batch) {
+            let destination = self.worker.router.route(partition) as u16;
             self.gathered.in_flight.ops(destination, &batch);
             batch.clear();
-            self.execute_gathered(Sink::Callback(&mut |_, reply| walk.on_reply(reply))).await?;
+            self.execute_gathered(Sink::Callback(&mut |_, reply| scan.on_reply(reply))).await?;
             // Tasks that keep waking each other run dozens of times before the runtime polls the
             // sockets. Yielding waits for that poll.
             tokio::task::yield_now().await;
@@ -115,25 +115,25 @@ impl Session {
 
 /// Sends a batch to a partition's leader. The caller may drop the receiver to ignore the outcome.
 pub(super) fn send(
-    local: &WorkerState,
+    worker: &WorkerState,
     partition: PartitionId,
     batch: Batch,
 ) -> oneshot::Receiver<Outcome> {
     let (answer, outcome) = oneshot::channel();
     let (replies, answer) = (Replies::default(), ReplyTo::Session(answer));
-    local.router.execute(local.router.route(partition), Execute { batch, replies, answer });
+    worker.router.execute(worker.router.route(partition), Execute { batch, replies, answer });
     outcome
 }
 
 /// Waits for the replies to a batch, and retries on the new leader if the recipient was not the
 /// leader. A failed batch yields error replies; `Err` means that the node is stopping.
 pub(super) async fn await_replies(
-    local: Rc<WorkerState>,
+    worker: Rc<WorkerState>,
     outcome: oneshot::Receiver<Outcome>,
 ) -> io::Result<Replies> {
     let (batch, replies) = into_replies(outcome.await)?;
     match replies.not_leader.is_empty() {
         true => Ok(replies),
-        false => Ok(redirect::retry_on_leader(batch, replies, local).await?.1),
+        false => Ok(redirect::retry_on_leader(batch, replies, worker).await?.1),
     }
 }

@@ -89,13 +89,13 @@ impl Guard {
 
     /// Returns the maximum number of requests that are executed together.
     #[inline]
-    pub(super) fn pipeline(&self, local: &WorkerState) -> usize {
-        if self.user.is_some() { local.setup.limits.pipeline } else { UNAUTHENTICATED_PIPELINE }
+    pub(super) fn pipeline(&self, worker: &WorkerState) -> usize {
+        if self.user.is_some() { worker.setup.limits.pipeline } else { UNAUTHENTICATED_PIPELINE }
     }
 
     /// Returns the size limits for the client's requests.
-    pub(super) fn limits(&self, local: &WorkerState) -> Limits {
-        if self.user.is_some() { node_query::limits(local) } else { UNAUTHENTICATED_LIMITS }
+    pub(super) fn limits(&self, worker: &WorkerState) -> Limits {
+        if self.user.is_some() { node_query::limits(worker) } else { UNAUTHENTICATED_LIMITS }
     }
 }
 
@@ -106,13 +106,13 @@ pub(super) async fn receive(
     encryption: Encryption,
     client: &Client,
     entry: &ClientEntry,
-    local: &WorkerState,
+    worker: &WorkerState,
 ) -> Option<Stream> {
     let tls =
-        local.setup.credentials.borrow().clients.clone().filter(|_| encryption != Encryption::Off);
+        worker.setup.credentials.borrow().clients.clone().filter(|_| encryption != Encryption::Off);
     let handshake = async {
         let Some(tls) = tls else { return Ok(Stream::Plain(socket)) };
-        local.log_in(entry, None, None);
+        worker.log_in(entry, None, None);
         match begins_handshake(&socket).await? {
             true => Box::pin(tls.accept(socket)).await,
             false if encryption == Encryption::Optional => Ok(Stream::Plain(socket)),
@@ -131,24 +131,24 @@ pub(super) async fn receive(
     };
     match &stream {
         Ok(_) => {
-            local.await_users().await;
-            log_in_by_default(entry, local);
+            worker.await_users().await;
+            log_in_by_default(entry, worker);
         }
         // Probably a load balancer's port check.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
-        Err(error) => local.refuse_login(format!("refused {}: {error}", client.address)),
+        Err(error) => worker.refuse_login(format!("refused {}: {error}", client.address)),
     }
     stream.ok()
 }
 
-fn log_in_by_default(entry: &ClientEntry, local: &WorkerState) {
-    local.log_in(entry, local.users().authenticate(DEFAULT, None).cloned(), None);
+fn log_in_by_default(entry: &ClientEntry, worker: &WorkerState) {
+    worker.log_in(entry, worker.users().authenticate(DEFAULT, None).cloned(), None);
 }
 
 impl State {
     /// Resets the login to that of a new connection.
-    pub(super) fn log_out(&mut self, local: &WorkerState) {
-        log_in_by_default(&self.entry, local);
+    pub(super) fn log_out(&mut self, worker: &WorkerState) {
+        log_in_by_default(&self.entry, worker);
         self.reload_user();
     }
 
@@ -166,7 +166,7 @@ impl Session {
     /// Returns whether requests can be processed without [`Session::review_login`].
     #[inline]
     pub(super) fn is_login_current(&self) -> bool {
-        !self.entry.login.has_changed.get() && self.local.are_users_confirmed()
+        !self.entry.login.has_changed.get() && self.worker.are_users_confirmed()
     }
 
     /// Reloads the client's user from the latest users, and enforces the limits on unauthenticated
@@ -177,7 +177,7 @@ impl Session {
         if turns > 1 {
             tokio::task::yield_now().await;
         }
-        self.state.guard.users_unconfirmed = self.local.await_users().await;
+        self.state.guard.users_unconfirmed = self.worker.await_users().await;
         if self.entry.login.user().is_none() {
             let is_greedy = turns > UNAUTHENTICATED_TURNS_MAX
                 || self.output.unsent() > UNAUTHENTICATED_UNSENT_MAX;
@@ -185,14 +185,14 @@ impl Session {
                 return Err(killed());
             }
             // The default user's password may have been removed.
-            log_in_by_default(&self.entry, &self.local);
+            log_in_by_default(&self.entry, &self.worker);
         }
         self.state.reload_user();
         let guard = &self.state.guard;
         // Unauthenticated clients, and all clients while the users are unconfirmed, are rechecked
         // in every round.
         self.entry.login.has_changed.set(guard.users_unconfirmed || guard.user.is_none());
-        self.limits = guard.limits(&self.local);
+        self.limits = guard.limits(&self.worker);
         Ok(())
     }
 }
@@ -204,7 +204,7 @@ pub(super) fn check(
     spec: &'static Spec,
     argv: Argv<'_>,
     state: &mut State,
-    local: &WorkerState,
+    worker: &WorkerState,
     reply: &mut Reply<'_>,
 ) -> Result<(), Denied> {
     let State { guard, queue, client, .. } = state;
@@ -215,7 +215,7 @@ pub(super) fn check(
         Some(_)
             if guard.users_unconfirmed
                 && !is_queued
-                && needs_majority(spec, client.table, local) =>
+                && needs_majority(spec, client.table, worker) =>
         {
             match guard.has_waited {
                 true => UNCONFIRMED.to_owned(),
@@ -231,18 +231,18 @@ pub(super) fn check(
             let Err(denial) = checked else { return Ok(()) };
             let error = denial.error(user.name());
             client.last = Some(spec);
-            local.deny(denial, if queue.is_some() { "multi" } else { "toplevel" }, client);
+            worker.deny(denial, if queue.is_some() { "multi" } else { "toplevel" }, client);
             error
         }
     };
-    local.reject(spec);
+    worker.reject(spec);
     if spec.is_exec() {
         // Keep the error code first, so that clients recognise the error as transient.
         let begin =
             if error == UNCONFIRMED { "" } else { "EXECABORT Transaction discarded because of: " };
         reply.error(&format!("{begin}{error}"));
         state.queue = None;
-        forget_watched(state, local);
+        forget_watched(state, worker);
     } else {
         reply.error(&error);
         queue.iter_mut().for_each(Queue::mark_aborted);
@@ -253,7 +253,7 @@ pub(super) fn check(
 /// Returns whether a command may have to wait for a majority. Such a command must not start while
 /// the users are unconfirmed: stale rules could allow it, and it would run once the node
 /// reconnects.
-pub(super) fn needs_majority(spec: &Spec, table: TableIndex, local: &WorkerState) -> bool {
+pub(super) fn needs_majority(spec: &Spec, table: TableIndex, worker: &WorkerState) -> bool {
     let reaches_other_tables = match spec.run {
         Run::Data(_) => {
             spec.scope() == Scope::Partition
@@ -266,7 +266,7 @@ pub(super) fn needs_majority(spec: &Spec, table: TableIndex, local: &WorkerState
         }
         _ => spec.is_exec(),
     };
-    local.serves()
-        && (spec.data().is_some() && local.needs_quorum(table)
-            || reaches_other_tables && local.router.is_replicated(local.setup.catalog))
+    worker.serves()
+        && (spec.data().is_some() && worker.needs_quorum(table)
+            || reaches_other_tables && worker.router.is_replicated(worker.setup.catalog))
 }

@@ -28,9 +28,9 @@ const STOPPING: &str = "CLUSTERDOWN the node is stopping";
 const UNKNOWN: &str = "UNKNOWN the node stopped during the write: it may have been applied";
 
 /// Authenticates an HTTP request, and replies with the caller's identity or an error.
-pub async fn admit(admit: Admit, local: Rc<WorkerState>) {
+pub async fn admit(admit: Admit, worker: Rc<WorkerState>) {
     let Admit { address, proof, is_for_keys, mut reply } = admit;
-    let client = Client::new(0, address.to_string(), String::new(), local.setup.steady());
+    let client = Client::new(0, address.to_string(), String::new(), worker.setup.steady());
     let is_certified = matches!(proof, ClientCredentials::Certificate(_));
     let caller = |user: Option<Arc<User>>| Caller {
         address,
@@ -40,7 +40,7 @@ pub async fn admit(admit: Admit, local: Rc<WorkerState>) {
     };
     tokio::select! {
         biased;
-        found = identify(proof, is_for_keys, client, &local) => drop(reply.send(found.map(caller))),
+        found = identify(proof, is_for_keys, client, &worker) => drop(reply.send(found.map(caller))),
         () = reply.closed() => {}
     }
 }
@@ -49,11 +49,11 @@ async fn identify(
     proof: ClientCredentials,
     is_for_keys: bool,
     mut client: Client,
-    local: &WorkerState,
+    worker: &WorkerState,
 ) -> Result<Option<Arc<User>>, String> {
-    local.await_users().await;
-    let (users, token) = (local.users(), local.setup.credentials.borrow().token);
-    let is_open = !local.setup.is_protected && users.are_open();
+    worker.await_users().await;
+    let (users, token) = (worker.users(), worker.setup.credentials.borrow().token);
+    let is_open = !worker.setup.is_protected && users.are_open();
     let user = match proof {
         ClientCredentials::Certificate(name)
             if !is_for_keys && users.get(name.as_bytes()).is_none_or(|user| user.is_on()) =>
@@ -72,20 +72,20 @@ async fn identify(
             users.get(DEFAULT).cloned()
         }
         ClientCredentials::Password(name, password) => {
-            let user = local.authenticate(&client, &name, password).await?;
+            let user = worker.authenticate(&client, &name, password).await?;
             // If a token or certificates protect the node, a user without a password does not count
             // as authenticated.
-            Some(user).filter(|user| !user.takes_any_password() || !local.setup.is_protected)
+            Some(user).filter(|user| !user.takes_any_password() || !worker.setup.is_protected)
         }
         ClientCredentials::Token(shown) => {
-            if local
+            if worker
                 .attempt(&client, b"", || token.filter(|token| *token == shown))
                 .await?
                 .is_some()
             {
                 return Ok(None);
             }
-            local.refuse_login(format!("invalid HTTP token from {}", client.address));
+            worker.refuse_login(format!("invalid HTTP token from {}", client.address));
             None
         }
         ClientCredentials::None => None,
@@ -96,34 +96,34 @@ async fn identify(
     )?;
     client.user = Some(user.name().clone());
     if !is_for_keys {
-        check(ArgvBuf::from_iter(["info"]).argv(), &client, local)?;
+        check(ArgvBuf::from_iter(["info"]).argv(), &client, worker)?;
     }
     Ok(Some(user))
 }
 
 /// Checks a command against the rules of the client's user, if it has one.
-fn check(argv: Argv<'_>, client: &Client, local: &WorkerState) -> Result<(), String> {
+fn check(argv: Argv<'_>, client: &Client, worker: &WorkerState) -> Result<(), String> {
     let Some(name) = &client.user else { return Ok(()) };
-    let users = local.users();
+    let users = worker.users();
     let (user, spec) = users.get(name).zip(spec::find(argv)).ok_or(NO_LOGIN)?;
     user.rights().check(spec, argv).map_err(|denial| {
-        local.deny(denial.clone(), "toplevel", client);
+        worker.deny(denial.clone(), "toplevel", client);
         denial.error(user.name())
     })
 }
 
 /// Executes a command and sends its reply.
-pub async fn run(command: Command, local: Rc<WorkerState>) {
+pub async fn run(command: Command, worker: Rc<WorkerState>) {
     // Count the request as a client, so that shutdown waits for it.
-    let connected = local.setup.connected.clone();
+    let connected = worker.setup.connected.clone();
     connected.fetch_add(1, Ordering::Relaxed);
-    execute(command, local).await;
+    execute(command, worker).await;
     connected.fetch_sub(1, Ordering::Relaxed);
 }
 
-async fn execute(command: Command, local: Rc<WorkerState>) {
+async fn execute(command: Command, worker: Rc<WorkerState>) {
     let Command { client, table, args, mut reply } = command;
-    let now = local.setup.steady();
+    let now = worker.setup.steady();
     let client = Client {
         table,
         user: client.user,
@@ -132,36 +132,36 @@ async fn execute(command: Command, local: Rc<WorkerState>) {
     let args: ArgvBuf = args.into_iter().collect();
     let mut out = Vec::new();
     if let Some(spec) = quorate_commands::resolve(args.argv(), &mut Reply::new(&mut out, false)) {
-        if !wait_for_pause(spec, &local, &mut reply).await {
+        if !wait_for_pause(spec, &worker, &mut reply).await {
             return;
         }
         // Reject the command instead of waiting for a majority, because newer users might not
         // accept the request's password.
         let allowed = match client.user.is_some()
-            && local.await_users().await
-            && needs_majority(spec, table, &local)
+            && worker.await_users().await
+            && needs_majority(spec, table, &worker)
         {
             true => Err(UNCONFIRMED.to_owned()),
-            false => check(args.argv(), &client, &local),
+            false => check(args.argv(), &client, &worker),
         };
-        match allowed.and_then(|()| begin(spec, args.argv(), &client, &local)) {
+        match allowed.and_then(|()| begin(spec, args.argv(), &client, &worker)) {
             Ok((partition, batch)) => {
                 let logged_args = slowlog_args(args.argv());
                 // The arguments may be large, and the batch has its own copy.
                 drop(args);
                 let begun = Instant::now();
-                match await_replies(local.clone(), send(&local, partition, batch)).await {
+                match await_replies(worker.clone(), send(&worker, partition, batch)).await {
                     Ok(replies) if replies.len() == 1 => out = replies.bytes,
                     _ if spec.flags & WRITE != 0 => Reply::new(&mut out, false).error(UNKNOWN),
                     _ => Reply::new(&mut out, false).error(STOPPING),
                 }
                 let took = begun.elapsed();
-                local.record_time(spec, took);
-                local.record_latency(took, Some(spec), &client, || logged_args);
+                worker.record_time(spec, took);
+                worker.record_latency(took, Some(spec), &client, || logged_args);
             }
-            Err(why) => Reply::new(&mut out, false).error(&why),
+            Err(reason) => Reply::new(&mut out, false).error(&reason),
         }
-        local.note_reply(Some(spec), &out);
+        worker.note_reply(Some(spec), &out);
     }
     // The client may have disconnected.
     let _ = reply.send(out);
@@ -170,18 +170,18 @@ async fn execute(command: Command, local: Rc<WorkerState>) {
 /// Waits while the command is paused. Returns false if the client has disconnected in the meantime.
 async fn wait_for_pause(
     spec: &Spec,
-    local: &WorkerState,
+    worker: &WorkerState,
     reply: &mut oneshot::Sender<Vec<u8>>,
 ) -> bool {
-    while local.is_paused(spec, None) {
-        local.count_paused(true);
+    while worker.is_paused(spec, None) {
+        worker.count_paused(true);
         let has_gone = poll_fn(|context| match reply.poll_closed(context) {
             Poll::Ready(()) => Poll::Ready(true),
-            Poll::Pending if local.poll_pause(context) => Poll::Pending,
+            Poll::Pending if worker.poll_pause(context) => Poll::Pending,
             Poll::Pending => Poll::Ready(false),
         });
         let has_gone = has_gone.await;
-        local.count_paused(false);
+        worker.count_paused(false);
         if has_gone {
             return false;
         }
@@ -194,25 +194,25 @@ fn begin(
     spec: &'static Spec,
     argv: Argv<'_>,
     client: &Client,
-    local: &WorkerState,
+    worker: &WorkerState,
 ) -> Result<(PartitionId, Batch), String> {
-    if local.is_draining() {
+    if worker.is_draining() {
         return Err(STOPPING.to_owned());
     }
-    if !local.serves() {
-        local.reject(spec);
-        return Err(loading_error(local));
+    if !worker.serves() {
+        worker.reject(spec);
+        return Err(loading_error(worker));
     }
-    if local.has_monitors() {
-        local.feed_monitors(client, argv);
+    if worker.has_monitors() {
+        worker.feed_monitors(client, argv);
     }
-    local.count_call(spec);
-    let head = match plan::plan(spec, argv, &place(client, local)) {
+    worker.count_call(spec);
+    let head = match plan::plan(spec, argv, &place(client, worker)) {
         Plan::One(head) => head,
-        Plan::Rejected(why) => return Err(why),
+        Plan::Rejected(reason) => return Err(reason),
         _ => return Err("ERR only single-key commands are supported over HTTP".to_owned()),
     };
-    let mut counters = local.counters.borrow_mut();
+    let mut counters = worker.counters.borrow_mut();
     match spec.flags & WRITE != 0 {
         true => counters.writes += 1,
         false => counters.reads += 1,

@@ -29,8 +29,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 /// Returns the request size limits under the current settings.
-pub(super) fn limits(local: &WorkerState) -> Limits {
-    let (limits, stats) = (local.limits(), local.stats());
+pub(super) fn limits(worker: &WorkerState) -> Limits {
+    let (limits, stats) = (worker.limits(), worker.stats());
     Limits {
         arg_bytes: stats.settings.size("proto-max-bulk-len"),
         argv: limits.arguments,
@@ -46,20 +46,20 @@ pub(super) fn grows_when_full(
     spec: &Spec,
     argv: Argv<'_>,
     table: TableIndex,
-    local: &WorkerState,
+    worker: &WorkerState,
 ) -> bool {
     let here = |at: usize| {
-        let partition = local.setup.slot_map.partition_of_key(table, argv.get(at));
-        local.router.placed.get(partition.index()).is_some_and(Option::is_some)
+        let partition = worker.setup.slot_map.partition_of_key(table, argv.get(at));
+        worker.router.placed.get(partition.index()).is_some_and(Option::is_some)
     };
     spec.flags & DENYOOM != 0
-        && local.full_tables.get().contains(table)
+        && worker.full_tables.get().contains(table)
         && spec.keys.positions(argv.len()).any(here)
 }
 
 /// Returns an error text if a multi-partition command exceeds `limits.transaction`.
-pub(super) fn check_transaction_size(argv: Argv<'_>, local: &WorkerState) -> Option<String> {
-    let (bytes, max) = (argv.bytes(), local.setup.limits.transaction);
+pub(super) fn check_transaction_size(argv: Argv<'_>, worker: &WorkerState) -> Option<String> {
+    let (bytes, max) = (argv.bytes(), worker.setup.limits.transaction);
     let text = || {
         format!(
             "ERR the transaction has {bytes} bytes, over the limit of {max}: split it, or raise \
@@ -73,11 +73,11 @@ impl Session {
     /// Updates the client's `CLIENT LIST` entry, and reloads its limits if the settings have
     /// changed.
     pub(super) fn update_info(&mut self) {
-        if self.settings != self.local.changes() {
-            self.settings = self.local.changes();
-            self.limits = self.state.guard.limits(&self.local);
+        if self.settings != self.worker.changes() {
+            self.settings = self.worker.changes();
+            self.limits = self.state.guard.limits(&self.worker);
         }
-        self.state.client.active_at = self.local.now();
+        self.state.client.active_at = self.worker.now();
         let (usage, queue) = (&mut self.state.client.usage, self.state.queue.as_ref());
         usage.query_bytes = self.input.len();
         usage.query_free = self.input.capacity() - self.input.len();
@@ -97,7 +97,7 @@ impl Session {
     #[inline]
     pub(super) fn note_batch(&self, batch: &Batch, replies: &Replies, took: Duration) {
         if !self.runs_parts {
-            self.local.note_batch(took, batch, replies);
+            self.worker.note_batch(took, batch, replies);
         }
         if self.state.reads.writing {
             self.confirm_writes(batch, replies);
@@ -105,7 +105,7 @@ impl Session {
         let Some(first) = batch.heads().next().and_then(|head| spec::by_code(head.code)) else {
             return;
         };
-        self.local.record_latency(took, Some(first.0), &self.state.client, || {
+        self.worker.record_latency(took, Some(first.0), &self.state.client, || {
             let op = batch.op(0);
             let name = spec::full_name(first.0);
             let name = self.spelling.of(name.split('|').next().unwrap_or_default());
@@ -128,7 +128,7 @@ impl Session {
             let mut keys = 0;
             Redis::keys(&op, &mut |_, _| keys += 1);
             if keys == 1 && tracking::changed_key_once(op.head.code, replies.get(index)) {
-                self.local.confirm_write(self.state.client.id, op.args.get(0));
+                self.worker.confirm_write(self.state.client.id, op.args.get(0));
             }
         }
     }
@@ -141,8 +141,8 @@ impl Session {
         begun: Instant,
     ) {
         let took = begun.elapsed();
-        self.local.record_time(spec, took);
-        self.local.record_latency(took, Some(spec), &self.state.client, || slowlog_args);
+        self.worker.record_time(spec, took);
+        self.worker.record_latency(took, Some(spec), &self.state.client, || slowlog_args);
     }
 
     /// Serves a node-wide command and writes its reply.
@@ -152,7 +152,7 @@ impl Session {
             NodeQuery::Monitor => self.monitor(&mut out).await?,
             query => self.execute_query(query, &mut out).await?,
         }
-        self.local.note_reply(self.state.client.last, &out);
+        self.worker.note_reply(self.state.client.last, &out);
         if !self.mute {
             self.write(&out).await?;
         }
@@ -171,8 +171,8 @@ impl Session {
     ) -> io::Result<()> {
         self.update_info();
         match query {
-            NodeQuery::Broadcast(question, show) => match self.check_user_filter(&question) {
-                Ok(()) => self.query_buckets(question, &show, out).await?,
+            NodeQuery::Broadcast(request, show) => match self.check_user_filter(&request) {
+                Ok(()) => self.query_buckets(request, &show, out).await?,
                 Err(error) => Reply::new(out, false).error(&error),
             },
             NodeQuery::Configure(change) => match self.configure(change).await {
@@ -190,7 +190,7 @@ impl Session {
             }
             NodeQuery::Shutdown(mode) => return self.shut_down(mode).await,
             NodeQuery::AbortShutdown => {
-                Reply::new(out, false).error(match self.local.setup.shutdown.is_closed() {
+                Reply::new(out, false).error(match self.worker.setup.shutdown.is_closed() {
                     true => {
                         "ERR the shutdown cannot be aborted: start the node again after it exits"
                     }
@@ -208,15 +208,15 @@ impl Session {
         let (id, address, user) = (client.id, &client.address, client.user_name().escape_ascii());
         log::warn!(target: "node", "client {id} at {address}, user {user}, requested a shutdown");
         // The send fails only if the process is already stopping.
-        let _ = self.local.setup.shutdown.try_send(mode);
-        self.local.keep_open(self.output.clone());
+        let _ = self.worker.setup.shutdown.try_send(mode);
+        self.worker.keep_open(self.output.clone());
         self.finish().await?;
         Err(stopping(()))
     }
 
     async fn monitor(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
         let (feed, lines) = mpsc::channel(MONITOR_QUEUE);
-        for bucket in &self.local.router.buckets {
+        for bucket in &self.worker.router.buckets {
             let watch = AddMonitor { client: self.state.client.id, feed: feed.clone() };
             bucket.send(watch).await.map_err(stopping)?;
         }
@@ -232,21 +232,21 @@ impl Session {
 
     async fn query_buckets(
         &mut self,
-        question: WorkerRequest,
+        query: WorkerRequest,
         show: &NodeReplyFormat,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
-        let forgets = matches!(question, WorkerRequest::ResetCounters);
+        let forgets = matches!(query, WorkerRequest::ResetCounters);
         let mut answers = Vec::new();
-        for bucket in &self.local.router.buckets {
-            answers.push(bucket.send(BucketQuery(question.clone())).await.map_err(stopping)?);
+        for bucket in &self.worker.router.buckets {
+            answers.push(bucket.send(BucketQuery(query.clone())).await.map_err(stopping)?);
         }
-        let metrics = self.local.metrics.borrow().clone().filter(|_| forgets);
+        let metrics = self.worker.metrics.borrow().clone().filter(|_| forgets);
         if let Some(metrics) = metrics {
             metrics.send(ResetStats).await.map_err(stopping)?;
         }
-        let now = self.local.setup.steady();
-        let slow_max = self.local.stats().settings.size("slowlog-max-len");
+        let now = self.worker.setup.steady();
+        let slow_max = self.worker.stats().settings.size("slowlog-max-len");
         show.reply(answers, now, slow_max, &mut Reply::new(out, self.state.client.resp3));
         Ok(())
     }
@@ -257,14 +257,14 @@ impl Session {
         argv: &ArgvBuf,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
-        let metrics = self.local.metrics.borrow().clone();
+        let metrics = self.worker.metrics.borrow().clone();
         let fresh = match metrics {
             Some(metrics) => metrics.send(Refresh).await.map_err(stopping)?,
             None => None,
         };
         let stats = match fresh {
-            Some(stats) => self.local.with_settings(&stats),
-            None => self.local.stats().as_ref().clone(),
+            Some(stats) => self.worker.with_settings(&stats),
+            None => self.worker.stats().as_ref().clone(),
         };
         let Client { is_cluster_mode, is_encrypted, .. } = self.state.client;
         let stats = NodeStats { is_cluster_mode, is_encrypted, ..stats };
@@ -275,20 +275,20 @@ impl Session {
     /// Waits until the `CLIENT PAUSE` ends or the Session must close. Returns at once if only
     /// writes are paused and the held request calls only `no-writes` scripts.
     pub(super) async fn wait_for_pause(&mut self) -> io::Result<()> {
-        if self.local.pauses_writes_only() && self.holds_read_only_scripts().await {
+        if self.worker.pauses_writes_only() && self.holds_read_only_scripts().await {
             self.state.passes_pause = true;
             return Ok(());
         }
-        self.local.count_paused(true);
+        self.worker.count_paused(true);
         poll_fn(|context| {
             let ends = self.entry.signal.poll(context);
-            match !ends && self.local.poll_pause(context) {
+            match !ends && self.worker.poll_pause(context) {
                 true => Poll::Pending,
                 false => Poll::Ready(()),
             }
         })
         .await;
-        self.local.count_paused(false);
+        self.worker.count_paused(false);
         match self.entry.signal.is_killed() {
             true => Err(killed()),
             false => Ok(()),
@@ -306,7 +306,7 @@ impl Session {
         };
         for (spec, argv) in commands.into_iter().filter(|(spec, _)| spec.may_write()) {
             let Some(callee) = spec.callee() else { return false };
-            if !catalog::is_read_only(&self.local, callee, argv).await {
+            if !catalog::is_read_only(&self.worker, callee, argv).await {
                 return false;
             }
         }

@@ -161,7 +161,7 @@ impl Session {
         if self.gathered.in_flight.is_empty() {
             return Ok(());
         }
-        self.gathered.seal(self.local.setup.hasher);
+        self.gathered.seal(self.worker.setup.hasher);
         self.runs_parts = matches!(sink, Sink::Callback(_));
         loop {
             match &mut sink {
@@ -219,16 +219,16 @@ impl Session {
             let Some((batch, replies)) = self.gathered.in_flight.send(destination) else {
                 continue;
             };
-            if self.local.is_own(destination) {
+            if self.worker.is_own(destination) {
                 let slot = self.entry.slot.clone();
-                if self.local.submissions.submit(Submitted { batch, replies, slot }) {
-                    self.local.bucket.do_send(Serve);
+                if self.worker.submissions.submit(Submitted { batch, replies, slot }) {
+                    self.worker.bucket.do_send(Serve);
                 }
                 continue;
             }
             let (answer, outcome) = oneshot::channel();
             let answer = ReplyTo::Session(answer);
-            self.local.router.execute(destination, Execute { batch, replies, answer });
+            self.worker.router.execute(destination, Execute { batch, replies, answer });
             self.in_flight[destination] = BatchState::Sent(outcome, Instant::now());
         }
     }
@@ -244,8 +244,8 @@ impl Session {
             starts.push(Start { work, ended: sender });
             self.transactions.push(RunningTxn { number, txn, at, ended });
         }
-        self.local.counters.borrow_mut().transactions += starts.len() as u64;
-        self.local.router.coordinator.do_send(Begin(starts));
+        self.worker.counters.borrow_mut().transactions += starts.len() as u64;
+        self.worker.router.coordinator.do_send(Begin(starts));
     }
 
     /// Polls until a batch or transaction completes. The value is true if a batch has unanswered
@@ -321,7 +321,7 @@ impl Session {
                 BatchState::Redirected(redirected, took) => match redirected.as_mut().poll(context)
                 {
                     Poll::Pending => return Poll::Pending,
-                    Poll::Ready(settled) => (settled, *took),
+                    Poll::Ready(resolved) => (resolved, *took),
                 },
             };
             let (batch, replies) = back?;
@@ -335,7 +335,7 @@ impl Session {
 
     /// Starts retrying the operations that reached a non-leader.
     fn redirect(&mut self, destination: usize, batch: Batch, replies: Replies, took: Duration) {
-        let redirected = redirect::retry_on_leader(batch, replies, self.local.clone());
+        let redirected = redirect::retry_on_leader(batch, replies, self.worker.clone());
         self.in_flight[destination] = BatchState::Redirected(Box::pin(redirected), took);
     }
 
@@ -359,7 +359,7 @@ impl Session {
         } = begun;
         let mut reply = Vec::with_capacity(SHORT_REPLY_BYTES);
         finish.reply(ended, &mut Reply::new(&mut reply, resp3));
-        self.local.note_reply(Some(spec), &reply);
+        self.worker.note_reply(Some(spec), &reply);
         self.record_duration(spec, slowlog_args, at);
         self.gathered.in_flight.end(number, reply);
     }

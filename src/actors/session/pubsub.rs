@@ -30,7 +30,7 @@ pub(super) fn publish(
     kind: TopicKind,
     argv: Argv<'_>,
     state: &State,
-    local: &WorkerState,
+    worker: &WorkerState,
     reply: &mut Reply<'_>,
 ) {
     let (channel, payload) = (argv.get(1), argv.get(2));
@@ -38,7 +38,7 @@ pub(super) fn publish(
         let text = format!("ERR channel name is longer than {CHANNEL_BYTES_MAX} bytes");
         return reply.error(&text);
     }
-    reply.int(local.publish(kind, channel, payload).cast_signed());
+    reply.int(worker.publish(kind, channel, payload).cast_signed());
     if state.client.topics.any() {
         // A client that subscribes to the channel receives its own message before the reply.
         state.output.send_messages();
@@ -47,25 +47,25 @@ pub(super) fn publish(
 
 /// Removes all of a client's subscriptions and disables tracking. If there are many topics,
 /// [`leave_topics`] removes the rest in the background.
-pub(super) fn forget_topics(state: &mut State, local: &Rc<WorkerState>) {
+pub(super) fn forget_topics(state: &mut State, worker: &Rc<WorkerState>) {
     let (client, mut topics) = (state.client.id, state.entry.topics.borrow_mut().clear());
     topics.by_ref().take(TOPICS_AT_ONCE).for_each(|(kind, name)| {
-        local.unsubscribe(kind, &name, client);
+        worker.unsubscribe(kind, &name, client);
     });
     if topics.len() > 0 {
-        actix_rt::spawn(leave_topics(topics.collect(), client, local.clone()));
+        actix_rt::spawn(leave_topics(topics.collect(), client, worker.clone()));
     }
     state.client.topics = state.entry.topics.borrow().counts();
-    local.untrack(client);
+    worker.untrack(client);
     state.set_tracking(TrackingMode::default());
     state.reads = Reads::default();
 }
 
 /// Unsubscribes from topics in chunks, and yields between chunks.
-async fn leave_topics(topics: Vec<(TopicKind, Box<[u8]>)>, client: u64, local: Rc<WorkerState>) {
+async fn leave_topics(topics: Vec<(TopicKind, Box<[u8]>)>, client: u64, worker: Rc<WorkerState>) {
     for some in topics.chunks(TOPICS_AT_ONCE) {
         yield_now().await;
-        some.iter().for_each(|(kind, name)| local.unsubscribe(*kind, name, client));
+        some.iter().for_each(|(kind, name)| worker.unsubscribe(*kind, name, client));
     }
 }
 
@@ -80,16 +80,16 @@ impl Session {
     /// Removes all subscriptions, and sends the messages already published ahead of the next reply.
     pub(super) async fn leave_topics(&mut self) {
         let topics: Vec<_> = self.entry.topics.borrow_mut().clear().collect();
-        leave_topics(topics, self.state.client.id, self.local.clone()).await;
+        leave_topics(topics, self.state.client.id, self.worker.clone()).await;
         self.count_topics();
         self.output.send_messages();
     }
 
     /// Fetches missed subscription updates if this thread has stalled. Call this before publishing.
     pub(super) async fn catch_up(&self) -> io::Result<()> {
-        if self.local.has_stalled() {
-            self.await_ack(self.local.request_sync()).await?;
-            self.local.has_caught_up();
+        if self.worker.has_stalled() {
+            self.await_ack(self.worker.request_sync()).await?;
+            self.worker.has_caught_up();
         }
         Ok(())
     }
@@ -106,10 +106,10 @@ impl Session {
         match call {
             PubSubCall::Publish(kind) => {
                 self.catch_up().await?;
-                publish(kind, argv, &self.state, &self.local, &mut reply);
+                publish(kind, argv, &self.state, &self.worker, &mut reply);
             }
             PubSubCall::Query(query) => {
-                self.local.with_subscriptions(|all| {
+                self.worker.with_subscriptions(|all| {
                     pubsub::write_query_reply(
                         query,
                         all,
@@ -120,7 +120,7 @@ impl Session {
                 });
             }
             PubSubCall::Subscribe(kind) => {
-                let patterns = self.local.with_subscriptions(|all| all.patterns_cost());
+                let patterns = self.worker.with_subscriptions(|all| all.patterns_cost());
                 if let Err(error) = self.entry.topics.borrow().admit(kind, argv.from(1), patterns) {
                     reply.error(&error);
                     return Ok(());
@@ -131,14 +131,14 @@ impl Session {
                     for name in argv.from(first).take(TOPICS_AT_ONCE) {
                         if self.entry.topics.borrow_mut().add(kind, name) {
                             let client = self.state.client.id;
-                            self.local.subscribe(kind, name, client, &self.output);
+                            self.worker.subscribe(kind, name, client, &self.output);
                         }
                         let left = self.entry.topics.borrow().counts().reply_count(kind);
                         pubsub::confirm(call, Some(name), left, &mut reply);
                     }
                     self.count_topics();
                     // Any message published after the confirmation must reach the client.
-                    self.await_ack(self.local.next_announcement()).await?;
+                    self.await_ack(self.worker.next_announcement()).await?;
                 }
                 if self.entry.login.has_changed.get() {
                     self.entry.review();
@@ -157,7 +157,7 @@ impl Session {
                         yield_now().await;
                     }
                     if self.entry.topics.borrow_mut().remove(kind, name) {
-                        self.local.unsubscribe(kind, name, self.state.client.id);
+                        self.worker.unsubscribe(kind, name, self.state.client.id);
                     }
                     let left = self.entry.topics.borrow().counts().reply_count(kind);
                     pubsub::confirm(call, Some(name), left, &mut reply);
@@ -178,7 +178,7 @@ impl Session {
     async fn track(&mut self, argv: Argv<'_>, out: &mut Vec<u8>) -> io::Result<()> {
         let mode = match read_mode(&self.state.client, argv) {
             Ok(TrackingMode { redirect: Some(target), .. })
-                if !self.local.redirect_invalidation(target, Some(&[])).await =>
+                if !self.worker.redirect_invalidation(target, Some(&[])).await =>
             {
                 Err("ERR The client ID you want redirect to does not exist".to_owned())
             }
@@ -194,11 +194,11 @@ impl Session {
         };
         let client = self.state.client.id;
         if mode.is_on {
-            self.local.track(client, &self.output, mode.clone());
+            self.worker.track(client, &self.output, mode.clone());
             // No change made after the confirmation may be missed.
-            self.await_ack(self.local.next_announcement()).await?;
+            self.await_ack(self.worker.next_announcement()).await?;
         } else {
-            self.local.untrack(client);
+            self.worker.untrack(client);
         }
         self.state.set_tracking(mode);
         self.state.info_changed = true;
@@ -210,11 +210,11 @@ impl Session {
     /// Invalidates all keys instead if a node or thread does not respond.
     async fn sync_invalidations(&mut self) -> io::Result<()> {
         let client = self.state.client.id;
-        let is_acknowledged = self.await_ack(self.local.request_sync()).await?;
-        let is_complete = is_acknowledged && !self.local.may_miss_changes();
-        self.local.send_gathered(client);
+        let is_acknowledged = self.await_ack(self.worker.request_sync()).await?;
+        let is_complete = is_acknowledged && !self.worker.may_miss_changes();
+        self.worker.send_gathered(client);
         if !is_complete {
-            self.local.invalidate(client, None);
+            self.worker.invalidate(client, None);
         }
         if let Some(target) = self.state.client.tracking.redirect {
             // The target repeats this step for its own requests, so a timeout can be ignored.
@@ -222,7 +222,7 @@ impl Session {
         }
         if self.output.is_redirect_target() && !(self.flush_redirected(client).await && is_complete)
         {
-            self.local.deliver_redirected(client, None);
+            self.worker.deliver_redirected(client, None);
         }
         self.output.send_messages();
         Ok(())
@@ -232,10 +232,10 @@ impl Session {
     /// Returns false on a timeout.
     async fn flush_redirected(&self, target: u64) -> bool {
         let flush = async {
-            let buckets = self.local.router.buckets.iter();
+            let buckets = self.worker.router.buckets.iter();
             join_all(buckets.map(|bucket| bucket.send(FlushRedirected(target)))).await;
             // The invalidations that the threads have just forwarded precede this message.
-            self.local.bucket.send(FlushRedirected(target)).await
+            self.worker.bucket.send(FlushRedirected(target)).await
         };
         timeout(ACK_TIMEOUT, flush).await.is_ok()
     }
@@ -269,9 +269,9 @@ impl Session {
         }
         self.output.hold_messages();
         let client = self.state.client.id;
-        self.local.expect_reads(client);
-        reads.keys.argv().from(0).for_each(|key| self.local.note_read(client, key));
-        reads.writes.argv().from(0).for_each(|key| self.local.expect_write(client, key));
+        self.worker.expect_reads(client);
+        reads.keys.argv().from(0).for_each(|key| self.worker.note_read(client, key));
+        reads.writes.argv().from(0).for_each(|key| self.worker.expect_write(client, key));
         self.state.reads.writing = !reads.writes.argv().is_empty();
         Ok(true)
     }
@@ -280,10 +280,10 @@ impl Session {
     /// invalidates the written keys that other clients may also have changed. Invalidates the
     /// client's whole cache if the wait times out.
     pub(super) async fn end_writes(&mut self) -> io::Result<()> {
-        let is_acknowledged = self.await_ack(self.local.request_sync()).await?;
-        self.local.finish_writes(self.state.client.id);
+        let is_acknowledged = self.await_ack(self.worker.request_sync()).await?;
+        self.worker.finish_writes(self.state.client.id);
         if !is_acknowledged {
-            self.local.invalidate(self.state.client.id, None);
+            self.worker.invalidate(self.state.client.id, None);
         }
         self.state.reads.writing = false;
         Ok(())
@@ -293,8 +293,8 @@ impl Session {
     /// invalidates its whole cache if an unreachable node may change keys without notice.
     pub(super) fn end_reads(&self) {
         self.output.free_messages();
-        if self.local.may_miss_changes() {
-            self.local.invalidate(self.state.client.id, None);
+        if self.worker.may_miss_changes() {
+            self.worker.invalidate(self.state.client.id, None);
         }
     }
 
@@ -309,15 +309,15 @@ impl Session {
     /// Applies pub/sub backpressure: waits until enough published messages have been acknowledged
     /// that no node's send window is full.
     pub(super) async fn wait_for_window(&mut self) -> io::Result<()> {
-        let local = self.local.clone();
-        self.wait(|context| local.poll_window(context)).await
+        let worker = self.worker.clone();
+        self.wait(|context| worker.poll_window(context)).await
     }
 
     /// Waits until a subscription update has been acknowledged, and returns false on a timeout.
     /// Giving up is safe, because a stalled thread fetches missed updates before it publishes.
     pub(super) async fn await_ack(&self, update: u64) -> io::Result<bool> {
-        let local = self.local.clone();
-        let acked = self.wait(|context| local.poll_acknowledged(update, context));
+        let worker = self.worker.clone();
+        let acked = self.wait(|context| worker.poll_acknowledged(update, context));
         timeout(ACK_TIMEOUT, acked).await.map_or(Ok(false), |acked| acked.map(|()| true))
     }
 

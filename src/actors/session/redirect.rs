@@ -34,13 +34,13 @@ const ATTEMPT_CHARGE_MAX: Duration = Duration::from_millis(100);
 pub(super) async fn retry_on_leader(
     batch: Batch,
     mut replies: Replies,
-    local: Rc<WorkerState>,
+    worker: Rc<WorkerState>,
 ) -> io::Result<(Batch, Replies)> {
     let mut waited = Duration::ZERO;
     let mut redirect = Redirect::of(&mut replies);
     let mut pause = Duration::ZERO;
     while !redirect.is_done() {
-        if waited >= local.limits().failover_wait {
+        if waited >= worker.limits().failover_wait {
             redirect.give_up(&batch, |partition, reply| {
                 Redis::refuse(&Refusal::NoLeader(partition), reply);
             });
@@ -51,12 +51,12 @@ pub(super) async fn retry_on_leader(
         pause = RETRY_DELAY;
         let mut pending = Vec::new();
         for (destination, (indices, part)) in
-            redirect.take_by_destination(&batch, |partition| local.router.route(partition))
+            redirect.take_by_destination(&batch, |partition| worker.router.route(partition))
         {
             let (answer, outcome) = oneshot::channel();
             let answer = ReplyTo::Session(answer);
             let execute = Execute { batch: part, replies: Replies::default(), answer };
-            local.router.execute(destination, execute);
+            worker.router.execute(destination, execute);
             pending.push((indices, outcome));
         }
         for (indices, outcome) in pending {

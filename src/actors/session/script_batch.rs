@@ -50,25 +50,25 @@ const QUEUE_GRACE: Duration = Duration::from_secs(1);
 const STOPPING: TxnResult = TxnResult::Unknown(Refusal::Stopping);
 
 /// Runs a client's calls, batched with other clients' calls that need the same keys.
-pub(super) async fn join(local: &Rc<WorkerState>, calls: CallList) -> ScriptTxnResult {
-    let place = local.routing_context(TableIndex::default(), false);
-    let key_hashes = local.scripts.predicted_keys.borrow().key_hashes(&calls, &place);
+pub(super) async fn join(worker: &Rc<WorkerState>, calls: CallList) -> ScriptTxnResult {
+    let place = worker.routing_context(TableIndex::default(), false);
+    let key_hashes = worker.scripts.predicted_keys.borrow().key_hashes(&calls, &place);
     let (client, result) = oneshot::channel();
     let ready =
-        local.scripts.txn_batches.borrow_mut().submit(QueuedCall { calls, key_hashes, client });
+        worker.scripts.txn_batches.borrow_mut().submit(QueuedCall { calls, key_hashes, client });
     if let Some(ready) = ready {
-        actix_rt::spawn(run_batch(local.clone(), ready));
+        actix_rt::spawn(run_batch(worker.clone(), ready));
     }
     result.await.unwrap_or(Err(STOPPING))
 }
 
 async fn run_batch(
-    local: Rc<WorkerState>,
+    worker: Rc<WorkerState>,
     (id, clients): ReadyBatch<oneshot::Sender<ScriptTxnResult>>,
 ) {
-    let mut running = pin!(serve(&local, CallGroup { clients, waits_together: false }));
+    let mut running = pin!(serve(&worker, CallGroup { clients, waits_together: false }));
     let has_ended = timeout(HOLD_BACK_MAX, &mut running).await.is_ok();
-    release(&local, id);
+    release(&worker, id);
     if !has_ended {
         running.await;
     }
@@ -76,13 +76,13 @@ async fn run_batch(
 
 /// Runs a group of calls as one transaction and answers its clients. A refused group is retried in
 /// parts.
-async fn serve(local: &WorkerState, group: CallGroup<oneshot::Sender<ScriptTxnResult>>) {
+async fn serve(worker: &WorkerState, group: CallGroup<oneshot::Sender<ScriptTxnResult>>) {
     let mut calls = CallList::default();
     group.clients.iter().for_each(|one| calls.extend(&one.calls, 0..one.calls.ops().len()));
-    let result = run(local, calls, None, group.waits_together).await;
+    let result = run(worker, calls, None, group.waits_together).await;
     let (answered, retried) = match &result {
         Err(TxnResult::Refused(refusal)) => {
-            let GroupSplit { retried, refused } = split(group, refusal, &local.setup.slot_map);
+            let GroupSplit { retried, refused } = split(group, refusal, &worker.setup.slot_map);
             (refused, retried)
         }
         _ => (group.clients, Vec::new()),
@@ -97,13 +97,13 @@ async fn serve(local: &WorkerState, group: CallGroup<oneshot::Sender<ScriptTxnRe
             CallResults { answers, other_tables: all.other_tables }
         }));
     }
-    join_all(retried.into_iter().map(|group| Box::pin(serve(local, group)))).await;
+    join_all(retried.into_iter().map(|group| Box::pin(serve(worker, group)))).await;
 }
 
-fn release(local: &Rc<WorkerState>, id: TxnBatchId) {
-    let ready = local.scripts.txn_batches.borrow_mut().release(id);
+fn release(worker: &Rc<WorkerState>, id: TxnBatchId) {
+    let ready = worker.scripts.txn_batches.borrow_mut().release(id);
     if let Some(ready) = ready {
-        actix_rt::spawn(run_batch(local.clone(), ready));
+        actix_rt::spawn(run_batch(worker.clone(), ready));
     }
 }
 
@@ -112,22 +112,22 @@ fn release(local: &Rc<WorkerState>, id: TxnBatchId) {
 /// Several independent calls are refused after a short wait for locks or a leader, unless
 /// `waits_together` is set.
 pub(super) async fn run(
-    local: &WorkerState,
+    worker: &WorkerState,
     calls: CallList,
     watched: Option<Vec<(PartitionId, Watched)>>,
     waits_together: bool,
 ) -> ScriptTxnResult {
-    let (calls, predictions) = (Arc::new(calls), &local.scripts.predicted_keys);
-    let place = local.routing_context(TableIndex::default(), false);
+    let (calls, predictions) = (Arc::new(calls), &worker.scripts.predicted_keys);
+    let place = worker.routing_context(TableIndex::default(), false);
     let mut mode = JobMode { is_atomic: watched.is_some(), waits_together, may_guess: true };
     loop {
         let has_predictions = predictions.borrow().expects_more(&calls);
         let mut parts = predictions.borrow().initial_locks(&calls, &place);
         Job::watch(&calls, watched.clone().unwrap_or_default(), &mut parts);
-        let job = Job::new(calls.clone(), mode, &local.scripts.evaluator.borrow());
+        let job = Job::new(calls.clone(), mode, &worker.scripts.evaluator.borrow());
         let (sender, events) = mpsc::unbounded_channel();
         let mut driver = BatchDriver {
-            local,
+            worker,
             job,
             event_sender: Some(sender),
             events,
@@ -136,7 +136,7 @@ pub(super) async fn run(
             spent_by_all: Duration::ZERO,
         };
         let Err(ended) = driver.drive(parts).await else {
-            local.count_script_commands(driver.job.commands());
+            worker.count_script_commands(driver.job.commands());
             let (results, learned) = driver.job.finish();
             learned.into_iter().for_each(|prediction| predictions.borrow_mut().learn(prediction));
             return Ok(results);
@@ -152,7 +152,7 @@ pub(super) async fn run(
 }
 
 struct BatchDriver<'a> {
-    local: &'a WorkerState,
+    worker: &'a WorkerState,
     job: Job,
     /// The event sender, which is passed to the Coordinator with the first lock request. A job
     /// without keys needs no transaction.
@@ -182,7 +182,7 @@ impl BatchDriver<'_> {
                     return Err(TxnResult::Refused(refusal));
                 }
                 JobStep::Commit(writes) => {
-                    let commit = self.job.seal(writes, (self.local.setup.clock)().mono);
+                    let commit = self.job.seal(writes, (self.worker.setup.clock)().mono);
                     self.request_step(commit).await
                 }
                 JobStep::Abort(refusal) => self.request_step(NextStep::Abort(refusal)).await,
@@ -218,9 +218,9 @@ impl BatchDriver<'_> {
         let Some(events) = self.event_sender.take() else {
             return self.request_step(NextStep::Extend(parts)).await;
         };
-        self.local.counters.borrow_mut().transactions += 1;
+        self.worker.counters.borrow_mut().transactions += 1;
         let (parts, fails_fast) = (parts.into_iter().collect(), self.job.fails_fast());
-        self.local.router.coordinator.do_send(BeginInteractive { parts, fails_fast, events });
+        self.worker.router.coordinator.do_send(BeginInteractive { parts, fails_fast, events });
         self.events.recv().await
     }
 
@@ -231,21 +231,21 @@ impl BatchDriver<'_> {
 
     fn send_step(&self, step: NextStep) {
         if let Some(attempt) = self.attempt {
-            self.local.router.coordinator.do_send(Proceed(attempt, step));
+            self.worker.router.coordinator.do_send(Proceed(attempt, step));
         }
     }
 
     fn run_here(&mut self) -> JobStep {
         let begun = Instant::now();
-        let mut evaluator = self.local.scripts.evaluator.borrow_mut();
-        let needs = self.job.run(&mut evaluator, &mut self.local.time_slice(begun), None);
+        let mut evaluator = self.worker.scripts.evaluator.borrow_mut();
+        let needs = self.job.run(&mut evaluator, &mut self.worker.time_slice(begun), None);
         self.spend(begun, needs)
     }
 
     /// Adds the time since `begun` to the current call, and stops the call if it has reached its
     /// time limit.
     fn spend(&mut self, begun: Instant, needs: JobStep) -> JobStep {
-        let (place, max) = (self.job.next_index(), self.local.limits().script_time);
+        let (place, max) = (self.job.next_index(), self.worker.limits().script_time);
         self.spent_by_all += begun.elapsed();
         self.spent = match self.spent {
             _ if matches!(needs, JobStep::Refresh) => (0, Duration::ZERO),
@@ -297,19 +297,19 @@ impl BatchDriver<'_> {
     /// # Errors
     /// A transaction event that arrived before the run finished. The run is then abandoned.
     async fn run_on_runner(&mut self) -> Result<JobStep, Option<TxnEvent>> {
-        let (local, requested_at) = (self.local, Instant::now());
-        let script_time = local.limits().script_time;
+        let (worker, requested_at) = (self.worker, Instant::now());
+        let script_time = worker.limits().script_time;
         // Every script that runs now ends within `script_time`.
         let wait_max = if self.job.may_split() { SPLIT_AFTER } else { script_time + QUEUE_GRACE };
         let runner = tokio::select! {
             biased;
             events = self.events.recv() => return Err(events),
-            runner = timeout(wait_max, local.setup.runners.reserve(self.spent.1)) => runner,
+            runner = timeout(wait_max, worker.setup.runners.reserve(self.spent.1)) => runner,
         };
         let Ok(Some(runner)) = runner else { return Ok(JobStep::Abort(Refusal::Busy)) };
         let (events, mut receiver) = mpsc::unbounded_channel();
         let left = script_time.saturating_sub(self.spent.1);
-        let thresholds = local.stats().settings.collections();
+        let thresholds = worker.stats().settings.collections();
         runner.run(RunLong { job: Box::new(self.job.clone()), left, thresholds, events });
         let (since, mut is_busy) = (Instant::now(), false);
         let mut checks = interval(CHECK_INTERVAL);
@@ -321,7 +321,7 @@ impl BatchDriver<'_> {
                     return Err(events);
                 }
                 _ = checks.tick(), if !is_busy => {
-                    let threshold = local.busy_threshold();
+                    let threshold = worker.busy_threshold();
                     is_busy = since.elapsed() >= threshold && receiver.is_empty();
                     if self.job.may_split() && (is_busy || requested_at.elapsed() >= SPLIT_AFTER) {
                         return Ok(JobStep::Abort(Refusal::Busy));
@@ -332,9 +332,9 @@ impl BatchDriver<'_> {
                     }
                 }
                 received = receiver.recv() => match received {
-                    Some(RunnerEvent::NodeCommand(spec, words, resp3, sender)) => {
+                    Some(RunnerEvent::NodeCommand(spec, args, resp3, sender)) => {
                         let mut reply = Vec::new();
-                        local.answer_script(spec, words.argv(), &mut Reply::new(&mut reply, resp3));
+                        worker.answer_script(spec, args.argv(), &mut Reply::new(&mut reply, resp3));
                         let _ = sender.send(reply);
                     }
                     Some(RunnerEvent::NeedsKeys(parts, sender)) => {

@@ -68,7 +68,7 @@ impl Calls {
         is_mute: bool,
     ) {
         let first = self.args.argv().len();
-        argv.from(0).for_each(|word| self.args.push(word));
+        argv.from(0).for_each(|arg| self.args.push(arg));
         self.gathered.push(GatheredCall { spec, callee, args: first..first + argv.len(), is_mute });
     }
 
@@ -94,47 +94,48 @@ fn reply_of(answer: &[u8]) -> &[u8] {
 /// Resolves a call's script and appends the call to `list`. `micros` is the wall-clock time that
 /// the script sees.
 async fn resolve(
-    local: &Rc<WorkerState>,
+    worker: &Rc<WorkerState>,
     (spec, callee, argv): (&Spec, Callee, Argv<'_>),
     place: &RoutingContext<'_>,
     (now, micros): (Now, u64),
     list: &mut CallList,
 ) -> Result<(), Vec<u8>> {
-    let chance = (micros, local.seed(micros));
+    let chance = (micros, worker.seed(micros));
     {
-        let cache = local.scripts.cache.borrow();
+        let cache = worker.scripts.cache.borrow();
         if let Some(program) = cache.program(callee, argv.get(1), now) {
             return Ok(list.push((spec, callee), argv, program, place, chance)?);
         }
     }
-    let program = Box::pin(catalog::find(local, callee, argv)).await?;
+    let program = Box::pin(catalog::find(worker, callee, argv)).await?;
     Ok(list.push((spec, callee), argv, &program, place, chance)?)
 }
 
 /// Renews the script cache's lease if it has expired. Returns the current clocks, and the
 /// wall-clock time of `begun` in microseconds.
-async fn read_clocks(local: &Rc<WorkerState>, begun: Instant) -> (Now, u64) {
-    let now = (local.setup.clock)();
-    if catalog::lease_expired(local, now) {
-        Box::pin(catalog::renew(local)).await;
+async fn read_clocks(worker: &Rc<WorkerState>, begun: Instant) -> (Now, u64) {
+    let now = (worker.setup.clock)();
+    if catalog::lease_expired(worker, now) {
+        Box::pin(catalog::renew(worker)).await;
     }
-    (now, local.micros(begun))
+    (now, worker.micros(begun))
 }
 
 impl Session {
     /// Runs the gathered script calls and writes their replies.
     pub(super) async fn call_scripts(&mut self) -> io::Result<()> {
         let Some(mut calls) = self.gathered.calls.take() else { return Ok(()) };
-        let (local, begun) = (self.local.clone(), Instant::now());
-        let (place, clocks) = (place(&self.state.client, &local), read_clocks(&local, begun).await);
+        let (worker, begun) = (self.worker.clone(), Instant::now());
+        let (place, clocks) =
+            (place(&self.state.client, &worker), read_clocks(&worker, begun).await);
         calls.list.restrict(self.state.guard.restrictions());
         calls.list.report_changes(self.state.reads.writing);
-        calls.list.report_commands(local.has_monitors());
+        calls.list.report_commands(worker.has_monitors());
         for index in 0..calls.len() {
             let GatheredCall { spec, callee, ref args, .. } = calls.gathered[index];
             let argv = calls.args.argv().part(args.clone());
             if let Err(error) =
-                resolve(&local, (spec, callee, argv), &place, clocks, &mut calls.list).await
+                resolve(&worker, (spec, callee, argv), &place, clocks, &mut calls.list).await
             {
                 self.run_list(&mut calls).await?;
                 let mut reply = Vec::new();
@@ -146,9 +147,9 @@ impl Session {
         let (took, GatheredCall { spec, args, .. }) = (begun.elapsed(), &calls.gathered[0]);
         let each = took.as_nanos() as u64 / calls.len() as u64;
         for same in calls.gathered.chunk_by(|a, b| std::ptr::eq(a.spec, b.spec)) {
-            local.record_times(same[0].spec, each, same.len() as u64);
+            worker.record_times(same[0].spec, each, same.len() as u64);
         }
-        local.record_latency(took, Some(spec), &self.state.client, || {
+        worker.record_latency(took, Some(spec), &self.state.client, || {
             slowlog_args(calls.args.argv().part(args.clone()))
         });
         if calls.args.argv().bytes() + calls.spare.1.bytes.capacity() <= KEEP_BYTES_MAX {
@@ -165,18 +166,18 @@ impl Session {
     /// Runs the resolved calls and appends their replies, one group of consecutive calls at a time.
     /// A group runs in a Bucket without locks if it can, and otherwise in a transaction.
     async fn run_list(&mut self, calls: &mut Calls) -> io::Result<()> {
-        let (local, first, count) = (self.local.clone(), calls.answered, calls.list.ops().len());
+        let (worker, first, count) = (self.worker.clone(), calls.answered, calls.list.ops().len());
         let about = |id: PartitionId| {
             let (bucket, is_logged) =
-                (local.router.placed[id.index()], local.setup.logged[id.index()]);
+                (worker.router.placed[id.index()], worker.setup.logged[id.index()]);
             let unlogged_in = bucket.filter(|_| !is_logged);
             PartitionRoute { unlogged_in, is_replicated_here: is_logged && bucket.is_some() }
         };
         while calls.answered - first < count {
-            let (next, slot_map) = (calls.answered - first, &local.setup.slot_map);
+            let (next, slot_map) = (calls.answered - first, &worker.setup.slot_map);
             let group = next_group(
                 (&calls.list, next),
-                &local.scripts.predicted_keys.borrow(),
+                &worker.scripts.predicted_keys.borrow(),
                 slot_map,
                 about,
             );
@@ -206,9 +207,9 @@ impl Session {
         group: Range<usize>,
     ) -> io::Result<bool> {
         let (destination, partition) = match site {
-            Site::Anywhere => (self.local.own(), PartitionId(0)),
+            Site::Anywhere => (self.worker.own(), PartitionId(0)),
             Site::Bucket(bucket) => (bucket, PartitionId(0)),
-            Site::Leader(partition) => (self.local.router.route(partition), partition),
+            Site::Leader(partition) => (self.worker.router.route(partition), partition),
         };
         let (mut batch, mut replies) = std::mem::take(&mut calls.spare);
         for with_text in [false, true] {
@@ -250,19 +251,19 @@ impl Session {
         batch: Batch,
         replies: Replies,
     ) -> io::Result<(Batch, Replies)> {
-        if !self.local.is_own(destination) {
+        if !self.worker.is_own(destination) {
             let (answer, outcome) = oneshot::channel();
-            self.local
+            self.worker
                 .router
                 .execute(destination, Execute { batch, replies, answer: ReplyTo::Session(answer) });
             return into_replies(outcome.await);
         }
-        if self.local.submissions.submit(Submitted {
+        if self.worker.submissions.submit(Submitted {
             batch,
             replies,
             slot: self.entry.slot.clone(),
         }) {
-            self.local.bucket.do_send(Serve);
+            self.worker.bucket.do_send(Serve);
         }
         let served = poll_fn(|context| self.entry.slot.poll(context)).await;
         Ok((served.batch, served.replies))
@@ -282,10 +283,10 @@ impl Session {
             list.extend(&calls.list, next..next + together);
             let mut failure = Vec::new();
             let is_needed =
-                |id: &_| declares_key_in(&list.ops().op(0), *id, &self.local.setup.slot_map);
+                |id: &_| declares_key_in(&list.ops().op(0), *id, &self.worker.setup.slot_map);
             let result = match leaderless.filter(is_needed) {
                 Some(partition) => Err(TxnResult::Refused(Refusal::NoLeader(partition))),
-                None => script_batch::join(&self.local, list).await,
+                None => script_batch::join(&self.worker, list).await,
             };
             let answers = match result {
                 Ok(results) => self.record_writes(results),
@@ -322,7 +323,7 @@ impl Session {
         let GatheredCall { spec, is_mute, .. } = calls.gathered[calls.answered];
         calls.answered += 1;
         let reply = reply_of(answer);
-        self.local.note_reply(Some(spec), reply);
+        self.worker.note_reply(Some(spec), reply);
         if !is_mute {
             self.out.extend_from_slice(reply);
         }
@@ -346,15 +347,15 @@ impl Session {
                 Notice::Publish(channel, message) => (TopicKind::Channel, channel, message),
                 Notice::PublishToShard(channel, message) => (TopicKind::Shard, channel, message),
                 Notice::Denied(reason, object) => {
-                    self.local.deny(Denial::new(reason, object), "lua", &self.state.client);
+                    self.worker.deny(Denial::new(reason, object), "lua", &self.state.client);
                     continue;
                 }
                 Notice::Changed(key) => {
-                    self.local.confirm_write(self.state.client.id, key);
+                    self.worker.confirm_write(self.state.client.id, key);
                     continue;
                 }
-                Notice::Command(table, words) => {
-                    self.local.feed_monitors_from("lua", table, words.iter());
+                Notice::Command(table, args) => {
+                    self.worker.feed_monitors_from("lua", table, args.iter());
                     // Let the monitors of this thread empty their queues.
                     if count.is_multiple_of(NOTICES_PER_TURN) {
                         tokio::task::yield_now().await;
@@ -370,8 +371,8 @@ impl Session {
             };
             // Both waits fail only if the Session was killed, which its next step detects too.
             let _ = Box::pin(self.catch_up()).await;
-            self.local.publish(kind, channel, message);
-            if self.local.is_backlogged() {
+            self.worker.publish(kind, channel, message);
+            if self.worker.is_backlogged() {
                 let _ = self.wait_for_window().await;
             }
             if count.is_multiple_of(NOTICES_PER_TURN) {
@@ -389,31 +390,31 @@ impl Session {
             Later(&'static Spec, ArgvBuf),
         }
         self.state.info_changed = true;
-        let (local, mut client) = (self.local.clone(), self.state.client.clone());
-        let clocks = read_clocks(&local, Instant::now()).await;
+        let (worker, mut client) = (self.worker.clone(), self.state.client.clone());
+        let clocks = read_clocks(&worker, Instant::now()).await;
         let (mut list, mut steps) = (CallList::default(), Vec::new());
         list.restrict(self.state.guard.restrictions());
-        list.report_commands(local.has_monitors());
+        list.report_commands(worker.has_monitors());
         for (spec, args) in queue.into_commands() {
-            let (argv, place, next) = (args.argv(), place(&client, &local), list.ops().len());
+            let (argv, place, next) = (args.argv(), place(&client, &worker), list.ops().len());
             let mut known = Vec::new();
             let mut reply = Reply::new(&mut known, client.resp3);
             match spec.run {
                 Run::Script(ScriptCommand::Call(callee)) => {
                     if let Err(error) =
-                        resolve(&local, (spec, callee, argv), &place, clocks, &mut list).await
+                        resolve(&worker, (spec, callee, argv), &place, clocks, &mut list).await
                     {
                         reply.error_bytes(&error);
                     }
                 }
                 // Load the script now, because a later call may need it.
                 Run::Script(load @ ScriptCommand::Load) => {
-                    catalog::serve(&local, load, argv, false, &mut reply).await
+                    catalog::serve(&worker, load, argv, false, &mut reply).await
                 }
-                Run::Data(_) => list.push_command(spec, argv, &place, local.seed(clocks.1)),
+                Run::Data(_) => list.push_command(spec, argv, &place, worker.seed(clocks.1)),
                 Run::Control(_) => reply.ok(),
                 _ => {
-                    client.dry_run(spec, argv, &local.stats());
+                    client.dry_run(spec, argv, &worker.stats());
                     steps.push(From::Later(spec, args));
                     continue;
                 }
@@ -422,16 +423,16 @@ impl Session {
             if let Some(error) = known.strip_prefix(b"-")
                 && !(error.starts_with(b"ERR") || error.starts_with(b"NOSCRIPT"))
             {
-                forget_watched(&mut self.state, &local);
+                forget_watched(&mut self.state, &worker);
                 self.out.extend(known);
                 return self.write_out().await;
             }
             steps.push(if known.is_empty() { From::Call(next) } else { From::Known(known) });
         }
         let result =
-            script_batch::run(&local, list, Some(self.state.watching.watched().collect()), true)
+            script_batch::run(&worker, list, Some(self.state.watching.watched().collect()), true)
                 .await;
-        forget_watched(&mut self.state, &local);
+        forget_watched(&mut self.state, &worker);
         let mut out = std::mem::take(&mut self.out);
         let mut reply = Reply::new(&mut out, self.state.client.resp3);
         match result {

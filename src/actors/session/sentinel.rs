@@ -27,7 +27,7 @@ const REQUESTS_PER_TURN: usize = 64;
 impl Session {
     /// Answers requests and publishes events until the connection closes.
     pub(super) async fn run_sentinel(&mut self) -> io::Result<()> {
-        let Some(sentinel) = &self.local.router.sentinel else { return Ok(()) };
+        let Some(sentinel) = &self.worker.router.sentinel else { return Ok(()) };
         let mut views = sentinel.send(WatchView).await.map_err(io::Error::other)?;
         let mut connection = SentinelConnection::default();
         let view = views.borrow_and_update().clone();
@@ -96,7 +96,7 @@ impl Session {
             let (client, argv) = (&mut self.state.client, request.argv());
             let mut out = std::mem::take(&mut self.out);
             let mut reply = Reply::new(&mut out, client.resp3);
-            let action = connection.execute(view, client, &self.local.stats(), argv, &mut reply);
+            let action = connection.execute(view, client, &self.worker.stats(), argv, &mut reply);
             if let SentinelAction::LogIn(command) = action {
                 self.serve_acl(command, argv, &mut out).await;
             }

@@ -24,9 +24,9 @@ use tokio::time::Instant;
 impl Session {
     /// Runs a transaction on the Coordinator.
     pub(super) async fn coordinate(&mut self, work: TxnRequest) -> io::Result<TxnResult> {
-        self.local.counters.borrow_mut().transactions += 1;
+        self.worker.counters.borrow_mut().transactions += 1;
         let (response, ended) = oneshot::channel();
-        self.local.router.coordinator.do_send(Begin(vec![Start { work, ended: response }]));
+        self.worker.router.coordinator.do_send(Begin(vec![Start { work, ended: response }]));
         ended.await.map_err(|_| stopping())
     }
 
@@ -51,7 +51,7 @@ impl Session {
             true => TxnResult::Done(Vec::new()),
             false => self.coordinate(work).await?,
         };
-        forget_watched(&mut self.state, &self.local);
+        forget_watched(&mut self.state, &self.worker);
         let mut out = std::mem::take(&mut self.out);
         if let TxnResult::Done(replies) = ended {
             Reply::new(&mut out, self.state.client.resp3).array(script.steps.len());
@@ -81,21 +81,21 @@ impl Session {
         argv: Argv<'_>,
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
-        let local = self.local.clone();
+        let worker = self.worker.clone();
         // An earlier step may have taken long, or have changed the user.
         self.state.reload_user();
         let user = self.entry.login.user().ok_or_else(super::killed)?;
         if let Err(denial) = user.rights().check(spec, argv) {
             Reply::new(out, false).error(&denial.error(user.name()));
-            local.deny(denial, "multi", &self.state.client);
+            worker.deny(denial, "multi", &self.state.client);
             return Ok(());
         }
         let client = &mut self.state.client;
-        let place = place(client, &local);
+        let place = place(client, &worker);
         let mut reply = Reply::new(out, client.resp3);
         match plan::plan(spec, argv, &place) {
             Plan::Session(run) => {
-                run(client, &local.stats(), argv, &mut reply);
+                run(client, &worker.stats(), argv, &mut reply);
                 self.output.set_resp3(client.resp3);
             }
             Plan::PubSub(PubSubCall::Subscribe(TopicKind::Shard)) => {
@@ -103,11 +103,11 @@ impl Session {
             }
             Plan::PubSub(call) => return Box::pin(self.serve_call(call, argv, out)).await,
             Plan::Script(command) => {
-                Box::pin(catalog::serve(&local, command, argv, false, &mut reply)).await
+                Box::pin(catalog::serve(&worker, command, argv, false, &mut reply)).await
             }
             Plan::Acl(command) => Box::pin(self.serve_acl(command, argv, out)).await,
             Plan::Node(run) => {
-                let order = run(client, &local.stats(), argv, &mut reply);
+                let order = run(client, &worker.stats(), argv, &mut reply);
                 if let Some(order) = order {
                     return self.execute_query(order, out).await;
                 }
@@ -116,7 +116,7 @@ impl Session {
             Plan::FanOut { batches, layout } => {
                 return self.fan_out_into(batches, layout, out).await;
             }
-            Plan::Scan(walk) => return self.scan_into(walk, out).await,
+            Plan::Scan(scan) => return self.scan_into(scan, out).await,
             Plan::Rejected(error) => reply.error(&error),
             // Unreachable in practice: commands that need locks are part of the transaction's work.
             Plan::MultiPartition { .. } => reply.error("ERR syntax error"),
@@ -142,7 +142,7 @@ impl Session {
         match read_versions(&response).filter(|versions| versions.len() == keys().count()) {
             Some(versions) => {
                 let table = self.state.client.table;
-                let slot_map = &self.local.setup.slot_map;
+                let slot_map = &self.worker.setup.slot_map;
                 for (key, version) in keys().zip(versions) {
                     let partition = slot_map.partition_of_key(table, key);
                     self.state.watching.watch(table, key, partition, version);
@@ -158,15 +158,15 @@ impl Session {
 
 /// Clears a client's watched keys, locally and at their partitions. If a request is lost, the
 /// partition expires the watch later.
-pub(super) fn forget_watched(state: &mut State, local: &WorkerState) {
+pub(super) fn forget_watched(state: &mut State, worker: &WorkerState) {
     if state.watching.is_empty() {
         return;
     }
     state.client.usage.watched = 0;
-    for (partition, batch) in state.watching.clear(local.setup.hasher) {
+    for (partition, batch) in state.watching.clear(worker.setup.hasher) {
         let (answer, _) = oneshot::channel();
         let (replies, answer) = (Replies::default(), ReplyTo::Session(answer));
-        local.router.execute(local.router.route(partition), Execute { batch, replies, answer });
+        worker.router.execute(worker.router.route(partition), Execute { batch, replies, answer });
     }
 }
 
@@ -181,22 +181,22 @@ pub(super) fn enqueue(
     spec: &'static Spec,
     argv: Argv<'_>,
     state: &mut State,
-    local: &WorkerState,
+    worker: &WorkerState,
     reply: &mut Reply<'_>,
 ) {
     let Some(queue) = &mut state.queue else { return };
-    let key_max = local.setup.limits.key;
+    let key_max = worker.setup.limits.key;
     let mut keys = spec.keys.positions(argv.len()).map(|at| argv.get(at).len());
     let queued = if spec.flags & NO_MULTI != 0 {
         Err("ERR Command not allowed inside a transaction".to_owned())
-    } else if node_query::grows_when_full(spec, argv, state.client.table, local) {
+    } else if node_query::grows_when_full(spec, argv, state.client.table, worker) {
         Err(refusal_text(&Refusal::OutOfMemory))
     } else if keys.any(|length| length > key_max) {
         Err(format!("ERR key is longer than {key_max} bytes: shorten it, or raise limits.key"))
     } else {
-        let sized = local.with_block_size(spec, argv);
+        let sized = worker.with_block_size(spec, argv);
         let argv = sized.as_ref().map_or(argv, |sized| sized.argv());
-        queue.push(spec, argv, local.setup.limits.transaction)
+        queue.push(spec, argv, worker.setup.limits.transaction)
     };
     match queued {
         Ok(()) => reply.simple("QUEUED"),
@@ -214,10 +214,10 @@ pub(super) fn control_transaction(
     spec: &Spec,
     argv: Argv<'_>,
     state: &mut State,
-    local: &WorkerState,
+    worker: &WorkerState,
     reply: &mut Reply<'_>,
 ) -> Option<Next> {
-    let place = place(&state.client, local);
+    let place = place(&state.client, worker);
     match control {
         Control::Multi if state.queue.is_some() => reply.error("ERR MULTI calls can not be nested"),
         Control::Multi => {
@@ -227,11 +227,11 @@ pub(super) fn control_transaction(
         Control::Discard if state.queue.is_none() => reply.error("ERR DISCARD without MULTI"),
         Control::Discard => {
             state.queue = None;
-            forget_watched(state, local);
+            forget_watched(state, worker);
             reply.ok();
         }
         Control::Unwatch(_) => {
-            forget_watched(state, local);
+            forget_watched(state, worker);
             reply.ok();
         }
         Control::Watch(_) if state.queue.is_some() => {
@@ -250,16 +250,16 @@ pub(super) fn control_transaction(
                 reply.error("ERR EXEC without MULTI");
                 return None;
             };
-            state.client.micros = local.micros(Instant::now());
+            state.client.micros = worker.micros(Instant::now());
             queue.record_writes(&mut state.client);
             if queue.calls_scripts() {
                 return Some(Next::ScriptedExec(queue));
             }
-            match queue.plan(&state.client, &local.stats(), &state.watching, &place) {
+            match queue.plan(&state.client, &worker.stats(), &state.watching, &place) {
                 // The watched keys are cleared after execution.
                 Exec::Run(work, script) => return Some(Next::Exec(work, script)),
                 Exec::Rejected(error) => {
-                    forget_watched(state, local);
+                    forget_watched(state, worker);
                     reply.error(&error);
                 }
             }

@@ -546,7 +546,7 @@ mod tests {
             let (snapshots, _) = snapshot(here.path(), 5, &meta);
             let (_, bytes) = snapshot(there.path(), 9, &meta);
             let hasher = KeyHasher::new(1);
-            let stop = |why: &str| panic!("{why}");
+            let stop = |reason: &str| panic!("{reason}");
             let mut snapshot_store =
                 SnapshotStore::new(snapshots, hasher, stop, Failpoint::default());
             let receiving = Receiving {

@@ -32,8 +32,8 @@ impl UserStore {
         let Some(own) = self.config.node(self.node) else { return };
         let mut settings = worker::settings(&self.config, own);
         for (name, value) in self.known.overrides() {
-            if let Err(why) = settings.apply(name, value) {
-                log::warn!(target: "node", "ignoring the stored setting {name} '{value}': {why}");
+            if let Err(reason) = settings.apply(name, value) {
+                log::warn!(target: "node", "ignoring the stored setting {name} '{value}': {reason}");
             }
         }
         log_changes(&self.settings, &settings);

@@ -59,7 +59,7 @@ pub struct Signal {
 /// A guard that removes a client from the registry when its Session ends.
 #[derive(Debug)]
 pub struct ClientRegistration {
-    local: Rc<WorkerState>,
+    worker: Rc<WorkerState>,
     client: u64,
     /// The client's entry.
     pub entry: Rc<ClientEntry>,
@@ -143,7 +143,7 @@ impl WorkerState {
             entry.signal.raise();
         }
         self.clients.entries.borrow_mut().insert(client.id, entry.clone());
-        ClientRegistration { local: self.clone(), client: client.id, entry }
+        ClientRegistration { worker: self.clone(), client: client.id, entry }
     }
 
     /// Returns the output buffer of a client of this thread.
@@ -233,9 +233,9 @@ impl Signal {
 
 impl Drop for ClientRegistration {
     fn drop(&mut self) {
-        self.local.clients.entries.borrow_mut().remove(&self.client);
-        self.local.logins.unauthenticated.borrow_mut().remove(&self.client);
-        self.local.monitors.forget(self.client);
-        self.local.setup.connected.fetch_sub(1, Ordering::Relaxed);
+        self.worker.clients.entries.borrow_mut().remove(&self.client);
+        self.worker.logins.unauthenticated.borrow_mut().remove(&self.client);
+        self.worker.monitors.forget(self.client);
+        self.worker.setup.connected.fetch_sub(1, Ordering::Relaxed);
     }
 }

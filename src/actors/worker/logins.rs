@@ -87,8 +87,8 @@ impl ClientEntry {
             return;
         };
         let (rights, topics) = (user.rights(), self.topics.borrow());
-        let may_run = |words: &ArgvBuf| {
-            spec::find(words.argv()).is_none_or(|spec| rights.check(spec, words.argv()).is_ok())
+        let may_run = |args: &ArgvBuf| {
+            spec::find(args.argv()).is_none_or(|spec| rights.check(spec, args.argv()).is_ok())
         };
         let may_subscribe = |kind: &TopicKind| {
             topics.names(*kind).iter().all(|name| rights.allow_topic(*kind, name))

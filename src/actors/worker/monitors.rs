@@ -50,15 +50,15 @@ impl WorkerState {
         &self,
         source: &str,
         table: TableIndex,
-        words: impl Iterator<Item = &'w [u8]>,
+        args: impl Iterator<Item = &'w [u8]>,
     ) {
         let now = (self.setup.clock)().wall;
         let (secs, millis) = (now.0 / 1000, now.0 % 1000);
         let begin = format!("+{secs}.{millis:03}000 [{table} {source}]");
         let mut line = begin.into_bytes();
-        for word in words {
+        for arg in args {
             line.extend_from_slice(b" \"");
-            for &byte in word {
+            for &byte in arg {
                 match byte {
                     b'\\' | b'"' => line.extend_from_slice(&[b'\\', byte]),
                     b'\n' => line.extend_from_slice(b"\\n"),

@@ -28,7 +28,7 @@ const PIECE_BYTES: usize = 16 << 10;
 pub struct OutputBuffer {
     stream: Writer,
     entry: Rc<ClientEntry>,
-    local: Rc<WorkerState>,
+    worker: Rc<WorkerState>,
     pieces: RefCell<VecDeque<Vec<u8>>>,
     /// The number of bytes of the first chunk that have been written.
     begun: Cell<usize>,
@@ -99,11 +99,11 @@ impl OutputLimit {
 
 impl OutputBuffer {
     /// Creates the buffer for a new connection.
-    pub fn new(stream: Writer, entry: Rc<ClientEntry>, local: Rc<WorkerState>) -> OutputBuffer {
+    pub fn new(stream: Writer, entry: Rc<ClientEntry>, worker: Rc<WorkerState>) -> OutputBuffer {
         OutputBuffer {
             stream,
             entry,
-            local,
+            worker,
             pieces: RefCell::default(),
             begun: Cell::default(),
             unsent: Cell::default(),
@@ -252,11 +252,11 @@ impl OutputBuffer {
         waiting.extend_from_slice(message);
         let bytes = waiting.len() + self.unsent.get();
         let limit = match self.messages.is_subscriber.get() {
-            true => self.local.unread_limit(),
+            true => self.worker.unread_limit(),
             // The client receives only invalidations besides its replies, so the normal limit
             // applies.
             false => {
-                OutputLimit { hard: self.local.setup.limits.output_buffer, soft: 0, soft_ms: 0 }
+                OutputLimit { hard: self.worker.setup.limits.output_buffer, soft: 0, soft_ms: 0 }
             }
         };
         if bytes > limit.least() {
@@ -269,7 +269,7 @@ impl OutputBuffer {
     /// Closes the client if its pending output exceeds the limits.
     #[cold]
     fn enforce_limit(&self, bytes: usize, limit: OutputLimit) {
-        let now = self.local.now();
+        let now = self.worker.now();
         let since = self.messages.over_soft_since.get().unwrap_or(now);
         let for_ms = now.0.saturating_sub(since.0);
         let is_many = limit.soft > 0 && bytes > limit.soft;
@@ -297,7 +297,7 @@ impl OutputBuffer {
             return;
         }
         let messages = self.messages.waiting.take();
-        self.local.counters.borrow_mut().bytes_out += messages.len() as u64;
+        self.worker.counters.borrow_mut().bytes_out += messages.len() as u64;
         // Report the socket error to the Session.
         if let Err(error) = self.send(&messages) {
             self.failed.set(Some(error.kind()));
@@ -309,13 +309,13 @@ impl OutputBuffer {
         } else {
             self.messages.over_soft_since.set(None);
         }
-        self.local.recycle_messages(messages);
+        self.worker.recycle_messages(messages);
     }
 
     #[cold]
     fn buffer(&self, bytes: &[u8]) {
         if self.unsent.get() == 0 {
-            self.entry.unread_since.set(Some(self.local.setup.steady()));
+            self.entry.unread_since.set(Some(self.worker.setup.steady()));
         }
         self.unsent.set(self.unsent.get() + bytes.len());
         let mut pieces = self.pieces.borrow_mut();
@@ -340,8 +340,8 @@ impl OutputBuffer {
             };
             match written {
                 Ok(()) => {
-                    self.entry.unread_since.set(Some(self.local.setup.steady()));
-                    if self.unsent.get() <= self.local.unread_limit().soft {
+                    self.entry.unread_since.set(Some(self.worker.setup.steady()));
+                    if self.unsent.get() <= self.worker.unread_limit().soft {
                         self.messages.over_soft_since.set(None);
                     }
                 }

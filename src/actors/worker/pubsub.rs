@@ -49,7 +49,7 @@ pub(super) struct PubSubState {
     subscriptions: RefCell<SubscriptionTable<Rc<OutputBuffer>>>,
     announcements: RefCell<UpdateAcks>,
     /// The pending batches for each node. This node's entry is for its other threads.
-    posts: RefCell<BTreeMap<NodeId, Vec<PublishBatch>>>,
+    batches: RefCell<BTreeMap<NodeId, Vec<PublishBatch>>>,
     windows: RefCell<BTreeMap<NodeId, SendWindow>>,
     is_backlogged: Cell<bool>,
     /// The output buffers that have unsent messages.
@@ -99,7 +99,7 @@ impl PubSubState {
                 setup.hasher.hash(b"channels"),
             )),
             announcements: RefCell::new(announcements),
-            posts: RefCell::default(),
+            batches: RefCell::default(),
             windows: RefCell::default(),
             is_backlogged: Cell::default(),
             pending_outputs: RefCell::default(),
@@ -160,8 +160,8 @@ impl PubSubState {
 
     /// Removes the matching batches from a node's send window. Returns the number of messages in
     /// them.
-    fn acknowledge(&self, node: NodeId, is_settled: impl Fn(u64) -> bool) -> u32 {
-        self.windows.borrow_mut().get_mut(&node).map_or(0, |to| to.remove_batches(is_settled))
+    fn acknowledge(&self, node: NodeId, is_stable: impl Fn(u64) -> bool) -> u32 {
+        self.windows.borrow_mut().get_mut(&node).map_or(0, |to| to.remove_batches(is_stable))
     }
 
     fn update_backpressure(&self) {
@@ -189,14 +189,14 @@ impl WorkerState {
         let Recipients { clients, nodes, missed } = reached;
         for (node, arbiters) in nodes {
             message.workers = arbiters;
-            let mut posts = pubsub.posts.borrow_mut();
-            let posts = posts.entry(node).or_default();
-            match posts.last_mut().filter(|last| last.bytes.len() < PUBLISH_BATCH_BYTES) {
+            let mut batches = pubsub.batches.borrow_mut();
+            let batches = batches.entry(node).or_default();
+            match batches.last_mut().filter(|last| last.bytes.len() < PUBLISH_BATCH_BYTES) {
                 Some(last) => last.push(message),
                 None => {
-                    let mut post = PublishBatch::default();
-                    post.push(message);
-                    posts.push(post);
+                    let mut batch = PublishBatch::default();
+                    batch.push(message);
+                    batches.push(batch);
                 }
             }
         }
@@ -236,9 +236,9 @@ impl WorkerState {
             }
         }
         self.queue_gap_notices();
-        let posts = self.pubsub.posts.take();
-        for (node, posts) in posts {
-            posts.into_iter().for_each(|post| self.send_batch(node, post));
+        let batches = self.pubsub.batches.take();
+        for (node, batches) in batches {
+            batches.into_iter().for_each(|batch| self.send_batch(node, batch));
         }
         // Sending these does not schedule another flush.
         let mut outputs = self.pubsub.pending_outputs.take();
@@ -253,7 +253,7 @@ impl WorkerState {
         let mut windows = self.pubsub.windows.borrow_mut();
         for (node, to) in windows.iter_mut() {
             if to.take_gap(false) {
-                self.pubsub.posts.borrow_mut().entry(*node).or_default().insert(0, gap());
+                self.pubsub.batches.borrow_mut().entry(*node).or_default().insert(0, gap());
             }
         }
     }
@@ -272,28 +272,29 @@ impl WorkerState {
         }
     }
 
-    fn send_batch(self: &Rc<WorkerState>, node: NodeId, post: PublishBatch) {
+    fn send_batch(self: &Rc<WorkerState>, node: NodeId, batch: PublishBatch) {
         let mut windows = self.pubsub.windows.borrow_mut();
-        let number = windows.entry(node).or_default().send(post.bytes.len(), post.messages);
+        let number = windows.entry(node).or_default().send(batch.bytes.len(), batch.messages);
         drop(windows);
         match number {
-            Some(number) => self.transmit_batch(node, number, post),
-            None => self.pubsub.count(|counts| counts.lost += u64::from(post.messages)),
+            Some(number) => self.transmit_batch(node, number, batch),
+            None => self.pubsub.count(|counts| counts.lost += u64::from(batch.messages)),
         }
     }
 
-    fn transmit_batch(self: &Rc<WorkerState>, node: NodeId, number: u64, post: PublishBatch) {
+    fn transmit_batch(self: &Rc<WorkerState>, node: NodeId, number: u64, batch: PublishBatch) {
         self.pubsub.update_backpressure();
         let worker = self.pubsub.own.worker;
         if node == self.router.node {
-            let taken = self.router.deliver_messages(Some(worker), post.workers, post.bytes.into());
-            let local = self.clone();
+            let taken =
+                self.router.deliver_messages(Some(worker), batch.workers, batch.bytes.into());
+            let worker_state = self.clone();
             actix_rt::spawn(async move {
                 taken.await;
-                local.on_batch_ack(node, number);
+                worker_state.on_batch_ack(node, number);
             });
         } else if let Some(peer) = self.router.peers.get(&node) {
-            let PublishBatch { bytes, workers, .. } = post;
+            let PublishBatch { bytes, workers, .. } = batch;
             let bytes = serde_bytes::ByteBuf::from(bytes);
             peer.do_send(SendPacket(Packet::Published { worker, number, workers, bytes }));
         }
@@ -483,7 +484,7 @@ impl WorkerState {
 
     /// Records a node's acknowledgement of a publish batch.
     pub fn on_batch_ack(&self, node: NodeId, number: u64) {
-        self.pubsub.acknowledge(node, |settled| settled == number);
+        self.pubsub.acknowledge(node, |resolved| resolved == number);
         self.pubsub.update_backpressure();
         if self.pubsub.windows.borrow().get(&node).is_some_and(SendWindow::can_report_gap) {
             self.schedule_flush();

@@ -72,7 +72,7 @@ impl Scripts {
 
 /// The context of scripts that run on a worker thread, for one time slice.
 pub struct TimeSlice<'a> {
-    local: &'a WorkerState,
+    worker: &'a WorkerState,
     begun: Instant,
     clock_checks: u32,
 }
@@ -88,14 +88,14 @@ impl RunContext for TimeSlice<'_> {
     }
 
     fn execute_node_command(&mut self, spec: &'static Spec, argv: Argv<'_>, reply: &mut Reply<'_>) {
-        self.local.answer_script(spec, argv, reply);
+        self.worker.answer_script(spec, argv, reply);
     }
 }
 
 impl WorkerState {
     /// Returns a time slice for scripts that started at `begun`.
     pub fn time_slice(&self, begun: Instant) -> TimeSlice<'_> {
-        TimeSlice { local: self, begun, clock_checks: 0 }
+        TimeSlice { worker: self, begun, clock_checks: 0 }
     }
 
     /// Returns the routing context for commands on a table.

@@ -251,10 +251,10 @@ fn siblings_unsupported(table: TableIndex, parameter: &str) -> HttpError {
     HttpError::bad_request(format!("table {table} stores one value per key: omit {parameter}"))
 }
 
-/// Appends a quorum option such as `READ 2` to a command, if `copies` is given.
-fn with_quorum(mut args: Vec<Vec<u8>>, word: &[u8], copies: Option<Vec<u8>>) -> Vec<Vec<u8>> {
-    if let Some(copies) = copies {
-        args.extend([word.to_vec(), copies]);
+/// Appends a quorum option such as `READ 2` to a command, if `replicas` is given.
+fn with_quorum(mut args: Vec<Vec<u8>>, arg: &[u8], replicas: Option<Vec<u8>>) -> Vec<Vec<u8>> {
+    if let Some(replicas) = replicas {
+        args.extend([arg.to_vec(), replicas]);
     }
     args
 }

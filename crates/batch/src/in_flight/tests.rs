@@ -58,15 +58,15 @@ impl Sent {
                 one.iter().any(|key| other.contains(key))
             }
             (Sent::Whole(_), Sent::Transaction(_)) | (Sent::Transaction(_), Sent::Whole(_)) => true,
-            (Sent::Op(key), Sent::Whole(lane)) | (Sent::Whole(lane), Sent::Op(key)) => {
-                lane_of(*key) == *lane
+            (Sent::Op(key), Sent::Whole(queue)) | (Sent::Whole(queue), Sent::Op(key)) => {
+                queue_of(*key) == *queue
             }
             (Sent::Whole(one), Sent::Whole(other)) => one == other,
         }
     }
 }
 
-fn lane_of(key: u8) -> u16 {
+fn queue_of(key: u8) -> u16 {
     u16::from(key) % LANES as u16
 }
 
@@ -101,8 +101,8 @@ enum OutstandingRequest {
     Transaction(u32),
 }
 
-struct FlightHarness {
-    flight: InFlight,
+struct InFlightHarness {
+    in_flight: InFlight,
     sent: Vec<Sent>,
     under: VecDeque<OutstandingRequest>,
     /// The time at which each command was executed.
@@ -113,10 +113,10 @@ struct FlightHarness {
     most_held: usize,
 }
 
-impl FlightHarness {
-    fn new(sent: Vec<Sent>, mutes: &[bool]) -> FlightHarness {
+impl InFlightHarness {
+    fn new(sent: Vec<Sent>, mutes: &[bool]) -> InFlightHarness {
         let hasher = KeyHasher::new(1);
-        let mut flight = InFlight::new(LANES, HELD_MAX);
+        let mut in_flight = InFlight::new(LANES, HELD_MAX);
         let head = |code| OpHead {
             code,
             partition: PartitionId(0),
@@ -130,17 +130,17 @@ impl FlightHarness {
             let name = (place as u32).to_le_bytes();
             match sent {
                 Sent::Op(key) => {
-                    flight.op(lane_of(*key), head(OpCode(0)), [[*key].as_slice(), &name]);
+                    in_flight.op(queue_of(*key), head(OpCode(0)), [[*key].as_slice(), &name]);
                 }
-                Sent::Whole(lane) => flight.op(*lane, head(ALONE), [b"".as_slice(), &name]),
+                Sent::Whole(queue) => in_flight.op(*queue, head(ALONE), [b"".as_slice(), &name]),
                 Sent::Immediate => {
-                    flight.immediate().extend_from_slice(format!("own {place}").as_bytes());
-                    flight.end_immediate();
+                    in_flight.immediate().extend_from_slice(format!("own {place}").as_bytes());
+                    in_flight.end_immediate();
                 }
-                Sent::Transaction(_) => flight.push_transaction(),
+                Sent::Transaction(_) => in_flight.push_transaction(),
             }
             if mutes.get(place) == Some(&true) {
-                flight.mute_last();
+                in_flight.mute_last();
             }
         }
         let transactions: Vec<&Vec<u8>> = sent
@@ -150,13 +150,13 @@ impl FlightHarness {
                 _ => None,
             })
             .collect();
-        flight.seal::<Toy>(hasher, |number, keys| {
+        in_flight.seal::<Toy>(hasher, |number, keys| {
             let known = |key: &u8| pipeline_key(hasher, TableIndex::default(), &[*key]);
             keys.extend(transactions[number].iter().map(known));
         });
         let count = sent.len();
-        FlightHarness {
-            flight,
+        InFlightHarness {
+            in_flight,
             sent,
             under: VecDeque::new(),
             executed: vec![None; count],
@@ -185,14 +185,14 @@ impl FlightHarness {
     }
 
     fn start(&mut self) {
-        for number in self.flight.start() {
+        for number in self.in_flight.start() {
             let place = self.transaction_position(number);
             self.check_begin(place, &[]);
             self.begun[place] = Some(self.clock);
             self.under.push_back(OutstandingRequest::Transaction(number));
         }
-        for lane in 0..LANES {
-            let Some((batch, replies)) = self.flight.send(lane) else { continue };
+        for queue in 0..LANES {
+            let Some((batch, replies)) = self.in_flight.send(queue) else { continue };
             assert!(replies.is_empty() && !batch.is_empty());
             let mut beside = Vec::new();
             for op in batch.iter() {
@@ -201,7 +201,7 @@ impl FlightHarness {
                 self.check_begin(place, &beside);
                 beside.push(place);
             }
-            self.under.push_back(OutstandingRequest::Batch(lane, batch, replies));
+            self.under.push_back(OutstandingRequest::Batch(queue, batch, replies));
         }
     }
 
@@ -213,9 +213,9 @@ impl FlightHarness {
                 let place = self.transaction_position(number);
                 self.executed[place] = Some(self.clock);
                 self.expected_replies[place] = vec![place as u8; turn.bytes];
-                self.flight.end(number, self.expected_replies[place].clone());
+                self.in_flight.end(number, self.expected_replies[place].clone());
             }
-            OutstandingRequest::Batch(lane, batch, mut replies) => {
+            OutstandingRequest::Batch(queue, batch, mut replies) => {
                 // From `first` onwards, defer every second operation and any operation that
                 // overlaps a deferred one.
                 let first = batch.len().saturating_sub(turn.left);
@@ -237,10 +237,10 @@ impl FlightHarness {
                     .map(|answer| answer.as_deref().map_or(OpResult::Deferred, OpResult::Answered));
                 let gathered = Replies::gather(parts, |_, _| {});
                 replies.clone_from(&gathered);
-                assert_eq!(self.flight.complete_batch(lane, batch, replies), !left.is_empty());
+                assert_eq!(self.in_flight.complete_batch(queue, batch, replies), !left.is_empty());
             }
         }
-        self.most_held = self.most_held.max(self.flight.buffered);
+        self.most_held = self.most_held.max(self.in_flight.buffered);
     }
 }
 
@@ -249,29 +249,29 @@ fn place_of(op: &Op<'_>) -> usize {
 }
 
 fn trace(sent: Vec<Sent>, mutes: Vec<bool>, turns: Vec<Turn>, into: bool) {
-    let mut trace = FlightHarness::new(sent, &mutes);
+    let mut trace = InFlightHarness::new(sent, &mutes);
     let mut turns = turns.into_iter().cycle();
     let (mut collected, mut out) = (0, Vec::new());
     let mut in_order = Vec::new();
     loop {
         if into {
-            trace.flight.collect_into(&mut out);
+            trace.in_flight.collect_into(&mut out);
         } else {
-            trace.flight.collect(|place, reply, is_wanted| {
+            trace.in_flight.collect(|place, reply, is_wanted| {
                 assert_eq!(place, collected, "replies come in the order of the commands");
                 assert_eq!(is_wanted, mutes.get(place) != Some(&true));
                 collected += 1;
                 in_order.push(reply.to_vec());
             });
         }
-        if trace.flight.is_done() {
+        if trace.in_flight.is_done() {
             break;
         }
         trace.start();
         // The awaited lane, if there is one, must have a batch in flight.
-        let helps = |under: &OutstandingRequest| match (trace.flight.awaited(), under) {
+        let helps = |under: &OutstandingRequest| match (trace.in_flight.awaited(), under) {
             (None, _) => true,
-            (Some(lane), OutstandingRequest::Batch(away, ..)) => lane == *away,
+            (Some(queue), OutstandingRequest::Batch(away, ..)) => queue == *away,
             (Some(_), OutstandingRequest::Transaction(_)) => false,
         };
         assert!(trace.under.iter().any(helps), "nothing is in flight, but replies are missing");
@@ -294,9 +294,9 @@ fn trace(sent: Vec<Sent>, mutes: Vec<bool>, turns: Vec<Turn>, into: bool) {
     // outstanding.
     let once = 60 * trace.sent.len();
     assert!(trace.most_held <= HELD_MAX + once, "{} bytes are held", trace.most_held);
-    assert_eq!(trace.flight.buffered, 0);
-    trace.flight.clear();
-    assert!(trace.flight.is_empty() && trace.flight.is_done());
+    assert_eq!(trace.in_flight.buffered, 0);
+    trace.in_flight.clear();
+    assert!(trace.in_flight.is_empty() && trace.in_flight.is_done());
 }
 
 fn scenarios(
@@ -333,54 +333,55 @@ proptest! {
 }
 
 /// Completes a lane's batch. `bytes` has the reply size of each operation, or `None` to defer it.
-fn reply(flight: &mut InFlight, lane: usize, batch: Batch, bytes: &[Option<usize>]) {
+fn reply(in_flight: &mut InFlight, queue: usize, batch: Batch, bytes: &[Option<usize>]) {
     let answers: Vec<Option<Vec<u8>>> =
         bytes.iter().map(|bytes| bytes.map(|bytes| vec![b'.'; bytes])).collect();
     let parts = answers
         .iter()
         .map(|answer| answer.as_deref().map_or(OpResult::Deferred, OpResult::Answered));
     let replies = Replies::gather(parts, |_, _| {});
-    flight.complete_batch(lane, batch, replies);
+    in_flight.complete_batch(queue, batch, replies);
 }
 
 #[test]
 fn single_lane_replies_are_not_copied() {
-    let mut trace = FlightHarness::new(vec![Sent::Op(1), Sent::Op(4), Sent::Op(1)], &[]);
-    let (batch, mut replies) = trace.flight.send(1).unwrap();
+    let mut trace = InFlightHarness::new(vec![Sent::Op(1), Sent::Op(4), Sent::Op(1)], &[]);
+    let (batch, mut replies) = trace.in_flight.send(1).unwrap();
     [b"one".as_slice(), b"two", b"three"].iter().for_each(|reply| replies.push(reply));
     let lies_at = replies.bytes.as_ptr();
-    trace.flight.complete_batch(1, batch, replies);
+    trace.in_flight.complete_batch(1, batch, replies);
     let mut out = Vec::new();
-    trace.flight.collect_into(&mut out);
+    trace.in_flight.collect_into(&mut out);
     assert_eq!((out.as_slice(), out.as_ptr()), (b"onetwothree".as_slice(), lies_at));
-    assert!(trace.flight.is_done());
+    assert!(trace.in_flight.is_done());
 }
 
 #[test]
 fn full_buffer_resends_only_blocking_operations() {
     // Lane 1 defers its operations, while the replies of lanes 0 and 2 exceed the buffer limit.
-    let mut trace = FlightHarness::new([1, 0, 4, 2, 7].map(Sent::Op).to_vec(), &[]);
-    let flight = &mut trace.flight;
-    let mut batches: Vec<Batch> = (0..LANES).map(|lane| flight.send(lane).unwrap().0).collect();
-    reply(flight, 2, batches.remove(2), &[Some(HELD_MAX + 1)]);
-    reply(flight, 1, batches.remove(1), &[None, None, None]);
-    reply(flight, 0, batches.remove(0), &[Some(1)]);
-    flight.collect(|place, _, _| panic!("{place} ran before an earlier command was answered"));
-    let (batch, _) = flight.send(1).unwrap();
+    let mut trace = InFlightHarness::new([1, 0, 4, 2, 7].map(Sent::Op).to_vec(), &[]);
+    let in_flight = &mut trace.in_flight;
+    let mut batches: Vec<Batch> =
+        (0..LANES).map(|queue| in_flight.send(queue).unwrap().0).collect();
+    reply(in_flight, 2, batches.remove(2), &[Some(HELD_MAX + 1)]);
+    reply(in_flight, 1, batches.remove(1), &[None, None, None]);
+    reply(in_flight, 0, batches.remove(0), &[Some(1)]);
+    in_flight.collect(|place, _, _| panic!("{place} ran before an earlier command was answered"));
+    let (batch, _) = in_flight.send(1).unwrap();
     assert_eq!(batch.iter().map(|op| place_of(&op)).collect::<Vec<_>>(), [0]);
-    reply(flight, 1, batch, &[Some(1)]);
+    reply(in_flight, 1, batch, &[Some(1)]);
     let mut left = Vec::new();
-    flight.collect(|place, _, _| left.push(place));
+    in_flight.collect(|place, _, _| left.push(place));
     assert_eq!(left, [0, 1]);
-    assert_eq!(flight.awaited(), Some(1));
-    let (batch, _) = flight.send(1).unwrap();
+    assert_eq!(in_flight.awaited(), Some(1));
+    let (batch, _) = in_flight.send(1).unwrap();
     assert_eq!(
         batch.iter().map(|op| place_of(&op)).collect::<Vec<_>>(),
         [2],
         "too much is still pending"
     );
-    reply(flight, 1, batch, &[Some(1)]);
-    flight.collect(|place, _, _| left.push(place));
+    reply(in_flight, 1, batch, &[Some(1)]);
+    in_flight.collect(|place, _, _| left.push(place));
     assert_eq!(left, [0, 1, 2, 3]);
-    assert_eq!(flight.send(1).unwrap().0.len(), 1);
+    assert_eq!(in_flight.send(1).unwrap().0.len(), 1);
 }

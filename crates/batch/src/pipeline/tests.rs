@@ -4,7 +4,7 @@ use proptest::prelude::*;
 /// A command as the client sent it.
 #[derive(Clone, Debug)]
 struct ModelCommand {
-    lane: Option<u16>,
+    queue: Option<u16>,
     /// The command's keys, or `None` if the command is exclusive.
     keys: Option<Vec<u64>>,
 }
@@ -16,15 +16,15 @@ fn overlap(one: &ModelCommand, other: &ModelCommand) -> bool {
 
 fn push(pipeline: &mut Pipeline, model_command: &ModelCommand) -> u32 {
     match &model_command.keys {
-        Some(keys) => pipeline.push(model_command.lane, keys.iter().copied()),
-        None => pipeline.push_exclusive(model_command.lane),
+        Some(keys) => pipeline.push(model_command.queue, keys.iter().copied()),
+        None => pipeline.push_exclusive(model_command.queue),
     }
 }
 
 fn model_command() -> impl Strategy<Value = ModelCommand> {
     let keys = prop::collection::vec(0..6u64, 0..4);
     let keys = prop_oneof![9 => keys.prop_map(Some), 1 => Just(None)];
-    (prop::option::of(0..2u16), keys).prop_map(|(lane, keys)| ModelCommand { lane, keys })
+    (prop::option::of(0..2u16), keys).prop_map(|(queue, keys)| ModelCommand { queue, keys })
 }
 
 /// Returns whether `later` may start while `earlier` is in state `progress`.
@@ -32,7 +32,7 @@ fn lets_through(earlier: &ModelCommand, later: &ModelCommand, progress: CommandP
     match progress {
         CommandProgress::Done => true,
         _ if !overlap(earlier, later) => true,
-        CommandProgress::Started => earlier.lane.is_some() && earlier.lane == later.lane,
+        CommandProgress::Started => earlier.queue.is_some() && earlier.queue == later.queue,
         CommandProgress::Waiting => false,
     }
 }
@@ -67,9 +67,9 @@ proptest! {
             }
             // A lane finishes its operations in order.
             let is_first = |number: &u32| {
-                let lane = all[*number as usize].lane;
-                lane.is_none() || !(0..*number as usize).any(|earlier| {
-                    all[earlier].lane == lane && progress[earlier] == CommandProgress::Started
+                let queue = all[*number as usize].queue;
+                queue.is_none() || !(0..*number as usize).any(|earlier| {
+                    all[earlier].queue == queue && progress[earlier] == CommandProgress::Started
                 })
             };
             let started: Vec<u32> = (0..pushed as u32)

@@ -72,7 +72,7 @@ fn describe(effect: &LinkEffect) -> String {
         LinkEffect::Trust => "trusted".to_owned(),
         LinkEffect::Busy => "busy, timeouts extended".to_owned(),
         LinkEffect::Revoke => "revoke the waiting requests".to_owned(),
-        LinkEffect::Down(why) => format!("down: {why}"),
+        LinkEffect::Down(reason) => format!("down: {reason}"),
         LinkEffect::Final => "requests on lost links are final".to_owned(),
         LinkEffect::Ended { incarnation, dead: false } => {
             format!("incarnation {} ended", incarnation.0)
@@ -84,7 +84,7 @@ fn describe(effect: &LinkEffect) -> String {
         LinkEffect::StaleIncarnation(seen) => {
             format!("this node is stale, peer has seen incarnation {}", seen.incarnation.0)
         }
-        LinkEffect::Warn(why) => format!("warn: {why}"),
+        LinkEffect::Warn(reason) => format!("warn: {reason}"),
     }
 }
 
@@ -301,7 +301,7 @@ impl goldenscript::Runner for LinkRunner {
                 let mut waited = 0;
                 while self.now < until {
                     self.link.on_packet(ACCEPTED.0, self.now);
-                    let busy = LinkMessage::Busy(BusyStamp::default());
+                    let busy = LinkMessage::Busy(BusyTimestamp::default());
                     self.link.on_message(ACCEPTED.0, busy, self.now, &mut effects);
                     let before = effects.len();
                     effects.retain(|effect| *effect != LinkEffect::Busy);
@@ -326,8 +326,8 @@ impl goldenscript::Runner for LinkRunner {
             }
             "closed" => {
                 let in_order = args.key("in_order", true)?;
-                let (stream, why) = (args.next()?, "its stream ended");
-                self.link.closed(stream, why, in_order, self.now, &mut effects);
+                let (stream, reason) = (args.next()?, "its stream ended");
+                self.link.closed(stream, reason, in_order, self.now, &mut effects);
             }
             "see" => {
                 let seen = LastSeen { incarnation: Incarnation(args.next()?), generation: 0 };

@@ -106,11 +106,11 @@ impl World {
     }
 
     /// Executes a single-partition command immediately, as an unrelated client would.
-    fn execute_command(&mut self, words: &[&str]) -> Vec<u8> {
-        let argv: ArgvBuf = words.iter().map(|word| word.as_bytes()).collect();
+    fn execute_command(&mut self, args: &[&str]) -> Vec<u8> {
+        let argv: ArgvBuf = args.iter().map(|arg| arg.as_bytes()).collect();
         let spec = crate::resolve(argv.argv(), &mut Reply::new(&mut Vec::new(), false)).unwrap();
         let routing = routing(&self.slot_map, self.hasher);
-        let Plan::One(head) = plan(spec, argv.argv(), &routing) else { panic!("{words:?}") };
+        let Plan::One(head) = plan(spec, argv.argv(), &routing) else { panic!("{args:?}") };
         let mut batch = Batch::new();
         batch.push(head, argv.argv().from(1));
         self.execute(batch).get(0).to_vec()
@@ -130,17 +130,17 @@ impl World {
     }
 
     fn begin(&mut self, client: usize) {
-        let mut words = vec!["BLPOP"];
+        let mut args = vec!["BLPOP"];
         let count = self.random_below(3) + 1;
-        (0..count).for_each(|_| words.push(KEYS[self.random_below(6) as usize]));
-        words.push("0");
-        self.block(client, &words.join(" "));
+        (0..count).for_each(|_| args.push(KEYS[self.random_below(6) as usize]));
+        args.push("0");
+        self.block(client, &args.join(" "));
     }
 
     fn block(&mut self, client: usize, line: &str) {
-        let words: Vec<&str> = line.split(' ').collect();
-        let argv: ArgvBuf = words.iter().map(|word| word.as_bytes()).collect();
-        let spec = spec::lookup(words[0].as_bytes()).unwrap();
+        let args: Vec<&str> = line.split(' ').collect();
+        let argv: ArgvBuf = args.iter().map(|arg| arg.as_bytes()).collect();
+        let spec = spec::lookup(args[0].as_bytes()).unwrap();
         let routing = routing(&self.slot_map, self.hasher);
         let (mut call, _) = BlockedCall::new(spec, argv.argv(), &routing).unwrap();
         let one = &mut self.clients[client];
@@ -381,8 +381,8 @@ fn routing(slot_map: &SlotMap, hasher: KeyHasher) -> RoutingContext<'_> {
     RoutingContext { slot_map, hasher, table, resp3: false, key_bytes_max: usize::MAX }
 }
 
-fn text(word: &[u8]) -> String {
-    String::from_utf8_lossy(word).into_owned()
+fn text(arg: &[u8]) -> String {
+    String::from_utf8_lossy(arg).into_owned()
 }
 
 #[test]
@@ -444,7 +444,7 @@ fn for_each_pop(scenario: impl Fn(&mut World, &str, &str, &dyn Fn(&mut World, &s
 #[track_caller]
 fn assert_got(world: &World, client: usize, element: &str) {
     let reply = world.reply(client);
-    assert!(reply.split(' ').any(|word| word == element), "client {client} got {reply:?}");
+    assert!(reply.split(' ').any(|arg| arg == element), "client {client} got {reply:?}");
 }
 
 #[test]

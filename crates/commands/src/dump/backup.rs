@@ -87,8 +87,8 @@ pub fn commands<'a>(item: PagedItem<'a>, argument_bytes: usize, is_eventual: boo
     }
 }
 
-fn command(words: &[&[u8]]) -> Command {
-    words.iter().map(|word| word.to_vec()).collect()
+fn command(args: &[&[u8]]) -> Command {
+    args.iter().map(|arg| arg.to_vec()).collect()
 }
 
 /// Splits `bytes` into the arguments `first MORE second MORE third`, which [`super::joined`]

@@ -219,15 +219,15 @@ fn split<T>(
     if !strings.len().is_multiple_of(group) {
         return None;
     }
-    let (mut kept, mut taken) = (Strings::default(), Vec::new());
+    let (mut retained, mut taken) = (Strings::default(), Vec::new());
     for (index, string) in strings.iter().enumerate() {
         if index % group == group - 1 {
             taken.push(read(string)?);
         } else {
-            kept.push(string)?;
+            retained.push(string)?;
         }
     }
-    Some((kept, taken))
+    Some((retained, taken))
 }
 
 fn number(score: f64) -> Option<f64> {

@@ -51,9 +51,9 @@ impl TestPartition {
         TestPartition { tables, rule }
     }
 
-    fn run<W: AsRef<[u8]>>(&mut self, words: &[W]) -> Vec<u8> {
-        let words: ArgvBuf = words.iter().collect();
-        let argv = words.argv();
+    fn run<W: AsRef<[u8]>>(&mut self, args: &[W]) -> Vec<u8> {
+        let args: ArgvBuf = args.iter().collect();
+        let argv = args.argv();
         let spec = spec::find(argv).filter(|spec| spec.accepts_arity(argv.len())).unwrap();
         let mut batch = Batch::new();
         let head = OpHead::without_keys(spec.data().unwrap().code, PartitionId(0));
@@ -143,7 +143,7 @@ impl TestPartition {
         self.read_back(&mut |item| {
             assert!(restarted.tables.restore(&item));
             for command in restore_commands(item, ARGUMENT_BYTES, restored.rule.is_some()) {
-                assert!(command.iter().all(|word| word.len() <= ARGUMENT_BYTES));
+                assert!(command.iter().all(|arg| arg.len() <= ARGUMENT_BYTES));
                 let reply = restored.run(&command);
                 assert!(!Redis::has_failed(&reply), "{}", reply.escape_ascii());
             }
@@ -172,8 +172,8 @@ impl TestPartition {
         let Some(value) = self.value(key) else { return };
         if let Some(rule) = self.rule {
             let record = mutation.apply(value.borrow().content());
-            let words = [b"v.merge", key, &record, b"pieces"];
-            self.run(&words[..if rule == SiblingRule::Merged { 4 } else { 3 }]);
+            let args = [b"v.merge", key, &record, b"pieces"];
+            self.run(&args[..if rule == SiblingRule::Merged { 4 } else { 3 }]);
             return;
         }
         let (name, original) = match (&value, is_native) {
@@ -300,7 +300,7 @@ const EVENTUAL: &[&str] = &[
 const KEYS: &[&str] = &["s", "t", "l", "h", "e", "z"];
 
 fn choices(placeholder: &str) -> Vec<String> {
-    let words = match placeholder {
+    let args = match placeholder {
         "KEY" => KEYS.join("|"),
         "GROUP" => "g|g|g|".into(),
         "WORD" => format!("a|a|b||1|-0|-9223372036854775808|{}", "long".repeat(100)),
@@ -310,9 +310,9 @@ fn choices(placeholder: &str) -> Vec<String> {
             .into(),
         "SCORE" => "0|-0|1.5|inf|-inf|nan|1.7976931348623157e308|5e-324|9007199254740993|-4611686018427387904".into(),
         "ID" => "0|1|2|3|4|4-18446744073709551615|5|1700000000000|18446744073709551615-18446744073709551614".into(),
-        words => words.into(),
+        args => args.into(),
     };
-    words.split('|').map(str::to_owned).collect()
+    args.split('|').map(str::to_owned).collect()
 }
 
 fn steps(
@@ -321,12 +321,11 @@ fn steps(
 ) -> impl Strategy<Value = Vec<TestStep>> {
     let command =
         (prop::sample::select(templates), any::<[u8; 16]>()).prop_map(|(template, picks)| {
-            let pick = |(mut words, pick): (Vec<String>, u8)| {
-                words.swap_remove(usize::from(pick) % words.len())
+            let pick = |(mut args, pick): (Vec<String>, u8)| {
+                args.swap_remove(usize::from(pick) % args.len())
             };
-            let words: Vec<String> =
-                template.split(' ').map(choices).zip(picks).map(pick).collect();
-            TestStep::Command(words.join(" "))
+            let args: Vec<String> = template.split(' ').map(choices).zip(picks).map(pick).collect();
+            TestStep::Command(args.join(" "))
         });
     let limits = [1 << 46, 1 << 48, 1 << 49, 1 << 55, 1 << 56, 1 << 63, 0, 2].to_vec();
     let number = (prop::sample::select(limits), 0..3u64)
@@ -487,7 +486,7 @@ fn string_item(content: &[u8], expires: Option<Millis>) -> PagedItem<'_> {
 #[test]
 fn a_long_string_is_restored_in_ranges_and_expires_last() {
     let lines: Vec<String> = restore_commands(string_item(b"abcdefgh", Some(Millis(77))), 3, false)
-        .map(|words| String::from_utf8(words.join(&b' ')).unwrap())
+        .map(|args| String::from_utf8(args.join(&b' ')).unwrap())
         .collect();
     assert_eq!(
         lines,

@@ -427,12 +427,12 @@ fn read_block(first: EntryId, block: &[u8], stream: &mut DumpedStream) -> Option
         let same = flags & SAME_FIELDS != 0;
         let pairs = if same { shared } else { read_number(&mut block)? };
         // A deleted entry is parsed but not stored.
-        let mut kept = (flags & DELETED == 0).then_some(&mut stream.fields);
+        let mut retained = (flags & DELETED == 0).then_some(&mut stream.fields);
         let mut fields = fields.clone();
         for _ in 0..pairs {
             let field = if same { fields.entry()? } else { block.entry()? };
             let value = block.entry()?;
-            if let Some(strings) = &mut kept {
+            if let Some(strings) = &mut retained {
                 field.append_to(strings)?;
                 value.append_to(strings)?;
             }

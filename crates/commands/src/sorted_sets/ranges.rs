@@ -35,8 +35,8 @@ enum MemberBound<'a> {
 }
 
 impl<'a> MemberBound<'a> {
-    fn read(word: &'a [u8]) -> Option<MemberBound<'a>> {
-        match word {
+    fn read(arg: &'a [u8]) -> Option<MemberBound<'a>> {
+        match arg {
             b"-" => Some(MemberBound::Least),
             b"+" => Some(MemberBound::Greatest),
             [b'[', member @ ..] => Some(MemberBound::At(Bound::Included(member))),
@@ -46,8 +46,8 @@ impl<'a> MemberBound<'a> {
     }
 }
 
-fn score_bound(word: &[u8]) -> Option<Bound<f64>> {
-    match word {
+fn score_bound(arg: &[u8]) -> Option<Bound<f64>> {
+    match arg {
         [b'(', score @ ..] => double::parse_bound(score).map(Bound::Excluded),
         score => double::parse_bound(score).map(Bound::Included),
     }

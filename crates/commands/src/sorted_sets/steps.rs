@@ -89,13 +89,13 @@ pub(super) const STORE_RANGE: Steps = Steps {
         let (destination, source) = (args.get(0), args.get(1));
         // Fall back to transferring whole values if the options are invalid, or for `BYLEX`, which
         // does not support `WITHSCORES`.
-        let is_by_member = args.iter().skip(4).any(|word| word.eq_ignore_ascii_case(b"bylex"));
+        let is_by_member = args.iter().skip(4).any(|arg| arg.eq_ignore_ascii_case(b"bylex"));
         if is_by_member || super::ranges::check_store(args).is_err() {
             return;
         }
-        let mut words: Vec<&[u8]> = args.iter().skip(1).collect();
-        words.push(b"withscores");
-        emit(source, ZRANGE, &words);
+        let mut args: Vec<&[u8]> = args.iter().skip(1).collect();
+        args.push(b"withscores");
+        emit(source, ZRANGE, &args);
         emit(destination, EXISTS, &[destination]);
     },
     conclude: |args, answers, reply, follows| {
@@ -114,9 +114,9 @@ pub(super) const STORE_RANGE: Steps = Steps {
         if members.is_empty() {
             follows(place, DEL, &[destination]);
         } else {
-            let mut words = vec![destination];
-            members.iter().for_each(|(member, score)| words.extend([score, member]));
-            follows(place, FILL, &words);
+            let mut args = vec![destination];
+            members.iter().for_each(|(member, score)| args.extend([score, member]));
+            follows(place, FILL, &args);
         }
         reply.count(members.len());
     },
@@ -127,10 +127,10 @@ fn scored(reply: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
     let (length, mut rest) = line(reply, b"*")?;
     let length = usize::try_from(parse_int(length)?).ok()?;
     let mut members = Vec::new();
-    let mut words = 0;
+    let mut args = 0;
     while !rest.is_empty() {
         let pair = rest.strip_prefix(b"*2\r\n");
-        words += if pair.is_some() { 1 } else { 2 };
+        args += if pair.is_some() { 1 } else { 2 };
         let (member, behind) = element(pair.unwrap_or(rest))?;
         let (score, behind) = match behind.first()? {
             b',' => line(behind, b",")?,
@@ -139,7 +139,7 @@ fn scored(reply: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
         members.push((member, score));
         rest = behind;
     }
-    (words == length).then_some(members)
+    (args == length).then_some(members)
 }
 
 /// Parses a line that starts with the type byte `mark`. Returns its content and the remaining

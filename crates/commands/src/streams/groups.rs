@@ -83,7 +83,7 @@ pub(super) fn create(call: &mut Call<'_>) -> CommandResult {
         }
         let last = match args.get(3) {
             b"$" => stream.get().map_or(EntryId::MIN, |stream| stream.log().last_id()),
-            word => parse_id(word, 0)?,
+            arg => parse_id(arg, 0)?,
         };
         if stream.get().is_some_and(|stream| stream.group(args.get(2)).is_some()) {
             return Err(CommandError::from("BUSYGROUP Consumer Group name already exists"));
@@ -116,11 +116,11 @@ fn edit<R>(
 
 pub(super) fn set_id(call: &mut Call<'_>) -> CommandResult {
     let (_, read) = options(call, false)?;
-    let word = call.args.get(3);
+    let arg = call.args.get(3);
     edit(call, |group| {
-        let last = match word {
+        let last = match arg {
             b"$" => group.log.last_id(),
-            word => parse_any_id(word, 0)?,
+            arg => parse_any_id(arg, 0)?,
         };
         group.set_last(last, at_most_added(read, group.log));
         Ok::<(), CommandError>(())
@@ -239,8 +239,8 @@ impl ClaimOptions {
     }
 }
 
-fn min_idle(word: &[u8], error: &'static str) -> Result<u64, &'static str> {
-    integer(word).map(|ms| u64::try_from(ms).unwrap_or(0)).map_err(|_| error)
+fn min_idle(arg: &[u8], error: &'static str) -> Result<u64, &'static str> {
+    integer(arg).map(|ms| u64::try_from(ms).unwrap_or(0)).map_err(|_| error)
 }
 
 pub(super) fn xclaim(call: &mut Call<'_>) -> CommandResult {
@@ -257,8 +257,8 @@ pub(super) fn xclaim(call: &mut Call<'_>) -> CommandResult {
     let (mut force, mut last) = (false, EntryId::MIN);
     let mut at = 4 + ids.len();
     while at < args.len() {
-        let (word, value) = (args.get(at), args.get(at + 1));
-        let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
+        let (arg, value) = (args.get(at), args.get(at + 1));
+        let is = |name: &[u8]| arg.eq_ignore_ascii_case(name);
         let more = at + 1 < args.len();
         at += match () {
             () if is(b"force") => {
@@ -293,7 +293,7 @@ pub(super) fn xclaim(call: &mut Call<'_>) -> CommandResult {
             }
             () => {
                 let mut text = b"ERR Unrecognized XCLAIM option '".to_vec();
-                text.extend_from_slice(super::super::clip(word, usize::MAX));
+                text.extend_from_slice(super::super::clip(arg, usize::MAX));
                 text.push(b'\'');
                 return Err(text.into());
             }

@@ -78,7 +78,7 @@ impl<'a> XreadRequest<'a> {
     ///
     /// # Errors
     /// Returns the error reply if the arguments are invalid.
-    pub(crate) fn read(words: impl CommandArgs<'a>, of_group: bool) -> Result<Self, &'static str> {
+    pub(crate) fn read(args: impl CommandArgs<'a>, of_group: bool) -> Result<Self, &'static str> {
         let mut request = XreadRequest {
             count: usize::MAX,
             block: None,
@@ -89,16 +89,16 @@ impl<'a> XreadRequest<'a> {
             keys: 0,
         };
         let mut at = 0;
-        while at < words.arg_count() {
-            let is = |name: &[u8]| words.arg(at).eq_ignore_ascii_case(name);
-            let left = words.arg_count() - at - 1;
+        while at < args.arg_count() {
+            let is = |name: &[u8]| args.arg(at).eq_ignore_ascii_case(name);
+            let left = args.arg_count() - at - 1;
             at += match () {
                 () if is(b"block") && left >= 1 => {
-                    request.block = Some(timeout(words.arg(at + 1))?);
+                    request.block = Some(timeout(args.arg(at + 1))?);
                     2
                 }
                 () if is(b"count") && left >= 1 => {
-                    request.count = all_if_zero(count(words.arg(at + 1))?);
+                    request.count = all_if_zero(count(args.arg(at + 1))?);
                     2
                 }
                 () if is(b"streams") && left >= 1 => {
@@ -122,7 +122,7 @@ impl<'a> XreadRequest<'a> {
                         return Err("ERR The GROUP option is only supported by XREADGROUP. You \
                                     called XREAD instead.");
                     }
-                    request.group = Some((words.arg(at + 1), words.arg(at + 2)));
+                    request.group = Some((args.arg(at + 1), args.arg(at + 2)));
                     3
                 }
                 () if is(b"claim") && left >= 1 => {
@@ -130,7 +130,7 @@ impl<'a> XreadRequest<'a> {
                         return Err("ERR The CLAIM option is only supported by XREADGROUP. You \
                                     called XREAD instead.");
                     }
-                    request.claim = Some(min_idle(words.arg(at + 1))?);
+                    request.claim = Some(min_idle(args.arg(at + 1))?);
                     2
                 }
                 () if is(b"noack") => {
@@ -154,13 +154,13 @@ impl<'a> XreadRequest<'a> {
     }
 }
 
-fn timeout(word: &[u8]) -> Result<u64, &'static str> {
-    let ms = parse_int(word).ok_or("ERR timeout is not an integer or out of range")?;
+fn timeout(arg: &[u8]) -> Result<u64, &'static str> {
+    let ms = parse_int(arg).ok_or("ERR timeout is not an integer or out of range")?;
     u64::try_from(ms).map_err(|_| "ERR timeout is negative")
 }
 
-fn min_idle(word: &[u8]) -> Result<u64, &'static str> {
-    let ms = parse_int(word).ok_or("ERR min-idle-time is not an integer or out of range")?;
+fn min_idle(arg: &[u8]) -> Result<u64, &'static str> {
+    let ms = parse_int(arg).ok_or("ERR min-idle-time is not an integer or out of range")?;
     u64::try_from(ms).map_err(|_| "ERR min-idle-time must be a positive integer")
 }
 
@@ -192,9 +192,9 @@ pub(super) fn xread(call: &mut Call<'_>) -> CommandResult {
     call.limit_repeats(request.first..request.first + request.keys)?;
     let mut streams = Vec::with_capacity(request.keys);
     for key in keys(call, &request) {
-        let word = call.args.get(request.first + request.keys + streams.len());
+        let arg = call.args.get(request.first + request.keys + streams.len());
         let stream = call.tables.stream(key)?;
-        let after = match word {
+        let after = match arg {
             b"$" => stream.map_or(EntryId::MIN, |stream| stream.log().last_id()),
             // Only the last entry follows the ID before its own.
             b"+" => {
@@ -208,7 +208,7 @@ pub(super) fn xread(call: &mut Call<'_>) -> CommandResult {
                         .into(),
                 );
             }
-            word => parse_id(word, 0)?,
+            arg => parse_id(arg, 0)?,
         };
         streams.push((key, after));
     }
@@ -267,7 +267,7 @@ pub(super) fn xreadgroup(call: &mut Call<'_>) -> CommandResult {
     checked_name(call, consumer)?;
     let mut streams = Vec::with_capacity(request.keys);
     for key in keys(call, &request) {
-        let word = call.args.get(request.first + request.keys + streams.len());
+        let arg = call.args.get(request.first + request.keys + streams.len());
         if call.tables.stream(key)?.and_then(|stream| stream.group(group)).is_none() {
             return Err(no_group(
                 "NOGROUP No such key '",
@@ -277,7 +277,7 @@ pub(super) fn xreadgroup(call: &mut Call<'_>) -> CommandResult {
                 "' in XREADGROUP with GROUP option",
             ));
         }
-        let from = match word {
+        let from = match arg {
             &[id @ (b'$' | b'+')] => {
                 let id = char::from(id);
                 return Err(format!(
@@ -288,7 +288,7 @@ pub(super) fn xreadgroup(call: &mut Call<'_>) -> CommandResult {
                 .into());
             }
             b">" => ReadFrom::New,
-            word => match parse_id(word, 0)? {
+            arg => match parse_id(arg, 0)? {
                 // Redis represents `>` as the largest ID, so that ID has the same meaning.
                 EntryId::MAX => ReadFrom::New,
                 id => ReadFrom::After(id),

@@ -22,8 +22,8 @@ pub(super) enum References {
 }
 
 impl References {
-    pub(super) fn named(word: &[u8]) -> Option<References> {
-        let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
+    pub(super) fn named(arg: &[u8]) -> Option<References> {
+        let is = |name: &[u8]| arg.eq_ignore_ascii_case(name);
         match () {
             () if is(b"keepref") => Some(References::Keep),
             () if is(b"delref") => Some(References::Delete),

@@ -18,8 +18,8 @@ pub(super) struct Comparison {
 
 impl Comparison {
     /// Parses `IFEQ`, `IFNE`, `IFDEQ` or `IFDNE`.
-    pub(super) fn named(word: &[u8]) -> Option<Comparison> {
-        let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
+    pub(super) fn named(arg: &[u8]) -> Option<Comparison> {
+        let is = |name: &[u8]| arg.eq_ignore_ascii_case(name);
         let (of_digest, wants_equal) = match () {
             () if is(b"ifeq") => (false, true),
             () if is(b"ifne") => (false, false),

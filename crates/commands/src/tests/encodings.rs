@@ -101,13 +101,13 @@ fn choices(placeholder: &str) -> &'static [&'static str] {
 
 fn expand(template: &str, picks: &[usize]) -> Vec<String> {
     let many = || (0..140).map(|number| (number * 37 % 140).to_string());
-    let words = template.split(' ').zip(picks).flat_map(|(word, pick)| match choices(word) {
-        [] if word == "MANY" => many().collect(),
-        [] if word == "SCORED" => many().flat_map(|member| ["-0".to_owned(), member]).collect(),
-        [] => vec![word.to_owned()],
+    let args = template.split(' ').zip(picks).flat_map(|(arg, pick)| match choices(arg) {
+        [] if arg == "MANY" => many().collect(),
+        [] if arg == "SCORED" => many().flat_map(|member| ["-0".to_owned(), member]).collect(),
+        [] => vec![arg.to_owned()],
         choices => vec![choices[pick % choices.len()].to_owned()],
     });
-    words.collect()
+    args.collect()
 }
 
 /// Returns a replica that uses compact encodings for up to `entries` elements of up to `value`
@@ -127,9 +127,9 @@ fn replica(entries: usize, value: usize) -> Cluster {
 }
 
 /// Runs a command and returns the lines of its reply that all replicas must agree on.
-fn reply(cluster: &mut Cluster, template: &str, words: &[String]) -> Vec<String> {
+fn reply(cluster: &mut Cluster, template: &str, args: &[String]) -> Vec<String> {
     cluster.now.0 += 1;
-    let reply = String::from_utf8(cluster.execute(words).0).unwrap();
+    let reply = String::from_utf8(cluster.execute(args).0).unwrap();
     let mut lines: Vec<String> = reply.lines().map(str::to_owned).collect();
     if UNORDERED.contains(&template) {
         lines.sort();
@@ -163,10 +163,10 @@ proptest! {
     ) {
         let mut replicas = [replica(0, 0), replica(3, 8), replica(128, 64), replica(1_000, 1_000)];
         for (template, picks) in commands {
-            let words = expand(template, &picks);
-            let [first, others @ ..] = replicas.each_mut().map(|one| reply(one, template, &words));
+            let args = expand(template, &picks);
+            let [first, others @ ..] = replicas.each_mut().map(|one| reply(one, template, &args));
             for other in others {
-                prop_assert_eq!(&first, &other, "{:?}", words);
+                prop_assert_eq!(&first, &other, "{:?}", args);
             }
         }
         let digests = replicas.each_mut().map(digest);

@@ -43,8 +43,9 @@ impl Workspace {
             self.copy_dynamic_keys(spec, op, place, source, &mut keys)?;
         }
         let latest = keys.values().copied().max().unwrap_or_default();
-        let are_together = keys.iter().all(|((table, key), stamp)| {
-            *stamp == latest && place.slot_map.partition_of_key(*table, key) == op.head.partition
+        let are_together = keys.iter().all(|((table, key), timestamp)| {
+            *timestamp == latest
+                && place.slot_map.partition_of_key(*table, key) == op.head.partition
         });
         let budget = source.memory_budget(op.head.table);
         if spec.access() == Access::Read || are_together && !Redis::has_dynamic_keys(op) {
@@ -61,8 +62,8 @@ impl Workspace {
                     place.head(&data, args.get(0)),
                     args.iter().take(spec.keys.step as usize),
                 );
-                let stamp = keys.get(&(place.table, args.get(0).to_vec()));
-                self.record_effect(&piece.op(0), stamp.copied().unwrap_or(latest))?;
+                let timestamp = keys.get(&(place.table, args.get(0).to_vec()));
+                self.record_effect(&piece.op(0), timestamp.copied().unwrap_or(latest))?;
             }
         } else if !self.execute_in_steps(&data, op, place, source, reply)? {
             self.scratch.record_events(true);
@@ -85,8 +86,8 @@ impl Workspace {
     ) -> Result<(), AbortReason> {
         for (table, name) in names {
             let partition = place.slot_map.partition_of_key(table, &name);
-            let stamp = self.copy(partition, self.scratch.key(table, &name), access, source)?;
-            keys.insert((table, name), stamp);
+            let timestamp = self.copy(partition, self.scratch.key(table, &name), access, source)?;
+            keys.insert((table, name), timestamp);
         }
         Ok(())
     }
@@ -103,8 +104,8 @@ impl Workspace {
     ) -> Result<(), AbortReason> {
         loop {
             let mut trial = Workspace::new(place.hasher, self.bytes_max);
-            for ((table, key), stamp) in &*keys {
-                self.scratch.begin(*stamp, Access::Read);
+            for ((table, key), timestamp) in &*keys {
+                self.scratch.begin(*timestamp, Access::Read);
                 trial.scratch.install(self.scratch.key_state(*table, key));
             }
             trial.scratch.take_missed();
@@ -129,7 +130,7 @@ impl Workspace {
         reply: &mut Vec<u8>,
     ) -> Result<bool, AbortReason> {
         let latest = keys.values().copied().max().unwrap_or_default();
-        let behind = || keys.iter().filter(|(_, stamp)| **stamp != latest);
+        let behind = || keys.iter().filter(|(_, timestamp)| **timestamp != latest);
         behind().for_each(|((table, key), own)| self.scratch.rebase(*table, key, *own, latest));
         let ran = self.run(spec, op, latest, budget, reply);
         behind().for_each(|((table, key), own)| self.scratch.rebase(*table, key, latest, *own));
@@ -188,16 +189,16 @@ impl Workspace {
         place: &RoutingContext<'_>,
     ) -> Result<(), AbortReason> {
         for (named, events) in changed {
-            let (Some(&stamp), (table, key)) = (keys.get(&named), &named) else { continue };
+            let (Some(&timestamp), (table, key)) = (keys.get(&named), &named) else { continue };
             let (table, hash) = (*table, place.hasher.hash(key));
             let bytes = self.scratch.value_bytes(table, hash, key);
             if self.effects.encoded_len() + bytes > self.bytes_max {
                 return Err(AbortReason::LimitExceeded);
             }
-            self.scratch.begin(stamp, Access::Read);
+            self.scratch.begin(timestamp, Access::Read);
             let state = KeyState { events, ..self.scratch.key_state(table, key) };
             let partition = place.slot_map.partition_of_key(table, key);
-            let at = (OpHead { partition, table, hash, ..head }, stamp);
+            let at = (OpHead { partition, table, hash, ..head }, timestamp);
             effects::push_state(&mut self.effects, self.kind.unwrap_or(EFFECT), at, &state);
         }
         Ok(())

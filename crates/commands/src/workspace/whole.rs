@@ -95,11 +95,11 @@ impl Workspace {
         source: &mut dyn KeySource,
     ) -> Result<(), AbortReason> {
         let partitions = if is_of_all { place.slot_map.all() } else { place.partitions() };
-        for (partition, stamp) in partitions.iter().zip(open(partitions, source)?) {
+        for (partition, timestamp) in partitions.iter().zip(open(partitions, source)?) {
             let mut flush = Batch::new();
             flush.push(OpHead { table: place.table, ..OpHead::without_keys(code, partition) }, []);
-            self.record_effect(&flush.op(0), stamp)?;
-            self.scratch.begin(stamp, Access::Write);
+            self.record_effect(&flush.op(0), timestamp)?;
+            self.scratch.begin(timestamp, Access::Write);
         }
         for table in TableIndex::all().filter(|table| is_of_all || *table == place.table) {
             self.scratch.clear(table);
@@ -122,19 +122,19 @@ impl Workspace {
         };
         let count =
             option(b"count").and_then(parse_int).unwrap_or(0).max(SCAN_COUNT_MIN).to_string();
-        let mut words: ArgvBuf = argv.from(0).collect();
+        let mut args: ArgvBuf = argv.from(0).collect();
         if argv.len().is_multiple_of(2) {
-            words.push(b"count");
-            words.push(count.as_bytes());
+            args.push(b"count");
+            args.push(count.as_bytes());
         }
         open(place.partitions(), source)?;
-        let (mut walk, mut step) = (ClusterScan::new(code, words.argv(), place), Batch::new());
-        while walk.step(&mut step).is_some() {
-            walk.on_reply(source.read_table(&step.op(0)).ok_or(AbortReason::MissingKey)?);
+        let (mut scan, mut step) = (ClusterScan::new(code, args.argv(), place), Batch::new());
+        while scan.step(&mut step).is_some() {
+            scan.on_reply(source.read_table(&step.op(0)).ok_or(AbortReason::MissingKey)?);
             step.clear();
         }
         let mut replies = Vec::new();
-        walk.finish(&mut Reply::new(&mut replies, false));
+        scan.finish(&mut Reply::new(&mut replies, false));
         let Some((cursor, found)) = page(&replies) else {
             match Redis::has_failed(&replies) {
                 true => reply.raw(&replies),
@@ -177,8 +177,9 @@ impl Workspace {
 /// every partition before failing with `MissingKey`, so that the source learns of all missing ones
 /// in one run.
 fn open(partitions: Partitions, source: &mut dyn KeySource) -> Result<Vec<Millis>, AbortReason> {
-    let stamps: Vec<Option<Millis>> = partitions.iter().map(|id| source.open_whole(id)).collect();
-    stamps.into_iter().collect::<Option<_>>().ok_or(AbortReason::MissingKey)
+    let timestamps: Vec<Option<Millis>> =
+        partitions.iter().map(|id| source.open_whole(id)).collect();
+    timestamps.into_iter().collect::<Option<_>>().ok_or(AbortReason::MissingKey)
 }
 
 /// Returns each partition's reply to a whole-table read.

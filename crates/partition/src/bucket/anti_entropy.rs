@@ -94,7 +94,7 @@ impl<M: StateMachine> Bucket<M> {
     pub fn repair_requests(&mut self, now: Now) -> Vec<(RepairId, RepairRequest)> {
         let is_short = self.is_short_of_memory();
         let mut requests = Vec::new();
-        for (from, others) in &self.copies.others {
+        for (from, others) in &self.replicas.others {
             let Some(Some(partition)) = self.partitions.get(from.index()) else { continue };
             let tables = partition.replica.tables();
             let Some(copy) = tables.eventual().filter(|_| partition.is_led_here()) else {
@@ -102,13 +102,13 @@ impl<M: StateMachine> Bucket<M> {
             };
             // The other copies keep the tombstones of this copy's writes until its next round, and
             // they may be short of memory when this node is not.
-            let collected_at = self.copies.collectors.get(from).and_then(|one| one.collected_at);
+            let collected_at = self.replicas.collectors.get(from).and_then(|one| one.collected_at);
             let deletes = collected_at.is_some_and(|at| now.mono < at + BUSY_ROUND_MS);
             let is_urgent = is_short || deletes && self.budget.node_room().is_some();
             let longest = if is_urgent { ROUND_MS } else { BUSY_ROUND_MS };
             for to in others {
                 let between = (*from, *to);
-                let queue = self.copies.queues.entry(between).or_default();
+                let queue = self.replicas.queues.entry(between).or_default();
                 queue.round.take_if(|round| {
                     round.is_waiting() && now.mono >= round.active_at + REPLY_TIMEOUT_MS
                 });
@@ -164,7 +164,7 @@ impl<M: StateMachine> Bucket<M> {
         let Some(mut round) = self.take_round(id, |round| round.receiver.is_none()) else { return };
         let Some(mut reply) = reply else { return };
         let Some(address) = ReplicaAddress::read(&mut reply) else { return };
-        let Some(stamp) = take_u64(&mut reply) else { return };
+        let Some(timestamp) = take_u64(&mut reply) else { return };
         let Some(nodes) = self.differing_nodes(id.between.0, reply) else { return };
         if !self.learn_address(id.between, address) {
             return;
@@ -173,10 +173,10 @@ impl<M: StateMachine> Bucket<M> {
         let writers = round.summary.watermark.writers();
         let replaced =
             writers.filter(|one| one.node() == address.writer.node() && *one != address.writer);
-        self.copies.collectors.entry(id.between.0).or_default().retire(replaced);
+        self.replicas.collectors.entry(id.between.0).or_default().retire(replaced);
         (round.receiver, round.nodes, round.active_at) = (Some(address), nodes, now.mono);
-        let queue = self.copies.queues.entry(id.between).or_default();
-        (queue.compared, queue.stamp) = (Some(now.mono), Millis(stamp));
+        let queue = self.replicas.queues.entry(id.between).or_default();
+        (queue.compared, queue.timestamp) = (Some(now.mono), Millis(timestamp));
         queue.round = Some(round);
     }
 
@@ -191,7 +191,7 @@ impl<M: StateMachine> Bucket<M> {
         else {
             return;
         };
-        let queue = self.copies.queues.entry(id.between).or_default();
+        let queue = self.replicas.queues.entry(id.between).or_default();
         queue.keys_compared += compared;
         queue.repairs += repairs.len() as u64;
         round.requested.remove(&node);
@@ -207,7 +207,7 @@ impl<M: StateMachine> Bucket<M> {
         id: RepairId,
         expects: impl Fn(&RepairRound) -> bool,
     ) -> Option<RepairRound> {
-        let queue = self.copies.queues.get_mut(&id.between)?;
+        let queue = self.replicas.queues.get_mut(&id.between)?;
         queue.round.take_if(|round| round.number == id.number && expects(round))
     }
 

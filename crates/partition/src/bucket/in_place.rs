@@ -39,7 +39,7 @@ pub struct InPlace<'a, M> {
     /// read-only scripts must wait for a log entry.
     is_ahead: bool,
     /// The timestamp of the running script. A partition whose clock differs cannot be opened.
-    stamp: Option<Millis>,
+    timestamp: Option<Millis>,
     /// The table and hash of the keys that scripts have opened in a leader-only partition. Writes
     /// to them must not skip the log before the scripts' entry is applied.
     opened: Vec<(TableIndex, u64)>,
@@ -58,7 +58,7 @@ impl<M: StateMachine> Bucket<M> {
             logged: None,
             is_unlogged: false,
             is_ahead: false,
-            stamp: None,
+            timestamp: None,
             opened: Vec::new(),
         }
     }
@@ -85,12 +85,12 @@ impl<M: StateMachine> InPlace<'_, M> {
 
     /// Applies or proposes the effects of the script at position `index` in the batch.
     pub fn commit(&mut self, index: usize, effects: &Batch) {
-        self.stamp = None;
+        self.timestamp = None;
         for (number, op) in (1..).zip(effects.iter()) {
             let Some(partition) = self.bucket.partition_mut(op.head.partition) else { continue };
             let Some(pipeline) = partition.pipeline_mut() else {
-                let stamp = partition.timestamp(self.now);
-                partition.replica.run(&op, stamp, &mut Vec::new());
+                let timestamp = partition.timestamp(self.now);
+                partition.replica.run(&op, timestamp, &mut Vec::new());
                 continue;
             };
             // The effects are in one entry and share its fate, so only the last needs a waiter.
@@ -179,8 +179,8 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
             self.opened.push((key.table, key.hash));
         }
         (self.logged, self.is_unlogged) = (is_logged.then_some(id), !is_logged);
-        let stamp = partition.timestamp(self.now);
-        (*self.stamp.get_or_insert(stamp) == stamp).then_some(stamp)
+        let timestamp = partition.timestamp(self.now);
+        (*self.timestamp.get_or_insert(timestamp) == timestamp).then_some(timestamp)
     }
 
     fn snapshot(&mut self, id: PartitionId, key: KeyRef<'_>) -> Option<HeldValue> {
@@ -189,9 +189,9 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
         if let PendingValue::Known(held) = partition.pending_value(key) {
             return held.clone();
         }
-        let stamp = partition.timestamp(now);
+        let timestamp = partition.timestamp(now);
         let tables = partition.replica.tables_mut();
-        tables.begin(stamp, Access::Read);
+        tables.begin(timestamp, Access::Read);
         tables.copy(key)
     }
 
@@ -200,8 +200,8 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
         let Some(partition) = self.partition(op.head.partition) else { return false };
         let is_applied = matches!(partition.pending_value(key), PendingValue::Applied);
         if is_applied {
-            let stamp = partition.timestamp(now);
-            partition.replica.read(op, stamp, reply);
+            let timestamp = partition.timestamp(now);
+            partition.replica.read(op, timestamp, reply);
         }
         is_applied
     }

@@ -20,7 +20,7 @@ impl<M: StateMachine> Bucket<M> {
     pub fn place(&mut self, mut partition: Partition<M>) {
         let id = partition.id();
         partition.is_leader_only = self.leader_only.contains(&id);
-        self.copies.begin(&mut partition, self.incarnation);
+        self.replicas.begin(&mut partition, self.incarnation);
         if !is_voter(&partition) {
             self.unverified.insert(id);
         }

@@ -52,7 +52,7 @@ pub enum QuorumPhase {
 impl<M: StateMachine> Bucket<M> {
     /// Sets the default read and write quorums of each table. An operation may override them.
     pub fn set_quorums(&mut self, quorums: [Quorum; TABLES]) {
-        self.copies.quorums = quorums;
+        self.replicas.quorums = quorums;
     }
 
     /// Returns the quorum requests that a batch needs before or after its execution. Usually there
@@ -68,20 +68,20 @@ impl<M: StateMachine> Bucket<M> {
         }
         let mut requests = Vec::new();
         for (index, op) in batch.iter().enumerate() {
-            let usual = self.copies.quorums[op.head.table.index()];
+            let usual = self.replicas.quorums[op.head.table.index()];
             let Quorum { read, write } = M::quorum(&op, usual);
-            let copies = match moment {
+            let replicas = match moment {
                 QuorumPhase::Before => read,
                 QuorumPhase::After if is_done(replies, index) => write,
                 QuorumPhase::After => continue,
             };
-            let needed = usize::from(copies).saturating_sub(1);
+            let needed = usize::from(replicas).saturating_sub(1);
             if needed == 0 {
                 continue;
             }
             let own = self.local_replica_for(op.head.partition);
             // Requests between replicas use the replica's own partition ID, and need no quorum.
-            let Some(others) = self.copies.others.get(&own).filter(|_| own != op.head.partition)
+            let Some(others) = self.replicas.others.get(&own).filter(|_| own != op.head.partition)
             else {
                 continue;
             };
@@ -97,7 +97,7 @@ impl<M: StateMachine> Bucket<M> {
                 };
                 let held = HeldRecord { table, key: key.to_vec(), record };
                 let others =
-                    others.iter().map(|to| (*to, self.copies.address((own, *to)))).collect();
+                    others.iter().map(|to| (*to, self.replicas.address((own, *to)))).collect();
                 requests.push(QuorumRequest {
                     index,
                     own,

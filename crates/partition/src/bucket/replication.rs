@@ -96,7 +96,7 @@ pub(super) struct HandoffQueue {
     pub(super) compared: Option<u64>,
     /// The remote replica's clock at the time of `compared`. Garbage collection extrapolates from
     /// it to tell whether a record has expired everywhere.
-    pub(super) stamp: Millis,
+    pub(super) timestamp: Millis,
     /// The number of keys that anti-entropy has compared individually. `repairs` counts those that
     /// differed.
     pub(super) keys_compared: u64,
@@ -143,7 +143,7 @@ impl HandoffQueue {
         let summary = self.round.take_if(|round| round.is_complete())?.summary;
         let is_known = self.acked.as_ref().is_some_and(|acked| {
             (&acked.watermark, &acked.retired) == (&summary.watermark, &summary.retired)
-                && acked.stamp >= awaited.min(summary.stamp)
+                && acked.timestamp >= awaited.min(summary.timestamp)
         });
         (!is_known).then_some(summary)
     }
@@ -256,10 +256,10 @@ impl EventualReplicas {
         let id = partition.id();
         let group = others.iter().copied().fold(id, PartitionId::min);
         let progress = partition.replica.restored_progress.take().unwrap_or_default();
-        let stamp = partition.replica.last_timestamp();
+        let timestamp = partition.replica.last_timestamp();
         let tables = partition.replica.tables_mut();
         let mut copy = EventualReplica::new((replica, group), *progress, self.rules, tables);
-        copy.written_at = (stamp > Millis(0)).then_some(stamp);
+        copy.written_at = (timestamp > Millis(0)).then_some(timestamp);
         let writers = self.writers.iter().filter(|writer| writer.copy == id);
         copy.writers = writers.copied().collect();
         tables.set_eventual(copy);
@@ -300,16 +300,16 @@ impl<M: StateMachine> Bucket<M> {
         requested_ids: &[Vec<PartitionId>],
         writers: &[WriterName],
     ) {
-        self.copies.writers = writers.to_vec();
+        self.replicas.writers = writers.to_vec();
         let is_here = |copy: &&PartitionId| others.contains_key(copy);
-        let own = requested_ids.iter().map(|copies| copies.iter().find(is_here).copied());
-        self.copies.own = (self.partitions.len(), own.collect());
-        (self.copies.rules, self.copies.others) = (rules, others);
-        let (copies, incarnation) = (&self.copies, self.incarnation);
+        let own = requested_ids.iter().map(|replicas| replicas.iter().find(is_here).copied());
+        self.replicas.own = (self.partitions.len(), own.collect());
+        (self.replicas.rules, self.replicas.others) = (rules, others);
+        let (replicas, incarnation) = (&self.replicas, self.incarnation);
         self.partitions
             .iter_mut()
             .flatten()
-            .for_each(|partition| copies.begin(partition, incarnation));
+            .for_each(|partition| replicas.begin(partition, incarnation));
     }
 
     /// Maps a logical partition of eventual tables to the local replica that serves it. Other
@@ -318,19 +318,19 @@ impl<M: StateMachine> Bucket<M> {
     pub(super) fn local_replica_for(&self, requested: PartitionId) -> PartitionId {
         match requested.index() < self.partitions.len() {
             true => requested,
-            false => self.copies.local_replica_for(requested),
+            false => self.replicas.local_replica_for(requested),
         }
     }
 
     /// Returns whether this Bucket has replicas of eventual tables.
     pub fn has_eventual_replicas(&self) -> bool {
-        !self.copies.others.is_empty()
+        !self.replicas.others.is_empty()
     }
 
     /// Returns the replication messages that are due for remote replicas.
     pub fn replication_messages(&mut self, now: Now) -> Vec<ReplicaMessage> {
         let mut messages = Vec::new();
-        let EventualReplicas { others, queues, collectors, .. } = &mut self.copies;
+        let EventualReplicas { others, queues, collectors, .. } = &mut self.replicas;
         for (from, others) in others {
             let Some(Some(partition)) = self.partitions.get_mut(from.index()) else { continue };
             let tables = partition.replica.tables_mut();
@@ -405,14 +405,14 @@ impl<M: StateMachine> Bucket<M> {
     ) {
         let is_current =
             |queue: &HandoffQueue| queue.sent.as_ref().is_some_and(|sent| sent.number == number);
-        if !self.copies.queues.get(&between).is_some_and(is_current) {
+        if !self.replicas.queues.get(&between).is_some_and(is_current) {
             return;
         }
         let has_learned = match reply {
             ReplicationReply::Misaddressed(address) => self.learn_address(between, address),
             ReplicationReply::Applied | ReplicationReply::Failed => false,
         };
-        let queue = self.copies.queues.entry(between).or_default();
+        let queue = self.replicas.queues.entry(between).or_default();
         if reply != ReplicationReply::Applied {
             return queue.fail(if has_learned { now.mono } else { now.mono + RETRY_MS });
         }
@@ -428,7 +428,7 @@ impl<M: StateMachine> Bucket<M> {
         if !self.is_up_to_date(between.0) {
             return false;
         }
-        let queue = self.copies.queues.entry(between).or_default();
+        let queue = self.replicas.queues.entry(between).or_default();
         if queue.address.replace(address) != Some(address) {
             // The replica at the new address has received neither the round's repairs nor any
             // summary.
@@ -460,6 +460,6 @@ impl<M: StateMachine> Bucket<M> {
                 keys_compared: queue.keys_compared,
                 repairs: queue.repairs,
             };
-        self.copies.queues.range(all).map(readiness).collect()
+        self.replicas.queues.range(all).map(readiness).collect()
     }
 }

@@ -43,18 +43,18 @@ fn run(
     bucket: &mut Bucket<Redis>,
     hasher: KeyHasher,
     code: OpCode,
-    words: &[&str],
+    args: &[&str],
     now: u64,
 ) -> String {
     let mut batch = Batch::new();
     let head = OpHead {
         code,
-        partition: PartitionId(words[0].len() as u16 % 2),
+        partition: PartitionId(args[0].len() as u16 % 2),
         table: TableIndex::default(),
         resp3: false,
-        hash: hasher.hash(words[0].as_bytes()),
+        hash: hasher.hash(args[0].as_bytes()),
     };
-    batch.push(head, words.iter().map(|word| word.as_bytes()));
+    batch.push(head, args.iter().map(|arg| arg.as_bytes()));
     let executed = bucket.execute(batch, Replies::default(), at(now), &mut Outbox::default());
     let Executed::Done(_, replies) = executed else { panic!("no other holds a lock") };
     String::from_utf8_lossy(replies.get(0)).into_owned()
@@ -164,11 +164,11 @@ impl SingleNodeBucket {
         (self.rng.next_u32() as usize) % sides
     }
 
-    fn op(&self, batch: &mut Batch, code: OpCode, words: &[&str]) {
-        let hash = self.hasher.hash(words[0].as_bytes());
+    fn op(&self, batch: &mut Batch, code: OpCode, args: &[&str]) {
+        let hash = self.hasher.hash(args[0].as_bytes());
         let table = TableIndex::default();
         let head = OpHead { code, partition: PARTITION, table, resp3: false, hash };
-        batch.push(head, words.iter().map(|word| word.as_bytes()));
+        batch.push(head, args.iter().map(|arg| arg.as_bytes()));
     }
 
     /// Generates a random batch of operations on one or two keys each.
@@ -250,8 +250,8 @@ impl SingleNodeBucket {
         let txn = TxnId { node: NodeId(2), incarnation: Incarnation(1), sequence, attempt: 0 };
         let key = KEYS[self.random_below(3)].as_bytes().to_vec();
         let access = if self.random_below(2) == 0 { Access::Read } else { Access::Write };
-        let claim = LockRequest { key: LockKey::Key(TableIndex::default(), key), access };
-        let part = TxnPart { batch: Batch::new(), locks: vec![claim], watched: Vec::new() };
+        let lock_request = LockRequest { key: LockKey::Key(TableIndex::default(), key), access };
+        let part = TxnPart { batch: Batch::new(), locks: vec![lock_request], watched: Vec::new() };
         let age = Age { time: 0, node: NodeId(2), tie: sequence };
         let lock =
             Lock { txn, age, mode: Mode::ReadModifyWrite, part, done_below: 0, pinned: None };
@@ -308,9 +308,9 @@ fn a_watched_key_that_expires_while_its_transaction_is_logged_is_still_seen() {
         [(0, true), (INCARNATION, true), (INCARNATION + 50, true), (INCARNATION, false), (0, false)]
     {
         let mut harness = SingleNodeBucket::new(1, logged);
-        for (code, words) in [(SET, &["a", "1", "PX", "9000"][..]), (WATCH, &["a"])] {
+        for (code, args) in [(SET, &["a", "1", "PX", "9000"][..]), (WATCH, &["a"])] {
             let mut batch = Batch::new();
-            harness.op(&mut batch, code, words);
+            harness.op(&mut batch, code, args);
             harness.execute(batch);
             while harness.answered.len() < 1 + usize::from(code == WATCH) {
                 harness.flush();
@@ -355,12 +355,12 @@ const BACKUP: OpCode = OpCode(94);
 const RELEASE: OpCode = OpCode(95);
 
 /// Runs a keyless operation on both partitions at time `now`, and returns their replies.
-fn run_on_all(bucket: &mut Bucket<Redis>, code: OpCode, words: &[&str], now: u64) -> [String; 2] {
+fn run_on_all(bucket: &mut Bucket<Redis>, code: OpCode, args: &[&str], now: u64) -> [String; 2] {
     [0, 1].map(|partition| {
         let partition = PartitionId(partition);
         let head = OpHead { code, partition, table: TableIndex::default(), resp3: false, hash: 0 };
         let mut batch = Batch::new();
-        batch.push(head, words.iter().map(|word| word.as_bytes()));
+        batch.push(head, args.iter().map(|arg| arg.as_bytes()));
         match bucket.execute(batch, Replies::default(), at(now), &mut Outbox::default()) {
             Executed::Done(_, replies) => String::from_utf8_lossy(replies.get(0)).into_owned(),
             Executed::Parked(_) => panic!("nobody holds a lock"),
@@ -380,8 +380,8 @@ fn begin_backup(bucket: &mut Bucket<Redis>, name: &str, now: u64) -> [String; 2]
 /// Returns whether both partitions still have their backups.
 fn has_backups(bucket: &mut Bucket<Redis>, tokens: &[String; 2], now: u64) -> bool {
     let have = [0, 1].map(|index| {
-        let words = ["image", &index.to_string(), &tokens[index], "0"];
-        run_on_all(bucket, IMAGE, &words, now)[index].starts_with('$')
+        let args = ["image", &index.to_string(), &tokens[index], "0"];
+        run_on_all(bucket, IMAGE, &args, now)[index].starts_with('$')
     });
     assert_eq!(have[0], have[1]);
     have[0]
@@ -445,7 +445,7 @@ type Line<'a> = (OpCode, &'a [&'a str]);
 impl SingleNodeBucket {
     fn run(&mut self, lines: &[Line<'_>]) -> (Batch, Replies) {
         let mut batch = Batch::new();
-        lines.iter().for_each(|(code, words)| self.op(&mut batch, *code, words));
+        lines.iter().for_each(|(code, args)| self.op(&mut batch, *code, args));
         self.answer(batch)
     }
 
@@ -504,8 +504,9 @@ fn late_replies_have_the_same_limit_as_immediate_replies() {
         let txn = TxnId { node: NodeId(2), incarnation: Incarnation(1), sequence: 1, attempt: 0 };
         if case == "behind a lock" {
             let lock_key = LockKey::Key(TableIndex::default(), b"b".to_vec());
-            let claim = LockRequest { key: lock_key, access: Access::Write };
-            let share = TxnPart { batch: Batch::new(), locks: vec![claim], watched: Vec::new() };
+            let lock_request = LockRequest { key: lock_key, access: Access::Write };
+            let share =
+                TxnPart { batch: Batch::new(), locks: vec![lock_request], watched: Vec::new() };
             let age = Age { time: 0, node: NodeId(2), tie: 1 };
             let lock = Lock {
                 txn,
@@ -518,7 +519,7 @@ fn late_replies_have_the_same_limit_as_immediate_replies() {
             harness.deliver(ToPartition::Lock(Box::new(lock)));
         }
         let mut batch = Batch::new();
-        first.iter().for_each(|(code, words)| harness.op(&mut batch, *code, words));
+        first.iter().for_each(|(code, args)| harness.op(&mut batch, *code, args));
         (0..READS).for_each(|_| harness.op(&mut batch, code, &[key]));
         if case == "behind a lock" {
             harness.execute(batch.clone());
@@ -566,7 +567,7 @@ fn underestimated_replies_are_bounded() {
     let mut counts = [0; 3];
     for (batch, replies) in answered.iter().skip(1) {
         let long = replies.bytes.len() > 4 << 20;
-        let refused = !long && replies.bytes.windows(9).any(|words| words == b"-TRYAGAIN");
+        let refused = !long && replies.bytes.windows(9).any(|args| args == b"-TRYAGAIN");
         counts[usize::from(refused) + 2 * usize::from(!long && !refused)] += 1;
         // Writes always get their reply, and a read that is followed by a write is never retried.
         assert_eq!(replies.deferred.is_empty(), long || batch.len() == 3, "{replies:?}");

@@ -81,7 +81,7 @@ impl TombstoneCollector {
     fn advance(
         &mut self,
         copy: &EventualReplica,
-        stamp: Millis,
+        timestamp: Millis,
         peers: usize,
         now: Now,
     ) -> Option<Vec<u8>> {
@@ -92,14 +92,14 @@ impl TombstoneCollector {
         // The numbers of a burst of writes can run some milliseconds ahead of its timestamp.
         let written = copy.written_at.map(|at| Dot::before(own, Millis(at.0 + ADVANCE_MS)));
         let is_behind = written.is_some_and(|dot| !progress.watermark().contains(dot))
-            || stamp < self.awaited
+            || timestamp < self.awaited
             || !self.unknown.is_empty()
             || progress.drained_writers(own.node(), peers).next().is_some();
         if self.retiring.is_empty() && (!is_behind || now.mono < self.advance_at) {
             return None;
         }
         self.advance_at = now.mono + ADVANCE_MS;
-        let mut summary = progress.summary(stamp);
+        let mut summary = progress.summary(timestamp);
         summary.retired.extend(&self.retiring);
         for replica in std::mem::take(&mut self.unknown) {
             summary.watermark.add(Dot { replica, number: 1 });
@@ -114,15 +114,15 @@ impl<M: StateMachine> Bucket<M> {
     /// tombstones and free expired values.
     pub fn collect_garbage(&mut self, now: Now) -> Vec<ReplicaMessage> {
         let is_short = self.is_short_of_memory();
-        let copies: Vec<PartitionId> = self.copies.others.keys().copied().collect();
-        copies.into_iter().filter_map(|id| self.collect_replica(id, is_short, now)).collect()
+        let replicas: Vec<PartitionId> = self.replicas.others.keys().copied().collect();
+        replicas.into_iter().filter_map(|id| self.collect_replica(id, is_short, now)).collect()
     }
 
     /// Returns whether the node is close to its memory limit, relative to the size of the local
     /// replicas.
     pub(super) fn is_short_of_memory(&self) -> bool {
-        let copies = self.copies.others.keys().filter_map(|id| self.partition(*id));
-        let bytes: usize = copies.map(|one| one.replica.tables().bytes()).sum();
+        let replicas = self.replicas.others.keys().filter_map(|id| self.partition(*id));
+        let bytes: usize = replicas.map(|one| one.replica.tables().bytes()).sum();
         self.budget.node_room().is_some_and(|room| room <= bytes / RESERVE_PART)
     }
 
@@ -132,17 +132,17 @@ impl<M: StateMachine> Bucket<M> {
         is_short: bool,
         now: Now,
     ) -> Option<ReplicaMessage> {
-        let others = self.copies.others.get(&id)?;
+        let others = self.replicas.others.get(&id)?;
         let peers = others.len();
         let mut writers: Vec<ReplicaId> =
-            others.iter().map(|to| self.copies.address((id, *to)).writer).collect();
+            others.iter().map(|to| self.replicas.address((id, *to)).writer).collect();
         let peer_clocks = self.slowest_peer_clock(id, is_short, now);
         let partition = self.partitions.get_mut(id.index())?.as_mut()?;
         if !partition.is_led_here() || partition.has_long_backlog() {
             return None;
         }
         let expired_everywhere = partition.timestamp(now).min(peer_clocks);
-        let collector = self.copies.collectors.entry(id).or_default();
+        let collector = self.replicas.collectors.entry(id).or_default();
         let copy = partition.replica.tables().eventual()?;
         let summary = collector.advance(copy, partition.replica.last_timestamp(), peers, now);
         writers.push(copy.replica);
@@ -155,7 +155,7 @@ impl<M: StateMachine> Bucket<M> {
             false => expired_everywhere.min(copy.progress.synced_until(copy.replica.node(), peers)),
         };
         let (mut collected, mut freed) = (ReplicationDelta::default(), ReplicationDelta::default());
-        for _ in 0..SWEEP_STEPS_MAX.div_ceil(self.copies.others.len()) {
+        for _ in 0..SWEEP_STEPS_MAX.div_ceil(self.replicas.others.len()) {
             let before = collected.len();
             for (table, name) in partition.take_deleted(now) {
                 let tables = partition.replica.tables();
@@ -202,14 +202,21 @@ impl<M: StateMachine> Bucket<M> {
     /// monotonic time since. The estimate keeps advancing while a replica is unreachable.
     fn slowest_peer_clock(&self, id: PartitionId, is_short: bool, now: Now) -> Millis {
         let clock = |to: &PartitionId| {
-            let Some(queue) = self.copies.queues.get(&(id, *to)) else { return Millis(0) };
+            let Some(queue) = self.replicas.queues.get(&(id, *to)) else { return Millis(0) };
             let has_waited = queue.first_round_at.is_some_and(|at| now.mono >= at + FIRST_CLOCK_MS);
             match queue.compared {
-                Some(at) => Millis(queue.stamp.0.saturating_add(now.mono.saturating_sub(at))),
+                Some(at) => Millis(queue.timestamp.0.saturating_add(now.mono.saturating_sub(at))),
                 None if is_short && has_waited => Millis::LATEST,
                 None => Millis(0),
             }
         };
-        self.copies.others.get(&id).into_iter().flatten().map(clock).min().unwrap_or(Millis::LATEST)
+        self.replicas
+            .others
+            .get(&id)
+            .into_iter()
+            .flatten()
+            .map(clock)
+            .min()
+            .unwrap_or(Millis::LATEST)
     }
 }

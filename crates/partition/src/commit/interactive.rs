@@ -44,21 +44,21 @@ impl<M: StateMachine> Partition<M> {
                 false => self.on_lock(lock, ticket, now, effects),
             };
         }
-        let mut claims = locks_for_part::<M>(&lock.part);
+        let mut lock_requests = locks_for_part::<M>(&lock.part);
         let has_all = self.locks.holds(&LockKey::Whole, txn);
-        claims.retain(|claim| !has_all && !self.locks.holds(&claim.key, txn));
-        if self.conflict(txn, &claims) {
+        lock_requests.retain(|lock_request| !has_all && !self.locks.holds(&lock_request.key, txn));
+        if self.conflict(txn, &lock_requests) {
             let age = lock.age;
             return self.queue(
                 ticket,
                 age,
                 Some(txn),
-                claims,
+                lock_requests,
                 WaitingRequest::Extend(lock),
                 effects,
             );
         }
-        self.hold_more(&lock, &claims);
+        self.hold_more(&lock, &lock_requests);
         self.lock(lock, now, effects);
     }
 
@@ -66,32 +66,34 @@ impl<M: StateMachine> Partition<M> {
     pub(crate) fn extended(
         &mut self,
         lock: Box<Lock>,
-        claims: &[LockRequest],
+        lock_requests: &[LockRequest],
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
         self.tickets.remove(&lock.txn);
-        self.hold_more(&lock, claims);
-        let uncontended = self.locks.remove_waiter(claims);
+        self.hold_more(&lock, lock_requests);
+        let uncontended = self.locks.remove_waiter(lock_requests);
         self.report_uncontended(uncontended, effects);
         self.lock(lock, now, effects);
     }
 
-    fn hold_more(&mut self, lock: &Lock, claims: &[LockRequest]) {
+    fn hold_more(&mut self, lock: &Lock, lock_requests: &[LockRequest]) {
         let Some(held) = self.held.get_mut(&lock.txn) else { return };
-        claims.iter().for_each(|claim| self.locks.hold(claim, lock.txn, lock.age));
-        held.claims.extend_from_slice(claims);
+        lock_requests
+            .iter()
+            .for_each(|lock_request| self.locks.hold(lock_request, lock.txn, lock.age));
+        held.lock_requests.extend_from_slice(lock_requests);
     }
 
     /// Returns the timestamp of a grant. The timestamp is frozen once a transaction locks the whole
     /// partition, so a key that it has listed cannot expire before it reads the value.
     pub(super) fn grant_timestamp(&mut self, lock: &Lock, now: Now) -> Millis {
-        let stamp = self.timestamp_for(lock.pinned, now);
-        let Some(held) = self.held.get_mut(&lock.txn) else { return stamp };
-        if lock.part.locks.iter().any(|claim| claim.key == LockKey::Whole) {
-            held.scan_timestamp = Some(stamp);
+        let timestamp = self.timestamp_for(lock.pinned, now);
+        let Some(held) = self.held.get_mut(&lock.txn) else { return timestamp };
+        if lock.part.locks.iter().any(|lock_request| lock_request.key == LockKey::Whole) {
+            held.scan_timestamp = Some(timestamp);
         }
-        held.scan_timestamp.unwrap_or(stamp)
+        held.scan_timestamp.unwrap_or(timestamp)
     }
 
     /// Returns the index that the replica on the Coordinator's node must apply to serve this grant,
@@ -103,7 +105,7 @@ impl<M: StateMachine> Partition<M> {
             return None;
         }
         let tables = self.replica.tables();
-        let bytes = lock.part.locks.iter().map(|claim| match &claim.key {
+        let bytes = lock.part.locks.iter().map(|lock_request| match &lock_request.key {
             LockKey::Key(table, key) => tables.value_bytes(*table, tables.hasher().hash(key), key),
             LockKey::Whole => 0,
         });
@@ -113,12 +115,17 @@ impl<M: StateMachine> Partition<M> {
     }
 
     /// Builds the message that delegates a grant to the replica on the Coordinator's node.
-    pub(super) fn delegate_read(&self, lock: Lock, index: u64, stamp: Millis) -> PartitionEffect {
+    pub(super) fn delegate_read(
+        &self,
+        lock: Lock,
+        index: u64,
+        timestamp: Millis,
+    ) -> PartitionEffect {
         let node = lock.txn.node;
         let intents = self.replica.intents().iter().filter(|(_, intent)| intent.is_applied());
         let committed = intents.map(|(txn, _)| *txn).collect();
         let follower_read =
-            FollowerRead { lock, index, committed, term: self.term, time: self.clock, stamp };
+            FollowerRead { lock, index, committed, term: self.term, time: self.clock, timestamp };
         PartitionEffect::Replica(node, self.id, ToPartition::FollowerRead(Box::new(follower_read)))
     }
 
@@ -127,21 +134,21 @@ impl<M: StateMachine> Partition<M> {
     pub(crate) fn serve_follower_reads(&mut self, now: Now, effects: &mut Vec<PartitionEffect>) {
         let applied = self.pipeline.as_ref().map_or(0, |pipeline| pipeline.group().applied_index());
         for (follower_read, since) in std::mem::take(&mut self.follower_reads) {
-            let FollowerRead { index, term, time, stamp, .. } = follower_read;
+            let FollowerRead { index, term, time, timestamp, .. } = follower_read;
             if applied >= index || !enabled(Rule::FollowerReadsWaitForTheLog) {
                 if enabled(Rule::FollowerReadsCarryCommits) {
                     follower_read.committed.iter().for_each(|txn| self.replica.apply_early(*txn));
                 }
                 let Lock { txn, mode, part, .. } = follower_read.lock;
-                let images = self.replica.key_snapshots(&part.locks, stamp);
+                let images = self.replica.key_snapshots(&part.locks, timestamp);
                 let (partition, replies) = (self.id, Replies::default());
-                let expiries = self.replica.expiries(&part.locks, mode, stamp);
+                let expiries = self.replica.expiries(&part.locks, mode, timestamp);
                 let granted = ToCoordinator::Granted {
                     txn,
                     partition,
                     term,
                     time,
-                    stamp,
+                    timestamp,
                     expiries,
                     replies,
                     images,

@@ -200,14 +200,14 @@ impl<M: StateMachine> Partition<M> {
     /// their markers are applied.
     pub(super) fn on_applied(
         &mut self,
-        floors: Vec<TxnId>,
+        watermarks: Vec<TxnId>,
         mut txns: Vec<TxnId>,
         from: PartitionId,
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) {
-        if !floors.is_empty() {
-            self.propose(Mutation::Watermarks(floors, from), Completion::Nothing, now, effects);
+        if !watermarks.is_empty() {
+            self.propose(Mutation::Watermarks(watermarks, from), Completion::Nothing, now, effects);
         }
         let is_open = |txn: &TxnId| {
             self.replica.outcomes().awaits(*txn, from)
@@ -233,7 +233,7 @@ impl<M: StateMachine> Partition<M> {
         }
         if self.pipeline.is_none() {
             let applied =
-                ToPartition::Applied { floors: Vec::new(), txns: vec![txn], from: self.id };
+                ToPartition::Applied { watermarks: Vec::new(), txns: vec![txn], from: self.id };
             return effects.push(PartitionEffect::Partition(to, applied));
         }
         let txns = self.confirmations.entry(to).or_default();
@@ -251,13 +251,13 @@ impl<M: StateMachine> Partition<M> {
         }
         let reached = self.replica.low_watermarks();
         while let Some((to, mut txns)) = self.confirmations.pop_first() {
-            let mut floors = Vec::new();
+            let mut watermarks = Vec::new();
             txns.retain(|txn| {
-                let floor = reached.get(&txn.node).filter(|floor| txn < floor);
-                floors.extend(floor.filter(|floor| !floors.contains(*floor)));
-                floor.is_none()
+                let watermark = reached.get(&txn.node).filter(|watermark| txn < watermark);
+                watermarks.extend(watermark.filter(|watermark| !watermarks.contains(*watermark)));
+                watermark.is_none()
             });
-            let applied = ToPartition::Applied { floors, txns, from: self.id };
+            let applied = ToPartition::Applied { watermarks, txns, from: self.id };
             effects.push(PartitionEffect::Partition(to, applied));
         }
     }

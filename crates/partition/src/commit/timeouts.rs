@@ -27,8 +27,8 @@ impl<M: StateMachine> Partition<M> {
         match &mut self.pipeline {
             Some(pipeline) => pipeline.propose(mutation, Completion::Nothing),
             None => {
-                let stamp = self.replica.last_timestamp();
-                self.replica.apply(mutation, stamp, &mut Vec::new());
+                let timestamp = self.replica.last_timestamp();
+                self.replica.apply(mutation, timestamp, &mut Vec::new());
             }
         }
     }
@@ -72,24 +72,24 @@ impl<M: StateMachine> Partition<M> {
             self.replica.expire_watches(self.replica.last_timestamp());
             return;
         }
-        let stamp = self.timestamp(now);
-        self.replica.expire_watches(stamp);
+        let timestamp = self.timestamp(now);
+        self.replica.expire_watches(timestamp);
         let locks = &self.locks;
         self.replica
             .waiters_mut()
-            .tick(stamp, |table, key| locks.blocks(table, key, Access::Write));
+            .tick(timestamp, |table, key| locks.blocks(table, key, Access::Write));
         if self.held.is_empty() && self.replica.outcomes().is_empty() {
             return;
         }
         self.query_stale_locks(now, effects);
-        self.resend_commits(now, stamp, effects);
+        self.resend_commits(now, timestamp, effects);
         let aged = &mut self.intent_timers;
         // Returns an intent's age and whether a message about it is due. The first is due `first`
         // ms after this leader saw the intent, and later ones at the retry interval.
-        let mut due = |txn: &TxnId, stamped: Millis, first: u64| {
+        let mut due = |txn: &TxnId, timestamped: Millis, first: u64| {
             let since = match enabled(Rule::IntentsAgeHere) {
                 true => now.mono,
-                false => (now.mono + stamped.0).saturating_sub(now.wall.0),
+                false => (now.mono + timestamped.0).saturating_sub(now.wall.0),
             };
             let fresh = IntentTimer { since, next: since.saturating_add(first) };
             let IntentTimer { since, next } = *aged.entry(*txn).or_insert(fresh);
@@ -141,14 +141,16 @@ impl<M: StateMachine> Partition<M> {
     /// - A long-running script holds one of the locks.
     /// - The request covers the whole partition while an intent is stuck in doubt. Requests for all
     ///   other keys would queue behind it.
-    pub(crate) fn fail_fast_reason(&self, claims: &[LockRequest]) -> Option<Refusal> {
-        let conflicts =
-            |txn: &TxnId| claims.iter().any(|claim| self.locks.is_blocked_by(*txn, claim));
+    pub(crate) fn fail_fast_reason(&self, lock_requests: &[LockRequest]) -> Option<Refusal> {
+        let conflicts = |txn: &TxnId| {
+            lock_requests.iter().any(|lock_request| self.locks.is_blocked_by(*txn, lock_request))
+        };
         if self.busy.iter().any(conflicts) {
             return Some(Refusal::Busy);
         }
-        (self.is_stuck && claims.iter().any(|claim| claim.key == LockKey::Whole))
-            .then_some(Refusal::Locked)
+        (self.is_stuck
+            && lock_requests.iter().any(|lock_request| lock_request.key == LockKey::Whole))
+        .then_some(Refusal::Locked)
     }
 
     /// Returns the rejection for a message whose lock request should fail instead of waiting.
@@ -164,12 +166,12 @@ impl<M: StateMachine> Partition<M> {
 
     /// Resends commits that have been unconfirmed for the retry interval. Most are confirmed in
     /// time, so they share one timer.
-    fn resend_commits(&mut self, now: Now, stamp: Millis, effects: &mut Vec<PartitionEffect>) {
+    fn resend_commits(&mut self, now: Now, timestamp: Millis, effects: &mut Vec<PartitionEffect>) {
         if now.mono < self.repeat_at || !enabled(Rule::PrimaryDrives) {
             return;
         }
         for (txn, participant, since) in self.replica.outcomes().unconfirmed() {
-            if since.0.saturating_add(REPEAT_AFTER_MS) <= stamp.0 {
+            if since.0.saturating_add(REPEAT_AFTER_MS) <= timestamp.0 {
                 self.repeat_at = now.mono.saturating_add(REPEAT_AFTER_MS);
                 self.send_decision(txn, Decision::Commit, participant, effects);
             }

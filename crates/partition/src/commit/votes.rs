@@ -35,12 +35,19 @@ impl<M: StateMachine> Partition<M> {
         if known || self.replica.is_finished(txn) {
             return;
         }
-        let claims = locks_for_part::<M>(&lock.part);
-        if self.conflict(txn, &claims) {
-            self.queue(ticket, lock.age, Some(txn), claims, WaitingRequest::Lock(lock), effects);
+        let lock_requests = locks_for_part::<M>(&lock.part);
+        if self.conflict(txn, &lock_requests) {
+            self.queue(
+                ticket,
+                lock.age,
+                Some(txn),
+                lock_requests,
+                WaitingRequest::Lock(lock),
+                effects,
+            );
             return;
         }
-        self.hold(txn, lock.age, claims, Some(self.term), now.mono);
+        self.hold(txn, lock.age, lock_requests, Some(self.term), now.mono);
         self.lock(lock, now, effects);
     }
 
@@ -52,10 +59,10 @@ impl<M: StateMachine> Partition<M> {
 
     /// Returns whether the requested keys hold more data than may be collected at one node. Large
     /// collections are not counted if they `are_shared` rather than copied.
-    fn exceeds_collect_limit(&self, claims: &[LockRequest], are_shared: bool) -> bool {
+    fn exceeds_collect_limit(&self, lock_requests: &[LockRequest], are_shared: bool) -> bool {
         let tables = self.replica.tables();
         let (mut cost, mut elements) = (TxnCost::default(), 0);
-        let mut keys = claims.iter().filter_map(|claim| match &claim.key {
+        let mut keys = lock_requests.iter().filter_map(|lock_request| match &lock_request.key {
             LockKey::Key(table, key) => Some((*table, key)),
             _ => None,
         });
@@ -71,17 +78,17 @@ impl<M: StateMachine> Partition<M> {
     }
 
     pub(super) fn grant(&mut self, lock: Box<Lock>, now: Now, effects: &mut Vec<PartitionEffect>) {
-        let stamp = self.grant_timestamp(&lock, now);
-        if !self.replica.is_unchanged(&lock.part.watched, stamp) {
+        let timestamp = self.grant_timestamp(&lock, now);
+        if !self.replica.is_unchanged(&lock.part.watched, timestamp) {
             self.report_watch_changed(lock.txn, effects);
             return;
         }
         self.replica.clear_expired();
         let referred = self.follower_read_index(&lock);
-        let held = self.held.get(&lock.txn).map_or(&[][..], |held| &held.claims);
+        let held = self.held.get(&lock.txn).map_or(&[][..], |held| &held.lock_requests);
         let is_interactive = matches!(lock.mode, Mode::Interactive { .. });
         let requested = if is_interactive { &lock.part.locks[..] } else { held };
-        let expiries = self.replica.expiries(requested, lock.mode, stamp);
+        let expiries = self.replica.expiries(requested, lock.mode, timestamp);
         let (shown, are_shared) = match lock.mode {
             Mode::ReadModifyWrite => (held, false),
             Mode::Interactive { .. } => {
@@ -92,10 +99,10 @@ impl<M: StateMachine> Partition<M> {
         if self.exceeds_collect_limit(shown, are_shared) {
             return self.report_cost_limit(lock.txn, effects);
         }
-        let images = self.replica.key_snapshots(shown, stamp);
+        let images = self.replica.key_snapshots(shown, timestamp);
         let replies = match lock.mode {
             Mode::Read | Mode::Conditional | Mode::Interactive { .. } => {
-                self.replica.read_all(&lock.part.batch, stamp)
+                self.replica.read_all(&lock.part.batch, timestamp)
             }
             Mode::ReadModifyWrite | Mode::Write => Ok(Replies::default()),
         };
@@ -113,9 +120,10 @@ impl<M: StateMachine> Partition<M> {
                 };
                 // A key must stay while a transaction may read it at an earlier timestamp. An empty
                 // mutation logs the time, which is enough to keep the key expired.
-                let claim =
+                let lock_request =
                     LockRequest { key: LockKey::Key(*table, key.clone()), access: Access::Write };
-                let stays = lock.pinned.is_some() || self.locks.conflicts(Some(lock.txn), &claim);
+                let stays =
+                    lock.pinned.is_some() || self.locks.conflicts(Some(lock.txn), &lock_request);
                 let mutation = match stays {
                     true => Mutation::Applied(Vec::new(), self.id),
                     false => Mutation::Expire(*table, key),
@@ -129,14 +137,14 @@ impl<M: StateMachine> Partition<M> {
             }
         }
         if let Some(index) = referred {
-            return effects.push(self.delegate_read(*lock, index, stamp));
+            return effects.push(self.delegate_read(*lock, index, timestamp));
         }
         let granted = ToCoordinator::Granted {
             txn: lock.txn,
             partition: self.id,
             term: self.term,
             time: self.clock,
-            stamp,
+            timestamp,
             expiries,
             replies,
             images,
@@ -192,7 +200,7 @@ impl<M: StateMachine> Partition<M> {
             // The locks were lost, so the keys may have changed since the transaction's timestamp.
             return self.vote(txn, None, effects);
         }
-        let claims = match &prepare.work {
+        let lock_requests = match &prepare.work {
             Prepared::Part(part) => locks_for_part::<M>(part),
             // A prepare with computed key values is valid only after a `Lock`.
             Prepared::KeyStates(_) | Prepared::Whole(..) => {
@@ -200,22 +208,22 @@ impl<M: StateMachine> Partition<M> {
                 return;
             }
         };
-        if self.conflict(txn, &claims) {
+        if self.conflict(txn, &lock_requests) {
             self.queue(
                 ticket,
                 prepare.age,
                 Some(txn),
-                claims,
+                lock_requests,
                 WaitingRequest::Prepare(prepare, now.mono),
                 effects,
             );
             return;
         }
         if prepare.is_single_partition() && watched(&prepare).is_empty() {
-            self.propose_prepare(prepare, None, &claims, now, effects);
+            self.propose_prepare(prepare, None, &lock_requests, now, effects);
             return;
         }
-        self.hold(txn, prepare.age, claims, None, now.mono);
+        self.hold(txn, prepare.age, lock_requests, None, now.mono);
         self.prepare(prepare, now, effects);
     }
 
@@ -258,30 +266,33 @@ impl<M: StateMachine> Partition<M> {
             let expiring = ToCoordinator::Expiring { txn };
             return effects.push(PartitionEffect::Coordinator(txn.node, expiring));
         }
-        let has_stamp = prepare.checked.is_some() || !watched(&prepare).is_empty();
-        let checked = has_stamp.then(|| self.timestamp_for(prepare.checked, now));
-        if checked.is_some_and(|stamp| !self.replica.is_unchanged(watched(&prepare), stamp)) {
+        let has_timestamp = prepare.checked.is_some() || !watched(&prepare).is_empty();
+        let checked = has_timestamp.then(|| self.timestamp_for(prepare.checked, now));
+        if checked.is_some_and(|timestamp| !self.replica.is_unchanged(watched(&prepare), timestamp))
+        {
             return self.report_watch_changed(txn, effects);
         }
-        let mut claims = Vec::new();
+        let mut lock_requests = Vec::new();
         if let Some(held) = self.held.get_mut(&txn) {
             held.unlogged = None;
             // Borrow the claims while the entry is encoded. An in-memory partition applies the
             // prepare immediately and may release the locks, so it needs a clone.
-            claims = match self.pipeline {
-                Some(_) => std::mem::take(&mut held.claims),
-                None => held.claims.clone(),
+            lock_requests = match self.pipeline {
+                Some(_) => std::mem::take(&mut held.lock_requests),
+                None => held.lock_requests.clone(),
             };
         }
         let mut released = Vec::new();
         if !enabled(Rule::ReadKeysArePrepared) {
-            released = claims.extract_if(.., |claim| claim.access == Access::Read).collect();
+            released = lock_requests
+                .extract_if(.., |lock_request| lock_request.access == Access::Read)
+                .collect();
         }
-        let locks_on = self.propose_prepare(prepare, checked, &claims, now, effects);
+        let locks_on = self.propose_prepare(prepare, checked, &lock_requests, now, effects);
         if let (Some(_), Some(held)) = (&self.pipeline, self.held.get_mut(&txn)) {
-            held.claims = claims;
+            held.lock_requests = lock_requests;
         }
-        self.release_claims(released, txn, effects);
+        self.release_requested_locks(released, txn, effects);
         if !locks_on {
             self.release(txn, effects);
         }
@@ -294,19 +305,19 @@ impl<M: StateMachine> Partition<M> {
         if prepare.checked.is_some() || prepare.participants.len() < 2 {
             return false;
         }
-        let stamp = self.timestamp(now);
+        let timestamp = self.timestamp(now);
         let Some(held) = self.held.get(&prepare.txn) else { return false };
         let tables = self.replica.tables();
-        let expires_soon = |claim: &LockRequest| match &claim.key {
+        let expires_soon = |lock_request: &LockRequest| match &lock_request.key {
             LockKey::Key(table, key) if tables.volatile(*table) > 0 => {
-                let next = tables.expiries(*table, key, stamp).next;
-                next.is_some_and(|next| next.0 <= stamp.0.saturating_add(PART_SPREAD_MAX_MS))
+                let next = tables.expiries(*table, key, timestamp).next;
+                next.is_some_and(|next| next.0 <= timestamp.0.saturating_add(PART_SPREAD_MAX_MS))
             }
             _ => false,
         };
         // An operation with a constant reply, such as MSET, overwrites its keys without reading
         // them.
-        held.claims.iter().any(expires_soon)
+        held.lock_requests.iter().any(expires_soon)
             && (!part.watched.is_empty() || constant_replies::<M>(part.batch.iter()).is_none())
     }
 
@@ -319,7 +330,7 @@ impl<M: StateMachine> Partition<M> {
         &mut self,
         mut prepare: Box<Prepare>,
         checked: Option<Millis>,
-        claims: &[LockRequest],
+        lock_requests: &[LockRequest],
         now: Now,
         effects: &mut Vec<PartitionEffect>,
     ) -> bool {
@@ -330,11 +341,16 @@ impl<M: StateMachine> Partition<M> {
             return false;
         }
         prepare.checked = checked;
-        self.propose(Mutation::Prepare(prepare, claims), Completion::Vote(txn), now, effects);
+        self.propose(
+            Mutation::Prepare(prepare, lock_requests),
+            Completion::Vote(txn),
+            now,
+            effects,
+        );
         if let Some(pipeline) = self.pipeline.as_mut().filter(|_| is_sole) {
             pipeline.note_unlocked(now.mono);
             if let Some((pending, proposed)) = pipeline.pending() {
-                pending.note_claims(claims, self.replica.tables().hasher(), proposed);
+                pending.note_lock_requests(lock_requests, self.replica.tables().hasher(), proposed);
             }
         }
         !is_sole

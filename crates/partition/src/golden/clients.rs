@@ -47,8 +47,8 @@ impl Script {
             key_bytes_max: usize::MAX,
         };
         if step == "block" {
-            let words = args.positional();
-            let argv: ArgvBuf = words.iter().map(|word| word.as_bytes()).collect();
+            let arguments = args.positional();
+            let argv: ArgvBuf = arguments.iter().map(|arg| arg.as_bytes()).collect();
             let spec = spec::lookup(argv.argv().name()).ok_or("no such command")?;
             let call = BlockedCall::new(spec, argv.argv(), &routing);
             let (mut call, _) = call.ok_or("it does not wait")?;
@@ -100,8 +100,8 @@ impl Script {
         what: &str,
         replies: &Replies,
     ) -> Result<(), Failure> {
-        let mut words = what.split(' ').skip(1);
-        let (client, what, number) = match (words.next(), words.next(), words.next()) {
+        let mut args = what.split(' ').skip(1);
+        let (client, what, number) = match (args.next(), args.next(), args.next()) {
             (Some(client), Some(what), Some(number)) => (client, what, number),
             _ => return Err("a client's batch has three words".into()),
         };

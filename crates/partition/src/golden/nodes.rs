@@ -178,8 +178,8 @@ impl Script {
         let node = self.node(id)?;
         node.unsynced.extend(out.persists.into_iter().map(|(of, persist)| (of, persist.number)));
         progressed |= node.sync() | self.work(id)?;
-        if let Some(why) = out.fatal {
-            self.print(id, &format!("stops: {why}"))?;
+        if let Some(reason) = out.fatal {
+            self.print(id, &format!("stops: {reason}"))?;
         }
         Ok(progressed)
     }
@@ -304,12 +304,12 @@ impl Script {
         }
         if matches!(command, "applied" | "watermarks" | "votes") {
             let from = PartitionId(args.key("from", 1)?);
-            let txns = args.positional().into_iter().map(|word| Ok(word.parse::<TxnArg>()?.0));
+            let txns = args.positional().into_iter().map(|arg| Ok(arg.parse::<TxnArg>()?.0));
             let txns = txns.collect::<Result<_, Failure>>()?;
             return Ok(match command {
                 "votes" => ToPartition::Votes { txns, from },
-                "watermarks" => ToPartition::Applied { floors: txns, txns: Vec::new(), from },
-                _ => ToPartition::Applied { floors: Vec::new(), txns, from },
+                "watermarks" => ToPartition::Applied { watermarks: txns, txns: Vec::new(), from },
+                _ => ToPartition::Applied { watermarks: Vec::new(), txns, from },
             });
         }
         let TxnArg(txn) = args.next()?;
@@ -324,7 +324,8 @@ impl Script {
                 };
                 let time = args.key("age", txn.sequence)?;
                 let done_below = args.key("below", 0)?;
-                let pinned = Some(Millis(args.key("pinned", 0)?)).filter(|stamp| stamp.0 > 0);
+                let pinned =
+                    Some(Millis(args.key("pinned", 0)?)).filter(|timestamp| timestamp.0 > 0);
                 let part = part_from(args, to, hasher, versions)?;
                 let age = age(txn, time);
                 let lock = Box::new(Lock { txn, age, mode, part, done_below, pinned });
@@ -452,10 +453,10 @@ impl goldenscript::Runner for Script {
             "log" => self.start(1, args.key("partitions", 1)?, true)?,
             "replicated" => self.start(3, args.key("partitions", 1)?, true)?,
             operation if is_operation(operation) => {
-                let mut words = vec![operation];
-                words.extend(args.positional());
+                let mut arguments = vec![operation];
+                arguments.extend(args.positional());
                 let mut batch = Batch::new();
-                push(&mut batch, self.hasher, to, &words)?;
+                push(&mut batch, self.hasher, to, &arguments)?;
                 let what = format_op(&batch.op(0));
                 self.execute(on, what, batch)?;
             }
@@ -464,13 +465,13 @@ impl goldenscript::Runner for Script {
             "pipeline" => {
                 let mut batch = Batch::new();
                 for line in args.positional() {
-                    let mut words: Vec<&str> = line.split_whitespace().collect();
-                    let at = words[0].strip_prefix('p').and_then(|id| id.parse().ok());
+                    let mut arguments: Vec<&str> = line.split_whitespace().collect();
+                    let at = arguments[0].strip_prefix('p').and_then(|id| id.parse().ok());
                     if at.is_some() {
-                        words.remove(0);
+                        arguments.remove(0);
                     }
                     let at = PartitionId(at.unwrap_or(to.0));
-                    push(&mut batch, self.hasher, at, &words)?;
+                    push(&mut batch, self.hasher, at, &arguments)?;
                 }
                 self.batches += 1;
                 let what = format!("batch {}", self.batches);

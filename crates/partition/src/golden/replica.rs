@@ -74,8 +74,8 @@ impl Script {
         let (mut run, mut applied) = (0, led.applied.iter());
         for one in logged {
             match one {
-                Logged::Operation(words) => {
-                    writeln!(output, "{words}: {}", super::part(led.replies.result(run)))?;
+                Logged::Operation(args) => {
+                    writeln!(output, "{args}: {}", super::part(led.replies.result(run)))?;
                     run += 1;
                 }
                 Logged::Mutation(what) => {
@@ -99,9 +99,9 @@ impl Script {
         Ok(())
     }
 
-    fn single(words: &[&str]) -> Result<Batch, Failure> {
+    fn single(args: &[&str]) -> Result<Batch, Failure> {
         let mut batch = Batch::new();
-        push(&mut batch, hasher(), ID, words)?;
+        push(&mut batch, hasher(), ID, args)?;
         Ok(batch)
     }
 }
@@ -119,9 +119,9 @@ impl goldenscript::Runner for Script {
         match command.name.as_str() {
             // Commands that add an operation or another mutation to the next entry.
             operation if is_operation(operation) => {
-                let mut words = vec![operation];
-                words.extend(args.positional());
-                let batch = Script::single(&words)?;
+                let mut arguments = vec![operation];
+                arguments.extend(args.positional());
+                let batch = Script::single(&arguments)?;
                 self.writer.run(&batch.op(0));
                 self.logged.push(Logged::Operation(format_op(&batch.op(0))));
             }
@@ -139,8 +139,9 @@ impl goldenscript::Runner for Script {
                 self.note(format!("expire {key}"));
             }
             "prepare" => {
-                let (prepare, claims) = prepare_from(&mut args, ID, hasher(), &self.versions)?;
-                self.writer.prepare(&prepare, &claims);
+                let (prepare, lock_requests) =
+                    prepare_from(&mut args, ID, hasher(), &self.versions)?;
+                self.writer.prepare(&prepare, &lock_requests);
                 self.note(format!("prepare {}", name(prepare.txn)));
             }
             "decide" => {
@@ -156,8 +157,8 @@ impl goldenscript::Runner for Script {
             "applied" => {
                 let from = PartitionId(args.key("from", 9)?);
                 let mut txns = Vec::new();
-                for word in args.positional() {
-                    txns.push(word.parse::<TxnArg>()?.0);
+                for arg in args.positional() {
+                    txns.push(arg.parse::<TxnArg>()?.0);
                 }
                 self.writer.applied(&txns, from);
                 self.note(format!("p{from} has applied {}", names(&txns)));
@@ -169,25 +170,25 @@ impl goldenscript::Runner for Script {
             }
             // `apply STAMP [cut=BYTES]`: applies the entry, optionally truncated by BYTES.
             "apply" => {
-                let stamp = Millis(args.next()?);
+                let timestamp = Millis(args.next()?);
                 let cut: usize = args.key("cut", 0)?;
                 let entry =
-                    self.writer.take_with_markers(&std::mem::take(&mut self.markers), stamp);
+                    self.writer.take_with_markers(&std::mem::take(&mut self.markers), timestamp);
                 self.since.push(entry.clone());
                 self.apply(&entry[..entry.len().saturating_sub(cut)], &mut output)?;
             }
             // Commands that access the leader's replica without going through the log.
             "read" => {
-                let stamp = Millis(args.key("at", 0)?);
-                let words = args.positional();
-                let batch = Script::single(&words)?;
+                let timestamp = Millis(args.key("at", 0)?);
+                let arguments = args.positional();
+                let batch = Script::single(&arguments)?;
                 let mut bytes = Vec::new();
-                self.leader.read(&batch.op(0), stamp, &mut bytes);
+                self.leader.read(&batch.op(0), timestamp, &mut bytes);
                 writeln!(output, "{}: {}", format_op(&batch.op(0)), reply(&bytes))?;
-                if words[0] == "WATCH" {
+                if arguments[0] == "WATCH" {
                     let versions = read_versions(&bytes).ok_or("no version")?;
-                    self.versions.insert(words[1].to_owned(), versions[0]);
-                    output = format!("{} is watched\n", words[1]);
+                    self.versions.insert(arguments[1].to_owned(), versions[0]);
+                    output = format!("{} is watched\n", arguments[1]);
                 }
                 for (_, key) in self.leader.expired().into_iter().flatten() {
                     writeln!(output, "{} has expired", super::text(&key))?;
@@ -195,12 +196,12 @@ impl goldenscript::Runner for Script {
             }
             "early" => self.leader.apply_early(args.next::<TxnArg>()?.0),
             "unchanged" => {
-                let stamp = Millis(args.key("at", 0)?);
+                let timestamp = Millis(args.key("at", 0)?);
                 for key in args.positional() {
                     let version = *self.versions.get(key).ok_or("it is not watched")?;
                     let (table, bytes) = (TableIndex::default(), key.as_bytes().to_vec());
                     let watched = [Watched { table, key: bytes, version }];
-                    let is = self.leader.is_unchanged(&watched, stamp);
+                    let is = self.leader.is_unchanged(&watched, timestamp);
                     writeln!(output, "{key}: {}", if is { "unchanged" } else { "changed" })?;
                 }
             }
@@ -215,8 +216,8 @@ impl goldenscript::Runner for Script {
                 self.follower.linger(sequences);
             }
             "finished" => {
-                for word in args.positional() {
-                    let TxnArg(txn) = word.parse()?;
+                for arg in args.positional() {
+                    let TxnArg(txn) = arg.parse()?;
                     let over = match (self.leader.is_finished(txn), self.leader.outcome_of(txn)) {
                         (true, Some(decision)) => format!("finished, {}", ended(decision)),
                         (true, None) => "finished, outcome forgotten".to_owned(),
@@ -227,7 +228,7 @@ impl goldenscript::Runner for Script {
                             true => "",
                             false => "; unknown to the follower",
                         };
-                    writeln!(output, "{word}: {over}{follower}")?;
+                    writeln!(output, "{arg}: {over}{follower}")?;
                 }
             }
             "show" => {
@@ -268,8 +269,8 @@ impl goldenscript::Runner for Script {
                         let (then, now) = (self.digest, self.leader.digest());
                         let then = same(replica.digest() == then);
                         let now = same(replica.digest() == now);
-                        let stamp = replica.last_timestamp().0;
-                        writeln!(output, "restored as of {stamp}")?;
+                        let timestamp = replica.last_timestamp().0;
+                        writeln!(output, "restored as of {timestamp}")?;
                         writeln!(output, "{then} the replica when the snapshot began")?;
                         writeln!(output, "{now} the replica as it is")?;
                         self.follower = replica;

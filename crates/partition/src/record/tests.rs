@@ -66,8 +66,8 @@ fn sample(writer: &mut EntryWriter) -> Bytes {
     batch.iter().for_each(|op| writer.run(&op));
     writer.expire(TableIndex::default(), b"old");
     for work in [part(), images()] {
-        let (prepare, claims) = prepare(work);
-        writer.prepare(&prepare, &claims);
+        let (prepare, lock_requests) = prepare(work);
+        writer.prepare(&prepare, &lock_requests);
     }
     writer.decide(txn(1), Decision::Abort);
     writer.decide(txn(2), Decision::Commit);
@@ -81,14 +81,15 @@ fn sample(writer: &mut EntryWriter) -> Bytes {
 fn decoded(entry: &[u8]) -> Result<Vec<String>, Damaged> {
     let mut entry = Entry::read(entry)?;
     let mut layout = Layout::default();
-    let mut decoded = vec![format!("at {}", entry.stamp().0)];
+    let mut decoded = vec![format!("at {}", entry.timestamp().0)];
     while let Some(section) = entry.next_section()? {
         let runs = match section {
             Section::Runs(runs) => runs,
             Section::Part(part) => {
                 let participants: Vec<PartitionId> = part.participants().collect();
-                let claims: Vec<LockRequest> = part.locks.iter().map(LockRequest::from).collect();
-                decoded.push(format!("{:?} {participants:?} {claims:?}", part.head));
+                let lock_requests: Vec<LockRequest> =
+                    part.locks.iter().map(LockRequest::from).collect();
+                decoded.push(format!("{:?} {participants:?} {lock_requests:?}", part.head));
                 assert_eq!(
                     EncodedOps::read(part.ops_bytes, 0).map(|ops| ops.len()),
                     Some(part.ops.len())
@@ -116,8 +117,8 @@ fn entry_round_trips_mutations_in_order() {
     assert!(writer.is_empty());
     let entry = sample(&mut writer);
     let sections = decoded(&entry).unwrap();
-    let (one, its_claims) = prepare(part());
-    let (prepare, claims) = prepare(images());
+    let (one, its_locks) = prepare(part());
+    let (prepare, lock_requests) = prepare(images());
     let ops: Vec<String> = batch()
         .iter()
         .map(|op| {
@@ -131,11 +132,11 @@ fn entry_round_trips_mutations_in_order() {
         ops[1].clone(),
         ops[2].clone(),
         format!("{:?}", Section::Expire(TableIndex::default(), b"old")),
-        format!("{:?} {:?} {its_claims:?}", PrepareHead::from(&one), one.participants),
+        format!("{:?} {:?} {its_locks:?}", PrepareHead::from(&one), one.participants),
         ops[0].clone(),
         ops[1].clone(),
         ops[2].clone(),
-        format!("{:?}", Section::Prepare(Box::new(prepare), claims)),
+        format!("{:?}", Section::Prepare(Box::new(prepare), lock_requests)),
         format!("{:?}", Section::Decide(txn(1), Decision::Abort)),
         format!("{:?}", Section::Decide(txn(2), Decision::Commit)),
         format!("{:?}", Section::Applied(vec![txn(3), txn(5)], PartitionId(6))),

@@ -17,7 +17,7 @@ impl<M: StateMachine> Replica<M> {
     pub(super) fn evaluate(
         &mut self,
         ops: BatchRef<'_>,
-        stamp: Millis,
+        timestamp: Millis,
     ) -> Result<Replies, CostLimit> {
         if let Some(replies) = constant_replies::<M>(ops.iter()) {
             return Ok(replies);
@@ -27,9 +27,9 @@ impl<M: StateMachine> Replica<M> {
         let tables = &self.tables;
         let value = |table, key: &[u8]| tables.value_bytes(table, tables.hasher().hash(key), key);
         if may_exceed_reply_limit::<M>(ops.iter(), value) {
-            self.dry_run(ops, stamp, false, &mut replies)?;
+            self.dry_run(ops, timestamp, false, &mut replies)?;
         }
-        self.dry_run(ops, stamp, true, &mut replies)?;
+        self.dry_run(ops, timestamp, true, &mut replies)?;
         Ok(replies)
     }
 
@@ -38,7 +38,7 @@ impl<M: StateMachine> Replica<M> {
     fn dry_run(
         &mut self,
         ops: BatchRef<'_>,
-        stamp: Millis,
+        timestamp: Millis,
         store_replies: bool,
         replies: &mut Replies,
     ) -> Result<(), CostLimit> {
@@ -47,18 +47,18 @@ impl<M: StateMachine> Replica<M> {
         if whole {
             // Copy all keys first: a key copied later would miss the effect of a whole-partition
             // operation.
-            ops.iter().for_each(|op| self.copy_keys(&op, stamp, whole, &mut copied));
+            ops.iter().for_each(|op| self.copy_keys(&op, timestamp, whole, &mut copied));
         }
         let mut answered = TxnReplyBytes::default();
         let mut fits = Ok(());
         for op in ops.iter() {
-            self.copy_keys(&op, stamp, whole, &mut copied);
+            self.copy_keys(&op, timestamp, whole, &mut copied);
             // A whole-partition read must use the real tables, because the scratch tables lack the
             // other keys.
             let is_partition_read = M::scope(op.head.code) == Scope::PartitionRead;
             let tables = if is_partition_read { &mut self.tables } else { &mut self.scratch };
-            tables.begin(stamp, M::access(op.head.code));
-            M::run(&op, tables, stamp, &mut replies.bytes);
+            tables.begin(timestamp, M::access(op.head.code));
+            M::run(&op, tables, timestamp, &mut replies.bytes);
             fits = match store_replies {
                 true => answered.end(replies),
                 false => answered.add(replies.bytes.len()),
@@ -70,7 +70,7 @@ impl<M: StateMachine> Replica<M> {
                 break;
             }
         }
-        self.scratch.begin(stamp, Access::Write);
+        self.scratch.begin(timestamp, Access::Write);
         for (table, key) in copied {
             let hash = self.scratch.hasher().hash(&key);
             self.scratch.remove(table, hash, &key);
@@ -88,7 +88,7 @@ impl<M: StateMachine> Replica<M> {
     fn copy_keys(
         &mut self,
         op: &Op<'_>,
-        stamp: Millis,
+        timestamp: Millis,
         whole: bool,
         copied: &mut BTreeSet<(TableIndex, Vec<u8>)>,
     ) {
@@ -96,8 +96,8 @@ impl<M: StateMachine> Replica<M> {
             if !copied.insert((table, key.to_vec())) {
                 return;
             }
-            self.tables.begin(stamp, Access::Read);
-            self.scratch.begin(stamp, Access::Write);
+            self.tables.begin(timestamp, Access::Read);
+            self.scratch.begin(timestamp, Access::Write);
             // If tables may be swapped, the same key of any other table may end up in this one.
             for from in TableIndex::all().filter(|from| whole || *from == table) {
                 self.scratch.install(self.tables.key_state(from, key));

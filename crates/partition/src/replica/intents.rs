@@ -40,7 +40,7 @@ pub struct Intent {
     /// The timestamp of the prepare. The writes run at this timestamp, whenever they commit.
     pub since: Millis,
     /// The locked keys, including keys that are only read.
-    pub(super) claims: PackedLockRequests,
+    pub(super) lock_requests: PackedLockRequests,
     pub(super) writes: Writes,
     /// Whether the participants' leaders exchange votes directly. See [`Prepare::is_direct`].
     #[serde(default)]
@@ -77,46 +77,48 @@ impl<M: StateMachine> Replica<M> {
     /// Returns whether any intent holds a read or write lock on the key.
     pub(crate) fn locks_key(&self, table: TableIndex, key: &[u8]) -> bool {
         self.locked.may_lock(self.tables.hasher().hash(key))
-            && self.intents.unordered().any(|(_, intent)| intent.claims_key((table, key)))
+            && self.intents.unordered().any(|(_, intent)| intent.locks_key((table, key)))
     }
 
-    /// Returns whether any intent holds a lock that conflicts with `claim`.
-    fn locks(&self, claim: LockRequestRef<'_>) -> bool {
+    /// Returns whether any intent holds a lock that conflicts with `lock_request`.
+    fn locks(&self, lock_request: LockRequestRef<'_>) -> bool {
         let hasher = self.tables.hasher();
-        let may = claim.key.is_none_or(|(_, key)| self.locked.may_lock(hasher.hash(key)));
-        let locked =
-            || self.intents.unordered().flat_map(|(_, intent)| intent.claims.borrow().iter());
+        let may = lock_request.key.is_none_or(|(_, key)| self.locked.may_lock(hasher.hash(key)));
+        let locked = || {
+            self.intents.unordered().flat_map(|(_, intent)| intent.lock_requests.borrow().iter())
+        };
         may && locked().any(|other| {
-            let overlaps = other.key == claim.key || other.key.is_none() || claim.key.is_none();
-            overlaps && other.access.max(claim.access) == Access::Write
+            let overlaps =
+                other.key == lock_request.key || other.key.is_none() || lock_request.key.is_none();
+            overlaps && other.access.max(lock_request.access) == Access::Write
         })
     }
 
     pub(super) fn add_intent(&mut self, txn: TxnId, intent: Intent) {
-        self.locked.lock(intent.claims.borrow(), self.tables.hasher());
+        self.locked.lock(intent.lock_requests.borrow(), self.tables.hasher());
         let replaced = self.intents.insert(txn, intent);
         assert!(replaced.is_none(), "a transaction prepares here once");
     }
 
     fn take_intent(&mut self, txn: TxnId) -> Option<Intent> {
         let intent = self.intents.remove(&txn)?;
-        self.locked.unlock(intent.claims.borrow(), self.tables.hasher());
+        self.locked.unlock(intent.lock_requests.borrow(), self.tables.hasher());
         Some(intent)
     }
 
     /// Turns a prepare into an intent, or commits it at once if this partition is the only
     /// participant and a voter. Returns `Refused` if the attempt has finished or another intent
     /// conflicts.
-    pub(super) fn prepare(&mut self, prepare: Prepare, claims: &[LockRequest]) -> Applied {
+    pub(super) fn prepare(&mut self, prepare: Prepare, lock_requests: &[LockRequest]) -> Applied {
         let head = PrepareHead::from(&prepare);
-        let claims = PackedLockRequests::of(claims);
+        let lock_requests = PackedLockRequests::of(lock_requests);
         let writes = match prepare.work {
             Prepared::Part(part) => {
                 let mut bytes = Vec::new();
                 part.batch.encode(&mut bytes);
                 let participants = prepare.participants.into_iter();
                 let ops = (part.batch.as_batch_ref(), &bytes[..]);
-                return self.prepare_part(head, participants, claims.borrow(), ops, true);
+                return self.prepare_part(head, participants, lock_requests.borrow(), ops, true);
             }
             Prepared::KeyStates(images) => images.into_iter().map(Write::State).collect(),
             Prepared::Whole(batch, images) => {
@@ -128,10 +130,10 @@ impl<M: StateMachine> Replica<M> {
         if self.intents.contains_key(&head.txn) {
             return Applied::Voted(Replies::default());
         }
-        if !self.may_prepare(head, claims.borrow()) {
+        if !self.may_prepare(head, lock_requests.borrow()) {
             return Applied::Refused;
         }
-        self.store_intent(head, prepare.participants, claims, Writes::Outcome(writes));
+        self.store_intent(head, prepare.participants, lock_requests, Writes::Outcome(writes));
         Applied::Voted(Replies::default())
     }
 
@@ -145,14 +147,14 @@ impl<M: StateMachine> Replica<M> {
         &mut self,
         head: PrepareHead,
         participants: impl Iterator<Item = PartitionId>,
-        claims: LockRequests<'_>,
+        lock_requests: LockRequests<'_>,
         (ops, bytes): (BatchRef<'_>, &[u8]),
         replies: bool,
     ) -> Applied {
         if self.intents.contains_key(&head.txn) {
             return Applied::Voted(self.replies_of(head.txn));
         }
-        if !self.may_prepare(head, claims) {
+        if !self.may_prepare(head, lock_requests) {
             return Applied::Refused;
         }
         let participants: Participants = participants.collect();
@@ -176,14 +178,14 @@ impl<M: StateMachine> Replica<M> {
                 Err(CostLimit) => Applied::ReplyTooLarge,
             },
         };
-        self.store_intent(head, participants, claims.into(), Writes::Part(bytes.into()));
+        self.store_intent(head, participants, lock_requests.into(), Writes::Part(bytes.into()));
         applied
     }
 
     /// Returns the timestamp at which a transaction part runs: the one fixed in its prepare, capped
     /// at the latest applied timestamp, or else that latest timestamp.
     fn prepare_timestamp(&self, head: PrepareHead) -> Millis {
-        head.checked.map_or(self.stamp, |checked| checked.min(self.stamp))
+        head.checked.map_or(self.timestamp, |checked| checked.min(self.timestamp))
     }
 
     /// Recomputes the replies of an unapplied intent. Its keys are locked, so the replies are the
@@ -200,13 +202,14 @@ impl<M: StateMachine> Replica<M> {
             .unwrap_or_else(|_| too_large_replies::<M>(batch.as_batch_ref()))
     }
 
-    fn may_prepare(&mut self, head: PrepareHead, claims: LockRequests<'_>) -> bool {
+    fn may_prepare(&mut self, head: PrepareHead, lock_requests: LockRequests<'_>) -> bool {
         let PrepareHead { txn, done_below, .. } = head;
         self.finished.done_below(txn.node, txn.incarnation, done_below);
         if enabled(Rule::LatePreparesAreRefused) && self.finished.is_finished(txn) {
             return false;
         }
-        !enabled(Rule::LocksAreAuthoritative) || !claims.iter().any(|claim| self.locks(claim))
+        !enabled(Rule::LocksAreAuthoritative)
+            || !lock_requests.iter().any(|lock_request| self.locks(lock_request))
     }
 
     /// Stores an intent. If this partition is the only participant and a voter, commits the writes
@@ -215,7 +218,7 @@ impl<M: StateMachine> Replica<M> {
         &mut self,
         head: PrepareHead,
         participants: Participants,
-        claims: PackedLockRequests,
+        lock_requests: PackedLockRequests,
         writes: Writes,
     ) {
         let PrepareHead { txn, age, primary, primary_incarnation, synced, voters, .. } = head;
@@ -231,7 +234,7 @@ impl<M: StateMachine> Replica<M> {
             voters,
             primary_incarnation,
             synced,
-            claims,
+            lock_requests,
             since,
             writes,
             is_direct: head.is_direct,
@@ -269,8 +272,10 @@ impl<M: StateMachine> Replica<M> {
         if decision == Decision::Abort {
             return !intent.is_applied();
         }
-        self.outcomes
-            .insert(txn, &Outcome { unconfirmed: intent.queried_by(self.id), since: self.stamp });
+        self.outcomes.insert(
+            txn,
+            &Outcome { unconfirmed: intent.queried_by(self.id), since: self.timestamp },
+        );
         self.as_transaction(intent.is_announced, |replica| {
             replica.write(intent.writes, intent.since);
         });
@@ -286,9 +291,9 @@ impl<M: StateMachine> Replica<M> {
         for txn in new.map(|(txn, _)| *txn).collect::<Vec<TxnId>>() {
             let Some(intent) = self.intents.get_mut(&txn) else { continue };
             intent.is_announced = true;
-            for claim in intent.claims.borrow().iter() {
-                match claim.key {
-                    _ if claim.access == Access::Read => {}
+            for lock_request in intent.lock_requests.borrow().iter() {
+                match lock_request.key {
+                    _ if lock_request.access == Access::Read => {}
                     Some((table, key)) => events.announce(table, Some(key)),
                     None => events.announce(TableIndex::default(), None),
                 }
@@ -361,8 +366,9 @@ impl<M: StateMachine> Replica<M> {
         let intents = txns.filter_map(|txn| self.intents.get(&txn));
         // A leader has already applied the intents for which it logs commit markers, so stop early.
         let open = intents.take_while(|intent| !intent.is_applied());
-        let keys =
-            open.flat_map(|intent| intent.claims.borrow().iter()).filter_map(|claim| claim.key);
+        let keys = open
+            .flat_map(|intent| intent.lock_requests.borrow().iter())
+            .filter_map(|lock_request| lock_request.key);
         let mut hashes = SmallVec::<[_; PREFETCHED_OPS]>::new();
         for (table, key) in keys.take(PREFETCHED_OPS) {
             let hash = self.tables.hasher().hash(key);
@@ -375,16 +381,16 @@ impl<M: StateMachine> Replica<M> {
     /// Returns the low watermark for each Coordinator: the attempt below which this log has no
     /// intent and accepts no prepare.
     pub fn low_watermarks(&self) -> BTreeMap<NodeId, TxnId> {
-        let mut floors = BTreeMap::new();
+        let mut watermarks = BTreeMap::new();
         for (&node, finished) in &self.finished.by_node {
             let (incarnation, sequence) = (finished.incarnation, finished.below);
-            floors.insert(node, TxnId { node, incarnation, sequence, attempt: 0 });
+            watermarks.insert(node, TxnId { node, incarnation, sequence, attempt: 0 });
         }
         for (txn, _) in self.intents.unordered().filter(|_| enabled(Rule::WatermarksStopAtIntents))
         {
-            floors.entry(txn.node).and_modify(|floor| *floor = *txn.min(floor));
+            watermarks.entry(txn.node).and_modify(|watermark| *watermark = *txn.min(watermark));
         }
-        floors
+        watermarks
     }
 
     /// Decodes the operations of an intent and passes them to `work`.
@@ -402,14 +408,14 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Runs a committed transaction part and returns its replies for the waiting client.
-    fn run_part(&mut self, ops: BatchRef<'_>, stamp: Millis) -> Replies {
+    fn run_part(&mut self, ops: BatchRef<'_>, timestamp: Millis) -> Replies {
         let (mut replies, mut answered) = (Replies::default(), TxnReplyBytes::default());
         let mut rest = ops.iter();
         while let Some(op) = rest.next() {
-            self.tables.begin(stamp, M::access(op.head.code));
-            M::run(&op, &mut self.tables, stamp, &mut replies.bytes);
+            self.tables.begin(timestamp, M::access(op.head.code));
+            M::run(&op, &mut self.tables, timestamp, &mut replies.bytes);
             if answered.end(&mut replies).is_err() {
-                rest.for_each(|op| self.run_write(&op, stamp));
+                rest.for_each(|op| self.run_write(&op, timestamp));
                 return too_large_replies::<M>(ops);
             }
         }
@@ -418,15 +424,15 @@ impl<M: StateMachine> Replica<M> {
 
     /// Runs only the writes among `ops` and discards their replies, which were computed separately
     /// or are not needed on this replica.
-    fn run_writes(&mut self, ops: BatchRef<'_>, stamp: Millis) {
+    fn run_writes(&mut self, ops: BatchRef<'_>, timestamp: Millis) {
         self.prefetch(ops, 0);
-        ops.iter().for_each(|op| self.run_write(&op, stamp));
+        ops.iter().for_each(|op| self.run_write(&op, timestamp));
     }
 
-    fn run_write(&mut self, op: &Op<'_>, stamp: Millis) {
+    fn run_write(&mut self, op: &Op<'_>, timestamp: Millis) {
         if M::access(op.head.code) == Access::Write {
-            self.tables.begin(stamp, Access::Write);
-            M::run(op, &mut self.tables, stamp, &mut self.discarded_reply);
+            self.tables.begin(timestamp, Access::Write);
+            M::run(op, &mut self.tables, timestamp, &mut self.discarded_reply);
             self.discarded_reply.clear();
             self.discarded_reply.shrink_to(DISCARDED_REPLY_BYTES_RETAINED);
         }
@@ -513,14 +519,14 @@ impl Intent {
     }
 
     /// Returns the locked keys, including keys that are only read.
-    pub fn claims(&self) -> Vec<LockRequest> {
-        self.claims.borrow().iter().map(LockRequest::from).collect()
+    pub fn lock_requests(&self) -> Vec<LockRequest> {
+        self.lock_requests.borrow().iter().map(LockRequest::from).collect()
     }
 
-    fn claims_key(&self, (table, key): (TableIndex, &[u8])) -> bool {
-        self.claims
+    fn locks_key(&self, (table, key): (TableIndex, &[u8])) -> bool {
+        self.lock_requests
             .borrow()
             .iter()
-            .any(|claim| claim.key.is_none_or(|claimed| claimed == (table, key)))
+            .any(|lock_request| lock_request.key.is_none_or(|claimed| claimed == (table, key)))
     }
 }

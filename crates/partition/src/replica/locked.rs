@@ -16,18 +16,18 @@ pub(super) struct LockedHashes {
 }
 
 impl LockedHashes {
-    pub(super) fn lock(&mut self, claims: LockRequests<'_>, hasher: KeyHasher) {
-        for claim in claims.iter() {
-            match claim.key {
+    pub(super) fn lock(&mut self, lock_requests: LockRequests<'_>, hasher: KeyHasher) {
+        for lock_request in lock_requests.iter() {
+            match lock_request.key {
                 None => self.whole += 1,
                 Some((_, key)) => *self.keys.entry(hasher.hash(key)).or_default() += 1,
             }
         }
     }
 
-    pub(super) fn unlock(&mut self, claims: LockRequests<'_>, hasher: KeyHasher) {
-        for claim in claims.iter() {
-            let Some((_, key)) = claim.key else {
+    pub(super) fn unlock(&mut self, lock_requests: LockRequests<'_>, hasher: KeyHasher) {
+        for lock_request in lock_requests.iter() {
+            let Some((_, key)) = lock_request.key else {
                 self.whole -= 1;
                 continue;
             };

@@ -78,8 +78,8 @@ impl Outcomes {
         self.shorten((txn.node, requester), |queue| queue.remove(txn));
     }
 
-    pub(super) fn confirm_below(&mut self, floor: TxnId, requester: PartitionId) {
-        self.shorten((floor.node, requester), |queue| queue.remove_below(floor));
+    pub(super) fn confirm_below(&mut self, watermark: TxnId, requester: PartitionId) {
+        self.shorten((watermark.node, requester), |queue| queue.remove_below(watermark));
     }
 
     fn shorten(&mut self, which: (NodeId, PartitionId), shorten: impl FnOnce(&mut CommitQueue)) {

@@ -19,7 +19,10 @@ impl<M: StateMachine> Replica<M> {
         for table in TableIndex::stored() {
             items[table.index()] = self.tables.snapshot_len(table) as u64;
         }
-        snapshot::put_head(out, &SnapshotHead { partition: self.id, stamp: self.stamp, items });
+        snapshot::put_head(
+            out,
+            &SnapshotHead { partition: self.id, timestamp: self.timestamp, items },
+        );
         self.intents.iter().for_each(|intent| snapshot::put_intent(out, &intent));
         self.outcomes.by_commit().iter().for_each(|outcome| snapshot::put_outcome(out, &outcome));
         self.finished.by_node.iter().for_each(|ends| snapshot::put_finished(out, &ends));
@@ -66,7 +69,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     pub(crate) fn restore_head(&mut self, head: &SnapshotHead) {
-        self.stamp = head.stamp;
+        self.timestamp = head.timestamp;
         for table in TableIndex::stored() {
             self.tables.reserve(table, head.items[table.index()] as usize);
         }
@@ -136,20 +139,20 @@ impl<M: StateMachine> Replica<M> {
 
     /// Calls `show` with one line for each element of the state that must be equal on all replicas.
     fn describe(&self, show: &mut dyn FnMut(&[u8])) {
-        show(format!("partition {} stamp {}", self.id, self.stamp.0).as_bytes());
+        show(format!("partition {} stamp {}", self.id, self.timestamp.0).as_bytes());
         for (txn, intent) in self.intents.iter() {
             let Intent {
                 age,
                 primary,
                 participants,
                 primary_incarnation,
-                claims,
+                lock_requests,
                 since,
                 writes,
                 ..
             } = intent;
             let line = format!(
-                "intent {txn} {age} {primary} {participants:?} {primary_incarnation:?} {claims:?} \
+                "intent {txn} {age} {primary} {participants:?} {primary_incarnation:?} {lock_requests:?} \
                  {since:?} {writes:?} {} {}",
                 intent.voters, intent.is_direct
             );

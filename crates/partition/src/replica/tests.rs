@@ -35,7 +35,7 @@ pub(crate) fn code(name: &str) -> OpCode {
 pub(crate) struct LogGenerator {
     pub rng: ChaCha8Rng,
     writer: EntryWriter,
-    stamp: Millis,
+    timestamp: Millis,
     sequence: u64,
     open: Vec<TxnId>,
     keys: u64,
@@ -46,7 +46,7 @@ impl LogGenerator {
         LogGenerator {
             rng: ChaCha8Rng::seed_from_u64(seed),
             writer: EntryWriter::new(),
-            stamp: Millis(1_000_000),
+            timestamp: Millis(1_000_000),
             sequence: 0,
             open: Vec::new(),
             keys,
@@ -122,14 +122,14 @@ impl LogGenerator {
             let op = self.op();
             op.iter().for_each(|op| batch.push_op(&op));
         }
-        let mut claims = Vec::new();
+        let mut lock_requests = Vec::new();
         for op in batch.iter() {
             let access = Redis::access(op.head.code);
             if Redis::scope(op.head.code) != Scope::Keys {
-                claims.push(LockRequest { key: LockKey::Whole, access });
+                lock_requests.push(LockRequest { key: LockKey::Whole, access });
             }
             Redis::keys(&op, &mut |table, key| {
-                claims.push(LockRequest { key: LockKey::Key(table, key.to_vec()), access });
+                lock_requests.push(LockRequest { key: LockKey::Key(table, key.to_vec()), access });
             });
         }
         let primary = PartitionId(ID.0 + self.random_below(2) as u16);
@@ -148,13 +148,13 @@ impl LogGenerator {
             is_direct: false,
             is_group: false,
         };
-        self.writer.prepare(&prepare, &claims);
+        self.writer.prepare(&prepare, &lock_requests);
         self.open.push(txn);
     }
 
     /// Generates the next log entry.
     pub(crate) fn entry(&mut self) -> Bytes {
-        self.stamp.0 += self.random_below(20);
+        self.timestamp.0 += self.random_below(20);
         for _ in 0..1 + self.random_below(12) {
             let open =
                 (!self.open.is_empty()).then(|| self.random_below(self.open.len() as u64) as usize);
@@ -181,7 +181,7 @@ impl LogGenerator {
                 _ => self.op().iter().for_each(|op| self.writer.run(&op)),
             }
         }
-        self.writer.take(self.stamp)
+        self.writer.take(self.timestamp)
     }
 
     /// Generates an entry that sets `many` keys.
@@ -192,22 +192,24 @@ impl LogGenerator {
             self.push(&mut batch, "set", &[&key, &value]);
             self.writer.run(&batch.op(0));
         }
-        self.writer.take(self.stamp)
+        self.writer.take(self.timestamp)
     }
 
     /// Performs random leader-only actions that must not affect the replicated state.
     pub(crate) fn local(&mut self, replica: &mut Replica<Redis>) {
-        let stamp = Millis(replica.last_timestamp().0.max(self.stamp.0) + self.random_below(5_000));
+        let timestamp =
+            Millis(replica.last_timestamp().0.max(self.timestamp.0) + self.random_below(5_000));
         for _ in 0..self.random_below(6) {
             let op = self.op();
             if Redis::access(op.head(0).code) == Access::Read {
-                replica.read(&op.op(0), stamp, &mut Vec::new());
+                replica.read(&op.op(0), timestamp, &mut Vec::new());
             }
             let (table, key) = (self.table(), self.key());
             let lock_key = LockKey::Key(table, key);
-            replica.key_snapshots(&[LockRequest { key: lock_key, access: Access::Read }], stamp);
+            replica
+                .key_snapshots(&[LockRequest { key: lock_key, access: Access::Read }], timestamp);
         }
-        replica.sweep(TableIndex::default(), 0, 100, stamp);
+        replica.sweep(TableIndex::default(), 0, 100, timestamp);
         replica.expired();
         replica.done_below(NodeId(1 + self.random_below(3) as u16), Incarnation(1), self.sequence);
         replica.reset_watches(Incarnation(self.random_below(9)));
@@ -263,11 +265,11 @@ fn single(name: &str, args: &[&str]) -> Batch {
 }
 
 fn part(batch: Batch, sequence: u64, done_below: u64) -> (Prepare, Vec<LockRequest>) {
-    let mut claims = Vec::new();
+    let mut lock_requests = Vec::new();
     for op in batch.iter() {
         Redis::keys(&op, &mut |table, key| {
             let lock_key = LockKey::Key(table, key.to_vec());
-            claims.push(LockRequest { key: lock_key, access: Redis::access(op.head.code) });
+            lock_requests.push(LockRequest { key: lock_key, access: Redis::access(op.head.code) });
         });
     }
     let txn = TxnId { node: NodeId(1), incarnation: Incarnation(5), sequence, attempt: 1 };
@@ -286,7 +288,7 @@ fn part(batch: Batch, sequence: u64, done_below: u64) -> (Prepare, Vec<LockReque
         is_direct: false,
         is_group: false,
     };
-    (prepare, claims)
+    (prepare, lock_requests)
 }
 
 /// An error may claim that an operation was not executed only if that is true.
@@ -320,8 +322,8 @@ fn replies_of_a_txn_part_are_bounded() {
     let mut batch = single("incr", &["b"]);
     (0..READS).for_each(|_| batch.push_op(&single("get", &["a"]).op(0)));
     batch.push_op(&single("incr", &["b"]).op(0));
-    let (prepare, claims) = part(batch, 7, 0);
-    writer.prepare(&prepare, &claims);
+    let (prepare, lock_requests) = part(batch, 7, 0);
+    writer.prepare(&prepare, &lock_requests);
     let mut answers = ApplyResults::default();
     replica.apply_entry(&writer.take(Millis(5)), true, &mut answers).unwrap();
     assert_eq!(answers.applied, [Applied::ReplyTooLarge]);
@@ -339,13 +341,13 @@ fn every_operation_gets_a_reply_even_if_rejected() {
     let mut replica = replica();
     let mut answers = ApplyResults::default();
     let mut writer = EntryWriter::new();
-    let (prepare, claims) = part(single("set", &["a", "2"]), 7, 0);
+    let (prepare, lock_requests) = part(single("set", &["a", "2"]), 7, 0);
     let run = |writer: &mut EntryWriter, name, args: &[&str]| {
         writer.run(&single(name, args).op(0));
     };
     run(&mut writer, "set", &["a", "1"]);
     run(&mut writer, "incr", &["b"]);
-    writer.prepare(&prepare, &claims);
+    writer.prepare(&prepare, &lock_requests);
     run(&mut writer, "incr", &["a"]);
     run(&mut writer, "incr", &["b"]);
     writer.expire(TableIndex::default(), b"a");
@@ -371,8 +373,12 @@ fn every_operation_gets_a_reply_even_if_rejected() {
 fn a_prepare_over_another_intent_is_refused() {
     let mut replica = replica();
     let mut apply = |batch: Batch, sequence| {
-        let (prepare, claims) = part(batch, sequence, 0);
-        replica.apply(Mutation::Prepare(Box::new(prepare), &claims), Millis(1), &mut Vec::new())
+        let (prepare, lock_requests) = part(batch, sequence, 0);
+        replica.apply(
+            Mutation::Prepare(Box::new(prepare), &lock_requests),
+            Millis(1),
+            &mut Vec::new(),
+        )
     };
     assert!(matches!(apply(single("get", &["a"]), 1), Applied::Voted(_)));
     assert!(matches!(apply(single("get", &["a"]), 2), Applied::Voted(_)), "reads share a key");
@@ -389,26 +395,26 @@ fn only_the_log_decides_which_prepares_are_rejected() {
     };
     // Only one replica receives the watermark. That may stop a proposal, but must not reject a
     // logged prepare.
-    let (late, claims) = part(single("set", &["a", "1"]), 3, 0);
+    let (late, lock_requests) = part(single("set", &["a", "1"]), 3, 0);
     one.done_below(NodeId(1), Incarnation(5), 10);
     assert!(one.is_finished(late.txn) && !other.is_finished(late.txn));
     for replica in [&mut one, &mut other] {
-        let applied = apply(replica, Mutation::Prepare(Box::new(late.clone()), &claims));
+        let applied = apply(replica, Mutation::Prepare(Box::new(late.clone()), &lock_requests));
         assert!(matches!(applied, Applied::Voted(_)));
         apply(replica, Mutation::Decide(late.txn, Decision::Abort));
     }
     // A logged watermark applies to both replicas.
-    let (next, next_claims) = part(single("set", &["b", "1"]), 12, 11);
-    let (later, later_claims) = part(single("set", &["c", "1"]), 10, 0);
+    let (next, next_locks) = part(single("set", &["b", "1"]), 12, 11);
+    let (later, later_locks) = part(single("set", &["c", "1"]), 10, 0);
     for replica in [&mut one, &mut other] {
-        apply(replica, Mutation::Prepare(Box::new(next.clone()), &next_claims));
+        apply(replica, Mutation::Prepare(Box::new(next.clone()), &next_locks));
         assert!(replica.is_finished(later.txn));
-        let refused = apply(replica, Mutation::Prepare(Box::new(later.clone()), &later_claims));
+        let refused = apply(replica, Mutation::Prepare(Box::new(later.clone()), &later_locks));
         assert_eq!(refused, Applied::Refused);
         apply(replica, Mutation::Began(NodeId(1), Incarnation(6)));
-        let (old, claims) = part(single("set", &["d", "1"]), 99, 0);
+        let (old, lock_requests) = part(single("set", &["d", "1"]), 99, 0);
         assert_eq!(
-            apply(replica, Mutation::Prepare(Box::new(old.clone()), &claims)),
+            apply(replica, Mutation::Prepare(Box::new(old.clone()), &lock_requests)),
             Applied::Refused
         );
     }
@@ -420,14 +426,14 @@ fn applied_timestamps_never_decrease() {
     let (mut one, mut other) = (replica(), replica());
     let mut writer = EntryWriter::new();
     let mut answers = ApplyResults::default();
-    for (stamp, name, args) in [
+    for (timestamp, name, args) in [
         (500, "set", vec!["a", "1", "PX", "100"]),
         // An older timestamp is replaced by the latest one, so this runs at 500.
         (100, "append", vec!["a", "2"]),
         (600, "append", vec!["a", "3"]),
     ] {
         writer.run(&single(name, &args).op(0));
-        let entry = writer.take(Millis(stamp));
+        let entry = writer.take(Millis(timestamp));
         for replica in [&mut one, &mut other] {
             replica.apply_entry(&entry, true, &mut answers).unwrap();
         }
@@ -532,11 +538,11 @@ fn newer_options_have_no_effect_in_older_entries() {
     let last_reply = |version: u8, lines: &str| {
         let (mut replica, mut reply) = (replica(), String::new());
         for line in lines.split(';') {
-            let words: Vec<&str> = line.split(' ').collect();
+            let args: Vec<&str> = line.split(' ').collect();
             let (table, hash) = (TableIndex::default(), hasher().hash(b"k"));
-            let head = OpHead { code: code(words[0]), partition: ID, table, resp3: false, hash };
+            let head = OpHead { code: code(args[0]), partition: ID, table, resp3: false, hash };
             let mut batch = Batch::new();
-            batch.push(head, words[1..].iter().map(|word| word.as_bytes()));
+            batch.push(head, args[1..].iter().map(|arg| arg.as_bytes()));
             let mut writer = EntryWriter::new();
             writer.run(&batch.op(0));
             let entry = [&[version], &writer.take(Millis(1))[1..]].concat();

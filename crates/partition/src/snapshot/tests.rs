@@ -211,7 +211,7 @@ fn impossible_item_count_is_rejected_before_allocation() {
     for (first, length, fits) in [(10, 120, true), (11, 120, false), (u64::MAX, LENGTH, false)] {
         let mut items = [0; STORED_TABLES];
         (items[0], items[1]) = (first - 1, 1);
-        let head = SnapshotHead { partition: ID, stamp: Millis(1), items };
+        let head = SnapshotHead { partition: ID, timestamp: Millis(1), items };
         let mut stream = Vec::new();
         put_head(&mut stream, &head);
         let taken = Restorer::<Redis>::new(ID, hasher(), length).push(&stream);

@@ -1,6 +1,6 @@
 //! Dots, which identify writes, and contexts, which are version vectors of dots.
 
-use super::record::STAMP_SHIFT;
+use super::record::TIMESTAMP_SHIFT;
 use crate::varint::{put_varint, take_varint};
 use quorate_base::ids::{Millis, NodeId, ReplicaId};
 use serde::{Deserialize, Serialize};
@@ -23,9 +23,9 @@ pub struct Dot {
 }
 
 impl Dot {
-    /// Returns the greatest dot below all writes that `replica` accepts at `stamp` or later.
-    pub fn before(replica: ReplicaId, stamp: Millis) -> Dot {
-        let number = stamp.0.saturating_mul(1 << STAMP_SHIFT).clamp(2, NUMBER_MAX - 1) - 1;
+    /// Returns the greatest dot below all writes that `replica` accepts at `timestamp` or later.
+    pub fn before(replica: ReplicaId, timestamp: Millis) -> Dot {
+        let number = timestamp.0.saturating_mul(1 << TIMESTAMP_SHIFT).clamp(2, NUMBER_MAX - 1) - 1;
         Dot { replica, number }
     }
 

@@ -206,15 +206,15 @@ impl Record {
     }
 
     /// Updates the pieces to reflect a command that changed the value from `before` to `after`. New
-    /// pieces are writes of `replica` at `stamp`.
+    /// pieces are writes of `replica` at `timestamp`.
     pub fn apply_change(
         &mut self,
         before: Option<ExpiringValue>,
         after: Option<ExpiringValue>,
         intent: &MergeIntent,
-        (replica, stamp): (ReplicaId, Millis),
+        (replica, timestamp): (ReplicaId, Millis),
     ) {
-        let at = self.at(replica, stamp);
+        let at = self.at(replica, timestamp);
         let Some((after, expires)) = after else {
             let seen = self.seen().clone();
             return self.delete(&seen);
@@ -266,9 +266,9 @@ impl Record {
     ///
     /// Sets and hashes keep their other members and fields. A counter becomes a written number, so
     /// importing it at two replicas does not double it.
-    pub fn import_merged(&mut self, other: &Record, replica: ReplicaId, stamp: Millis) -> bool {
-        let Some((mut value, expires)) = other.merged(stamp) else { return false };
-        let before = self.merged(stamp);
+    pub fn import_merged(&mut self, other: &Record, replica: ReplicaId, timestamp: Millis) -> bool {
+        let Some((mut value, expires)) = other.merged(timestamp) else { return false };
+        let before = self.merged(timestamp);
         match (&mut value, &before) {
             (MergedValue::Set(members), Some((MergedValue::Set(held), _))) => {
                 members.extend(held.iter().cloned());
@@ -283,7 +283,7 @@ impl Record {
         let after = Some((value, expires));
         let changes = before != after;
         if changes {
-            self.apply_change(before, after, &MergeIntent::default(), (replica, stamp));
+            self.apply_change(before, after, &MergeIntent::default(), (replica, timestamp));
         }
         changes
     }
@@ -352,11 +352,11 @@ impl Record {
                 is_counted.insert(name, true);
                 continue;
             }
-            let kept = match numbers.1 {
+            let retained = match numbers.1 {
                 Some(number) => number.wrapping_sub(all).to_string().into_bytes(),
                 None => after.to_vec(),
             };
-            added.push(ValuePiece::write(text, name, &kept));
+            added.push(ValuePiece::write(text, name, &retained));
             is_counted.insert(name, false);
         }
         self.drop_pieces(|piece, dot| match is_counted.get(piece.name) {

@@ -95,7 +95,7 @@ pub enum ReplicationReply {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoundSummary {
     /// The timestamp of the sender's last applied operation.
-    pub stamp: Millis,
+    pub timestamp: Millis,
     /// The sender's watermark.
     pub watermark: Context,
     /// The writers whose messages the sender rejects.
@@ -118,7 +118,7 @@ impl RoundSummary {
 /// A replica's record of the last anti-entropy round that a peer completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct CompletedRound {
-    stamp: Millis,
+    timestamp: Millis,
     /// The size of the sender's set of retired writers. That set is a subset of the receiver's, so
     /// equal sizes mean equal sets.
     retired: usize,
@@ -150,8 +150,8 @@ impl ReplicationProgress {
 
     /// Returns the summary for an anti-entropy round that begins now, to be sent as the round's
     /// last message.
-    pub fn summary(&self, stamp: Millis) -> RoundSummary {
-        RoundSummary { stamp, watermark: self.watermark.clone(), retired: self.retired.clone() }
+    pub fn summary(&self, timestamp: Millis) -> RoundSummary {
+        RoundSummary { timestamp, watermark: self.watermark.clone(), retired: self.retired.clone() }
     }
 
     /// Returns whether messages from `writer` are rejected.
@@ -173,8 +173,8 @@ impl ReplicationProgress {
     /// Records that the replica on node `from` has completed an anti-entropy round to this one, and
     /// merges the summary's watermark and retired writers into this replica's.
     pub fn complete_round(&mut self, from: NodeId, summary: RoundSummary) {
-        let RoundSummary { stamp, watermark, retired } = summary;
-        self.rounds.insert(from, CompletedRound { stamp, retired: retired.len() });
+        let RoundSummary { timestamp, watermark, retired } = summary;
+        self.rounds.insert(from, CompletedRound { timestamp, retired: retired.len() });
         self.watermark.join(&watermark);
         self.retired.extend(retired);
     }
@@ -186,7 +186,7 @@ impl ReplicationProgress {
         if self.rounds_of_peers(own).count() < peers {
             return Millis(0);
         }
-        self.rounds_of_peers(own).map(|round| round.stamp).min().unwrap_or(Millis::LATEST)
+        self.rounds_of_peers(own).map(|round| round.timestamp).min().unwrap_or(Millis::LATEST)
     }
 
     /// Returns a dot above all writes of each retired writer whose watermark can now be made final.

@@ -13,7 +13,7 @@ pub const SIBLINGS_MAX: usize = 64;
 
 /// The number of bits by which a timestamp is shifted in a dot's number. A replica can write a key
 /// 4096 times per millisecond before the numbers run ahead of the clock.
-pub(super) const STAMP_SHIFT: u32 = 12;
+pub(super) const TIMESTAMP_SHIFT: u32 = 12;
 
 /// The exclusive upper bound on write times in milliseconds, which falls in the year 10889.
 const TIME_MAX: u64 = 1 << 48;
@@ -52,7 +52,7 @@ pub enum ValueHeld {
 pub struct WrittenAt {
     /// The replica that accepts the write.
     pub replica: ReplicaId,
-    stamp: Millis,
+    timestamp: Millis,
     time: u64,
 }
 
@@ -98,17 +98,21 @@ impl Record {
     /// therefore exceeds all of the replica's earlier numbers for the key, even if the key was
     /// deleted and its tombstone collected.
     pub fn new_sibling(&self, at: WrittenAt, expires: Option<Millis>, value: Vec<u8>) -> Sibling {
-        let WrittenAt { replica, stamp, time } = at;
-        let number = next_number(&self.seen, replica, stamp);
+        let WrittenAt { replica, timestamp, time } = at;
+        let number = next_number(&self.seen, replica, timestamp);
         let (dot, holding) = (Dot { replica, number }, ValueHeld::Held);
         Sibling { dot, time, expires, value, holding }
     }
 
-    /// Returns the parameters for a write by `replica` at `stamp`. The write time is later than
+    /// Returns the parameters for a write by `replica` at `timestamp`. The write time is later than
     /// that of every existing sibling.
-    pub fn at(&self, replica: ReplicaId, stamp: Millis) -> WrittenAt {
+    pub fn at(&self, replica: ReplicaId, timestamp: Millis) -> WrittenAt {
         let time = self.siblings.iter().map(|one| one.time + 1).max();
-        WrittenAt { replica, stamp, time: time.map_or(stamp.0, |time| time.max(stamp.0)) }
+        WrittenAt {
+            replica,
+            timestamp,
+            time: time.map_or(timestamp.0, |time| time.max(timestamp.0)),
+        }
     }
 
     /// Applies a write from a client whose context is `read`. The write replaces the siblings that
@@ -203,15 +207,15 @@ impl Record {
     /// that are already here. Returns whether it added any.
     ///
     /// The values keep their times, which order them for `conflict: last-write`.
-    pub fn import(&mut self, other: &Record, replica: ReplicaId, stamp: Millis) -> bool {
+    pub fn import(&mut self, other: &Record, replica: ReplicaId, timestamp: Millis) -> bool {
         let here: BTreeSet<_> =
             self.siblings.iter().map(|one| (one.time, one.expires, &one.value)).collect();
         let is_missing = |one: &&Sibling| {
-            one.is_live(stamp) && !here.contains(&(one.time, one.expires, &one.value))
+            one.is_live(timestamp) && !here.contains(&(one.time, one.expires, &one.value))
         };
         let missing: Vec<&Sibling> = other.siblings.iter().filter(is_missing).collect();
         for one in &missing {
-            let at = WrittenAt { replica, stamp, time: one.time };
+            let at = WrittenAt { replica, timestamp, time: one.time };
             self.add(self.new_sibling(at, one.expires, one.value.clone()));
         }
         !missing.is_empty()
@@ -219,8 +223,8 @@ impl Record {
 
     /// Adds the values that `other` holds as new writes of `replica`, so that this record's
     /// tombstone does not suppress them during a restore. Returns whether there were any.
-    pub fn revive(&mut self, other: &Record, replica: ReplicaId, stamp: Millis) -> bool {
-        let at = self.at(replica, stamp);
+    pub fn revive(&mut self, other: &Record, replica: ReplicaId, timestamp: Millis) -> bool {
+        let at = self.at(replica, timestamp);
         let held = || other.siblings.iter().filter(|one| one.holding == ValueHeld::Held);
         self.write_all(at, held().map(|one| (one.expires, one.value.clone())));
         held().next().is_some()
@@ -292,13 +296,13 @@ impl Record {
     pub fn write_over(
         held: &[u8],
         value: &[u8],
-        (replica, stamp): (ReplicaId, Millis),
+        (replica, timestamp): (ReplicaId, Millis),
         out: &mut Vec<u8>,
     ) {
         let mut siblings = SiblingRefs::of(held).unwrap_or_default();
-        let time = siblings.by_ref().fold(stamp.0, |time, one| time.max(one.time + 1));
+        let time = siblings.by_ref().fold(timestamp.0, |time, one| time.max(one.time + 1));
         let mut seen = siblings.seen;
-        let dot = Dot { replica, number: next_number(&seen, replica, stamp) };
+        let dot = Dot { replica, number: next_number(&seen, replica, timestamp) };
         seen.add(dot);
         seen.write(out);
         put_varint(out, 1);
@@ -376,9 +380,9 @@ impl Record {
     }
 }
 
-/// Returns the dot number for a write that `replica` accepts at `stamp`.
-fn next_number(seen: &Context, replica: ReplicaId, stamp: Millis) -> u64 {
-    (stamp.0 << STAMP_SHIFT).max(seen.last(replica) + 1)
+/// Returns the dot number for a write that `replica` accepts at `timestamp`.
+fn next_number(seen: &Context, replica: ReplicaId, timestamp: Millis) -> u64 {
+    (timestamp.0 << TIMESTAMP_SHIFT).max(seen.last(replica) + 1)
 }
 
 /// A sibling that borrows its value.
@@ -397,7 +401,7 @@ impl<'a> SiblingRef<'a> {
         put_varint(out, at.unwrap_or(0) as u64);
         put_varint(out, seen.last(self.dot.replica) - self.dot.number);
         // The time usually equals the timestamp in the dot, so encode only the difference.
-        let ahead = self.time.wrapping_sub(self.dot.number >> STAMP_SHIFT) as i64;
+        let ahead = self.time.wrapping_sub(self.dot.number >> TIMESTAMP_SHIFT) as i64;
         put_varint(out, (ahead << 1 ^ ahead >> 63) as u64);
         put_varint(out, self.expires.map_or(0, |expires| expires.0.saturating_add(1)));
         match self.holding {
@@ -416,7 +420,7 @@ impl<'a> SiblingRef<'a> {
         let number = last.number.checked_sub(take_varint(rest)?).filter(|number| *number > 0)?;
         let ahead = take_varint(rest)?;
         let ahead = ahead >> 1 ^ (ahead & 1).wrapping_neg();
-        let time = (number >> STAMP_SHIFT).wrapping_add(ahead);
+        let time = (number >> TIMESTAMP_SHIFT).wrapping_add(ahead);
         let time = Some(time).filter(|time| *time < TIME_MAX)?;
         let expires = take_varint(rest)?.checked_sub(1).map(Millis);
         let (holding, value) = take_value(rest)?;
@@ -608,11 +612,11 @@ mod tests {
 
     impl Model {
         fn merge(&mut self, other: &Model) {
-            let kept = |one: &Model, two: &Model, dot: &Dot| {
+            let retained = |one: &Model, two: &Model, dot: &Dot| {
                 two.values.contains(dot) || !two.seen.contains(dot) && one.values.contains(dot)
             };
             let all: BTreeSet<Dot> = self.values.union(&other.values).copied().collect();
-            let stays = |dot: &Dot| kept(self, other, dot) && kept(other, self, dot);
+            let stays = |dot: &Dot| retained(self, other, dot) && retained(other, self, dot);
             self.values = all.into_iter().filter(stays).collect();
             self.seen.extend(&other.seen);
         }
@@ -688,7 +692,7 @@ mod tests {
         replicas: BTreeMap<String, (Record, u32)>,
         /// The context of each client's last read.
         clients: BTreeMap<String, Context>,
-        stamp: u64,
+        timestamp: u64,
     }
 
     impl goldenscript::Runner for History {
@@ -711,7 +715,7 @@ mod tests {
             let words = args.positional();
             args.end()?;
             let mut out = String::new();
-            self.stamp += 1;
+            self.timestamp += 1;
             match (command.name.as_str(), &words[..]) {
                 ("write" | "delete", [client, replica, value @ ..]) => {
                     let number = u16::from(replica.as_bytes()[0]);
@@ -719,7 +723,7 @@ mod tests {
                     let id = ReplicaId::new(NodeId(number), *generation);
                     let read = self.clients.entry((*client).into()).or_default();
                     let value = value.first().map(|value| (value.as_bytes().to_vec(), None));
-                    record.replace(read, value, (id, Millis(self.stamp)));
+                    record.replace(read, value, (id, Millis(self.timestamp)));
                 }
                 ("read", [client, replica]) => {
                     let (record, _) = self.replicas.entry((*replica).into()).or_default();
@@ -784,7 +788,7 @@ mod tests {
         /// The fast paths on encoded records give the same results as the operations on decoded
         /// records.
         #[test]
-        fn encoded_fast_paths_match_decoded_records(steps in steps(), stamp in 0..9u64) {
+        fn encoded_fast_paths_match_decoded_records(steps in steps(), timestamp in 0..9u64) {
             let bytes = |record: &Record| {
                 let mut bytes = Vec::new();
                 record.write_to(&mut bytes);
@@ -799,7 +803,7 @@ mod tests {
                         prop_assert_eq!(expires, incoming.expires());
                     }
                 }
-                let at = (ReplicaId::new(NodeId(1), 0), Millis(stamp));
+                let at = (ReplicaId::new(NodeId(1), 0), Millis(timestamp));
                 let (mut written, mut over) = (held.clone(), Vec::new());
                 written.replace(&held.seen, Some((b"value".to_vec(), None)), at);
                 Record::write_over(&bytes(held), b"value", at, &mut over);

@@ -225,17 +225,17 @@ impl Tables {
 }
 
 impl Record {
-    /// Applies a write at `stamp` that replaces the siblings covered by the client's context
+    /// Applies a write at `timestamp` that replaces the siblings covered by the client's context
     /// `read`. A `value` of `None` only deletes those siblings.
     pub fn replace(
         &mut self,
         read: &Context,
         value: Option<(Vec<u8>, Option<Millis>)>,
-        (replica, stamp): (ReplicaId, Millis),
+        (replica, timestamp): (ReplicaId, Millis),
     ) {
         match value {
             Some((value, expires)) => {
-                let sibling = self.new_sibling(self.at(replica, stamp), expires, value);
+                let sibling = self.new_sibling(self.at(replica, timestamp), expires, value);
                 self.write(read, sibling);
             }
             None => self.delete(read),

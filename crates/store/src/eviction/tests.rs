@@ -78,8 +78,8 @@ fn scan_does_not_displace_keys_that_were_hit() {
     cache.hits(10_000..11_000);
     (0..3).for_each(|_| _ = cache.hits(0..500));
     cache.hits(20_000..40_000);
-    let kept = cache.hits(0..500);
-    assert!(kept >= 475, "{kept} of 500 keys are left");
+    let retained = cache.hits(0..500);
+    assert!(retained >= 475, "{retained} of 500 keys are left");
 }
 
 #[test]
@@ -119,8 +119,8 @@ fn ttl_policy_prefers_the_nearest_expiry() {
     for key in 0..1_300 {
         cache.access(key, Expires::At(Millis(if key % 2 == 0 { 5_000 } else { 9_000 })));
     }
-    let kept = (0..1_300).filter(|key| key % 2 == 1 && cache.contains(*key)).count();
-    assert!(kept >= 640, "{kept} of the 650 keys with the later expiry are left");
+    let retained = (0..1_300).filter(|key| key % 2 == 1 && cache.contains(*key)).count();
+    assert!(retained >= 640, "{retained} of the 650 keys with the later expiry are left");
 }
 
 #[test]

@@ -435,14 +435,14 @@ impl<const COLUMNS: usize> Block<COLUMNS> {
         // Shift all following headers down by one lane.
         let groups = len.div_ceil(LANES);
         for column in 0..=columns {
-            let mut kept = first_lanes(spot.index % LANES);
+            let mut retained = first_lanes(spot.index % LANES);
             for group in spot.index / LANES..groups {
                 let at = group * stride;
                 let lanes = word(&bytes[at..], column);
                 let next = if group + 1 < groups { bytes[at + stride + column * LANES] } else { 0 };
-                let moved = lanes & kept | lanes >> 8 & !kept | u64::from(next) << 56;
+                let moved = lanes & retained | lanes >> 8 & !retained | u64::from(next) << 56;
                 bytes[at + column * LANES..][..LANES].copy_from_slice(&moved.to_le_bytes());
-                kept = 0;
+                retained = 0;
             }
         }
         if out_of_line > 0

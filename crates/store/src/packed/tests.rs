@@ -622,8 +622,8 @@ fn validation_enforces_every_format_rule() {
         (entries(1, &[&[2, b'-', b'1', 2]]), "integer encoded as text"),
         (entries(1, &[&float(1.5)]), "score in place of an element"),
     ];
-    for (bytes, why) in lists {
-        assert_eq!(check(bytes), Err(*why), "{bytes:x?}");
+    for (bytes, reason) in lists {
+        assert_eq!(check(bytes), Err(*reason), "{bytes:x?}");
         assert_rejected_or_valid(bytes);
     }
     assert_eq!(check_pairs(&entries(1, &[&[0x80]])), Err("incomplete pair"));
@@ -656,8 +656,8 @@ fn validation_enforces_every_format_rule() {
         // 0.0 and -0.0 are equal scores.
         (entries(4, &[&[0x81], &float(-0.0), &[0x80], &[0x80]]), "members out of order"),
     ];
-    for (bytes, why) in sets {
-        assert_eq!(check_scores(bytes), Err(*why), "{bytes:x?}");
+    for (bytes, reason) in sets {
+        assert_eq!(check_scores(bytes), Err(*reason), "{bytes:x?}");
         assert_rejected_or_valid(bytes);
     }
 
@@ -670,8 +670,8 @@ fn validation_enforces_every_format_rule() {
         (&[2, 1, 0, 1, 0], "integers out of order"),
         (&[2, 1, 0, 255, 255], "integers out of order"),
     ];
-    for (bytes, why) in int_sets {
-        assert_eq!(intset::check(bytes), Err(*why), "{bytes:x?}");
+    for (bytes, reason) in int_sets {
+        assert_eq!(intset::check(bytes), Err(*reason), "{bytes:x?}");
         assert_rejected_or_valid(bytes);
     }
     assert_eq!(intset::check(&[8]), Ok(()));

@@ -294,9 +294,9 @@ impl Index {
         }
         self.heap += merged.cells.heap();
         // Keep the lower index, so that `swap_remove` cannot move the merged segment.
-        let (kept, freed) = (at.min(buddy), at.max(buddy));
-        self.segments[kept] = merged;
-        self.point(prefix, depth - 1, kept);
+        let (retained, freed) = (at.min(buddy), at.max(buddy));
+        self.segments[retained] = merged;
+        self.point(prefix, depth - 1, retained);
         self.segments.swap_remove(freed);
         if freed < self.segments.len() {
             let IndexSegment { prefix, depth, .. } = self.segments[freed];

@@ -426,9 +426,9 @@ impl Leaf {
         let mut to = gaps[0].start;
         let columns = self.columns.make_mut();
         for pair in gaps.windows(2) {
-            let kept = pair[0].end..pair[1].start;
-            columns.copy_within(kept.clone(), to);
-            to += kept.len();
+            let retained = pair[0].end..pair[1].start;
+            columns.copy_within(retained.clone(), to);
+            to += retained.len();
         }
         self.used = to as u16;
         self.len -= range.len() as u16;

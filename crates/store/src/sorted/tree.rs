@@ -244,11 +244,11 @@ impl Tree {
             self.leaves[second] = moving.linked(target.prev, target.next);
         } else {
             index.moved(source.entries(0..count), second, first);
-            let kept = self.leaves[second].split_off(count);
-            let moving = std::mem::replace(&mut self.leaves[second], kept);
+            let retained = self.leaves[second].split_off(count);
+            let moving = std::mem::replace(&mut self.leaves[second], retained);
             self.leaves[first].append(&moving);
-            let kept = std::mem::take(&mut self.leaves[second]);
-            self.leaves[second] = kept.linked(moving.prev, moving.next);
+            let retained = std::mem::take(&mut self.leaves[second]);
+            self.leaves[second] = retained.linked(moving.prev, moving.next);
         }
         let [below, above] = [&self.leaves[first], &self.leaves[second]];
         let inner = &mut self.inners[node];
@@ -470,24 +470,24 @@ impl Tree {
     /// its id, so only the other's entries are reindexed.
     fn merge_leaves(&mut self, node: u32, left: usize, index: &mut Index) {
         let [first, second] = [self.inners[node].nodes[left], self.inners[node].nodes[left + 1]];
-        let (kept, lost) = if self.leaves[first].len() >= self.leaves[second].len() {
+        let (retained, lost) = if self.leaves[first].len() >= self.leaves[second].len() {
             (first, second)
         } else {
             (second, first)
         };
         let moving = &self.leaves[lost];
-        index.moved(moving.entries(0..moving.len()), lost, kept);
+        index.moved(moving.entries(0..moving.len()), lost, retained);
         let (prev, next) = (self.leaves[first].prev, self.leaves[second].next);
         let mut both = std::mem::take(&mut self.leaves[first]);
         let other = std::mem::take(&mut self.leaves[second]);
         self.heap -= both.heap() + other.heap();
         both.append(&other);
         self.heap += both.heap();
-        self.leaves[kept] = both.linked(prev, next);
+        self.leaves[retained] = both.linked(prev, next);
         self.leaves.remove(lost);
-        self.link(kept);
+        self.link(retained);
         let inner = &mut self.inners[node];
-        inner.nodes[left] = kept;
+        inner.nodes[left] = retained;
         inner.counts[left] += inner.counts[left + 1];
         self.drop_child(node, left + 1);
     }

@@ -166,7 +166,7 @@ impl Groups {
         let result = edit(&mut group);
         let GroupMut { name, group, .. } = group;
         if group != before {
-            self.groups.edit(&name, |kept| *kept = group);
+            self.groups.edit(&name, |retained| *retained = group);
         }
         Some(result)
     }

@@ -96,10 +96,10 @@ fn run(steps: &[(u8, Step)], seed: u64) {
             Step::Put { key, len, expires } if model.writes => {
                 let at = at(key);
                 let value = bytes(number, *len);
-                let kept = model.live(&at).and_then(|held| held.expires);
+                let retained = model.live(&at).and_then(|held| held.expires);
                 let (how, expires) = match expires {
                     None => (Expires::Never, None),
-                    Some(Expiry::Keep) => (Expires::Keep, kept),
+                    Some(Expiry::Keep) => (Expires::Keep, retained),
                     Some(Expiry::In(ms)) => {
                         let moment = Millis(model.now.0 + ms);
                         (Expires::At(moment), Some(moment))

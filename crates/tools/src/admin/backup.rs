@@ -43,8 +43,8 @@ enum Failure {
 }
 
 impl From<String> for Failure {
-    fn from(why: String) -> Failure {
-        Failure::Fatal(why)
+    fn from(reason: String) -> Failure {
+        Failure::Fatal(reason)
     }
 }
 
@@ -59,12 +59,12 @@ struct Job<'a> {
 impl Job<'_> {
     /// Returns the request `CLUSTER BACKUP` or `CLUSTER RELEASE`.
     fn request(&self, subcommand: &str) -> Request {
-        let mut words = request(&["CLUSTER", subcommand, &self.name]);
+        let mut args = request(&["CLUSTER", subcommand, &self.name]);
         if !self.skipped.is_empty() {
-            words.push(b"SKIP".to_vec());
-            words.extend(self.skipped.iter().map(|table| table.to_string().into_bytes()));
+            args.push(b"SKIP".to_vec());
+            args.extend(self.skipped.iter().map(|table| table.to_string().into_bytes()));
         }
-        words
+        args
     }
 
     /// Waits until all partitions of the tables to back up are available, or the client's timeout
@@ -79,14 +79,14 @@ impl Job<'_> {
             if missing.is_empty() {
                 return Ok(());
             }
-            let mut why = availability::describe(&missing);
+            let mut reason = availability::describe(&missing);
             let tables = missing.iter().flat_map(|one| &one.tables).chain(self.skipped);
             let tables: BTreeSet<&u8> = tables.collect();
             if tables.len() < TABLES {
                 let list: Vec<String> = tables.iter().map(ToString::to_string).collect();
-                why += &format!("; --skip-tables {} backs up the other tables", list.join(","));
+                reason += &format!("; --skip-tables {} backs up the other tables", list.join(","));
             }
-            client.back_off(&why)?;
+            client.back_off(&reason)?;
         }
     }
 }
@@ -106,14 +106,14 @@ pub(super) fn take(
     let mut attempts = 1;
     let copied = loop {
         match copy(&mut client, &job, dir) {
-            Err(Failure::SnapshotLost(why)) if attempts < ATTEMPTS_MAX => {
-                output::eprint_line(&format!("{why}; restarting the backup"));
+            Err(Failure::SnapshotLost(reason)) if attempts < ATTEMPTS_MAX => {
+                output::eprint_line(&format!("{reason}; restarting the backup"));
                 attempts += 1;
             }
-            Err(Failure::SnapshotLost(why)) => {
-                break Err(format!("{why} (after {attempts} attempts)"));
+            Err(Failure::SnapshotLost(reason)) => {
+                break Err(format!("{reason} (after {attempts} attempts)"));
             }
-            Err(Failure::Fatal(why)) => break Err(why),
+            Err(Failure::Fatal(reason)) => break Err(reason),
             Ok(copied) => break Ok(copied),
         }
     };
@@ -208,8 +208,8 @@ impl SnapshotDownload {
     }
 }
 
-fn request(words: &[&str]) -> Request {
-    words.iter().map(|word| word.as_bytes().to_vec()).collect()
+fn request(args: &[&str]) -> Request {
+    args.iter().map(|arg| arg.as_bytes().to_vec()).collect()
 }
 
 /// Makes one backup attempt. Returns the written files and the function libraries, both from the
@@ -264,7 +264,7 @@ fn begin(
 ) -> Result<Vec<SnapshotDownload>, Failure> {
     let begin = [job.request("BACKUP")];
     let copies = loop {
-        let why = match client.call_once(&begin).map(|answers| answers.into_iter().next()) {
+        let reason = match client.call_once(&begin).map(|answers| answers.into_iter().next()) {
             Ok(Some(Value::Array(copies))) => break copies,
             Ok(Some(Value::Error(error))) if is_transient(&error) => error,
             Ok(other) => {
@@ -276,7 +276,7 @@ fn begin(
         // other's snapshots.
         release(client, job);
         job.wait_for_partitions(client)?;
-        client.back_off(&why)?;
+        client.back_off(&reason)?;
     };
     client.record_progress();
     let mut pulls = Vec::new();
@@ -310,10 +310,10 @@ fn pull(
     let mut open: Vec<&mut &mut SnapshotDownload> = pulls.iter_mut().collect();
     while !open.is_empty() {
         let requests: Vec<Request> = open.iter().map(|pull| pull.request()).collect();
-        let mut why = None;
+        let mut reason = None;
         match client.call_once(&requests) {
             // A lost chunk can be requested again, because the partition still has it.
-            Err(lost) => why = Some(lost),
+            Err(lost) => reason = Some(lost),
             Ok(answers) => {
                 let mut left = Vec::new();
                 for (pull, answer) in open.into_iter().zip(answers) {
@@ -323,7 +323,7 @@ fn pull(
                             return Err(Failure::SnapshotLost(error));
                         }
                         Value::Error(error) if is_transient(&error) => {
-                            why = Some(error);
+                            reason = Some(error);
                             left.push(pull);
                         }
                         other => return Err(Failure::Fatal(unexpected_reply(&other))),
@@ -332,8 +332,8 @@ fn pull(
                 open = left;
             }
         }
-        match why {
-            Some(why) => client.back_off(&why)?,
+        match reason {
+            Some(reason) => client.back_off(&reason)?,
             None => client.record_progress(),
         }
     }
@@ -390,8 +390,8 @@ mod tests {
         let mut partitions = [7, 8].map(|seed| Tables::new(KeyHasher::new(seed)));
         put_all(&mut partitions, 0);
         let (mut pieces, mut round, mut log) = (0, 0, Vec::new());
-        let mut answer = |_: usize, words: &[Vec<u8>]| {
-            let text = |at: usize| String::from_utf8_lossy(&words[at]).into_owned();
+        let mut answer = |_: usize, args: &[Vec<u8>]| {
+            let text = |at: usize| String::from_utf8_lossy(&args[at]).into_owned();
             let hex = |at: usize| u64::from_str_radix(&text(at), 16).unwrap();
             match text(1).as_str() {
                 "BACKUP" => {
@@ -483,7 +483,7 @@ mod tests {
 
     #[test]
     fn a_backup_that_fails_leaves_nothing_behind() {
-        for (fault, words) in [
+        for (fault, args) in [
             (
                 (|_| ChunkFault::LeaderChanged) as fn(u64) -> ChunkFault,
                 "NOSNAPSHOT gone (after 5 attempts)",
@@ -493,8 +493,8 @@ mod tests {
         ] {
             let dir = TempDir::new().unwrap();
             let (taken, _) = back_up(Duration::ZERO, dir.path(), fault);
-            let why = taken.unwrap_err();
-            assert!(why.starts_with(words), "{why}");
+            let reason = taken.unwrap_err();
+            assert!(reason.starts_with(args), "{reason}");
             assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
         }
     }

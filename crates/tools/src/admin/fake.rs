@@ -41,35 +41,35 @@ fn serve(stream: TcpStream, connection: usize, answer: FakeHandler<'_>) -> io::R
     let mut output = stream.try_clone()?;
     let mut input = BufReader::new(stream);
     loop {
-        let words = words(&mut input)?;
-        if words[0] == STOP {
+        let args = args(&mut input)?;
+        if args[0] == STOP {
             return Ok(true);
         }
-        if words[0] == b"FUNCTION" {
+        if args[0] == b"FUNCTION" {
             let (mut reply, none) =
                 (Vec::new(), quorate_commands::dump::write_libraries(std::iter::empty()));
             quorate_commands::reply::Reply::new(&mut reply, false).bulk(&none);
             output.write_all(&reply)?;
             continue;
         }
-        if words == [&b"CONFIG"[..], b"OVERRIDES"] {
+        if args == [&b"CONFIG"[..], b"OVERRIDES"] {
             output.write_all(b"*0\r\n")?;
             continue;
         }
-        let Some(reply) = answer(connection, &words) else { return Ok(false) };
+        let Some(reply) = answer(connection, &args) else { return Ok(false) };
         output.write_all(&reply)?;
     }
 }
 
-fn words(input: &mut BufReader<TcpStream>) -> io::Result<Vec<Vec<u8>>> {
+fn args(input: &mut BufReader<TcpStream>) -> io::Result<Vec<Vec<u8>>> {
     let count = number(input)?;
-    let mut word = || {
-        let mut word = vec![0; number(input)? + 2];
-        input.read_exact(&mut word)?;
-        word.truncate(word.len() - 2);
-        Ok(word)
+    let mut arg = || {
+        let mut arg = vec![0; number(input)? + 2];
+        input.read_exact(&mut arg)?;
+        arg.truncate(arg.len() - 2);
+        Ok(arg)
     };
-    (0..count).map(|_| word()).collect()
+    (0..count).map(|_| arg()).collect()
 }
 
 fn number(input: &mut BufReader<TcpStream>) -> io::Result<usize> {

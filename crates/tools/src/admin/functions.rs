@@ -28,7 +28,7 @@ pub(super) fn restore(
 ) -> Result<(), String> {
     let payload =
         BASE64_STANDARD.decode(functions).map_err(|error| format!("functions: {error}"))?;
-    let mut send = |words: [&[u8]; 4]| match client.call(&words)? {
+    let mut send = |args: [&[u8]; 4]| match client.call(&args)? {
         Value::Simple(_) | Value::Bulk(_) => Ok(()),
         other => Err(format!("functions: {}", unexpected_reply(&other))),
     };

@@ -46,7 +46,7 @@ impl ImageFile {
             content: Vec::new(),
         };
         let prefix = reader.read::<IMAGE_PREFIX_BYTES>()?;
-        reader.image = ImageReader::read(prefix).map_err(|why| reader.damaged(&why))?;
+        reader.image = ImageReader::read(prefix).map_err(|reason| reader.damaged(&reason))?;
         Ok(reader)
     }
 
@@ -58,8 +58,8 @@ impl ImageFile {
         Ok(reader.image.watermark)
     }
 
-    fn damaged(&self, why: &str) -> String {
-        format!("{} is damaged: {why}", self.path.display())
+    fn damaged(&self, reason: &str) -> String {
+        format!("{} is damaged: {reason}", self.path.display())
     }
 
     /// Reads exactly `bytes.len()` bytes and adds them to the checksum.
@@ -87,7 +87,7 @@ impl ImageFile {
             return Ok(false);
         }
         let head = self.read::<IMAGE_BLOCK_BYTES>()?;
-        let length = ImageReader::content_bytes(head).map_err(|why| self.damaged(&why))?;
+        let length = ImageReader::content_bytes(head).map_err(|reason| self.damaged(&reason))?;
         // Check before allocating, so that a corrupt length cannot exhaust memory.
         if length as u64 > self.left {
             return Err(self.damaged("unexpected end of file"));
@@ -97,14 +97,15 @@ impl ImageFile {
         self.fill(&mut content)?;
         let taken = self.image.take(head, &content, put);
         self.content = content;
-        taken.map_err(|why| self.damaged(&why))?;
+        taken.map_err(|reason| self.damaged(&reason))?;
         Ok(true)
     }
 
     /// Returns the file's summary. Call this after the last block has been read.
     pub(super) fn finish(self) -> Result<BackupFileSummary, String> {
         let ImageFile { path, image, bytes, checksum, .. } = self;
-        let keys = image.finish().map_err(|why| format!("{} is damaged: {why}", path.display()))?;
+        let keys =
+            image.finish().map_err(|reason| format!("{} is damaged: {reason}", path.display()))?;
         Ok(BackupFileSummary { bytes, keys, crc32: checksum.finalize() })
     }
 }

@@ -129,7 +129,7 @@ impl Manifest {
     /// but not their contents.
     pub(super) fn read(dir: &Path) -> Result<Manifest, String> {
         let path = dir.join(MANIFEST);
-        let damaged = |why: &str| format!("{} is damaged: {why}", path.display());
+        let damaged = |reason: &str| format!("{} is damaged: {reason}", path.display());
         let unfinished =
             |error: std::io::Error| format!("{}: {error}: not a complete backup", path.display());
         let length = fs::metadata(&path).map_err(unfinished)?.len();
@@ -156,7 +156,7 @@ impl Manifest {
         if manifest.checksum()? != sealed.crc32 {
             return Err(damaged("checksum mismatch"));
         }
-        manifest.check().map_err(|why| damaged(&why))?;
+        manifest.check().map_err(|reason| damaged(&reason))?;
         manifest.check_directory(dir)?;
         Ok(manifest)
     }

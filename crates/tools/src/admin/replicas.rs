@@ -90,10 +90,10 @@ mod tests {
     #[test]
     fn collected_tombstone_deletes_value_of_stale_replica() {
         let writer = ReplicaId::new(NodeId(1), 1);
-        let written_at = |stamp: u64| {
+        let written_at = |timestamp: u64| {
             let mut record = Record::default();
-            record.replace(&Context::default(), Some((vec![1], None)), (writer, Millis(stamp)));
-            ((TableIndex::default(), vec![stamp as u8]), (Encoding::Siblings, record))
+            record.replace(&Context::default(), Some((vec![1], None)), (writer, Millis(timestamp)));
+            ((TableIndex::default(), vec![timestamp as u8]), (Encoding::Siblings, record))
         };
         let mut watermark = Context::default();
         watermark.add(Dot::before(writer, Millis(15)));

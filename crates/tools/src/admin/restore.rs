@@ -140,10 +140,10 @@ impl Verified<'_> {
             writer.check()
         });
         let done = writer.done;
-        put.map_err(|why: String| {
+        put.map_err(|reason: String| {
             let dir = self.dir.display();
             format!(
-                "{why}; {done} of {keys} keys are restored, resume with: restore {dir} --from \
+                "{reason}; {done} of {keys} keys are restored, resume with: restore {dir} --from \
                  {done}"
             )
         })?;
@@ -211,8 +211,8 @@ fn count_keys(
         // Send `SELECT` and `DBSIZE` together, because a new connection starts in table 0.
         loop {
             let select = [b"SELECT".to_vec(), table.to_string().into_bytes()].to_vec();
-            let why = match client.call_once(&[select, vec![b"DBSIZE".to_vec()]]) {
-                Err(why) => why,
+            let reason = match client.call_once(&[select, vec![b"DBSIZE".to_vec()]]) {
+                Err(reason) => reason,
                 Ok(answers) => match answers.as_slice() {
                     [Value::Simple(_), Value::Int(keys)] => {
                         held += keys.unsigned_abs();
@@ -222,7 +222,7 @@ fn count_keys(
                     answers => transient_error(answers.iter())?,
                 },
             };
-            client.back_off(&why)?;
+            client.back_off(&reason)?;
         }
     }
     Ok(held)
@@ -233,15 +233,15 @@ fn count_keys(
 /// # Errors
 /// Fails on a permanent error or an unexpected reply.
 fn transient_error<'a>(answers: impl Iterator<Item = &'a Value>) -> Result<String, String> {
-    let mut why = String::new();
+    let mut reason = String::new();
     for answer in answers {
         match answer {
-            Value::Error(error) if is_transient(error) => why.clone_from(error),
+            Value::Error(error) if is_transient(error) => reason.clone_from(error),
             Value::Simple(_) | Value::Int(_) => {}
             other => return Err(unexpected_reply(other)),
         }
     }
-    Ok(why)
+    Ok(reason)
 }
 
 /// A writer that pipelines keys to the cluster. All writes in a pipeline go to the same table.
@@ -374,13 +374,14 @@ impl Writer<'_> {
         let mut answers = answers.iter();
         let selected = answers.next();
         // The first permanent error ends the restore. Include its key in the message.
-        let of_key = |why: String| {
+        let of_key = |reason: String| {
             let refused =
                 answers.clone().position(|answer| transient_error([answer].into_iter()).is_err());
             let key = refused.and_then(|at| writes.as_slice().get(at)?.get(1));
-            key.map_or(why.clone(), |key| format!("key {:?}: {why}", show_key(key)))
+            key.map_or(reason.clone(), |key| format!("key {:?}: {reason}", show_key(key)))
         };
-        let why = transient_error(selected.into_iter().chain(answers.clone())).map_err(of_key)?;
+        let reason =
+            transient_error(selected.into_iter().chain(answers.clone())).map_err(of_key)?;
         let is_selected = matches!(selected, Some(Value::Simple(_)));
         for answer in answers {
             let write = writes.next();
@@ -394,7 +395,7 @@ impl Writer<'_> {
                 self.client.record_progress();
                 Ok(())
             }
-            false => self.client.back_off(&why),
+            false => self.client.back_off(&reason),
         }
     }
 }
@@ -492,7 +493,7 @@ mod tests {
                     format!("*2\r\n$18\r\nproto-max-bulk-len\r\n${}\r\n{taken}", taken.len())
                 }
                 write => {
-                    assert!(args.iter().all(|word| word.len() <= ARGUMENT_BYTES_MAX), "too large");
+                    assert!(args.iter().all(|arg| arg.len() <= ARGUMENT_BYTES_MAX), "too large");
                     let (is_done, reply) = behaviour(connection, writes);
                     writes += 1;
                     let key = (table, args[1].clone());
@@ -598,13 +599,13 @@ mod tests {
             0..700 => (true, Some("+OK")),
             _ => (false, Some("-OOM command not allowed")),
         };
-        let why = restore(dir.path(), ExistingKeys::Reject, full, &mut keys).unwrap_err();
-        let (message, from) = why.rsplit_once(" --from ").unwrap();
+        let reason = restore(dir.path(), ExistingKeys::Reject, full, &mut keys).unwrap_err();
+        let (message, from) = reason.rsplit_once(" --from ").unwrap();
         let from: u64 = from.parse().unwrap();
-        assert!(message.starts_with("key \"key"), "{why}");
-        assert!(message.contains(": OOM command not allowed; "), "{why}");
-        assert!(message.contains(&format!("{from} of 3000 keys are restored")), "{why}");
-        assert!((1..=700).contains(&from), "{why}");
+        assert!(message.starts_with("key \"key"), "{reason}");
+        assert!(message.contains(": OOM command not allowed; "), "{reason}");
+        assert!(message.contains(&format!("{from} of 3000 keys are restored")), "{reason}");
+        assert!((1..=700).contains(&from), "{reason}");
         let well: WriteBehaviour = |_, _| (true, Some("+OK"));
         // Without `--from` or `--force`, a non-empty cluster is rejected.
         let refused = restore(dir.path(), ExistingKeys::Reject, well, &mut keys).unwrap_err();
@@ -627,9 +628,9 @@ mod tests {
         let mut keys = Keys::new();
         let never: WriteBehaviour = |_, _| (false, Some("-CLUSTERDOWN partition 3 has no leader"));
         let (dir, held) = (temp.path(), ExistingKeys::Reject);
-        let why = restore_within(Duration::ZERO, dir, held, never, &mut keys).unwrap_err();
-        assert!(why.starts_with("CLUSTERDOWN partition 3 has no leader (after"), "{why}");
-        assert!(why.contains("; 0 of 3000 keys are restored"), "{why}");
+        let reason = restore_within(Duration::ZERO, dir, held, never, &mut keys).unwrap_err();
+        assert!(reason.starts_with("CLUSTERDOWN partition 3 has no leader (after"), "{reason}");
+        assert!(reason.contains("; 0 of 3000 keys are restored"), "{reason}");
     }
 
     #[test]
@@ -643,8 +644,8 @@ mod tests {
             let mut bytes = original.clone();
             bytes[at] ^= 1;
             fs::write(&path, bytes).unwrap();
-            let why = restore(dir.path(), ExistingKeys::Delete, well, &mut keys).unwrap_err();
-            assert!(why.contains("partition-0001.image is damaged"), "{at}: {why}");
+            let reason = restore(dir.path(), ExistingKeys::Delete, well, &mut keys).unwrap_err();
+            assert!(reason.contains("partition-0001.image is damaged"), "{at}: {reason}");
             assert!(keys == expected, "{at}");
         }
         fs::write(&path, original).unwrap();

@@ -71,19 +71,19 @@ impl RetryingClient<'_> {
     /// # Errors
     /// Returns the most recent failure once the timeout has expired.
     pub(super) fn call(&mut self, args: &[impl AsRef<[u8]>]) -> Result<Value, String> {
-        let request: Request = args.iter().map(|word| word.as_ref().to_vec()).collect();
+        let request: Request = args.iter().map(|arg| arg.as_ref().to_vec()).collect();
         loop {
             let answers = self.call_once(std::slice::from_ref(&request));
-            let why = match answers.map(|answers| answers.into_iter().next()) {
+            let reason = match answers.map(|answers| answers.into_iter().next()) {
                 Ok(Some(Value::Error(error))) if is_transient(&error) => error,
                 Ok(Some(answer)) => {
                     self.record_progress();
                     return Ok(answer);
                 }
                 Ok(None) => "no response".to_owned(),
-                Err(why) => why,
+                Err(reason) => reason,
             };
-            self.back_off(&why)?;
+            self.back_off(&reason)?;
         }
     }
 
@@ -134,19 +134,22 @@ impl RetryingClient<'_> {
         (self.last_progress, self.backoff) = (Instant::now(), BACKOFF_MIN);
     }
 
-    /// Sleeps before a retry, with exponential backoff. Prints `why` once there has been no
+    /// Sleeps before a retry, with exponential backoff. Prints `reason` once there has been no
     /// progress for a second.
     ///
     /// # Errors
     /// Fails once the timeout has expired without progress.
-    pub(super) fn back_off(&mut self, why: &str) -> Result<(), String> {
+    pub(super) fn back_off(&mut self, reason: &str) -> Result<(), String> {
         let waited = self.last_progress.elapsed();
         if waited >= self.timeout {
-            return Err(format!("{why} (after {} s of trying)", waited.as_secs()));
+            return Err(format!("{reason} (after {} s of trying)", waited.as_secs()));
         }
-        if waited >= BACKOFF_MAX && why != self.reported {
-            output::eprint_line(&format!("{why}; retrying for up to {} s", self.timeout.as_secs()));
-            why.clone_into(&mut self.reported);
+        if waited >= BACKOFF_MAX && reason != self.reported {
+            output::eprint_line(&format!(
+                "{reason}; retrying for up to {} s",
+                self.timeout.as_secs()
+            ));
+            reason.clone_into(&mut self.reported);
         }
         std::thread::sleep(self.backoff);
         self.backoff = (self.backoff * 2).min(BACKOFF_MAX);

@@ -47,9 +47,9 @@ pub(super) fn restore(
     if overrides.is_empty() {
         return Ok(());
     }
-    let mut words = vec!["CONFIG", "SET"];
-    words.extend(overrides.iter().flat_map(|(name, value)| [name.as_str(), value.as_str()]));
-    match client.call(&words)? {
+    let mut args = vec!["CONFIG", "SET"];
+    args.extend(overrides.iter().flat_map(|(name, value)| [name.as_str(), value.as_str()]));
+    match client.call(&args)? {
         Value::Simple(_) => Ok(()),
         other => Err(format!("settings: {}", unexpected_reply(&other))),
     }

@@ -28,10 +28,10 @@ pub(super) fn compare(mut cluster: Cluster) -> Result<(), String> {
     let token = format!("{:016x}", RandomState::new().hash_one(std::process::id()));
     let wanted = voters(&cluster);
     for partition in wanted.keys() {
-        let words = ["CLUSTER", "VERIFY", &partition.to_string(), &token];
+        let args = ["CLUSTER", "VERIFY", &partition.to_string(), &token];
         let mut answers = cluster.nodes.iter().filter(|node| node.status.is_some());
         let node = answers.next().ok_or("no node is reachable")?;
-        match call(&mut node.link()?, &words)? {
+        match call(&mut node.link()?, &args)? {
             Value::Simple(_) => {}
             other => return Err(format!("partition {partition}: {}", unexpected_reply(&other))),
         }

@@ -117,9 +117,9 @@ impl Link {
     }
 
     /// Sends a command.
-    pub(crate) fn send(&mut self, words: &[Vec<u8>]) -> Result<(), LinkError> {
+    pub(crate) fn send(&mut self, args: &[Vec<u8>]) -> Result<(), LinkError> {
         let mut request = Vec::new();
-        encode_request(words, &mut request);
+        encode_request(args, &mut request);
         let Some(stream) = &mut self.stream else { return Err(LinkError::Closed) };
         let sent = stream.write_all(&request).and_then(|()| stream.flush());
         self.disconnect_on_error(sent)

@@ -30,9 +30,9 @@ pub(super) fn print(value: &Value, command: &[Vec<u8>], style: Style) -> Vec<u8>
 /// Returns whether the reply to `command` is preformatted text, as for `INFO`. Such a reply is
 /// printed raw, even on a terminal.
 fn is_text(command: &[Vec<u8>]) -> bool {
-    let word = |at: usize| command.get(at).map(|word| word.to_ascii_lowercase());
-    let second = word(1).unwrap_or_default();
-    match word(0).unwrap_or_default().as_slice() {
+    let arg = |at: usize| command.get(at).map(|arg| arg.to_ascii_lowercase());
+    let second = arg(1).unwrap_or_default();
+    match arg(0).unwrap_or_default().as_slice() {
         b"info" | b"lolwut" => true,
         b"debug" => matches!(&second[..], b"htstats" | b"htstats-key" | b"client-eviction"),
         b"memory" => matches!(&second[..], b"malloc-stats" | b"doctor"),

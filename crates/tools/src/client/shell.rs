@@ -102,7 +102,7 @@ impl Shell {
         let select = ["SELECT".into(), self.table.to_string()];
         let first = [(self.resp3, hello), (self.table != 0, select)];
         for (_, args) in first.iter().filter(|(wanted, _)| *wanted) {
-            let request: Vec<Vec<u8>> = args.iter().map(|word| word.clone().into()).collect();
+            let request: Vec<Vec<u8>> = args.iter().map(|arg| arg.clone().into()).collect();
             self.link.send(&request)?;
             if let Value::Error(text) = self.link.receive()? {
                 output::eprint_line(&format!("{} failed: {text}", args.join(" ")));
@@ -154,7 +154,7 @@ impl Shell {
     /// Returns whether the server will reply to this command, and tracks the `CLIENT REPLY` mode.
     fn expects_reply(&mut self, args: &[Vec<u8>]) -> bool {
         let is = |at: usize, name: &str| {
-            args.get(at).is_some_and(|word| word.eq_ignore_ascii_case(name.as_bytes()))
+            args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(name.as_bytes()))
         };
         if args.len() == 3 && is(0, "client") && is(1, "reply") {
             if is(2, "on") {

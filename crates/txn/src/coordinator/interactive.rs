@@ -79,7 +79,7 @@ impl Txn {
 }
 
 fn is_whole(part: &TxnPart) -> bool {
-    part.locks.iter().any(|claim| claim.key == LockKey::Whole)
+    part.locks.iter().any(|lock_request| lock_request.key == LockKey::Whole)
 }
 
 impl<M: StateMachine> Transactions<M> {

@@ -74,8 +74,8 @@ impl<M: StateMachine> Transactions<M> {
         for (partition, part) in &txn.request.parts {
             let snapshots = outcome.entry(*partition).or_default();
             changed |= !part.batch.is_empty();
-            for claim in locks_for_part::<M>(part) {
-                let LockKey::Key(table, key) = &claim.key else { continue };
+            for lock_request in locks_for_part::<M>(part) {
+                let LockKey::Key(table, key) = &lock_request.key else { continue };
                 // Compare versions, not values: setting a key to its old value is still a write.
                 let version = scratch.watches().version(*table, scratch.hasher().hash(key));
                 let mut written = version.as_ref() != versions.get(&(*table, key));
@@ -85,7 +85,7 @@ impl<M: StateMachine> Transactions<M> {
                     baseline.begin(moment, Access::Write);
                     written |= baseline.key_state(*table, key) != scratch.key_state(*table, key);
                 }
-                if claim.access == Access::Write && written {
+                if lock_request.access == Access::Write && written {
                     let events = events.remove(&(*table, key.clone())).unwrap_or_default();
                     snapshots.push(KeyState { events, ..scratch.key_state(*table, key) });
                 }

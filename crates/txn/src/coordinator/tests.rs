@@ -63,7 +63,7 @@ fn describe(effect: &TxnEffect) -> String {
             format!("p{to} lock attempt={} age={}", lock.txn.attempt, lock.age.time)
         }
         TxnEffect::Partition(to, ToPartition::Extend(lock, _)) => match lock.pinned {
-            Some(stamp) => format!("p{to} read again at {}", stamp.0),
+            Some(timestamp) => format!("p{to} read again at {}", timestamp.0),
             None => format!("p{to} read again"),
         },
         TxnEffect::Partition(to, ToPartition::Prepare(prepare)) => {
@@ -81,8 +81,8 @@ fn describe(effect: &TxnEffect) -> String {
             let voters: String = voters.map(|id| format!(" voter=p{id}")).collect();
             let synced = if prepare.synced { " synced" } else { "" };
             let direct = if prepare.is_direct { " direct" } else { "" };
-            let stamp = prepare.checked.filter(|stamp| stamp.0 > 0);
-            let at = stamp.map(|stamp| format!(" at {}", stamp.0)).unwrap_or_default();
+            let timestamp = prepare.checked.filter(|timestamp| timestamp.0 > 0);
+            let at = timestamp.map(|timestamp| format!(" at {}", timestamp.0)).unwrap_or_default();
             format!(
                 "p{to} prepare {work}{at} attempt={} age={age} primary=p{primary}{synced}{voters}{direct}",
                 txn.attempt
@@ -159,7 +159,7 @@ impl goldenscript::Runner for CoordinatorRunner {
             "full" => handle(&mut self.0, ToCoordinator::OutOfMemory { txn }, &mut effects),
             "granted" => {
                 let length: usize = args.key("length", 0)?;
-                let stamp = Millis(args.key("stamp", 0)?);
+                let timestamp = Millis(args.key("stamp", 0)?);
                 let next = Some(Millis(args.key("expires", 0)?)).filter(|at| at.0 > 0);
                 let expiries = Expiries { next, any_missing: args.key("missing", false)? };
                 for word in args.positional() {
@@ -179,7 +179,7 @@ impl goldenscript::Runner for CoordinatorRunner {
                         partition,
                         term: Term(1),
                         time: 0,
-                        stamp,
+                        timestamp,
                         expiries,
                         replies,
                         images: vec![image],
@@ -297,7 +297,7 @@ fn size_limit_applies_to_sum_of_all_responses() {
                         partition,
                         term: Term(1),
                         time: 0,
-                        stamp: Millis(0),
+                        timestamp: Millis(0),
                         expiries: Expiries::default(),
                         replies,
                         images,
@@ -335,7 +335,7 @@ fn evaluation_retries_with_missed_keys() {
         for effect in std::mem::take(&mut effects) {
             let TxnEffect::Partition(partition, ToPartition::Lock(lock)) = effect else { continue };
             assert_eq!(lock.txn.attempt, attempt);
-            let keys = lock.part.locks.iter().filter_map(|claim| match &claim.key {
+            let keys = lock.part.locks.iter().filter_map(|lock_request| match &lock_request.key {
                 LockKey::Key(_, key) => Some(key.clone()),
                 _ => None,
             });
@@ -351,7 +351,7 @@ fn evaluation_retries_with_missed_keys() {
                 partition,
                 term: Term(1),
                 time: 0,
-                stamp: Millis(0),
+                timestamp: Millis(0),
                 expiries: Expiries::default(),
                 replies: Replies::default(),
                 images: images.collect(),

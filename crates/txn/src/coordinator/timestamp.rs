@@ -143,8 +143,8 @@ fn latest(grants: &Grants) -> Millis {
     grants.values().map(|grant| grant.timestamp).max().unwrap_or_default()
 }
 
-fn expires_by(grants: &Grants, stamp: Millis) -> bool {
-    grants.values().any(|grant| grant.expiries.next.is_some_and(|next| next <= stamp))
+fn expires_by(grants: &Grants, timestamp: Millis) -> bool {
+    grants.values().any(|grant| grant.expiries.next.is_some_and(|next| next <= timestamp))
 }
 
 /// Returns the largest difference between two clocks that message delay cannot explain.
@@ -184,7 +184,7 @@ impl<M: StateMachine> Transactions<M> {
         let Phase::Locking { grants, .. } = &txn.phase else { return false };
         match txn.round.next(grants, txn.request.mode, txn.uses_clock, now) {
             Next::Proceed => return false,
-            Next::Pin(stamp) => self.repeat_round(id, Some(stamp), now, effects),
+            Next::Pin(timestamp) => self.repeat_round(id, Some(timestamp), now, effects),
             Next::RepeatAfter(0) => self.repeat_round(id, None, now, effects),
             Next::RepeatAfter(ms) => txn.round.repeat_at = Some(now.mono.saturating_add(ms)),
         }
