@@ -342,7 +342,10 @@ fn client_kill(
     let mut selection = ClientFilter::default();
     if argv.len() == 3 {
         selection.address = Some(argv.get(2).to_vec());
-        return Some(NodeQuery::Broadcast(WorkerRequest::Kill(selection), NodeReplyFormat::Killed));
+        return Some(NodeQuery::Broadcast(
+            WorkerRequest::Kill(Box::new(selection)),
+            NodeReplyFormat::Killed,
+        ));
     }
     if !argv.len().is_multiple_of(2) {
         return reject(reply, SYNTAX);
@@ -375,7 +378,7 @@ fn client_kill(
             () => return reject(reply, SYNTAX),
         }
     }
-    Some(NodeQuery::Broadcast(WorkerRequest::Kill(selection), NodeReplyFormat::Sum))
+    Some(NodeQuery::Broadcast(WorkerRequest::Kill(Box::new(selection)), NodeReplyFormat::Sum))
 }
 
 fn client_pause(

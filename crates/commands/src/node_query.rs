@@ -51,7 +51,7 @@ pub enum WorkerRequest {
     /// Lists the connected clients.
     Clients,
     /// Closes the connections that match the filter.
-    Kill(ClientFilter),
+    Kill(Box<ClientFilter>),
     /// Unblocks a client that is waiting for data.
     Unblock {
         /// The client's ID.

@@ -411,13 +411,18 @@ pub struct Steps {
 }
 
 /// A function that emits a command's queries, each as a key, an opcode and arguments.
-pub type QueryFn = fn(Args<'_>, &mut dyn FnMut(&[u8], OpCode, &[&[u8]]));
+pub type QueryFn = fn(Args<'_>, &mut EmitQuery<'_>);
+
+/// The callback that receives each query: its key, operation and arguments.
+pub type EmitQuery<'a> = dyn FnMut(&[u8], OpCode, &[&[u8]]) + 'a;
 
 /// A function that takes a command's arguments and its query results, ordered by partition, and
 /// writes the reply. It emits each follow-up operation with the index of the query whose key the
 /// operation targets.
-pub type ConcludeFn =
-    fn(Args<'_>, &[Answered<'_>], &mut Reply<'_>, &mut dyn FnMut(usize, OpCode, &[&[u8]]));
+pub type ConcludeFn = fn(Args<'_>, &[Answered<'_>], &mut Reply<'_>, &mut EmitFollowUp<'_>);
+
+/// The callback that receives each follow-up: the index of its query, its operation and arguments.
+pub type EmitFollowUp<'a> = dyn FnMut(usize, OpCode, &[&[u8]]) + 'a;
 
 /// A function that visits every key of an operation, with the key's table. The first parameter is
 /// the selected table.

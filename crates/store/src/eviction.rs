@@ -76,7 +76,7 @@ pub trait PartitionPool {
 
 /// A reference to a key that may no longer exist.
 #[derive(Clone, Copy, Debug)]
-struct Candidate {
+struct KeyHandle {
     partition: PartitionId,
     hash: u64,
 }
@@ -89,16 +89,16 @@ pub struct VictimSelector {
     /// The number of keys in the pool, at least 1.
     keys: usize,
     /// The most recently inserted keys, oldest first.
-    probation: VecDeque<Candidate>,
+    probation: VecDeque<KeyHandle>,
     /// The target length of `probation`, as a fraction of `keys`.
     probation_share: f64,
     ghosts: Ghosts,
     /// The partition and scan cursor at which the sweep continues.
     hand: (PartitionId, u64),
     /// The keys that the sweep has chosen and that have not been returned yet.
-    chosen: Vec<Candidate>,
+    chosen: Vec<KeyHandle>,
     /// The number of keys in the current sample, and the best victim among them with its rank.
-    sample: (usize, Option<(Option<Millis>, Candidate)>),
+    sample: (usize, Option<(Option<Millis>, KeyHandle)>),
     /// The number of sweep steps since the sweep last found a candidate.
     barren_steps: usize,
     /// The number of times that the sweep has brought a key closer to eviction.
@@ -135,7 +135,7 @@ impl VictimSelector {
 
     /// Returns the selector's memory usage in bytes.
     pub fn bytes(&self) -> usize {
-        self.probation.len() * size_of::<Candidate>() + size_of_val(&*self.ghosts.entries)
+        self.probation.len() * size_of::<KeyHandle>() + size_of_val(&*self.ghosts.entries)
     }
 
     /// Sets the pool's number of keys. Call it before each round of evictions.
@@ -160,7 +160,7 @@ impl VictimSelector {
     #[inline]
     pub fn on_insert(&mut self, partition: PartitionId, hash: u64) {
         let Some((origin, is_recent)) = self.ghosts.take(hash) else {
-            return self.probation.push_back(Candidate { partition, hash });
+            return self.probation.push_back(KeyHandle { partition, hash });
         };
         if is_recent {
             let step = if origin == Origin::Probation { 1.0 } else { -1.0 } / self.keys as f64;
@@ -236,13 +236,13 @@ impl VictimSelector {
         self.barren_steps += 1;
         let next = pool.tables(partition).map_or(0, |tables| {
             tables.scan_stored(self.table, cursor, SWEEP_CELLS, &mut |item| {
-                self.visit(item, || Candidate { partition, hash: tables.hasher().hash(item.key()) })
+                self.visit(item, || KeyHandle { partition, hash: tables.hasher().hash(item.key()) })
             })
         });
         self.hand = (if next == 0 { pool.after(partition) } else { partition }, next);
     }
 
-    fn visit(&mut self, item: ItemRef<'_>, candidate: impl Fn() -> Candidate) {
+    fn visit(&mut self, item: ItemRef<'_>, candidate: impl Fn() -> KeyHandle) {
         let stats = item.access_stats();
         if !may_evict(self.policy, item) {
             return;

@@ -105,18 +105,18 @@ pub(crate) struct CellPosition {
 
 /// An item's contribution to the totals of its table.
 #[derive(Clone, Copy)]
-struct Weight {
+struct ItemTotals {
     bytes: usize,
     /// Whether the key or one of its hash fields has an expiry.
     is_volatile: bool,
     key_expires: bool,
 }
 
-impl Weight {
+impl ItemTotals {
     #[inline]
-    fn of(item: &Item) -> Weight {
+    fn of(item: &Item) -> ItemTotals {
         let item = item.as_ref();
-        Weight {
+        ItemTotals {
             bytes: item.bytes(),
             is_volatile: item.earliest_expiry().is_some(),
             key_expires: item.expires().is_some(),
@@ -263,9 +263,9 @@ impl Table {
         self.about_to_change(place);
         let cell = self.segments[place.segment as usize].at_mut(place.cell as usize);
         let edited = cell.edit(|item| {
-            let before = Weight::of(item);
+            let before = ItemTotals::of(item);
             let result = change(item);
-            (result, before, Weight::of(item))
+            (result, before, ItemTotals::of(item))
         });
         let Some((result, before, after)) = edited else { stale(place) };
         self.subtract(before);
@@ -274,20 +274,20 @@ impl Table {
     }
 
     #[inline]
-    fn add(&mut self, weight: Weight) {
-        self.item_bytes += weight.bytes;
-        if weight.is_volatile {
+    fn add(&mut self, totals: ItemTotals) {
+        self.item_bytes += totals.bytes;
+        if totals.is_volatile {
             self.volatile += 1;
-            self.expiring_bytes += if weight.key_expires { weight.bytes } else { 0 };
+            self.expiring_bytes += if totals.key_expires { totals.bytes } else { 0 };
         }
     }
 
     #[inline]
-    fn subtract(&mut self, weight: Weight) {
-        self.item_bytes -= weight.bytes;
-        if weight.is_volatile {
+    fn subtract(&mut self, totals: ItemTotals) {
+        self.item_bytes -= totals.bytes;
+        if totals.is_volatile {
             self.volatile -= 1;
-            self.expiring_bytes -= if weight.key_expires { weight.bytes } else { 0 };
+            self.expiring_bytes -= if totals.key_expires { totals.bytes } else { 0 };
         }
     }
 
@@ -333,7 +333,7 @@ impl Table {
             segment = self.route(hash);
         }
         self.len += 1;
-        self.add(Weight::of(&item));
+        self.add(ItemTotals::of(&item));
         let cell = self.segments[segment].insert(Cell::new(hash as u16, item));
         CellPosition { segment: segment as u32, cell: cell as u32 }
     }
@@ -348,7 +348,7 @@ impl Table {
             segment.set_capacity(segment.capacity() / 2);
         }
         self.len -= 1;
-        self.subtract(Weight::of(&item));
+        self.subtract(ItemTotals::of(&item));
         item
     }
 

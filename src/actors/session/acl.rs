@@ -15,7 +15,7 @@ use quorate_commands::NOT_AN_INTEGER;
 use quorate_commands::acl::AclCommand;
 use quorate_commands::argv::Argv;
 use quorate_commands::connection::{HelloOptions, hello};
-use quorate_commands::node_query::{ClientFilter, WorkerRequest};
+use quorate_commands::node_query::WorkerRequest;
 use quorate_commands::reply::Reply;
 use quorate_commands::settings::SettingsChange;
 use quorate_store::number::parse_int;
@@ -183,8 +183,9 @@ impl Session {
     /// The error text for the client.
     pub(super) fn check_user_filter(&self, query: &WorkerRequest) -> Result<(), String> {
         match query {
-            WorkerRequest::Kill(ClientFilter { user: Some(name), .. })
-                if self.worker.users().get(name).is_none() =>
+            WorkerRequest::Kill(filter)
+                if let Some(name) = &filter.user
+                    && self.worker.users().get(name).is_none() =>
             {
                 Err(format!("ERR No such user '{}'", String::from_utf8_lossy(name)))
             }

@@ -81,7 +81,7 @@ impl WorkerState {
                 log::warn!(target: "session", "closing client {client}: it is not reading its MONITOR output");
                 let selection = ClientFilter { ids: Some(vec![*client]), ..ClientFilter::default() };
                 for bucket in &self.router.buckets {
-                    bucket.do_send(BucketQuery(WorkerRequest::Kill(selection.clone())));
+                    bucket.do_send(BucketQuery(WorkerRequest::Kill(Box::new(selection.clone()))));
                 }
                 false
             }

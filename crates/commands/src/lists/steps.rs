@@ -4,6 +4,7 @@
 use super::{MultiPop, list_end};
 use crate::plan::MALFORMED_REPLY;
 use crate::reply::Reply;
+use crate::spec::{EmitFollowUp, EmitQuery};
 use crate::spec::{Steps, counted_keys};
 use quorate_batch::machine::Answered;
 use quorate_batch::{Args, OpCode};
@@ -69,12 +70,9 @@ pub(crate) const TAKE_LAST: Steps = Steps {
     conclude: |args, answers, reply, follows| take_one(args, RPOP, answers, reply, follows),
 };
 
-type EmitListQuery<'a> = dyn FnMut(&[u8], OpCode, &[&[u8]]) + 'a;
-type EmitListFollowUp<'a> = dyn FnMut(usize, OpCode, &[&[u8]]) + 'a;
-
 /// Queries each list for the elements that a pop would remove. `AT` is the index of `numkeys`.
 /// Emits nothing if the arguments are invalid or the count exceeds `QUERIED_ELEMENTS_MAX`.
-fn query_ranges<const AT: usize>(args: Args<'_>, emit: &mut EmitListQuery<'_>) {
+fn query_ranges<const AT: usize>(args: Args<'_>, emit: &mut EmitQuery<'_>) {
     let Some(MultiPop { end, count }) = MultiPop::parse(args, AT).ok() else { return };
     if count > QUERIED_ELEMENTS_MAX {
         return;
@@ -93,7 +91,7 @@ fn pop_first<const AT: usize>(
     args: Args<'_>,
     answers: &[Answered<'_>],
     reply: &mut Reply<'_>,
-    follows: &mut EmitListFollowUp<'_>,
+    follows: &mut EmitFollowUp<'_>,
 ) {
     let Ok(MultiPop { end, .. }) = MultiPop::parse(args, AT) else {
         return reply.error(MALFORMED_REPLY);
@@ -123,7 +121,7 @@ fn pop_first<const AT: usize>(
 }
 
 /// Queries each list for its element at index `place`. The last argument is the timeout, not a key.
-fn query_each(args: Args<'_>, place: &[u8], emit: &mut EmitListQuery<'_>) {
+fn query_each(args: Args<'_>, place: &[u8], emit: &mut EmitQuery<'_>) {
     args.iter().take(args.len().saturating_sub(1)).for_each(|key| emit(key, LINDEX, &[key, place]));
 }
 
@@ -134,7 +132,7 @@ fn take_one(
     pops: OpCode,
     answers: &[Answered<'_>],
     reply: &mut Reply<'_>,
-    follows: &mut EmitListFollowUp<'_>,
+    follows: &mut EmitFollowUp<'_>,
 ) {
     let places = indexes_by_key(answers);
     for key in args.iter().take(args.len().saturating_sub(1)) {
@@ -154,7 +152,7 @@ fn take_one(
 }
 
 /// Queries the source for the element to move, and checks the destination's type with `LLEN`.
-fn query_move([from, to]: [&[u8]; 2], end: ListEnd, emit: &mut EmitListQuery<'_>) {
+fn query_move([from, to]: [&[u8]; 2], end: ListEnd, emit: &mut EmitQuery<'_>) {
     let place: &[u8] = if end == ListEnd::Front { b"0" } else { b"-1" };
     emit(from, LINDEX, &[from, place]);
     emit(to, LLEN, &[to]);
@@ -179,7 +177,7 @@ fn move_one(
     [end, other]: [ListEnd; 2],
     answers: &[Answered<'_>],
     reply: &mut Reply<'_>,
-    follows: &mut EmitListFollowUp<'_>,
+    follows: &mut EmitFollowUp<'_>,
 ) {
     let places = indexes_by_key(answers);
     let (Some(&taken), Some(&put)) = (places.get(from), places.get(to)) else {

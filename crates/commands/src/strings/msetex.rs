@@ -8,6 +8,7 @@ use crate::keys::EXISTS;
 use crate::plan::{MALFORMED_REPLY, integer};
 use crate::reply::Reply;
 use crate::spec::Steps;
+use crate::spec::{EmitFollowUp, EmitQuery};
 use crate::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_batch::machine::Answered;
@@ -96,7 +97,7 @@ pub(super) fn run(call: &mut Call<'_>) -> CommandResult {
     Ok(())
 }
 
-fn query(args: Args<'_>, emit: &mut dyn FnMut(&[u8], OpCode, &[&[u8]])) {
+fn query(args: Args<'_>, emit: &mut EmitQuery<'_>) {
     let Ok(request) = Request::read(args) else { return };
     if request.expires(FAR_FUTURE).is_ok() {
         request.keys().for_each(|at| emit(args.get(at), OpCode(EXISTS), &[args.get(at)]));
@@ -107,7 +108,7 @@ fn conclude(
     args: Args<'_>,
     answers: &[Answered<'_>],
     reply: &mut Reply<'_>,
-    emit: &mut dyn FnMut(usize, OpCode, &[&[u8]]),
+    emit: &mut EmitFollowUp<'_>,
 ) {
     let Ok(request) = Request::read(args) else { return reply.error(SYNTAX) };
     let mut queries = BTreeMap::new();
