@@ -71,7 +71,8 @@ fn two_servers_run_side_by_side_with_options_and_variables() {
         ("QUORATE_LOG_FORMAT", "json"),
         ("QUORATE_TLS_SERVICE_HOST", "10.0.0.1"),
     ];
-    let _second = serve(dir, "b.log", "--durability none", &variables);
+    let _second =
+        serve(dir, "b.log", "--durability none --maxmemory-policy volatile-lru", &variables);
 
     assert_eq!(connect(a).call("GET k"), "-NOAUTH Authentication required.");
     let replies = call_unix(&socket, "GET k\nAUTH 1234\nSET k v\nCLIENT INFO");
@@ -81,6 +82,7 @@ fn two_servers_run_side_by_side_with_options_and_variables() {
 
     let mut client = connect(b);
     assert_eq!(client.call("EXISTS k"), "0");
+    assert!(client.call("CONFIG GET maxmemory-policy").contains("volatile-lru"));
     assert_metric(web, "quorate_memory_limit_bytes 1048576");
     assert_metric(web, "quorate_memory_limit_reached 0");
     fill(&mut client, (0..5_000).map(|number| number.to_string()));
