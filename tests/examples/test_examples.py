@@ -19,7 +19,7 @@ from transcript import Example, Shell, extract
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 # The first three digits of a documented port, as in 7001, 7103 or 720$1.
-PORT_PREFIX = re.compile(r"\b7([0-3])0(?=[1-3]\b|\$)")
+PORT_PREFIX = re.compile(r"\b7([0-4])0(?=[1-3]\b|\$)")
 # An overloaded machine causes elections and timeouts, for which these errors are correct replies.
 # They restart the page on a new cluster. Any other mismatch fails the test at once.
 TRANSIENT = re.compile(r"\b(CLUSTERDOWN|TRYAGAIN|UNKNOWN|NOREPLICAS)\b")
@@ -31,14 +31,14 @@ class TransientFailure(AssertionError):
 
 
 def free_port_prefix():
-    """Returns P such that the ports P1 to P3 are free, and likewise for P + 1 to P + 3.
+    """Returns P such that the ports P1 to P3 are free, and likewise for P + 1 to P + 4.
 
     The ports are below the ephemeral range, so no outgoing connection takes the port of a stopped
     node.
     """
-    for prefix in random.sample(range(2400, 2497), 97):
+    for prefix in random.sample(range(2400, 2496), 96):
         with contextlib.suppress(OSError):
-            for port in ((prefix + kind) * 10 + node for kind in range(4) for node in (1, 2, 3)):
+            for port in ((prefix + kind) * 10 + node for kind in range(5) for node in (1, 2, 3)):
                 with socket.socket() as probe:
                     probe.bind(("127.0.0.1", port))
             return prefix
@@ -97,6 +97,9 @@ class PageTest(unittest.TestCase):
 
     def test_standalone(self):
         self.check("docs/start/standalone.md")
+
+    def test_caching(self):
+        self.check("docs/using/caching.md")
 
     def test_conditional_writes(self):
         self.check("docs/using/conditional-writes.md")

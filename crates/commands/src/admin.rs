@@ -148,10 +148,10 @@ fn lastsave(
     SessionAction::Continue
 }
 
-fn role(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
+fn role(_: &mut Client, stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     reply.array(3);
     reply.bulk(b"master");
-    reply.int(0);
+    reply.int(stats.applied_entries as i64);
     reply.array(0);
     SessionAction::Continue
 }
