@@ -339,6 +339,18 @@ fn clients_stuck_on_an_earlier_key_neither_fail_nor_hold_up_a_later_key() {
 }
 
 #[test]
+fn waiting_for_the_last_entry_returns_only_that_entry() {
+    let cluster = Cluster::start();
+    let mut client = cluster.connect(1);
+    let last = start_blocked(&cluster, 2, "XREAD BLOCK 0 STREAMS jobs +");
+    for command in ["MULTI", "XADD jobs 1-1 f v", "XADD jobs 2-2 f v", "EXEC"] {
+        client.call(command);
+    }
+    let reply = recv_reply(&last);
+    assert!(reply.contains("2-2") && !reply.contains("1-1"), "{reply}");
+}
+
+#[test]
 fn waiting_consumer_is_visible_and_claims_an_entry_once_it_is_idle() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);

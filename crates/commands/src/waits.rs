@@ -58,7 +58,7 @@ pub(super) enum WaitCondition {
     /// Any stream entry added from now on. The leader converts this to `After` with the stream's
     /// last ID.
     Next,
-    /// The last entry of a stream. If the stream is empty, the leader treats this like `Next`.
+    /// The last entry of a stream, as soon as it has any.
     Last,
     /// A stream entry after this ID.
     After(EntryId),
@@ -130,7 +130,7 @@ pub(crate) struct WaitReply {
     /// condition.
     pub recheck_ms: Option<u64>,
     /// The encoded condition that the client waits for from now on. It differs from the requested
-    /// one only if the leader resolved `Next` or `Last` to `After`.
+    /// one only if the leader resolved `Next` to `After`.
     pub condition: Vec<u8>,
 }
 
@@ -221,13 +221,11 @@ fn wait(call: &mut Call<'_>) {
             let after;
             let mut recheck_ms = 0;
             match decode_condition(want) {
-                Some(condition @ (WaitCondition::Next | WaitCondition::Last)) => {
+                Some(WaitCondition::Next) => {
                     let stream = call.tables.stream(key_of(target)).unwrap_or_default();
-                    if condition == WaitCondition::Next || stream.is_none_or(Stream::is_empty) {
-                        let last = stream.map_or(EntryId::MIN, |stream| stream.log().last_id());
-                        after = WaitCondition::After(last).bytes();
-                        target.want = &after;
-                    }
+                    let last = stream.map_or(EntryId::MIN, |stream| stream.log().last_id());
+                    after = WaitCondition::After(last).bytes();
+                    target.want = &after;
                 }
                 Some(WaitCondition::Group(name, Some(min_idle))) => {
                     let stream = call.tables.stream(key_of(target)).unwrap_or_default();
