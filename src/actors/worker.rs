@@ -357,6 +357,10 @@ impl WorkerState {
                 self.pauses.end();
                 WorkerResponse::Done
             }
+            WorkerRequest::ReleaseMemory => {
+                quorate_sys::memory::release_free_memory();
+                WorkerResponse::Done
+            }
             WorkerRequest::SlowLog => WorkerResponse::SlowLog(self.slow.rounds.borrow().entries()),
             WorkerRequest::ResetSlowLog => {
                 self.slow.rounds.borrow_mut().clear();

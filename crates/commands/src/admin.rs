@@ -53,8 +53,8 @@ const MEMORY: &[Spec] = &[
         doc: doc("4.0.0", "Lists the subcommands.", "") },
     Spec { name: "malloc-stats", arity: 2, flags: 0, keys: NO_KEYS, run: Run::Session(malloc_stats),
         doc: doc("4.0.0", "Reports that allocator statistics are unavailable.", "") },
-    Spec { name: "purge", arity: 2, flags: 0, keys: NO_KEYS, run: Run::Session(purge),
-        doc: doc("4.0.0", "Does nothing, because freed memory is released automatically.", "") },
+    Spec { name: "purge", arity: 2, flags: 0, keys: NO_KEYS, run: Run::Node(purge),
+        doc: doc("4.0.0", "Returns the free memory that this node's workers cache to the operating system.", "") },
     Spec { name: "stats", arity: 2, flags: 0, keys: NO_KEYS, run: Run::Node(memory_stats),
         doc: doc("4.0.0", "Returns the memory usage of this node's tables.", "") },
     Spec { name: "usage", arity: -3, flags: READONLY, keys: SECOND, run: data(90, memory_usage, Split::Single),
@@ -345,9 +345,8 @@ fn malloc_stats(
     SessionAction::Continue
 }
 
-fn purge(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    reply.ok();
-    SessionAction::Continue
+fn purge(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
+    Some(NodeQuery::Broadcast(WorkerRequest::ReleaseMemory, NodeReplyFormat::Ok))
 }
 
 fn memory_help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {

@@ -68,6 +68,8 @@ pub enum WorkerRequest {
     },
     /// Ends a pause.
     Unpause,
+    /// Returns the thread's cached free memory to the operating system.
+    ReleaseMemory,
     /// Returns the slow log.
     SlowLog,
     /// Clears the slow log.
