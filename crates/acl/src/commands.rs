@@ -3,6 +3,7 @@
 
 use quorate_commands::describe::{KeyUse, key_uses};
 use quorate_commands::spec::{self, CODES, KEY, Run, Spec};
+use quorate_commands::unsupported;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
@@ -68,10 +69,12 @@ impl CommandIndex {
             .filter(|spec| spec.data().is_none())
             .map(|spec| std::ptr::from_ref(spec).addr());
         let of_redis = REDIS_COMMANDS.lines().filter_map(|line| line.split_once(' '));
+        let known = of_redis.map(|(_, name)| name).chain(unsupported::names());
         let mut index = CommandIndex {
             others: others.zip(CODES..).collect(),
-            sets: of_redis
-                .map(|(_, name)| (name.replace(' ', "|").into(), CommandSet::default()))
+            sets: known
+                .map(|name| name.to_ascii_lowercase().replace(' ', "|"))
+                .map(|name| (name.into_bytes(), CommandSet::default()))
                 .collect(),
             uses: [(KeyUse::BOTH, KeyUse::BOTH); NUMBERS],
             single: [None; CODES],

@@ -61,6 +61,14 @@ fn only_administrators_may_restore_native_formats() {
 }
 
 #[test]
+fn rules_may_name_unsupported_commands() {
+    for name in quorate_commands::unsupported::names() {
+        let rules = format!("+@all -{}", name.replace(' ', "|"));
+        assert!(User::parse(b"u", rules.as_bytes()).is_ok(), "{rules}");
+    }
+}
+
+#[test]
 fn valkey_database_rules_are_accepted_only_if_they_restrict_nothing() {
     let parse = |rules: &str| User::parse(b"u", rules.as_bytes());
     let plain = parse("on ~a* +get (~b* +set)");

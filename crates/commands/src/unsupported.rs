@@ -91,6 +91,11 @@ const SETTINGS: &[(&str, &str)] = &[
     ),
 ];
 
+/// Returns the upper-case names of the commands that Quorate lacks. A space precedes a subcommand.
+pub fn names() -> impl Iterator<Item = &'static str> {
+    UNSUPPORTED.iter().flat_map(|(names, _)| names.split(", "))
+}
+
 /// Returns the error for a command of Redis or Valkey that Quorate lacks, or `None` if the name is
 /// unknown to them too.
 #[cold]
