@@ -1,4 +1,4 @@
-"""Runs the examples of the README and the tutorial. QUORATE_BINARY names the binary.
+"""Runs the examples of the README and the manual. QUORATE_BINARY names the binary.
 
 Each page runs in one shell, in a temporary directory that imitates a built repository. Only the
 port numbers differ from the text. Every command must succeed and print the documented output.
@@ -103,6 +103,18 @@ class PageTest(unittest.TestCase):
 
     def test_conditional_writes(self):
         self.check("docs/using/conditional-writes.md")
+
+    def test_failover(self):
+        self.check("docs/using/failover.md")
+
+    def test_cluster_mode(self):
+        self.check("docs/using/cluster-mode.md")
+
+    def test_settings(self):
+        self.check("docs/operating/settings.md")
+
+    def test_redis_tools(self):
+        self.check("docs/operating/redis-tools.md")
 
 
 class TranscriptTest(unittest.TestCase):
