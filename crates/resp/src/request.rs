@@ -153,7 +153,7 @@ impl RequestParser {
     /// the same bytes as in the previous call, followed by any newly received bytes.
     ///
     /// After an error, the caller must close the connection.
-    #[inline]
+    #[inline(always)]
     pub fn next<'a>(
         &'a mut self,
         buf: &'a [u8],

@@ -543,7 +543,7 @@ impl Tables {
     }
 
     /// Like [`Tables::live_mut`], but also updates the item's access statistics.
-    #[inline]
+    #[inline(always)]
     fn hit_mut(
         &mut self,
         table: TableIndex,

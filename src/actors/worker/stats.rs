@@ -121,15 +121,20 @@ impl WorkerState {
     }
 
     /// Applies `note` to a command's statistics.
-    #[inline]
+    #[inline(always)]
     fn note(&self, spec: &'static Spec, note: impl Fn(&mut CommandStats)) {
         let code = spec.data().map(|data| usize::from(data.code.0));
         match code
             .and_then(|code| self.command_stats.data_calls.borrow_mut().get_mut(code).map(&note))
         {
             Some(()) => {}
-            None => note(self.command_stats.calls.borrow_mut().entry(SpecKey(spec)).or_default()),
+            None => self.note_by_spec(spec, &note),
         }
+    }
+
+    /// Applies `note` to the statistics of a command that has no opcode.
+    fn note_by_spec(&self, spec: &'static Spec, note: &dyn Fn(&mut CommandStats)) {
+        note(self.command_stats.calls.borrow_mut().entry(SpecKey(spec)).or_default());
     }
 
     /// Counts a call of a command.

@@ -152,8 +152,10 @@ impl MemoryBudget {
     /// Returns the bytes by which the table may grow. Reservations alone never reduce it to 0.
     #[inline]
     pub fn room(&self, table: TableIndex) -> usize {
-        let room = self.rooms[table.index()];
-        room.saturating_sub(self.reserved).max(room.min(1))
+        match self.rooms[table.index()] {
+            room if room > self.reserved => room - self.reserved,
+            room => room.min(1),
+        }
     }
 
     /// Returns the bytes by which the node's tables may grow, or `None` if the node has no limit.
