@@ -106,7 +106,9 @@ pub fn error(argv: Argv<'_>) -> Option<String> {
     };
     UNSUPPORTED.iter().find_map(|(names, alternative)| {
         let name = names.split(", ").find(is_requested)?;
-        Some(format!("ERR {name} is not supported by Quorate: {alternative}"))
+        // Libraries recognise a missing feature by the start of Redis's error.
+        let kind = if name.contains(' ') { "subcommand" } else { "command" };
+        Some(format!("ERR unknown {kind} '{name}', which Quorate does not support: {alternative}"))
     })
 }
 
