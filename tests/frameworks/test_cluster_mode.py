@@ -215,9 +215,13 @@ def test_commands_sent_to_every_master_take_effect_once(cluster):
     cluster.connect(1).config_set("notify-keyspace-events", "E$")
     subscribers = {node: direct(cluster, node).pubsub() for node in range(1, NODES + 1)}
     for subscriber in subscribers.values():
-        subscriber.subscribe("__keyevent@0__:set", "news")
+        subscriber.subscribe("__keyevent@0__:set", "__keys")
         assert all(subscriber.get_message(timeout=TIMEOUT) for _ in range(2))
-    assert client.pubsub_numsub("news", **ALL) == [("news", NODES)]
+    assert client.pubsub_numsub("__keys", **ALL) == [("__keys", NODES)]
+    # This channel only resembles those of keyspace notifications.
+    assert direct(cluster, 1).publish("__keys", "rotated") == NODES
+    for subscriber in subscribers.values():
+        assert subscriber.get_message(timeout=TIMEOUT)["data"] == "rotated"
     for key in KEYS:
         client.set(key, "1")
     for node, subscriber in subscribers.items():

@@ -56,7 +56,7 @@ mod window;
 pub use self::batch::{PublishBatch, PublishedMessage, worker_bit};
 pub(crate) use self::patterns::pattern_cost;
 pub use self::subscriptions::{Subscriptions, TopicCounts};
-pub use self::table::{Recipients, SubscriptionTable, is_keyspace_topic};
+pub use self::table::{Recipients, SubscriptionTable};
 pub use self::tracking::{TrackedKeys, TrackingMode};
 pub use self::window::SendWindow;
 

@@ -103,7 +103,7 @@ impl<L> Subscribers<L> {
 }
 
 /// Returns whether this topic can receive keyspace events.
-pub fn is_keyspace_topic(kind: TopicKind, name: &[u8]) -> bool {
+fn is_keyspace_topic(kind: TopicKind, name: &[u8]) -> bool {
     const BEGINNING: &[u8] = b"__key";
     match kind {
         TopicKind::Channel => name.starts_with(BEGINNING),

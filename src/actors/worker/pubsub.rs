@@ -21,7 +21,7 @@ use quorate_commands::reply::Reply;
 use quorate_pubsub::updates::{SubscriberCount, SubscriptionUpdate, UpdateAcks, UpdateRecipient};
 use quorate_pubsub::{
     MessageCounts, PublishBatch, PublishedMessage, Recipients, SendWindow, SubscriptionTable,
-    TopicKind, WorkerId, is_keyspace_topic, worker_bit,
+    TopicKind, WorkerId, worker_bit,
 };
 use quorate_store::events::{EventClasses, KeyEvent};
 use quorate_wire::Packet;
@@ -505,7 +505,9 @@ impl WorkerState {
             } else {
                 let subscriptions = self.pubsub.subscriptions.borrow();
                 let PublishedMessage { kind, channel, .. } = message;
-                let is_remote_event = is_remote && is_keyspace_topic(kind, channel);
+                let is_remote_event = is_remote
+                    && (channel.starts_with(b"__keyspace@") || channel.starts_with(b"__keyevent@"))
+                    && kind == TopicKind::Channel;
                 subscriptions.deliver(kind, channel, |pattern, to| {
                     // A cluster-mode client subscribes to keyspace events on every node.
                     let mut to = Cow::Borrowed(to);
