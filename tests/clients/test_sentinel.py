@@ -93,9 +93,10 @@ def test_sentinels_send_clients_to_available_nodes():
 
 def test_limits_and_the_clients_that_leave_a_cut_off_node(protected):
     cluster = protected("")
-    ports = free_ports(3)
-    for node, port in zip(NODES, ports):
-        cluster.head = cluster.head.replace(f"id: {node},", f"id: {node}, sentinel: {port},")
+    ports, cluster_ports = free_ports(3), free_ports(3)
+    for node, port, cluster_port in zip(NODES, ports, cluster_ports):
+        fields = f"sentinel: {port}, cluster_client: {cluster_port}"
+        cluster.head = cluster.head.replace(f"id: {node},", f"id: {node}, {fields},")
     cluster.configure(
         "limits: { connections: 20 }\ntables:\n"
         "  - { index: 1, name: single, replicas: 1, durability: none }\n"
@@ -121,10 +122,12 @@ def test_limits_and_the_clients_that_leave_a_cut_off_node(protected):
     for wire, table in [(unreplicated, 1), (subscriber, 2), (eventual, 2)]:
         assert wire.call(f"SELECT {table}") == "+OK"
     assert subscriber.call("SUBSCRIBE news") == ["subscribe", "news", ":1"]
+    direct = Wire(cluster.dial(cluster_ports[0]))
+    assert direct.call("PING") == "+PONG"
     cluster.kill(2)
     cluster.kill(3)
     assert rest_of(unreplicated.stream) == rest_of(subscriber.stream) == b""
-    assert eventual.call("PING") == "+PONG"
+    assert eventual.call("PING") == direct.call("PING") == "+PONG"
 
 
 def test_logins_tls_and_advertised_addresses(protected):

@@ -163,10 +163,12 @@ impl WorkerState {
 
     /// Closes the Sessions that depend on other nodes, after they have replied to the requests that
     /// they have read. These are subscribers and the clients of strong tables, replicated or not.
+    /// Other cluster-mode clients stay, because they reach each leader directly.
     pub fn close_dependent_clients(&self) {
         for entry in self.clients.entries.borrow().values() {
             let info = entry.info.borrow();
-            if info.topics.any() || !self.setup.slot_map.is_eventual(info.table) {
+            let is_strong = !self.setup.slot_map.is_eventual(info.table);
+            if info.topics.any() || is_strong && !info.is_cluster_mode {
                 entry.signal.raise();
             }
         }
