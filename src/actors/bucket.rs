@@ -812,12 +812,10 @@ impl Handler<Invalidate> for Bucket {
 }
 
 impl Handler<FlushRedirected> for Bucket {
-    type Result = ();
+    type Result = bool;
 
-    fn handle(&mut self, FlushRedirected(target): FlushRedirected, _: &mut Context<Self>) {
-        if let Some(worker) = &self.worker {
-            worker.flush_redirected(target);
-        }
+    fn handle(&mut self, FlushRedirected(target): FlushRedirected, _: &mut Context<Self>) -> bool {
+        self.worker.as_ref().is_some_and(|worker| worker.flush_redirected(target))
     }
 }
 

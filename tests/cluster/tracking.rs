@@ -109,7 +109,7 @@ fn invalidations_precede_the_reply_to_any_later_command() {
 
 #[test]
 fn tracking_messages_and_statistics_match_redis() {
-    let cluster = Cluster::start();
+    let mut cluster = Cluster::start();
     let (mut client, mut writer) = (resp3(&cluster, 1), cluster.connect(2));
     let mut observer = cluster.connect(1);
     let mut statistics = || {
@@ -153,4 +153,15 @@ fn tracking_messages_and_statistics_match_redis() {
     assert_eq!(cluster.connect(1).call("CONFIG SET tracking-table-max-keys 2"), "OK");
     assert_eq!(pushed(&mut client).len(), 7);
     assert_eq!(statistics(), [1, 2, 2, 0]);
+
+    // The former target of a redirect gets no invalidations, even if a node stops responding.
+    let mut target = resp3(&cluster, 1);
+    let mut source = resp3(&cluster, 1);
+    let id = target.call("CLIENT ID");
+    assert_eq!(source.call(&format!("CLIENT TRACKING ON REDIRECT {id}")), "OK");
+    assert_eq!(source.call("CLIENT TRACKING OFF"), "OK");
+    pushed(&mut target);
+    cluster.pause(3);
+    assert_eq!(pushed(&mut target), Vec::<String>::new());
+    cluster.resume(3);
 }

@@ -387,9 +387,10 @@ pub struct Invalidate {
     pub found: oneshot::Sender<bool>,
 }
 
-/// Flushes the invalidations that are redirected to the client with this id.
+/// Flushes the invalidations that are redirected to the client with this id. Returns whether any
+/// client of the thread redirects to it.
 #[derive(Message)]
-#[rtype(result = "()")]
+#[rtype(result = "bool")]
 pub struct FlushRedirected(pub u64);
 
 /// Registers a `MONITOR` client.

@@ -195,6 +195,10 @@ impl Session {
         let client = self.state.client.id;
         if mode.is_on {
             self.worker.track(client, &self.output, mode.clone());
+            if let Some(target) = mode.redirect {
+                // The target may have dropped its mark before this client was registered.
+                self.worker.redirect_invalidation(target, Some(&[])).await;
+            }
             // No change made after the confirmation may be missed.
             self.await_ack(self.worker.next_announcement()).await?;
         } else {
@@ -220,24 +224,31 @@ impl Session {
             // The target repeats this step for its own requests, so a timeout can be ignored.
             self.flush_redirected(target).await;
         }
-        if self.output.is_redirect_target() && !(self.flush_redirected(client).await && is_complete)
-        {
-            self.worker.deliver_redirected(client, None);
+        if self.output.is_redirect_target() {
+            // Unmark first, so that a redirect that begins during the flush is not missed.
+            // A delivery, even of no keys, restores the mark.
+            self.output.unmark_redirect_target(self.state.client.tracking.is_on);
+            match self.flush_redirected(client).await {
+                Some(false) => {}
+                Some(true) if is_complete => _ = self.worker.deliver_redirected(client, Some(&[])),
+                _ => _ = self.worker.deliver_redirected(client, None),
+            }
         }
         self.output.send_messages();
         Ok(())
     }
 
     /// Makes all threads of this node flush the invalidations that are redirected to `target`.
-    /// Returns false on a timeout.
-    async fn flush_redirected(&self, target: u64) -> bool {
+    /// Returns whether any client redirects to it, or `None` on a timeout.
+    async fn flush_redirected(&self, target: u64) -> Option<bool> {
         let flush = async {
             let buckets = self.worker.router.buckets.iter();
-            join_all(buckets.map(|bucket| bucket.send(FlushRedirected(target)))).await;
+            let found = join_all(buckets.map(|bucket| bucket.send(FlushRedirected(target)))).await;
             // The invalidations that the threads have just forwarded precede this message.
-            self.worker.bucket.send(FlushRedirected(target)).await
+            let _ = self.worker.bucket.send(FlushRedirected(target)).await;
+            found.into_iter().any(|has_sources| has_sources.unwrap_or(true))
         };
-        timeout(ACK_TIMEOUT, flush).await.is_ok()
+        timeout(ACK_TIMEOUT, flush).await.ok()
     }
 
     /// Replies to a `PING` that was pipelined behind the client's own writes, after the

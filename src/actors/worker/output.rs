@@ -206,6 +206,12 @@ impl OutputBuffer {
         self.set_tracking(true);
     }
 
+    /// Undoes `mark_redirect_target`. `is_tracking` is whether the client itself tracks keys.
+    pub fn unmark_redirect_target(&self, is_tracking: bool) {
+        self.messages.is_redirect_target.set(false);
+        self.set_tracking(is_tracking);
+    }
+
     /// Returns whether any client has redirected its invalidations to this client.
     pub fn is_redirect_target(&self) -> bool {
         self.messages.is_redirect_target.get()

@@ -321,12 +321,18 @@ impl WorkerState {
     }
 
     /// Forwards the gathered keys of the clients that redirect to `target`. If `target` is on this
-    /// thread, also writes its pending invalidations to its socket.
-    pub fn flush_redirected(&self, target: u64) {
+    /// thread, also writes its pending invalidations to its socket. Returns whether there are any
+    /// such clients.
+    pub fn flush_redirected(&self, target: u64) -> bool {
         let clients = self.trackers.clients.borrow();
         let sources = clients.iter().filter(|(_, tracker)| tracker.mode.redirect == Some(target));
-        sources.for_each(|(client, _)| self.send_gathered(*client));
+        let mut has_sources = false;
+        for (client, _) in sources {
+            self.send_gathered(*client);
+            has_sources = true;
+        }
         self.output_of(target).iter().for_each(|output| output.send_messages());
+        has_sources
     }
 
     /// Invalidates all keys for all tracking clients.
