@@ -88,6 +88,8 @@ pub struct VictimSelector {
     policy: EvictionPolicy,
     /// The number of keys in the pool, at least 1.
     keys: usize,
+    /// The number of those keys that the policy may evict, at least 1. It sizes `ghosts`.
+    evictable_keys: usize,
     /// The most recently inserted keys, oldest first.
     probation: VecDeque<KeyHandle>,
     /// The target length of `probation`, as a fraction of `keys`.
@@ -112,6 +114,7 @@ impl VictimSelector {
             table,
             policy,
             keys: 1,
+            evictable_keys: 1,
             probation: VecDeque::new(),
             probation_share: PROBATION_INITIAL,
             ghosts: Ghosts::default(),
@@ -138,10 +141,12 @@ impl VictimSelector {
         self.probation.len() * size_of::<KeyHandle>() + size_of_val(&*self.ghosts.entries)
     }
 
-    /// Sets the pool's number of keys. Call it before each round of evictions.
-    pub fn set_keys(&mut self, keys: usize) {
-        self.keys = keys.max(1);
-        if !(self.keys / 2..=4 * self.keys).contains(&self.ghosts.entries.len()) {
+    /// Sets the pool's number of keys, and how many of them the policy may evict. Call it before
+    /// each round of evictions.
+    pub fn set_keys(&mut self, keys: usize, evictable: usize) {
+        (self.keys, self.evictable_keys) = (keys.max(1), evictable.max(1));
+        let fitting = self.evictable_keys / 2..=4 * self.evictable_keys;
+        if !fitting.contains(&self.ghosts.entries.len()) {
             self.ghosts.entries = Box::default();
         }
     }
@@ -200,7 +205,7 @@ impl VictimSelector {
                 }
                 return None;
             }
-            self.ghosts.insert(candidate.hash, origin, self.keys);
+            self.ghosts.insert(candidate.hash, origin, self.evictable_keys);
         }
         // The item stays until its removal is committed, and the sweep must not choose it again.
         item.set_access_stats(stats.with_new(true));

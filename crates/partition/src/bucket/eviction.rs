@@ -5,7 +5,7 @@
 //! the writes that arrived together with them.
 
 use super::Bucket;
-use super::memory::{MemoryBudget, MemoryLimits, MemoryUsage};
+use super::memory::{MemoryBudget, MemoryLimits, MemoryUsage, scale};
 use crate::Partition;
 use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::{NodeId, Now, PartitionId, TABLES, TableIndex, TableSet};
@@ -84,6 +84,17 @@ impl Cache {
     fn allowed(&self, room: CacheRoom, led: usize) -> usize {
         let share = room.share.saturating_mul(led).saturating_add(self.pool.pinned());
         share.max(self.pool.bytes.saturating_add_signed(room.free))
+    }
+
+    /// Estimates the number of keys in the pool that the policy may evict. The selector's history
+    /// must be in proportion to them, or it could displace them all and leave the table full.
+    fn evictable_keys(&self) -> usize {
+        if !self.selector.policy().is_volatile() {
+            return self.pool.keys;
+        }
+        let (pool, selector) = (self.pool, self.selector_usage());
+        let evictable = pool.evictable.saturating_sub(selector.evictable);
+        scale(pool.keys, evictable, pool.bytes.saturating_sub(selector.bytes))
     }
 
     /// Returns the usage of the selector, which shrinks with the keys.
@@ -313,7 +324,8 @@ impl<M: StateMachine> Bucket<M> {
             let own = self.evictor.limits.room(cache.table, &node, cache.held.max(led));
             let allowed = cache.reports.values().map(|report| report.allowed);
             let allowed = allowed.chain(own.map(|room| cache.allowed(room, led))).min();
-            cache.selector.set_keys(cache.pool.keys);
+            let evictable_keys = cache.evictable_keys();
+            cache.selector.set_keys(cache.pool.keys, evictable_keys);
             if let Some(allowed) = allowed.filter(|allowed| cache.pool.bytes > *allowed)
                 && !self.evictor.is_suspended
                 && (!cache.is_stuck || cache.pool.bytes > cache.previous)

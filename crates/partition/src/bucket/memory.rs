@@ -123,7 +123,7 @@ impl MemoryLimits {
 }
 
 /// Returns `bytes * part / whole` without overflow, or 0 if `whole` is 0.
-fn scale(bytes: usize, part: usize, whole: usize) -> usize {
+pub(super) fn scale(bytes: usize, part: usize, whole: usize) -> usize {
     let scaled = (bytes as u128 * part as u128).checked_div(whole as u128).unwrap_or(0);
     usize::try_from(scaled).unwrap_or(usize::MAX)
 }

@@ -661,6 +661,27 @@ fn shares_exclude_the_keys_that_cannot_be_evicted() {
 }
 
 #[test]
+fn eviction_history_leaves_room_for_the_few_keys_that_expire() {
+    const PERSISTENT: usize = 50_000;
+    let (mut bucket, hasher) = bucket();
+    let mut limits = memory::MemoryLimits::default();
+    limits.tables[0].policy =
+        quorate_base::eviction::EvictionPolicy::named("volatile-lru").unwrap();
+    bucket.set_memory_limits(limits);
+    for key in 0..PERSISTENT {
+        run(&mut bucket, hasher, SET, &[&format!("{key:08}"), "1"], 5);
+    }
+    bucket.flush(at(5), &mut Outbox::default());
+    limits.tables[0].bytes = bucket.measure_memory().tables[0].bytes + (64 << 10);
+    bucket.set_memory_limits(limits);
+    for key in 0..300 {
+        bucket.measure_memory();
+        write_to_cache(&mut bucket, hasher, &[&format!("{key:06}"), "EX", "100"]);
+    }
+    assert!((30..300).contains(&(held(&bucket) - PERSISTENT)), "{}", held(&bucket));
+}
+
+#[test]
 fn suspended_cache_keeps_its_keys_and_rejects_writes_when_far_over_its_limit() {
     let (mut bucket, hasher) = cache("allkeys-lru", 1_000);
     bucket.suspend_eviction(true);

@@ -56,7 +56,7 @@ impl Cache {
         }
         tables.put(table, hash, &name, b"value", expires);
         tables.take_inserted().for_each(|(_, hash)| self.selector.on_insert(PartitionId(id), hash));
-        self.selector.set_keys(self.len());
+        self.selector.set_keys(self.len(), self.len());
         while self.len() > self.capacity {
             if let Some((id, item)) = self.selector.step(&self.pool) {
                 let victim = item.key().to_vec();
@@ -130,7 +130,7 @@ fn memory_is_bounded_without_evictions_and_returned_with_the_keys() {
     assert!(cache.selector.bytes() < 4 * 5_000, "{}", cache.selector.bytes());
     cache.hits(5_000..6_000);
     assert!(cache.selector.bytes() < 10 * 5_000, "{}", cache.selector.bytes());
-    cache.selector.set_keys(0);
+    cache.selector.set_keys(0, 0);
     cache.selector.trim();
     assert!(cache.selector.bytes() < 500, "{}", cache.selector.bytes());
 }
