@@ -71,6 +71,13 @@ fn caches_stay_within_their_budgets_and_other_tables_are_unaffected() {
         limited.call(&write).starts_with("-OOM").then_some(())
     });
     assert_eq!(limited.call("DBSIZE"), "51");
+    let elsewhere = ["MULTI", "SELECT 0", "SET job0 1 NX", "SELECT 3", "EXEC"].map(String::from);
+    eventually("the node of the client finds table 3 full", TIMEOUT, || {
+        let replies = limited.pipeline(&["MULTI", "SET more 1", "DISCARD"].map(String::from));
+        replies[1].starts_with("-OOM").then_some(())
+    });
+    let replies = limited.pipeline(&elsewhere);
+    assert!(replies.iter().all(|reply| !reply.starts_with('-')), "{replies:?}");
     fill(&mut plain, "more", 10);
 
     // At the node's limit, the caches make room for the table that cannot evict.

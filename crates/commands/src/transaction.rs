@@ -202,6 +202,8 @@ pub struct Queue {
     commands: Vec<(&'static Spec, ArgvBuf)>,
     bytes: usize,
     is_aborted: bool,
+    /// The table of the last valid `SELECT` in the queue.
+    selected: Option<TableIndex>,
 }
 
 /// The plan for an `EXEC`.
@@ -281,8 +283,16 @@ impl Queue {
                  limits.transaction"
             ));
         }
+        if spec.name == "select" {
+            self.selected = table_index(argv.get(1)).ok().or(self.selected);
+        }
         self.commands.push((spec, argv.from(0).collect()));
         Ok(())
+    }
+
+    /// Returns the table that a queued `SELECT` has chosen for the next command, if any.
+    pub fn selected(&self) -> Option<TableIndex> {
+        self.selected
     }
 
     /// Returns whether any queued command may write, in which case `CLIENT PAUSE WRITE` holds the

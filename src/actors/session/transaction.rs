@@ -185,11 +185,12 @@ pub(super) fn enqueue(
     reply: &mut Reply<'_>,
 ) {
     let Some(queue) = &mut state.queue else { return };
+    let table = queue.selected().unwrap_or(state.client.table);
     let key_max = worker.setup.limits.key;
     let mut keys = spec.keys.positions(argv.len()).map(|at| argv.get(at).len());
     let queued = if spec.flags & NO_MULTI != 0 {
         Err("ERR Command not allowed inside a transaction".to_owned())
-    } else if node_query::grows_when_full(spec, argv, state.client.table, worker) {
+    } else if node_query::grows_when_full(spec, argv, table, worker) {
         Err(refusal_text(&Refusal::OutOfMemory))
     } else if keys.any(|length| length > key_max) {
         Err(format!("ERR key is longer than {key_max} bytes: shorten it, or raise limits.key"))
