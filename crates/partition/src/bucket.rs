@@ -894,7 +894,9 @@ fn try_reserve_memory<M: StateMachine>(
         return true;
     }
     let growth = partition.growth(op);
-    let fits = !is_full && growth <= budget.room(op.head.table);
+    let fits = !is_full
+        && !Partition::<M>::uses_full_table(op, budget)
+        && growth <= budget.room(op.head.table);
     if fits {
         budget.reserve(growth);
     }

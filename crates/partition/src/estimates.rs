@@ -65,6 +65,15 @@ impl<M: StateMachine> Partition<M> {
         })
     }
 
+    /// Returns whether any of the operation's keys is in a full table. The destination of `COPY`
+    /// may be in another table than the operation.
+    #[inline(never)]
+    pub(crate) fn uses_full_table(op: &Op<'_>, budget: &MemoryBudget) -> bool {
+        let mut is_full = false;
+        M::keys(op, &mut |table, _| is_full |= budget.is_full(table));
+        is_full
+    }
+
     /// Estimates the reply size in bytes of an operation that has to wait, so that it counts
     /// towards the batch's reply limit. `waits` tracks the growth caused by the batch's earlier
     /// waiting operations, and is updated with this one.
@@ -181,6 +190,9 @@ impl<M: StateMachine> Partition<M> {
             let mut bytes = 0_usize;
             for op in part.batch.iter().filter(|op| M::grows(op.head.code)) {
                 if M::max_growth(&op) > 0 {
+                    if Self::uses_full_table(&op, budget) {
+                        return Err(txn);
+                    }
                     bytes = bytes.saturating_add(self.growth(&op));
                 }
                 if bytes.max(1) > budget.room(op.head.table) {
