@@ -62,6 +62,12 @@ fn caches_stay_within_their_budgets_and_other_tables_are_unaffected() {
         assert!(frequency > 5, "{frequency}");
         assert!(cache.call("OBJECT IDLETIME hot0").parse::<u8>().is_ok());
     }
+    assert_eq!(sharded.call("SET inspected 1"), "OK");
+    for command in ["EXISTS", "TYPE", "TTL", "MEMORY USAGE"] {
+        sharded.call(&format!("{command} inspected"));
+        let frequency = sharded.call("OBJECT FREQ inspected");
+        assert!(frequency.parse::<u8>().is_ok_and(|count| count <= 5), "{command}: {frequency}");
+    }
     assert!(plain.call("OBJECT FREQ job0").starts_with("-ERR An LFU"));
     assert!(!plain.call("INFO stats").contains("evicted_keys:0\\r"));
 

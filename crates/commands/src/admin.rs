@@ -282,7 +282,7 @@ fn memory_usage(call: &mut Call<'_>) {
             Some(0..) => {}
         }
     }
-    let bytes = call.tables.get(call.table, call.hash, args.get(1)).map(|item| item.bytes());
+    let bytes = call.tables.peek(call.table, call.hash, args.get(1)).map(|item| item.bytes());
     match bytes {
         Some(bytes) => call.reply.count(bytes + SLOT_BYTES),
         None => call.reply.nil(),
