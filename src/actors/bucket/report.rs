@@ -217,6 +217,7 @@ impl Handler<Observe> for Bucket {
         report.unreachable = self.core.liveness().unreachable.clone();
         report.suspected = self.core.liveness().suspected.clone();
         report.leader_changes = self.leader_history.latest().collect();
+        report.bytes = self.core.eviction_bytes();
         report.tables = vec![(0, 0); TABLES];
         let now = self.now().wall;
         for partition in self.core.partitions() {

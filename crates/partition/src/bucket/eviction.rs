@@ -230,6 +230,11 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
+    /// Returns the memory usage of the eviction history in bytes. It counts towards the limits.
+    pub fn eviction_bytes(&self) -> usize {
+        self.evictor.caches.iter().map(|cache| cache.selector.bytes()).sum()
+    }
+
     /// Returns whether any table has an eviction policy.
     #[inline]
     pub fn has_caches(&self) -> bool {
