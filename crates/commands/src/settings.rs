@@ -743,7 +743,10 @@ mod tests {
 
     #[test]
     fn settings_are_sorted_and_defaults_are_valid() {
-        assert!(SETTINGS.is_sorted_by_key(|(name, ..)| *name));
+        // The settings of single tables follow in numerical order.
+        assert!(
+            SETTINGS.iter().map(|(name, ..)| *name).filter(|name| !name.contains('.')).is_sorted()
+        );
         for (name, value, kind) in SETTINGS.iter().filter(|row| !matches!(row.2, Immutable)) {
             assert_eq!(validate(*kind, value.as_bytes(), value).as_deref(), Ok(*value), "{name}");
         }

@@ -648,7 +648,7 @@ mod tests {
         assert!(read(&block(0), 2).is_ok());
         assert!(read(&block(METADATA), 2).unwrap_err().contains("metadata"));
         assert!(read(&block(31 << ENCODING_SHIFT), 2).unwrap_err().contains("encoding"));
-        assert!(read(&block(0), 3).unwrap_err().contains("image version 3, expected 2"));
+        assert!(read(&block(0), 3).unwrap_err().contains("file version 3, expected 2"));
         // Version 1 stored the encoding in the bits that now hold flags.
         for encoding in Encoding::ALL.into_iter().filter(|encoding| encoding.is_string()) {
             let (held, _) = read(&block(encoding.number() << ENCODING_SHIFT_1), 1).unwrap();
