@@ -75,7 +75,7 @@ impl Hello {
     /// # Errors
     /// Returns the reason why the two nodes cannot be in one cluster. It is for the local log, and
     /// must not be sent to an unauthenticated peer.
-    pub fn check_compatible(&self, other: &Hello) -> Result<(), String> {
+    pub(crate) fn check_compatible(&self, other: &Hello) -> Result<(), String> {
         if other.version != self.version {
             return Err(format!(
                 "node {} uses protocol version {}, node {} uses version {}",

@@ -56,13 +56,13 @@ impl<'a> Reply<'a> {
 
     /// Limits the rest of the reply to `REPEATED_BYTES_MAX` bytes. Commands such as `HMGET` call
     /// this, because they can return one value many times.
-    pub fn limit_repetition(&mut self) {
+    pub(crate) fn limit_repetition(&mut self) {
         self.end = self.out.len().saturating_add(REPEATED_BYTES_MAX);
     }
 
     /// Returns whether bulk strings were dropped because the reply exceeded its size limit. The
     /// reply is then invalid, and must be replaced by an error.
-    pub fn is_truncated(&self) -> bool {
+    pub(crate) fn is_truncated(&self) -> bool {
         self.is_truncated
     }
 

@@ -78,7 +78,7 @@ impl<M: StateMachine> Partition<M> {
     /// towards the batch's reply limit. `waits` tracks the growth caused by the batch's earlier
     /// waiting operations, and is updated with this one.
     #[inline]
-    pub fn estimate_reply_size(&self, op: &Op<'_>, waits: &mut ReplySizeEstimator) -> usize {
+    pub(crate) fn estimate_reply_size(&self, op: &Op<'_>, waits: &mut ReplySizeEstimator) -> usize {
         let tables = self.replica.tables();
         let is_unbounded = waits.has_unbounded_growth;
         let grown = &mut waits.grown;

@@ -214,12 +214,12 @@ impl Liveness {
     }
 
     /// Returns whether a node is unreachable or unresponsive.
-    pub fn is_unavailable(&self, node: NodeId) -> bool {
+    pub(crate) fn is_unavailable(&self, node: NodeId) -> bool {
         self.unreachable.contains(&node) || self.suspected.contains(&node)
     }
 
     /// Records that an incarnation of a node has exited.
-    pub fn mark_exited(&mut self, node: NodeId, incarnation: Incarnation) {
+    pub(crate) fn mark_exited(&mut self, node: NodeId, incarnation: Incarnation) {
         self.unreachable.insert(node);
         self.ended.insert((node, incarnation));
         // Keep only the latest incarnation. Earlier ones are recognised by their smaller numbers.
@@ -227,7 +227,7 @@ impl Liveness {
     }
 
     /// Returns whether this incarnation of the node is known to have exited.
-    pub fn has_exited(&self, node: NodeId, incarnation: Incarnation) -> bool {
+    pub(crate) fn has_exited(&self, node: NodeId, incarnation: Incarnation) -> bool {
         self.incarnations.get(&node).is_some_and(|latest| *latest > incarnation)
             || self.ended.contains(&(node, incarnation))
     }
@@ -595,7 +595,7 @@ impl<M: StateMachine> Partition<M> {
 
     /// Returns whether a key with blocked clients has changed, so that `wake` has work to do.
     #[inline]
-    pub fn has_ready_waiters(&self) -> bool {
+    pub(crate) fn has_ready_waiters(&self) -> bool {
         self.replica.tables().waiters().has_work()
     }
 

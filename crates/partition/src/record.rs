@@ -204,7 +204,7 @@ impl EntryWriter {
     }
 
     /// Appends a participant's confirmation of all commits below these low watermarks.
-    pub fn low_watermarks(&mut self, watermarks: &[TxnId], from: PartitionId) {
+    pub(crate) fn low_watermarks(&mut self, watermarks: &[TxnId], from: PartitionId) {
         self.confirmations(SectionKind::Watermarks, watermarks, from);
     }
 

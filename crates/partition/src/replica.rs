@@ -243,7 +243,7 @@ impl<M: StateMachine> Replica<M> {
     /// later reads find. Earlier findings were either logged with their replies or never shown to a
     /// client.
     #[inline]
-    pub fn clear_expired(&mut self) {
+    pub(crate) fn clear_expired(&mut self) {
         self.tables.forget_expired();
     }
 
@@ -379,17 +379,17 @@ impl<M: StateMachine> Replica<M> {
 
     /// Returns whether the Coordinator has reported this attempt as finished
     /// ([`Replica::done_below`]).
-    pub fn is_reported_finished(&self, txn: TxnId) -> bool {
+    pub(crate) fn is_reported_finished(&self, txn: TxnId) -> bool {
         self.reported_finished.is_finished(txn)
     }
 
     /// Returns whether the log alone prevents this attempt from preparing.
-    pub fn is_finished_in_log(&self, txn: TxnId) -> bool {
+    pub(crate) fn is_finished_in_log(&self, txn: TxnId) -> bool {
         self.finished.is_finished(txn)
     }
 
     /// Returns the local status of an attempt, or `None` if there is no record of it.
-    pub fn txn_status(&self, txn: TxnId) -> Option<TxnStatus> {
+    pub(crate) fn txn_status(&self, txn: TxnId) -> Option<TxnStatus> {
         match self.intents.get(&txn) {
             Some(intent) if intent.is_applied() => Some(TxnStatus::Committed),
             Some(_) => Some(TxnStatus::Undecided),
@@ -404,7 +404,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Returns the outcome of a finished attempt, if it is still retained.
-    pub fn outcome_of(&self, txn: TxnId) -> Option<Decision> {
+    pub(crate) fn outcome_of(&self, txn: TxnId) -> Option<Decision> {
         self.finished.outcome_of(txn)
     }
 

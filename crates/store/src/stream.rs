@@ -47,7 +47,7 @@ pub const REFERENCE_CHECKS_MAX: usize = 1 << 20;
 
 /// The largest value of a stream's counters. Replies and Redis payloads hold them as signed
 /// integers.
-pub const COUNTER_MAX: u64 = i64::MAX as u64;
+pub(crate) const COUNTER_MAX: u64 = i64::MAX as u64;
 
 /// Returns `counter + 1`, saturating at [`COUNTER_MAX`].
 #[inline]

@@ -109,7 +109,7 @@ impl Watches {
     }
 
     /// Returns whether the key's version already reflects its expiry.
-    pub fn knows_expired(&self, table: TableIndex, hash: u64) -> bool {
+    pub(crate) fn knows_expired(&self, table: TableIndex, hash: u64) -> bool {
         self.keys.get(&(table, hash)).is_some_and(|watched| watched.expired)
     }
 

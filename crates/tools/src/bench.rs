@@ -366,7 +366,7 @@ impl CsvWriter {
 }
 
 /// Parses a duration such as `10s`, `500ms` or `2m`. A bare number means seconds.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     let millis = match unit {

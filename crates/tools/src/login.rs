@@ -49,7 +49,7 @@ impl Login {
     }
 
     /// Returns these options with `--cacert` defaulting to the CA in the cluster's configuration.
-    pub fn with_cluster_ca(&self, config: &Config) -> Login {
+    pub(crate) fn with_cluster_ca(&self, config: &Config) -> Login {
         let named = config.security.tls.as_ref().map(|tls| tls.ca.clone());
         Login { cacert: self.cacert.clone().or(named), ..self.clone() }
     }
@@ -84,7 +84,7 @@ impl Login {
 
 /// Returns the client port that tools use for `node`, and whether that port uses TLS. A separate
 /// TLS port is preferred if the node has one.
-pub fn client_port(config: &Config, node: &Node) -> (u16, bool) {
+pub(crate) fn client_port(config: &Config, node: &Node) -> (u16, bool) {
     let usual = (node.client, config.security.encryption(node) != Encryption::Off);
     node.tls_client.map_or(usual, |port| (port, true))
 }

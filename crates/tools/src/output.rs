@@ -34,7 +34,7 @@ pub fn print_line(text: &str) -> io::Result<()> {
 
 /// Writes a line to standard error. Write errors are ignored, since there is nowhere to report
 /// them.
-pub fn eprint_line(text: &str) {
+pub(crate) fn eprint_line(text: &str) {
     // Use one write per line, so that lines from different processes do not interleave.
     let _ = io::stderr().write_all(format!("{text}\n").as_bytes());
 }

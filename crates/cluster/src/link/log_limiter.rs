@@ -55,7 +55,7 @@ impl LogRateLimiter {
     }
 
     /// Clears the history, so that earlier messages are logged again if they recur.
-    pub fn clear_history(&mut self) {
+    pub(crate) fn clear_history(&mut self) {
         self.remembered.clear();
     }
 }

@@ -380,7 +380,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Returns the low watermark for each Coordinator: the attempt below which this log has no
     /// intent and accepts no prepare.
-    pub fn low_watermarks(&self) -> BTreeMap<NodeId, TxnId> {
+    pub(crate) fn low_watermarks(&self) -> BTreeMap<NodeId, TxnId> {
         let mut watermarks = BTreeMap::new();
         for (&node, finished) in &self.finished.by_node {
             let (incarnation, sequence) = (finished.incarnation, finished.below);

@@ -97,7 +97,12 @@ impl Record {
     /// The dot's number derives from the timestamp and not from other replicas' numbers. It
     /// therefore exceeds all of the replica's earlier numbers for the key, even if the key was
     /// deleted and its tombstone collected.
-    pub fn new_sibling(&self, at: WrittenAt, expires: Option<Millis>, value: Vec<u8>) -> Sibling {
+    pub(crate) fn new_sibling(
+        &self,
+        at: WrittenAt,
+        expires: Option<Millis>,
+        value: Vec<u8>,
+    ) -> Sibling {
         let WrittenAt { replica, timestamp, time } = at;
         let number = next_number(&self.seen, replica, timestamp);
         let (dot, holding) = (Dot { replica, number }, ValueHeld::Held);

@@ -200,7 +200,7 @@ impl EntryLog {
     /// Returns the number of entries ever added up to and including `id`, or `None` if the log's
     /// metadata does not determine it. It is used to recompute a group's entries-read counter and
     /// lag.
-    pub fn count_up_to(&self, id: EntryId) -> Option<u64> {
+    pub(crate) fn count_up_to(&self, id: EntryId) -> Option<u64> {
         if self.added == 0 {
             return Some(0);
         }
