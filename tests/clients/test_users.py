@@ -191,7 +191,7 @@ def test_a_script_has_its_callers_rights_wherever_it_runs(protected):
         script = f"for i = 1, {loops} do end return redis.call('set', ARGV[1], 1)"
         call = f'EVAL "{script}" {len(keys)} {" ".join(keys)}'
         ann.send(f"{call} {keys[0]}", 'EVAL "return 1" 1 other', f"{call} {{{keys[0]}}}")
-        assert [ann.reply()[:13] for _ in range(3)] == ["+OK", "-NOPERM User ", "-ERR ACL fail"]
+        assert [ann.reply()[:13] for _ in range(3)] == ["+OK", "-NOPERM No pe", "-ERR ACL fail"]
     assert cluster.root(1).call("DBSIZE") == ":3"
     assert cluster.root(1).call("ACL LOG 1")[0][5] == "lua"
 

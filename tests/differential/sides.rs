@@ -83,7 +83,7 @@ impl Side {
             observers: dial().take(3).collect(),
             dumped: DUMPED.to_vec(),
         };
-        // // Retry, because nodes on a busy machine can briefly lose contact with each other.
+        // Retry, because nodes on a busy machine can briefly lose contact with each other.
         eventually("all tables are empty", TIMEOUT, || {
             (side.connections[0].request(&["FLUSHALL"]) == b"+OK\r\n").then_some(())
         });
@@ -191,7 +191,7 @@ pub fn start_server(program: &str) -> (u16, Process) {
     command.args(["--port", &port.to_string(), "--save", "", "--appendonly", "no"]);
     command.args(["--bind", "127.0.0.1", "--protected-mode", "no"]);
     command.args(["--enable-debug-command", "yes"]);
-    // // Make `SORT ALPHA` compare bytes instead of using the locale's collation.
+    // Make `SORT ALPHA` compare bytes instead of using the locale's collation.
     command.env("LC_ALL", "C");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let child = command.spawn().expect("redis-server is installed");
@@ -247,14 +247,14 @@ impl Sides {
     pub fn run(&mut self, steps: &[Step]) -> Result<(), Mismatch> {
         let (mut ours, mut theirs) = (Side::dial(self.ports), Side::dial([self.redis_port; 3]));
         let mut queues: Vec<Queue> = (0..CONNECTIONS).map(|_| Queue::default()).collect();
-        // // The possibly blocked step whose replies are still unread.
+        // The possibly blocked step whose replies are still unread.
         let mut waiting: Option<usize> = None;
         for (at, step) in steps.iter().enumerate() {
             let connection = step.connection;
             if let Some(waiting) = waiting.take_if(|at| steps[*at].connection == connection) {
                 self.read(steps, waiting, &mut ours, &mut theirs, &mut queues)?;
             }
-            // // Skip random removals inside a transaction: later commands would see the sides
+            // Skip random removals inside a transaction: later commands would see the sides
             // diverge before the elements could be restored.
             if queues[connection].open
                 && step.requests.iter().any(|request| is_random_removal(request))
@@ -293,7 +293,7 @@ impl Sides {
         let step = &steps[at];
         let connection = step.connection;
         if step.may_block {
-            // // The following step has completed. If Redis has not replied by now, it never will,
+            // The following step has completed. If Redis has not replied by now, it never will,
             // so unblock both sides.
             theirs.observers[connection % 3].request(&["PING"]);
             if !theirs.connections[connection].has_reply() {
@@ -308,7 +308,7 @@ impl Sides {
         for (nth, request) in step.requests.iter().enumerate() {
             let our = ours.receive(connection, request);
             let their = theirs.receive(connection, request);
-            // // Read all replies even after a mismatch, so that no request is still in flight
+            // Read all replies even after a mismatch, so that no request is still in flight
             // during the next run.
             if found.is_some() {
                 continue;
@@ -316,7 +316,7 @@ impl Sides {
             let name = String::from_utf8_lossy(&request[0]).to_ascii_lowercase();
             let (total, refused) = self.counts.entry(name).or_default();
             *total += 1;
-            // // `BUSYGROUP` (the group already exists) is a normal result and does not count as an
+            // `BUSYGROUP` (the group already exists) is a normal result and does not count as an
             // error.
             *refused += usize::from(their.starts_with(b"-") && !their.starts_with(b"-BUSYGROUP"));
             let queued = queue.record(request, &our);
@@ -389,7 +389,7 @@ fn same_alone(
                 }
                 Value::Set(members) => members.iter().map(|one| format!("{:?}", [one])).collect(),
                 whole if with_values => sampled_elements(&whole, true).into_iter().collect(),
-                // // Extract the field or member names and drop their values or scores.
+                // Extract the field or member names and drop their values or scores.
                 Value::Array(all) if args[0] != b"SMEMBERS" => {
                     let name = |pair: &[Value]| match &pair[0] {
                         Value::Array(pair) => format!("{:?}", [&pair[0]]),
@@ -409,7 +409,7 @@ fn same_alone(
                 let mut members = bytes_of(value(&wire.request(&[&b"SMEMBERS"[..], &request[1]])));
                 members.extend(bytes_of(taken));
                 members.sort();
-                // // Rebuild the set from scratch, so that both sides use the same encoding.
+                // Rebuild the set from scratch, so that both sides use the same encoding.
                 wire.request(&[&b"DEL"[..], &request[1]]);
                 if !members.is_empty() {
                     let args = [b"SADD".to_vec(), request[1].clone()];
@@ -444,7 +444,7 @@ fn finish_scan(wire: &mut RawConnection, request: &[Vec<u8>], first: Value) -> B
     let has_values = !request.iter().any(|arg| arg.eq_ignore_ascii_case(b"novalues"));
     let pairs = at == 2 && has_values && !request[0].eq_ignore_ascii_case(b"sscan");
     let (mut found, mut reply, mut request) = (BTreeSet::new(), first, request.to_vec());
-    // // A non-zero cursor refers to a different position on each side, so the results are not
+    // A non-zero cursor refers to a different position on each side, so the results are not
     // comparable.
     if request[at] != b"0" {
         return found;
@@ -452,12 +452,27 @@ fn finish_scan(wire: &mut RawConnection, request: &[Vec<u8>], first: Value) -> B
     loop {
         let Value::Array(parts) = &reply else { panic!("{request:?}: {reply:?}") };
         let [Value::Bulk(cursor), page] = &parts[..] else { panic!("{request:?}: {reply:?}") };
-        found.extend(elements(page, pairs).expect("a page of elements"));
+        let mut page = page.clone();
+        if let (Value::Array(items), true) = (&mut page, request[0].eq_ignore_ascii_case(b"zscan"))
+        {
+            items.iter_mut().skip(1).step_by(2).for_each(shorten_score);
+        }
+        found.extend(elements(&page, pairs).expect("a page of elements"));
         if cursor == b"0" {
             return found;
         }
         request[at] = cursor.clone();
         reply = value(&wire.request(&request));
+    }
+}
+
+/// Rewrites a score in its shortest form. For a large sorted set, and only in `ZSCAN`, Redis writes
+/// 17 digits.
+fn shorten_score(score: &mut Value) {
+    if let Value::Bulk(text) = score
+        && let Ok(number) = String::from_utf8_lossy(text).parse::<f64>()
+    {
+        *text = number.to_string().into_bytes();
     }
 }
 
