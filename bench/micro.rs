@@ -115,7 +115,7 @@ fn tables_append(bencher: Bencher<'_, '_>) {
 fn tables_scan(bencher: Bencher<'_, '_>) {
     let tables = tables(ITEMS);
     let mut cursor = 0;
-    // // The counter counts hash table cells, of which 50% to 80% hold an item.
+    // The counter counts hash table cells, of which 50% to 80% hold an item.
     bencher.counter(ItemsCount::new(ROUND)).bench_local(|| {
         cursor = tables.scan(TABLE(), cursor, ROUND, &mut |item| {
             black_box(item.key());

@@ -86,7 +86,7 @@ fn parse_requests(pieces: &[&[u8]]) -> ParsedRequests {
 pub fn requests(data: &[u8]) {
     let whole = parse_requests(&[data]);
     let cut = parse_requests(&reads(data));
-    // // An excessive length may be rejected before its line is complete, so the error text can
+    // An excessive length may be rejected before its line is complete, so the error text can
     // differ. The preceding requests must be identical.
     assert_eq!(whole.0, cut.0);
     assert_eq!(whole.1.is_some(), cut.1.is_some());
@@ -131,7 +131,7 @@ pub fn frames(data: &[u8]) {
         frame::take(&mut buffer, &mut cut).is_ok()
     });
     assert_eq!((is_valid, &whole), (cut_is_valid, &cut));
-    // // Every decoded packet must survive a round trip.
+    // Every decoded packet must survive a round trip.
     for packet in whole {
         let mut again = Vec::new();
         frame::push(&packet, &mut again).expect("a decoded packet fits in a frame");
@@ -187,7 +187,7 @@ pub fn entries(data: &[u8]) {
     let mut digests = [true, false].map(|leads| {
         let mut replica = Replica::<Redis>::new(PARTITION, *HASHER);
         let mut answers = ApplyResults::default();
-        // // Apply the entry twice, so that it also runs against the state that it created.
+        // Apply the entry twice, so that it also runs against the state that it created.
         for _ in 0..2 {
             let applied = replica.apply_entry(data, leads, &mut answers);
             if decoded.is_err() {
@@ -201,7 +201,7 @@ pub fn entries(data: &[u8]) {
         assert!(replica.intents().is_empty(), "a prepared transaction is still pending");
         Some(replica.digest())
     });
-    // // The resulting state must not depend on whether clients wait for replies.
+    // The resulting state must not depend on whether clients wait for replies.
     let [leader, follower] = &mut digests;
     assert_eq!(leader, follower);
 }
@@ -264,7 +264,7 @@ pub fn payloads(data: &[u8]) {
     if run("restore-native", &[b"one", b"0", &sealed(data.to_vec(), 9)]) != b"+OK\r\n" {
         return;
     }
-    // // A hash whose fields have all expired is not created.
+    // A hash whose fields have all expired is not created.
     if run("exists", &[b"one"]) == b":0\r\n" {
         return;
     }
@@ -278,7 +278,7 @@ pub fn payloads(data: &[u8]) {
             .describe(*HASHER, &mut described);
         described
     });
-    // // Native payloads (type 0xf0 and above) record details of a string that Redis's format
+    // Native payloads (type 0xf0 and above) record details of a string that Redis's format
     // drops.
     assert!(one == other || data[0] >= 0xf0);
 }
@@ -350,7 +350,7 @@ pub fn snapshots(data: &[u8]) {
         let cut = restore(&reads(stream));
         assert_eq!(whole, cut.as_ref().map(Replica::digest).map_err(Clone::clone));
         if let Ok(mut replica) = cut {
-            // // Every restored replica must survive a snapshot round trip.
+            // Every restored replica must survive a snapshot round trip.
             let again = restore(&[&snapshot(&mut replica)]).map(|replica| replica.digest());
             assert_eq!(again, whole);
             commit_all(&mut replica);
@@ -531,7 +531,7 @@ pub fn records(data: &[u8]) {
     for batches in [data, &with_record_checksums(data)] {
         recover(&[&HEADER, batches].concat());
     }
-    // // Skip input without the header's magic number, which is rejected immediately.
+    // Skip input without the header's magic number, which is rejected immediately.
     if data.starts_with(&HEADER[..4]) {
         let mut segment = data.to_vec();
         segment.resize(segment.len().max(HEADER_BYTES), 0);
@@ -572,7 +572,7 @@ pub fn handshakes(data: &[u8]) {
             sent.extend(answer);
         }
         assert!(side == ChallengeSide::Dialler || sent.is_empty() || sent == [7; 32]);
-        // // A cluster without a secret parses the hello frame without authentication.
+        // A cluster without a secret parses the hello frame without authentication.
         drop(frame::first(&mut rest.to_vec()));
     }
 }

@@ -11,10 +11,10 @@
 //! Set `QUORATE_DIFFERENTIAL=100000` to run more commands, or `QUORATE_DIFFERENTIAL_SEED=7` to
 //! change the seed. A failure prints the seed and the shortest reproducing sequence found.
 
-// // Tests may read the clock, block their own threads and panic.
+// Tests may read the clock, block their own threads and panic.
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, clippy::disallowed_macros)]
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
-// // Parts of the harness are used only by the cluster tests.
+// Parts of the harness are used only by the cluster tests.
 #[allow(dead_code)]
 #[path = "cluster/harness.rs"]
 mod harness;
@@ -110,7 +110,7 @@ fn compare_rounds(
     mut round: impl FnMut(&mut Generator) -> Vec<Step>,
 ) {
     let seed = env_number("QUORATE_DIFFERENTIAL_SEED", 1) as u64;
-    // // Collecting several mismatches in one run saves time when fixing them.
+    // Collecting several mismatches in one run saves time when fixing them.
     let wanted = env_number("QUORATE_DIFFERENTIAL_FINDINGS", 1);
     let known = sides.common_commands();
     let mut generator = Generator::new(seed, &known);
@@ -121,7 +121,7 @@ fn compare_rounds(
         let round = round(&mut generator);
         done += round.iter().map(|step| step.requests.len()).sum::<usize>();
         let Err(mismatch) = sides.run(&round) else { continue };
-        // // Report each kind of mismatch once, because one bug can cause hundreds.
+        // Report each kind of mismatch once, because one bug can cause hundreds.
         if kinds.insert(mismatch.kind()) {
             let (steps, mismatch) = shrink(sides, round, mismatch);
             findings.push(format_mismatch(&steps, &mismatch));
@@ -144,7 +144,7 @@ fn shrink(sides: &mut Sides, round: Vec<Step>, first: Mismatch) -> (Vec<Step>, M
         steps[first.step].requests.truncate(first.nth + 1);
     }
     let mut last = first;
-    // // If the mismatch reproduces without pipelining, the sequence is easier to read and shrink.
+    // If the mismatch reproduces without pipelining, the sequence is easier to read and shrink.
     let apart = steps.iter().flat_map(|step| {
         let alone = |request: &Vec<_>| Step { requests: vec![request.clone()], ..*step };
         step.requests.iter().map(alone)

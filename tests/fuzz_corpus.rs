@@ -208,7 +208,7 @@ const ITEMS: &str = "set a 1\nset b two px 90000\nappend c raw\nincrbyfloat d 1.
 
 fn image_of(replica: &mut Replica<Redis>) -> Vec<u8> {
     let stream = checks::snapshot(replica);
-    // // A backup file is a snapshot without the head block, which follows the five-byte prefix.
+    // A backup file is a snapshot without the head block, which follows the five-byte prefix.
     let head = 5 + 9 + u32::from_le_bytes(*stream[6..].first_chunk().expect("a block")) as usize;
     [b"QRIM\x02", &stream[head..]].concat()
 }
@@ -277,7 +277,7 @@ fn samples() -> Vec<Sample> {
         bytes
     };
     let torn = |mut bytes: Vec<u8>| {
-        // // Zero part of the second batch and leave the third intact.
+        // Zero part of the second batch and leave the third intact.
         let at = bytes.len() / 2;
         bytes[at..at + 8].fill(0);
         bytes

@@ -16,7 +16,7 @@
 //! Nodes are paused, resumed and killed during the tests. Killing a node loses its keys in
 //! unreplicated in-memory tables, so those histories use only keys on the surviving nodes.
 
-// // Tests may read the clock, block their own threads and panic.
+// Tests may read the clock, block their own threads and panic.
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, clippy::disallowed_macros)]
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -36,7 +36,7 @@ mod contention;
 mod cycles;
 #[path = "history/rng.rs"]
 mod rng;
-// // Parts of the harness are used only by the cluster tests.
+// Parts of the harness are used only by the cluster tests.
 #[allow(dead_code)]
 #[path = "cluster/harness.rs"]
 mod harness;

@@ -126,7 +126,7 @@ fn random_acl_rules_match_redis() {
         ]);
         for _ in 0..4 {
             let rules = [(); 2].map(|()| rule(&mut rng, &commands, &categories)).join(" ");
-            // // Redis silently drops a selector that is still open when the next one starts.
+            // Redis silently drops a selector that is still open when the next one starts.
             // Quorate rejects it.
             if rules.starts_with("(+get (") {
                 continue;
@@ -149,7 +149,7 @@ fn random_acl_rules_match_redis() {
         for args in requests.chain(OTHER_COMMANDS.split(',').map(|line| line.split(' ').collect()))
         {
             let [ours, theirs] = admin.request(&[&["ACL", "DRYRUN", "u"], &args[..]].concat());
-            // // Compare only 128 bytes, because a denial message truncates a long key.
+            // Compare only 128 bytes, because a denial message truncates a long key.
             if !ours.bytes().take(128).eq(theirs.bytes().take(128)) {
                 assert!(
                     may_differ(&args, &ours, &mut admin),

@@ -33,7 +33,7 @@ pub fn same(compare: Option<Compare>, ours: &[u8], theirs: &[u8]) -> bool {
     let (ours, theirs) = (value(ours), value(theirs));
     match compare {
         Compare::Nothing => true,
-        // // Negative replies are status codes and must match exactly.
+        // Negative replies are status codes and must match exactly.
         Compare::Within(tolerance) => match (&ours, &theirs) {
             (Value::Int(a), Value::Int(b)) if *a >= 0 && *b >= 0 => {
                 a.abs_diff(*b) <= tolerance as u64
@@ -63,7 +63,7 @@ pub fn same(compare: Option<Compare>, ours: &[u8], theirs: &[u8]) -> bool {
                 && elements(&ours, false) == elements(&theirs, false)
         }
         Compare::Sample | Compare::RemovedSample | Compare::Unsorted => match (&ours, &theirs) {
-            // // Compare only the lengths, because the value fetched for an element may be nil.
+            // Compare only the lengths, because the value fetched for an element may be nil.
             (Value::Array(a), Value::Array(b)) if compare == Compare::Unsorted => {
                 a.len() == b.len()
             }
@@ -188,7 +188,7 @@ pub fn elements(value: &Value, pairs: bool) -> Option<Vec<String>> {
 pub fn sampled_elements(value: &Value, pairs: bool) -> Vec<String> {
     let Value::Array(all) = value else { return vec![format!("{:?}", [value])] };
     match all.first() {
-        // // RESP3 returns each pair as a nested array.
+        // RESP3 returns each pair as a nested array.
         Some(Value::Array(_)) => {
             let text = |pair: &Value| match pair {
                 Value::Array(pair) => format!("{pair:?}"),
@@ -238,10 +238,10 @@ fn same_but_last_digit(ours: &Value, theirs: &Value) -> bool {
 /// Returns whether two `XINFO` or `XPENDING` replies are equal apart from times.
 fn same_but_times(ours: &Value, theirs: &Value) -> bool {
     let near = |a: i64, b: i64| a.abs_diff(b) <= TIME_DIFFERENCE_MAX;
-    // // Compares the values of one named field.
+    // Compares the values of one named field.
     let same_field = |name: &Value, a: &Value, b: &Value| match name {
         Value::Bulk(name) => match (&name[..], a, b) {
-            // // These fields describe Redis's internal radix tree.
+            // These fields describe Redis's internal radix tree.
             (b"radix-tree-keys" | b"radix-tree-nodes", Value::Int(_), Value::Int(_)) => true,
             (b"idle" | b"inactive", Value::Int(a), Value::Int(b)) => {
                 near(*a, *b) && (*a < 0) == (*b < 0)
@@ -254,7 +254,7 @@ fn same_but_times(ours: &Value, theirs: &Value) -> bool {
         (Value::Int(a), Value::Int(b)) => {
             a == b || (*a > TIMESTAMP_MIN && *b > TIMESTAMP_MIN && near(*a, *b))
         }
-        // // A pending entry: ID, consumer, idle time and delivery count.
+        // A pending entry: ID, consumer, idle time and delivery count.
         (Value::Array(a), Value::Array(b))
             if matches!(a[..], [Value::Bulk(_), Value::Bulk(_), Value::Int(_), Value::Int(_)]) =>
         {

@@ -224,7 +224,7 @@ pub fn in_exec(request: &[Vec<u8>], queued: &[Vec<Vec<u8>>]) -> Option<Compare> 
 
 /// Returns the comparison for `request`, or `None` if the replies must match byte for byte.
 pub fn of(request: &[Vec<u8>]) -> Option<Compare> {
-    // // A `BY` pattern without `*` is equivalent to `BY NOSORT`.
+    // A `BY` pattern without `*` is equivalent to `BY NOSORT`.
     if let [name, _, by, pattern, ..] = request
         && (name.eq_ignore_ascii_case(b"sort") || name.eq_ignore_ascii_case(b"sort_ro"))
         && by.eq_ignore_ascii_case(b"by")

@@ -111,7 +111,7 @@ impl Lcg {
 fn received_events(listener: &mut Client) -> BTreeMap<String, Vec<String>> {
     let mut received_events: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let mut last = 0;
-    // // The end markers are written on several nodes, so earlier events from those nodes arrive
+    // The end markers are written on several nodes, so earlier events from those nodes arrive
     // first.
     while last < KEYS.len() {
         let message = listener.next(TIMEOUT).expect("an event");
@@ -148,7 +148,7 @@ fn keyspace_events_match_redis() {
         let command = draw.command();
         clients.iter_mut().for_each(|client| drop(client.call(&command)));
     }
-    // // A transaction's other participants apply it shortly after the client receives the reply.
+    // A transaction's other participants apply it shortly after the client receives the reply.
     eventually("all commands are executed", TIMEOUT, || {
         clients[0].call("EXISTS a b c d e f").parse::<u64>().ok()
     });

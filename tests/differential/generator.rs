@@ -249,7 +249,7 @@ impl Generator {
             match self.rng.below(100) {
                 0..4 => self.transaction(&mut steps),
                 4 if !self.blocking_pairs.is_empty() => self.block_and_wake(&mut steps),
-                // // Recreate keys that were deleted or are missing from another table.
+                // Recreate keys that were deleted or are missing from another table.
                 5..11 => {
                     let focus = self.focus;
                     let fits =
@@ -334,7 +334,7 @@ impl Generator {
         self.first = None;
         let takes = self.line(takes);
         let gives = self.line(gives);
-        // // Usually delete the key first, so that the command blocks. Streams are exempt: deletion
+        // Usually delete the key first, so that the command blocks. Streams are exempt: deletion
         // would drop their groups, and these reads wait for new entries anyway.
         let lasts = |key: &Vec<u8>| key.contains(&(STREAM as u8));
         if let Some(key) = self.first.take().filter(|key| !lasts(key) && !self.rng.once_in(4)) {
@@ -383,7 +383,7 @@ impl Generator {
             self.expand(symbol, &mut args);
         }
         if name == "dump" {
-            // // Dumping a missing key returns no payload, so the previous payload stays in use.
+            // Dumping a missing key returns no payload, so the previous payload stays in use.
             self.dumped = if self.pool == LEXICAL { SORTED_SET } else { self.pool };
         }
         let lexical = format!("{LEXICAL}0").into_bytes();
@@ -391,7 +391,7 @@ impl Generator {
         if NEVER_MUTATED.contains(&name) || args.iter().any(waits) {
             return args;
         }
-        // // Occasionally make the request malformed.
+        // Occasionally make the request malformed.
         match self.rng.below(60) {
             0 => args.push(self.value()),
             1 if args.len() > 1 => drop(args.pop()),
@@ -434,7 +434,7 @@ impl Generator {
             return;
         }
         if let Some(symbol) = suffixed('#') {
-            // // Use the large count rarely, so that some collections stay small.
+            // Use the large count rarely, so that some collections stay small.
             let count = if self.rng.once_in(3) { 129 } else { 3 };
             let begin = 129 * self.rng.below(5);
             for nth in begin..begin + count {
@@ -467,7 +467,7 @@ impl Generator {
                 let pool = if self.rng.once_in(4) { SET } else { SORTED_SET };
                 self.key(pool)
             }
-            // // Destination keys. Most commands use the same key, because an empty result deletes
+            // Destination keys. Most commands use the same key, because an empty result deletes
             // it.
             "lists" => self.rng.pick(&["l2", "l2", "l2", "l0"]).into(),
             "sets" => self.rng.pick(&["s2", "s2", "s2", "s0"]).into(),
@@ -538,7 +538,7 @@ impl Generator {
             },
             "group" => self.rng.pick(&["g0", "g0", "g0", "g0", "g0", "g0", "g0", "g1"]).into(),
             "consumer" => self.rng.pick(&["ann", "ann", "bob", "eve"]).into(),
-            // // Redis converts a small sorted set to the large encoding when it sorts it, so
+            // Redis converts a small sorted set to the large encoding when it sorts it, so
             // `SORT` gets a separate sorted set.
             "sortable" => {
                 let keys = ["l0", "l1", "l2", "{tag}l", "s0", "s1", "s2", "{tag}s", "z3", "z3"];
@@ -547,7 +547,7 @@ impl Generator {
             "weight" => self.rng.pick(&["h*->c0", "h*->c1", "w*", "h*->a0", "h0->c*"]).into(),
             "other" => self.rng.pick(&["k*", "h*->f0", "h*->c1", "l*", "*", "k0", "h*->"]).into(),
             "dumped" => DUMPED.to_vec(),
-            // // TTLs are long enough that no key expires between the requests to the two servers.
+            // TTLs are long enough that no key expires between the requests to the two servers.
             "t" => self.rng.pick(&["100000", "500000", "900000", "9000000", "0", "-1", "x"]).into(),
             "T" => self.rng.pick(&["4000000000", "4100000000", "1000000000", "0", "-5"]).into(),
             "U" => self.rng.pick(&["4000000000", "4100000000", "0", "-5"]).into(),
@@ -569,7 +569,7 @@ impl Generator {
                 .rng
                 .pick(&["u1", "i8", "u8", "i16", "u31", "u63", "i64", "u64", "i65", "u0", "x8"])
                 .into(),
-            // // Keywords are case-insensitive, but names are not.
+            // Keywords are case-insensitive, but names are not.
             itself if itself.starts_with(|c: char| c.is_ascii_uppercase()) => {
                 self.random_case(itself)
             }
@@ -581,7 +581,7 @@ impl Generator {
     /// Returns a key from `pool`, or occasionally from another pool to cause a type error.
     fn key(&mut self, pool: Pool) -> Vec<u8> {
         let strange = self.rng.once_in(40);
-        // // Exclude the lexical pool, because an arbitrary write could give its members different
+        // Exclude the lexical pool, because an arbitrary write could give its members different
         // scores.
         let others = &POOLS[..POOLS.len() - 1];
         let pool = if strange { self.rng.pick(others) } else { pool };
@@ -612,9 +612,9 @@ impl Generator {
         }
         match self.rng.below(24) {
             0 => Vec::new(),
-            // // Lengths on either side of the limit for the small encoding.
+            // Lengths on either side of the limit for the small encoding.
             1 => vec![b'y'; self.rng.pick(&[64, 64, 65])],
-            // // The zero byte is not first, because Redis's `SORT` stops comparing at a zero byte.
+            // The zero byte is not first, because Redis's `SORT` stops comparing at a zero byte.
             2 => b"\xff\x00\r\n".to_vec(),
             3..=6 => self.number(),
             _ => self.rng.pick(&["a", "a", "b", "b", "c", "c", "d", "e", "f", "B"]).into(),
@@ -634,7 +634,7 @@ impl Generator {
     fn score(&mut self) -> Vec<u8> {
         match self.rng.below(40) {
             0 => self.float(),
-            // // Avoid "-0": Redis preserves its sign only in large sorted sets, and Quorate never
+            // Avoid "-0": Redis preserves its sign only in large sorted sets, and Quorate never
             // does.
             1 => self.rng.pick(&["inf", "-inf", "+inf", "0"]).into(),
             2..=8 => self.rng.pick(&["1.5", "-2.25", "0.1", "3.0", "1e3", "1e-5"]).into(),

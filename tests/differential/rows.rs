@@ -249,7 +249,7 @@ const KEYS: &[Row] = &[
     (8, "copy", &["any like", "any like REPLACE", "any like DB d", "any like DB d REPLACE?"]),
     (3, "move", &["any d"]),
     (1, "swapdb", &["d d"]),
-    // // `GT` and `LT` are tested only with absolute times. With relative times, one millisecond
+    // `GT` and `LT` are tested only with absolute times. With relative times, one millisecond
     // could change the result.
     (4, "expire", &["any t", "any t NX|XX", "any I", "any t NX XX", "any t GT LT"]),
     (3, "pexpire", &["any t", "any t NX|XX", "any I"]),
@@ -306,7 +306,7 @@ const KEYS: &[Row] = &[
 ];
 
 const SERVER: &[Row] = &[
-    // // `Generator::transaction` generates complete transactions separately.
+    // `Generator::transaction` generates complete transactions separately.
     (3, "multi", &[""]),
     (9, "exec", &[""]),
     (3, "discard", &[""]),
@@ -549,7 +549,7 @@ const LISTS: &[Row] = &[
         ],
     ),
     (5, "rpoplpush", &["list list"]),
-    // // Timeouts are short enough to wait out on both servers, and never 0, which blocks forever.
+    // Timeouts are short enough to wait out on both servers, and never 0, which blocks forever.
     (3, "blpop", &["list list* 0.01", "! list -1|x", "list list 0.02"]),
     (3, "brpop", &["list list* 0.01", "! list -1|x", "list list 0.02"]),
     (2, "brpoplpush", &["list list 0.01", "! list list -1|x"]),
@@ -749,7 +749,7 @@ const STREAMS: &[Row] = &[
             "stream MINID =? old id field v",
             "stream KEEPREF|DELREF MAXLEN few id field v",
             "stream MINID old ACKED id field v",
-            // // The result of approximate trimming is unspecified, so trim either everything or
+            // The result of approximate trimming is unspecified, so trim either everything or
             // nothing.
             "stream MAXLEN ~ 0|100000 LIMIT,few? id field v",
             "stream MINID ~ 0 id field v",
@@ -960,7 +960,7 @@ const PLACES: &[Row] = &[
     (3, "georadiusbymember_ro", &["geo place 5000 KM ASC WITHDIST?"]),
 ];
 
-// // In Redis, a single-key `PFCOUNT` caches its result in the value, whereas in Quorate it is
+// In Redis, a single-key `PFCOUNT` caches its result in the value, whereas in Quorate it is
 // read-only. That form therefore uses a key that no other command reads.
 const HYPERLOGLOGS: &[Row] = &[
     (
@@ -970,7 +970,7 @@ const HYPERLOGLOGS: &[Row] = &[
     ),
     (8, "pfcount", &["hll hll hll hll*", "COUNTED"]),
     (5, "pfmerge", &["hll hll*", "hll"]),
-    // // The stored bytes must match Redis's format.
+    // The stored bytes must match Redis's format.
     (5, "get", &["hll"]),
     (3, "strlen", &["hll"]),
     (2, "pfdebug", &["GETREG|DECODE|ENCODING|TODENSE hll", "ENCODING|DECODE hll", "! v hll"]),

@@ -12,7 +12,7 @@ type Request = Vec<Vec<u8>>;
 /// byte for byte.
 fn suits_script(request: &Request) -> bool {
     let Some(spec) = spec::lookup(&request[0]) else { return false };
-    // // `DUMP` payloads differ between the sides. Inside a script, Redis sorts sets even with
+    // `DUMP` payloads differ between the sides. Inside a script, Redis sorts sets even with
     // `BY NOSORT`.
     let is_own = matches!(spec.name, "dump" | "restore" | "swapdb" | "sort" | "sort_ro");
     let is_on_data = spec.data().is_some() && spec.name != "watch" || spec.name == "xgroup";
@@ -57,7 +57,7 @@ fn script_of(requests: &[Request], rng: &mut SplitMix64) -> Request {
 /// Wraps most commands of a round in scripts. The remaining commands observe the scripts' effects.
 fn scripted(mut round: Vec<Step>, rng: &mut SplitMix64) -> Vec<Step> {
     for step in round.iter_mut().filter(|step| !step.may_block) {
-        // // `SWAPDB` cannot share a transaction with a script.
+        // `SWAPDB` cannot share a transaction with a script.
         step.requests.retain(|request| !request[0].eq_ignore_ascii_case(b"swapdb"));
         let requests = std::mem::take(&mut step.requests);
         let mut rest = &requests[..];

@@ -158,7 +158,7 @@ impl AppendWorkload<'_> {
             let is_script = self.scripts.load(Ordering::Relaxed) && !rng.one_in(4);
             let script = is_script.then(|| self.script(&steps, &mut rng));
             let recorded = self.run_txn(client, steps, script);
-            // // Reconnect after a failure, because the connection may be broken or still inside
+            // Reconnect after a failure, because the connection may be broken or still inside
             // `MULTI`.
             if recorded.as_ref().is_none_or(|txn| txn.returned.is_none()) {
                 connection = None;
@@ -263,7 +263,7 @@ fn list_appends_have_no_cycle_while_nodes_pause() {
             std::thread::sleep(Duration::from_millis(20 + rng.below(300) as u64));
             cluster.resume(node);
         }
-        // // Pause long enough for the other nodes to declare this node down.
+        // Pause long enough for the other nodes to declare this node down.
         cluster.pause(2);
         std::thread::sleep(Duration::from_millis(3_600));
         cluster.resume(2);

@@ -138,7 +138,7 @@ impl Bank {
             let (from, to) = (&self.accounts[pair[0]], &self.accounts[pair[1]]);
             while !self.transfer(&mut client, from, to, amount, &n.to_string()) {
                 self.retries.fetch_add(1, Ordering::Relaxed);
-                // // Back off for a random time, as a real client would, to avoid colliding again.
+                // Back off for a random time, as a real client would, to avoid colliding again.
                 std::thread::sleep(Duration::from_micros(rng.below(2_000) as u64));
             }
             moved[pair[0]] -= amount;
@@ -192,7 +192,7 @@ fn run_bank(cluster: &mut Cluster, method: TransferMethod) {
                 (failed || done).then_some(())
             });
         };
-        // // Stop the clients even if fault injection panics.
+        // Stop the clients even if fault injection panics.
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             let mut rng = SeededRng::new(99);
             for _ in 0..6 {

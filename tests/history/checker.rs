@@ -118,7 +118,7 @@ pub fn split_by_keys(history: &[Call]) -> Vec<Vec<Call>> {
 /// Searches for a linearization of the whole history.
 pub fn check(history: &[Call]) -> CheckResult {
     let mut search = Search::new(history);
-    // // Maps a set of linearized completed calls and a state to the sets of unknown-outcome calls
+    // Maps a set of linearized completed calls and a state to the sets of unknown-outcome calls
     // with which the search reached them.
     let mut seen: HashMap<(Vec<u64>, Store), Vec<Vec<u64>>> = HashMap::new();
     let mut searched = 0;
@@ -128,11 +128,11 @@ pub fn check(history: &[Call]) -> CheckResult {
     }
     let mut taken = vec![0u64; history.len().div_ceil(64)];
     let mut state = Store::default();
-    // // The linearized calls, each with the preceding state.
+    // The linearized calls, each with the preceding state.
     let mut path: Vec<(usize, Store)> = Vec::new();
     let mut longest: Vec<usize> = Vec::new();
     let mut at = search.first();
-    // // Whether this pass tries calls with an unknown outcome rather than completed calls.
+    // Whether this pass tries calls with an unknown outcome rather than completed calls.
     let mut trying_unknown = false;
     loop {
         if search.remaining == 0 {
@@ -151,7 +151,7 @@ pub fn check(history: &[Call]) -> CheckResult {
                 at = search.first();
                 continue;
             }
-            // // No call of either kind fits, so backtrack.
+            // No call of either kind fits, so backtrack.
             Some(Event::Return(_)) | None => {
                 if path.len() > longest.len() {
                     longest = path.iter().map(|(index, _)| *index).collect();
@@ -172,7 +172,7 @@ pub fn check(history: &[Call]) -> CheckResult {
             Some((_, ret)) => next.is_valid_step(&history[call].op, ret),
             None => {
                 next.invoke(&history[call].op);
-                // // Linearize identical unknown-outcome calls in call order only.
+                // Linearize identical unknown-outcome calls in call order only.
                 let equal = |other: usize| {
                     history[other].called < history[call].called
                         && history[other].returned.is_none()
@@ -187,7 +187,7 @@ pub fn check(history: &[Call]) -> CheckResult {
             let sure = taken.iter().zip(&answered).map(|(taken, mask)| taken & mask).collect();
             let unknown: Vec<u64> =
                 taken.iter().zip(&answered).map(|(taken, mask)| taken & !mask).collect();
-            // // Skip this configuration if it was reached with a subset of these unknown-outcome
+            // Skip this configuration if it was reached with a subset of these unknown-outcome
             // calls, because that search covered every continuation.
             let before = seen.entry((sure, next.clone())).or_default();
             if !before.iter().any(|fewer| fewer.iter().zip(&unknown).all(|(a, b)| a & !b == 0)) {
@@ -373,7 +373,7 @@ fn simulate_history(
     const KEYS: [Key; 3] = [0, 1, 2];
     let mut store = Store::default();
     let mut history: Vec<Call> = Vec::new();
-    // // Each client's pending call, with its reply once the call has taken effect.
+    // Each client's pending call, with its reply once the call has taken effect.
     let mut open: BTreeMap<u64, (usize, Option<Ret>)> = BTreeMap::new();
     let mut names: Vec<u64> = (0..clients).collect();
     let mut time = 0;
@@ -390,7 +390,7 @@ fn simulate_history(
             None => {}
             Some((index, None)) => {
                 if rng.one_in(lost) {
-                    // // Drop the request: it never takes effect, and the client sees an unknown
+                    // Drop the request: it never takes effect, and the client sees an unknown
                     // outcome.
                     names[at] += 100;
                     continue;
@@ -435,12 +435,12 @@ fn corrupt(rng: &mut SeededRng, history: &mut [Call]) {
     let at = *rng.pick(&answered);
     let other = *rng.pick(&answered);
     match rng.below(3) {
-        // // Copy the reply of another call.
+        // Copy the reply of another call.
         0 => {
             let stolen = history[other].returned.clone().expect("the call has a reply").1;
             history[at].returned.as_mut().expect("the call has a reply").1 = stolen;
         }
-        // // Alter the reply's value.
+        // Alter the reply's value.
         1 => {
             let (_, ret) = history[at].returned.as_mut().expect("the call has a reply");
             match ret {
@@ -455,7 +455,7 @@ fn corrupt(rng: &mut SeededRng, history: &mut [Call]) {
                 Ret::Each(_) => *ret = Ret::Aborted,
             }
         }
-        // // Swap two operations.
+        // Swap two operations.
         _ => {
             let (one, another) = (history[at].op.clone(), history[other].op.clone());
             history[at].op = another;
@@ -597,7 +597,7 @@ fn stale_read_is_rejected() {
         false,
         &[(1, 1, 2, Op::Set(0, 7), Ret::Ok), (2, 3, 4, Op::Get(0), reads(None))],
     );
-    // // Once one client has seen a write, all later reads must see it.
+    // Once one client has seen a write, all later reads must see it.
     assert_both_checkers(
         false,
         &[

@@ -147,7 +147,7 @@ fn run_and_check(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster, &dyn Fn
         (jobs, members, entries)
     });
     println!("{} answers", shared.answered.load(Ordering::Relaxed));
-    // // Wait until all requests with an unknown outcome have committed or aborted.
+    // Wait until all requests with an unknown outcome have committed or aborted.
     cluster.wait_idle();
     let (jobs, members, entries) = notes;
     for keys in [&moved, &popped, &ranked] {

@@ -244,7 +244,7 @@ impl Graph {
                 continue;
             }
             entered[start] = true;
-            // // The nodes on the current path, each with the index of its next edge to visit.
+            // The nodes on the current path, each with the index of its next edge to visit.
             let mut path = vec![(start, 0)];
             while let Some((node, edge)) = path.last_mut() {
                 let node = *node;
@@ -345,7 +345,7 @@ fn valid_histories_pass_and_most_corrupted_ones_fail() {
         let mut rng = SeededRng::new(seed);
         let mut history = serial_history(&mut rng);
         check_history(&history).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
-        // // Make one read stale by dropping its newest values.
+        // Make one read stale by dropping its newest values.
         let reads: Vec<(usize, usize)> = (0..history.len() - 1)
             .filter(|at| history[*at].returned.is_some())
             .flat_map(|at| (0..history[at].steps.len()).map(move |step| (at, step)))
@@ -383,34 +383,34 @@ fn standard_anomalies_are_detected() {
     use Step::{Append as A, Read as R};
     let anomaly = |result: Result<usize, String>| result.expect_err("the history is rejected");
 
-    // // Dirty write: the appends of two transactions interleave.
+    // Dirty write: the appends of two transactions interleave.
     let g0 = concurrent(&[&[A(0, 1), A(1, 1)], &[A(0, 2), A(1, 2)]]);
     assert!(anomaly(check_with_final_read(g0.clone(), &[&[1, 2], &[2, 1]])).contains("Ww"));
     assert!(check_with_final_read(g0, &[&[1, 2], &[1, 2]]).is_ok());
 
-    // // Circular information flow: each transaction reads the other's append.
+    // Circular information flow: each transaction reads the other's append.
     let g1c = concurrent(&[&[A(0, 1), R(1, vec![1])], &[A(1, 1), R(0, vec![1])]]);
     assert!(anomaly(check_with_final_read(g1c, &[&[1], &[1]])).contains("Wr"));
 
-    // // Read skew: a reader sees only one of a transaction's two appends.
+    // Read skew: a reader sees only one of a transaction's two appends.
     let skew = concurrent(&[&[A(0, 1), A(1, 1)], &[R(0, vec![1]), R(1, vec![])]]);
     assert!(anomaly(check_with_final_read(skew, &[&[1], &[1]])).contains("Rw"));
 
-    // // Write skew: neither transaction sees the other's append.
+    // Write skew: neither transaction sees the other's append.
     let g2 = concurrent(&[&[R(0, vec![]), A(1, 1)], &[R(1, vec![]), A(0, 1)]]);
     assert!(anomaly(check_with_final_read(g2, &[&[1], &[1]])).contains("Rw"));
 
-    // // Stale read: serialisable, but not in real-time order.
+    // Stale read: serialisable, but not in real-time order.
     let mut stale = concurrent(&[&[A(0, 1)], &[R(0, vec![])]]);
     assert!(check_with_final_read(stale.clone(), &[&[1]]).is_ok());
     (stale[1].called, stale[1].returned) = (10, Some(11));
     assert!(anomaly(check_with_final_read(stale, &[&[1]])).contains("Rt"));
 
-    // // Intermediate read: a reader sees only the first of two appends to one list.
+    // Intermediate read: a reader sees only the first of two appends to one list.
     let half = concurrent(&[&[A(0, 1), A(0, 2)], &[R(0, vec![1])]]);
     assert!(anomaly(check_with_final_read(half, &[&[1, 2]])).contains("middle"));
 
-    // // A lost append, diverging reads, a duplicated value and a value that was never appended.
+    // A lost append, diverging reads, a duplicated value and a value that was never appended.
     assert!(
         anomaly(check_with_final_read(concurrent(&[&[A(0, 1)], &[A(0, 2)]]), &[&[2]]))
             .contains("lost")
@@ -425,11 +425,11 @@ fn standard_anomalies_are_detected() {
             .contains("never sent")
     );
 
-    // // A transaction must read its own appends.
+    // A transaction must read its own appends.
     let own = concurrent(&[&[A(0, 1), R(0, vec![])]]);
     assert!(anomaly(check_with_final_read(own, &[&[1]])).contains("does not read"));
 
-    // // A transaction with an unknown outcome may apply fully or not at all, but not partially.
+    // A transaction with an unknown outcome may apply fully or not at all, but not partially.
     let mut unknown = concurrent(&[&[A(0, 1), A(1, 1)]]);
     unknown[0].returned = None;
     assert!(check_with_final_read(unknown.clone(), &[&[1], &[1]]).is_ok());

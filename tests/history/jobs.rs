@@ -76,7 +76,7 @@ pub fn work(mut worker: Worker<'_>, keys: &[String], mode: QueueMode) -> JobLog 
         };
         match worker.request(&line) {
             Outcome::Answered(reply) if pops => {
-                // // Besides the element, the reply may contain its key and its score.
+                // Besides the element, the reply may contain its key and its score.
                 let jobs = texts(&reply).into_iter();
                 notes.popped.extend(jobs.filter(|text| is_job(text, keys)));
             }

@@ -66,7 +66,7 @@ fn run_set_op(worker: &mut Worker<'_>, sets: &[String], notes: &mut MemberLog) {
     let places = match worker.request(&line) {
         Outcome::Answered(Value::Int(answer)) if answer == i64::from(expected) => vec![then],
         Outcome::Answered(other) => panic!("{line} was answered with {other:?}"),
-        // // The request may still take effect later, so the client never uses this member again.
+        // The request may still take effect later, so the client never uses this member again.
         Outcome::Unknown if then != is => vec![is, then],
         Outcome::Refused | Outcome::Unknown => vec![is],
     };

@@ -133,7 +133,7 @@ impl SequentialSpec for Store {
     }
 
     fn is_valid_step(&mut self, op: &Op, ret: &Ret) -> bool {
-        // // An `EXEC` with watched keys may always abort, provided that it has no effect. A key
+        // An `EXEC` with watched keys may always abort, provided that it has no effect. A key
         // may have been changed and restored, or its partition may have a new leader.
         if let (Op::Exec { watched, .. }, Ret::Aborted) = (op, ret)
             && !watched.is_empty()

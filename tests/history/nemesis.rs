@@ -150,7 +150,7 @@ impl Nemesis {
             }
         };
         let [early, late] = if self.rng.one_in(2) { [first, second] } else { [second, first] };
-        // // Each step holds the fault, whether to start it, and the maximum delay until the next
+        // Each step holds the fault, whether to start it, and the maximum delay until the next
         // step in ms.
         let steps = [
             (first, true, 800),
@@ -229,7 +229,7 @@ fn scripts_have_no_cycle_under_faults() {
     let mut cluster = Cluster::start_networked();
     let names = cluster.keys_everywhere("list", 2);
     run_and_check(&mut cluster, &names, |cluster, workload| {
-        // // Grow the lists first, to cover large values, which the script's node reads from its
+        // Grow the lists first, to cover large values, which the script's node reads from its
         // own replica instead of receiving them from the leader.
         (0..30).for_each(|_| workload.wait_for_replies(100));
         workload.use_scripts();
@@ -264,7 +264,7 @@ fn teller(
         match transfer(client, from, to, amount, rng.one_in(2)) {
             Some(true) => drop(moved.fetch_add(1, Ordering::Relaxed)),
             Some(false) => {}
-            // // Reconnect, because the connection may be broken or still inside `MULTI`.
+            // Reconnect, because the connection may be broken or still inside `MULTI`.
             None => connection = None,
         }
     }
@@ -378,7 +378,7 @@ fn counter(port: u16, keys: &[String], stop: &AtomicBool, counted: &AtomicU64) {
         ["MULTI".into(), add(&pair[0]), add(&pair[1]), "EXEC".into()]
     });
     let (lines, mut connection): (Vec<String>, _) = (lines.collect(), None);
-    // // The lower and upper bound on the number of increments of each pair.
+    // The lower and upper bound on the number of increments of each pair.
     let mut bounds = vec![(0_i64, 0_i64); keys.len() / 2];
     while !stop.load(Ordering::Relaxed) {
         let Some(client) = connected(&mut connection, port) else { continue };

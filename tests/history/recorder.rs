@@ -64,7 +64,7 @@ impl Recording {
             names,
             clock: AtomicU64::new(1),
             clients: AtomicU64::new(1),
-            // // Keep values far apart, so that `INCR` cannot turn one into another.
+            // Keep values far apart, so that `INCR` cannot turn one into another.
             values: AtomicI64::new(1_000),
             answered: AtomicU64::new(0),
             stop: AtomicBool::new(false),
@@ -170,7 +170,7 @@ impl Recorder<'_> {
         }
         let mut client = self.connected()?;
         if let Op::Exec { body, .. } = &op {
-            // // Queued commands have no effect before `EXEC`, so a failure here is not recorded.
+            // Queued commands have no effect before `EXEC`, so a failure here is not recorded.
             let queued = std::iter::once(vec!["MULTI".to_owned()])
                 .chain(body.iter().map(|op| self.recording.command(op)))
                 .try_for_each(|args| match outcome(&args.join(" "), client.query(&args)) {
@@ -178,7 +178,7 @@ impl Recorder<'_> {
                     _ => None,
                 });
             if queued.is_none() {
-                // // Dropping the connection discards its queued commands and watched keys.
+                // Dropping the connection discards its queued commands and watched keys.
                 self.pause();
                 return None;
             }
@@ -193,7 +193,7 @@ impl Recorder<'_> {
             self.connection = Some(client);
             return Some(self.record_reply(op, called, returned, Ret::NoSuchKey));
         }
-        // // Reuse the connection unless it broke, which shows as an error without a code.
+        // Reuse the connection unless it broke, which shows as an error without a code.
         if reply.is_ok() || reply.as_ref().is_err_and(|error| error.code().is_some()) {
             self.connection = Some(client);
         }
@@ -352,7 +352,7 @@ fn overwrite(client: &mut Recorder<'_>, keys: &[Key]) {
         return;
     }
     let Some(Ret::Values(values)) = client.run(Op::Mget(keys.to_vec())) else {
-        // // Drop the connection, or the watch would apply to its next transaction.
+        // Drop the connection, or the watch would apply to its next transaction.
         client.connection = None;
         return;
     };

@@ -29,7 +29,7 @@ pub fn record(
                 })
             })
             .collect();
-        // // Stop the clients even if fault injection panics.
+        // Stop the clients even if fault injection panics.
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| fault(cluster)));
         if let Err(cause) = outcome {
             recording.stop();
@@ -77,7 +77,7 @@ fn single_keys_are_linearizable() {
     assert_eq!(count_unknown(&history), 0, "nothing failed");
     assert!(history.len() > 9 * 399);
     let mut of_clients = history.clone();
-    // // The final read connects all keys. Without it, each key is checked separately.
+    // The final read connects all keys. Without it, each key is checked separately.
     of_clients.retain(|call| call.op.keys().len() == 1);
     assert_linearizable("each key", &of_clients);
     assert_linearizable("all keys", &history);
@@ -125,7 +125,7 @@ fn pauses_leave_histories_serialisable() {
 /// rejected requests must not take effect.
 #[test]
 fn a_long_pause_leaves_a_history_serialisable() {
-    // // A connection between nodes times out after three seconds of silence.
+    // A connection between nodes times out after three seconds of silence.
     const PAUSE: Duration = Duration::from_millis(3_600);
     let mut cluster = Cluster::start();
     let recording = Recording::new(cluster.keys_everywhere("silent", 2));

@@ -67,14 +67,14 @@ pub fn work(mut worker: Worker<'_>, streams: &[String]) -> StreamLog {
             }
             _ => {
                 let line = format!("XREADGROUP GROUP group {name} COUNT 5 STREAMS {stream} >");
-                // // If the reply is lost, the entries stay pending and are claimed later.
+                // If the reply is lost, the entries stay pending and are claimed later.
                 let Outcome::Answered(reply) = worker.request(&line) else { continue };
                 let delivered = entries(at, parse_xreadgroup(&reply));
                 notes.delivered.extend(delivered.iter().cloned());
                 delivered
             }
         };
-        // // Leave about a quarter of the entries unacknowledged.
+        // Leave about a quarter of the entries unacknowledged.
         for entry in fresh {
             if !worker.rng.one_in(4)
                 && let Outcome::Answered(Value::Int(1)) =
