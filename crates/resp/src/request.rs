@@ -153,6 +153,7 @@ impl RequestParser {
     /// the same bytes as in the previous call, followed by any newly received bytes.
     ///
     /// After an error, the caller must close the connection.
+    // Without the hints, the Sentinel port's call would prevent inlining on the data port.
     #[inline(always)]
     pub fn next<'a>(
         &'a mut self,
@@ -188,7 +189,7 @@ impl RequestParser {
 
     /// Parses the array header `*N\r\n`. Returns `false` if the line is incomplete. A request with
     /// N below 1 is ignored.
-    #[inline]
+    #[inline(always)]
     fn begin(&mut self, buf: &[u8], limits: &Limits) -> Result<bool, ProtocolError> {
         let count = match buf.get(self.at..) {
             // Fast path: most requests have a single-digit argument count.
@@ -217,7 +218,7 @@ impl RequestParser {
 
     /// Parses the remaining arguments of the current request. Returns `false` if they are
     /// incomplete.
-    #[inline]
+    #[inline(always)]
     fn read_args(&mut self, buf: &[u8], limits: &Limits) -> Result<bool, ProtocolError> {
         let start = self.start;
         while self.missing > 0 {
