@@ -94,23 +94,24 @@ def misses(bench):
 
 
 def compare_sets(bench, topology):
-    """Both sides hold --keys keys. Each write to the first side adds a key and evicts another."""
+    """Compares a full cache of --keys keys with a table that keeps its size, and one that grows."""
     options = bench.options
-    servers = [bench.fleet.start(bench.ours, topology) for _ in range(2)]
+    cache, steady, growing = servers = [bench.fleet.start(bench.ours, topology) for _ in range(3)]
     bench.fill(servers, options.keys, options.value_size)
-    with resp.Client(servers[0].port) as client:
+    with resp.Client(cache.port) as client:
         client.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru",
                     "maxmemory", used_memory(client))
     for pipeline in options.pipelines:
         load = Load("set", clients=options.clients, pipeline=pipeline, keys=options.keys,
                     value_size=options.value_size)
-        bench.compare(f"set P={pipeline}", servers, replace(load, keys=1000 * options.keys), load,
-                      {"throughput": at_least(0.8)})
+        new_keys, goals = replace(load, keys=1000 * options.keys), {"throughput": at_least(0.8)}
+        bench.compare(f"P={pipeline}, against overwrites", (cache, steady), new_keys, load, goals)
+        bench.compare(f"P={pipeline}, against inserts", (cache, growing), new_keys, None, goals)
 
 
 @suite.section(Versus.FIXED)
 def in_memory(bench):
-    """SET of new keys into a full cache on one node; baseline: SET of existing keys."""
+    """SET of new keys into a full cache on one node; baselines: SET without a memory limit."""
     compare_sets(bench, IN_MEMORY)
 
 
