@@ -20,6 +20,8 @@ pub enum EvictionOrder {
     Lru,
     /// The same order as `Lru`.
     Lfu,
+    /// The least recently modified keys first. Reads do not count.
+    Lrm,
     /// No particular order.
     Random,
     /// The keys that expire soonest first.
@@ -28,14 +30,16 @@ pub enum EvictionOrder {
 
 impl EvictionPolicy {
     /// All policies with their names, in the order in which Redis lists them.
-    pub const NAMED: [(&str, EvictionPolicy); 8] = [
+    pub const NAMED: [(&str, EvictionPolicy); 10] = [
         ("volatile-lru", EvictionPolicy::Volatile(EvictionOrder::Lru)),
         ("volatile-lfu", EvictionPolicy::Volatile(EvictionOrder::Lfu)),
         ("volatile-random", EvictionPolicy::Volatile(EvictionOrder::Random)),
         ("volatile-ttl", EvictionPolicy::Volatile(EvictionOrder::Ttl)),
+        ("volatile-lrm", EvictionPolicy::Volatile(EvictionOrder::Lrm)),
         ("allkeys-lru", EvictionPolicy::AllKeys(EvictionOrder::Lru)),
         ("allkeys-lfu", EvictionPolicy::AllKeys(EvictionOrder::Lfu)),
         ("allkeys-random", EvictionPolicy::AllKeys(EvictionOrder::Random)),
+        ("allkeys-lrm", EvictionPolicy::AllKeys(EvictionOrder::Lrm)),
         ("noeviction", EvictionPolicy::NoEviction),
     ];
 

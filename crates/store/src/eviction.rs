@@ -19,7 +19,7 @@
 //!   when a key returns soon after failing probation, and shrinks when a key returns soon after
 //!   leaving the main set. Workloads that favour recent keys otherwise do worse than with LRU.
 //!
-//! The random and TTL policies use the sweep to draw samples, and evict the best key of each.
+//! The random, TTL and LRM policies use the sweep to draw samples, and evict the best key of each.
 //!
 //! The choice depends on reads, so it is not deterministic. The leader chooses, and logs each
 //! victim's removal.
@@ -27,7 +27,7 @@
 use crate::item::ItemRef;
 use crate::tables::Tables;
 use quorate_base::eviction::{EvictionOrder, EvictionPolicy};
-use quorate_base::ids::{Millis, PartitionId, TableIndex};
+use quorate_base::ids::{PartitionId, TableIndex};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
@@ -39,7 +39,7 @@ const PROBATION_MAX: f64 = 0.8;
 /// The number of cells that one step of the sweep examines.
 const SWEEP_CELLS: usize = 8;
 
-/// The number of keys from which the TTL and random policies choose one victim.
+/// The number of keys from which the policies that draw samples choose one victim.
 const SAMPLE_KEYS: usize = 10;
 
 /// The distances, in probation entries, at which cells and items are prefetched.
@@ -100,7 +100,7 @@ pub struct VictimSelector {
     /// The keys that the sweep has chosen and that have not been returned yet.
     chosen: Vec<KeyHandle>,
     /// The number of keys in the current sample, and the best victim among them with its rank.
-    sample: (usize, Option<(Option<Millis>, KeyHandle)>),
+    sample: (usize, Option<(u64, KeyHandle)>),
     /// The number of sweep steps since the sweep last found a candidate.
     barren_steps: usize,
     /// The number of times that the sweep has brought a key closer to eviction.
@@ -241,13 +241,16 @@ impl VictimSelector {
         self.barren_steps += 1;
         let next = pool.tables(partition).map_or(0, |tables| {
             tables.scan_stored(self.table, cursor, SWEEP_CELLS, &mut |item| {
-                self.visit(item, || KeyHandle { partition, hash: tables.hasher().hash(item.key()) })
+                self.visit(item, (tables.now().0 / 1000) as u32, || KeyHandle {
+                    partition,
+                    hash: tables.hasher().hash(item.key()),
+                })
             })
         });
         self.hand = (if next == 0 { pool.after(partition) } else { partition }, next);
     }
 
-    fn visit(&mut self, item: ItemRef<'_>, candidate: impl Fn() -> KeyHandle) {
+    fn visit(&mut self, item: ItemRef<'_>, second: u32, candidate: impl Fn() -> KeyHandle) {
         let stats = item.access_stats();
         if !may_evict(self.policy, item) {
             return;
@@ -266,7 +269,11 @@ impl VictimSelector {
             };
         }
         // Hash order is unrelated to the keys' use, so the first key of a sample is a random one.
-        let rank = item.expires().filter(|_| self.policy.order() == Some(EvictionOrder::Ttl));
+        let rank = match self.policy.order() {
+            Some(EvictionOrder::Ttl) => item.expires().map_or(u64::MAX, |expires| expires.0),
+            Some(EvictionOrder::Lrm) => (u32::MAX - stats.idle_seconds(second)).into(),
+            _ => 0,
+        };
         let (seen, best) = &mut self.sample;
         if best.is_none_or(|(best, _)| rank < best) {
             *best = Some((rank, candidate()));

@@ -43,7 +43,7 @@ use crate::watches::Watches;
 pub use backup::BackupStarted;
 use backup::Backups;
 use eviction::AccessTracker;
-pub use eviction::TableUsage;
+pub use eviction::{TableUsage, TrackedTables};
 pub use expiries::Expiries;
 use foldhash::SharedSeed;
 use foldhash::quality::FoldHasher;
@@ -454,7 +454,7 @@ impl Tables {
     #[inline]
     pub fn begin(&mut self, now: Millis, access: Access) {
         self.now = now;
-        self.accesses.set_time(now);
+        self.accesses.begin(now, access);
         self.access = access;
     }
 

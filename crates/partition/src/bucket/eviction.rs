@@ -7,12 +7,12 @@
 use super::Bucket;
 use super::memory::{MemoryBudget, MemoryLimits, MemoryUsage, scale};
 use crate::Partition;
-use quorate_base::eviction::EvictionPolicy;
-use quorate_base::ids::{NodeId, Now, PartitionId, TABLES, TableIndex, TableSet};
+use quorate_base::eviction::{EvictionOrder, EvictionPolicy};
+use quorate_base::ids::{NodeId, Now, PartitionId, TABLES, TableIndex};
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::slots::SlotMap;
 use quorate_store::eviction::{CacheRoom, PartitionPool, VictimSelector};
-use quorate_store::tables::{TableUsage, Tables};
+use quorate_store::tables::{TableUsage, Tables, TrackedTables};
 use std::collections::BTreeMap;
 
 /// The number of steps after which a round ends, provided that the pool is no larger than after the
@@ -40,7 +40,7 @@ pub(super) struct Evictor {
     /// This Bucket's usage. A round updates the tables that evict, and a tick updates everything.
     own: MemoryUsage,
     /// The tables that have a policy.
-    tracked: TableSet,
+    tracked: TrackedTables,
     caches: Vec<Cache>,
     /// The partitions that this Bucket led at the start of the round, in order.
     led: Vec<PartitionId>,
@@ -105,7 +105,7 @@ impl Cache {
 }
 
 impl Evictor {
-    pub(super) fn tracked(&self) -> TableSet {
+    pub(super) fn tracked(&self) -> TrackedTables {
         self.tracked
     }
 
@@ -163,9 +163,12 @@ impl<M: StateMachine> Bucket<M> {
             evictor.caches.iter_mut().for_each(|cache| cache.reports.clear());
         }
         evictor.caches.retain(|cache| cache.selector.policy() == policy(cache.table));
-        (evictor.tracked, evictor.is_behind) = (TableSet::default(), false);
+        (evictor.tracked, evictor.is_behind) = (TrackedTables::default(), false);
         for table in TableIndex::all().filter(|table| policy(*table).order().is_some()) {
-            evictor.tracked.insert(table);
+            evictor.tracked.all.insert(table);
+            if policy(table).order() == Some(EvictionOrder::Lrm) {
+                evictor.tracked.ignoring_reads.insert(table);
+            }
             if evictor.caches.iter().all(|cache| cache.table != table) {
                 evictor.caches.push(Cache {
                     table,
@@ -221,7 +224,7 @@ impl<M: StateMachine> Bucket<M> {
         let (Evictor { limits, is_suspended, tracked, .. }, node) =
             (&self.evictor, self.evictor.node_usage());
         self.budget = limits.budget(&node);
-        for table in tracked.iter().filter(|_| *is_suspended) {
+        for table in tracked.all.iter().filter(|_| *is_suspended) {
             let bytes = node.tables[table.index()].bytes;
             let limits = MemoryLimits { ceiling: None, ..*limits };
             if bytes - bytes / SUSPENDED_EXCESS_PART > limits.allowance(table, &node) {
@@ -238,7 +241,7 @@ impl<M: StateMachine> Bucket<M> {
     /// Returns whether any table has an eviction policy.
     #[inline]
     pub fn has_caches(&self) -> bool {
-        !self.evictor.tracked.is_empty()
+        !self.evictor.tracked.all.is_empty()
     }
 
     /// Suspends or resumes eviction. A node that may have missed a change to `noeviction` must not

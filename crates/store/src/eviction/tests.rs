@@ -1,12 +1,13 @@
 use super::*;
-use crate::tables::{Access, Expires, KeyHasher};
-use quorate_base::ids::TableSet;
+use crate::tables::{Access, Expires, KeyHasher, TrackedTables};
+use quorate_base::ids::Millis;
 
 /// A cache of `capacity` keys in three partitions.
 struct Cache {
     pool: Pool,
     selector: VictimSelector,
     capacity: usize,
+    now: Millis,
 }
 
 struct Pool([Tables; 3]);
@@ -26,15 +27,18 @@ const NOW: Millis = Millis(1);
 impl Cache {
     fn new(policy: &str, capacity: usize) -> Cache {
         let (table, hasher) = (TableIndex::default(), KeyHasher::unseeded());
-        let mut tracked = TableSet::default();
-        tracked.insert(table);
+        let mut tracked = TrackedTables::default();
+        tracked.all.insert(table);
+        if policy.ends_with("lrm") {
+            tracked.ignoring_reads.insert(table);
+        }
         let pool = Pool(std::array::from_fn(|_| {
             let mut tables = Tables::new(hasher);
             tables.track_accesses(tracked);
             tables
         }));
         let selector = VictimSelector::new(table, EvictionPolicy::named(policy).unwrap());
-        Cache { pool, selector, capacity }
+        Cache { pool, selector, capacity, now: NOW }
     }
 
     fn len(&self) -> usize {
@@ -50,17 +54,18 @@ impl Cache {
         let (table, name, id) = (TableIndex::default(), key.to_le_bytes(), (key % 3) as u16);
         let tables = &mut self.pool.0[usize::from(id)];
         let hash = tables.hasher().hash(&name);
-        tables.begin(NOW, Access::Write);
+        tables.begin(self.now, Access::Read);
         if tables.get(table, hash, &name).is_some() {
             return true;
         }
+        tables.begin(self.now, Access::Write);
         tables.put(table, hash, &name, b"value", expires);
         tables.take_inserted().for_each(|(_, hash)| self.selector.on_insert(PartitionId(id), hash));
         self.selector.set_keys(self.len(), self.len());
         while self.len() > self.capacity {
             if let Some((id, item)) = self.selector.step(&self.pool) {
                 let victim = item.key().to_vec();
-                self.pool.0[id.index()].evict(table, &victim, false, NOW);
+                self.pool.0[id.index()].evict(table, &victim, false, self.now);
             }
         }
         self.selector.trim();
@@ -105,7 +110,9 @@ fn probation_grows_when_recency_matters() {
 
 #[test]
 fn volatile_policies_spare_keys_without_an_expiry() {
-    for policy in ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"] {
+    for policy in
+        ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl", "volatile-lrm"]
+    {
         let mut cache = Cache::new(policy, 200);
         cache.hits(0..150);
         (150..2_000).for_each(|key| _ = cache.access(key, Expires::At(Millis(9_000))));
@@ -133,4 +140,16 @@ fn memory_is_bounded_without_evictions_and_returned_with_the_keys() {
     cache.selector.set_keys(0, 0);
     cache.selector.trim();
     assert!(cache.selector.bytes() < 500, "{}", cache.selector.bytes());
+}
+
+#[test]
+fn lrm_policy_evicts_old_writes_however_often_they_are_read() {
+    let mut cache = Cache::new("allkeys-lrm", 1_000);
+    cache.hits(0..600);
+    cache.now = Millis(5_000);
+    cache.hits(600..1_000);
+    cache.now = Millis(9_000);
+    cache.hits((0..600).chain(1_000..1_200));
+    let left = (600..1_200).filter(|key| cache.contains(*key)).count();
+    assert!(left >= 590, "{left} of the 600 newer keys are left");
 }

@@ -40,37 +40,51 @@ impl std::ops::AddAssign for TableUsage {
     }
 }
 
+/// The tables whose eviction policy needs to know about accesses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TrackedTables {
+    /// The tables that count hits and record insertions.
+    pub all: TableSet,
+    /// The subset in which a read is not an access.
+    pub ignoring_reads: TableSet,
+}
+
 /// The recorder of accesses to a partition's items.
 #[derive(Debug, Default)]
 pub(super) struct AccessTracker {
     /// The statistics of an item that is accessed now, in a table that counts no hits.
     now: AccessStats,
-    /// The tables that count hits and record insertions.
-    tracked: TableSet,
-    /// The table and hash of each recently inserted key of those tables.
+    tracked: TrackedTables,
+    /// Whether the current operation only reads.
+    is_read: bool,
+    /// The table and hash of each recently inserted key of the tracked tables.
     inserted: Vec<(TableIndex, u64)>,
     /// The state of a Weyl sequence, which is random enough for the logarithmic hit counter.
     random: u32,
 }
 
 impl AccessTracker {
-    /// Sets the time of the following accesses.
+    /// Sets the time and kind of the following accesses.
     #[inline]
-    pub(super) fn set_time(&mut self, now: Millis) {
+    pub(super) fn begin(&mut self, now: Millis, access: Access) {
+        self.is_read = access == Access::Read;
         self.now = AccessStats::at((now.0 / 1000) as u32);
     }
 
     /// Records a read or an update of an item.
     #[inline]
     pub(super) fn on_hit(&mut self, table: TableIndex, item: ItemRef<'_>) {
-        match self.tracked.contains(table) {
+        match self.tracked.all.contains(table) {
             false => item.set_access_stats(self.now),
-            true => self.count_hit(item),
+            true => self.count_hit(table, item),
         }
     }
 
     #[inline(never)]
-    fn count_hit(&mut self, item: ItemRef<'_>) {
+    fn count_hit(&mut self, table: TableIndex, item: ItemRef<'_>) {
+        if self.is_read && self.tracked.ignoring_reads.contains(table) {
+            return;
+        }
         self.random = self.random.wrapping_add(0x9e37_79b9);
         item.set_access_stats(item.access_stats().after_hit(self.now.last_access(), self.random));
     }
@@ -78,7 +92,7 @@ impl AccessTracker {
     /// Records the insertion of an item.
     #[inline]
     pub(super) fn on_insert(&mut self, table: TableIndex, hash: u64, item: ItemRef<'_>) {
-        let is_tracked = self.tracked.contains(table);
+        let is_tracked = self.tracked.all.contains(table);
         item.set_access_stats(self.now.with_new(is_tracked));
         if is_tracked && self.inserted.len() < INSERTED_MAX {
             self.inserted.push((table, hash));
@@ -88,16 +102,16 @@ impl AccessTracker {
 
 impl Tables {
     /// Selects the tables that count hits and record insertions.
-    pub fn track_accesses(&mut self, tables: TableSet) {
+    pub fn track_accesses(&mut self, tables: TrackedTables) {
         self.accesses.tracked = tables;
-        if tables.is_empty() {
+        if tables.all.is_empty() {
             self.accesses.inserted = Vec::new();
         }
     }
 
     /// Returns whether the table counts hits.
     pub fn tracks_accesses(&self, table: TableIndex) -> bool {
-        self.accesses.tracked.contains(table)
+        self.accesses.tracked.all.contains(table)
     }
 
     /// Takes the table and hash of each key that was inserted into a tracked table since the last
