@@ -20,6 +20,9 @@ from protected import eventually
 from trial import APPS, need, supervised
 
 WORKERS = {"failover_bullmq.js", "failover_celery.py", "failover_rq.py"}
+# Clients normally resume within 4 s. The margin allows for a slow machine, but not for a client
+# that notices the failure only through a long default timeout.
+RESUME_SECONDS_MAX = 25
 PAGE = pathlib.Path(__file__).parents[2] / "docs/using/failover.md"
 
 
@@ -116,6 +119,7 @@ def test_clients_resume_on_another_node(fault, sentinel, haproxy, request, tmp_p
             failed = time.time() if fault == "TERM" else failed
             for app, end in work_after(time.time()).items():
                 print(f"{app} resumed {end - failed:.1f} s after SIG{fault} ({sentinel} Sentinel)")
+                assert end - failed < RESUME_SECONDS_MAX, f"{app} resumed late"
         finally:
             process.kill()
             process.wait()
