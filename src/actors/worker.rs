@@ -524,5 +524,10 @@ pub(super) fn settings(config: &Config, node: &Node) -> Settings {
     settings.init("proto-max-bulk-len", limits.value.to_string());
     settings.init("client-query-buffer-limit", limits.query_buffer.to_string());
     settings.init("timeout", limits.idle.as_millis().div_ceil(1000).to_string());
+    for (name, value) in &config.settings {
+        if let Some(Ok((name, value))) = settings.check(name, value) {
+            settings.init(name, value);
+        }
+    }
     settings
 }

@@ -12,6 +12,7 @@ use futures::future::join_all;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{Millis, NodeId};
 use quorate_commands::node_query::ShutdownMode;
+use quorate_commands::settings::Settings;
 use quorate_config::{Config, Service};
 use quorate_logging::Format;
 use quorate_sys::clock::{clocks, wall_clock};
@@ -61,6 +62,7 @@ pub(crate) fn run(
     reread: Option<Reread>,
     ready: impl FnOnce(&Config, u64),
 ) -> Result<()> {
+    read_setting_variables(&mut config)?;
     let own = nodes.iter().filter_map(|id| config.node(*id));
     own.clone().for_each(|node| log_startup(&config, node));
     log_environment(&config);
@@ -161,6 +163,20 @@ fn log_startup(config: &Config, node: &quorate_config::Node) {
     if let Some(socket) = &config.unix_socket {
         log::info!(target: "node", "Unix socket: {}", socket.path(id));
     }
+}
+
+/// Adopts the variables that name a setting of `CONFIG SET`, such as `QUORATE_SLOWLOG_MAX_LEN`.
+fn read_setting_variables(config: &mut Config) -> Result<()> {
+    for (variable, is_used) in config.variables.iter_mut().filter(|(_, is_used)| !*is_used) {
+        let name = variable.trim_start_matches("QUORATE_").to_ascii_lowercase().replace('_', "-");
+        let value = std::env::var(&*variable).unwrap_or_default();
+        if let Some(checked) = Settings::default().check(&name, &value) {
+            checked.map_err(|reason| Error::Config(format!("{variable}={value}: {reason}")))?;
+            config.settings.push((name, value));
+            *is_used = true;
+        }
+    }
+    Ok(())
 }
 
 /// Logs the settings that the file does not show: the overrides and the memory limit.

@@ -69,6 +69,7 @@ fn two_servers_run_side_by_side_with_options_and_variables() {
         ("QUORATE_HTTP_PORT", &http_port),
         ("QUORATE_LIMITS_MEMORY", "1mb"),
         ("QUORATE_LOG_FORMAT", "json"),
+        ("QUORATE_SLOWLOG_MAX_LEN", "77"),
         ("QUORATE_TLS_SERVICE_HOST", "10.0.0.1"),
     ];
     let _second =
@@ -83,6 +84,7 @@ fn two_servers_run_side_by_side_with_options_and_variables() {
     let mut client = connect(b);
     assert_eq!(client.call("EXISTS k"), "0");
     assert!(client.call("CONFIG GET maxmemory-policy").contains("volatile-lru"));
+    assert!(client.call("CONFIG GET slowlog-max-len").contains("\"77\""));
     assert_metric(web, "quorate_memory_limit_bytes 1048576");
     assert_metric(web, "quorate_memory_limit_reached 0");
     fill(&mut client, (0..5_000).map(|number| number.to_string()));

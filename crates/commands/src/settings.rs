@@ -408,14 +408,20 @@ impl Settings {
     /// Returns the reason if this version cannot apply the override, which another version may have
     /// stored. The setting is then unchanged.
     pub fn apply(&mut self, name: &str, value: &str) -> Result<(), String> {
-        let row = SETTINGS.iter().find(|row| row.0 == name && can_override(row));
-        let (name, default, kind) = row.ok_or("this version cannot change the setting")?;
-        let mut value = validate(*kind, value.as_bytes(), self.value(name, default))?;
-        if let Some(most) = self.exceeded_clients_max(name, &value) {
-            value = most.to_string();
-        }
-        self.overrides.insert(canonical_name(name), value);
+        let checked = self.check(name, value).ok_or("this version cannot change the setting")?;
+        self.overrides.extend([checked?]);
         Ok(())
+    }
+
+    /// Validates a value for this node. Returns the setting's canonical name and the normalised
+    /// value, or `None` if `CONFIG SET` cannot change a setting of this name.
+    pub fn check(&self, name: &str, value: &str) -> Option<Result<(&'static str, String), String>> {
+        let (name, default, kind) =
+            SETTINGS.iter().find(|row| row.0 == name && can_override(row))?;
+        Some(validate(*kind, value.as_bytes(), self.value(name, default)).map(|value| {
+            let most = self.exceeded_clients_max(name, &value);
+            (canonical_name(name), most.map_or(value, |most| most.to_string()))
+        }))
     }
 
     /// Returns the node's limit on clients, if the setting is `maxclients` and `value` exceeds it.

@@ -137,6 +137,9 @@ pub struct Config {
     pub process_memory: u64,
     /// The names of the overriding variables and options, each with whether it names a setting.
     pub variables: Vec<(String, bool)>,
+    /// The names and values of the `CONFIG` settings that come from variables. The server fills
+    /// this in at startup, because this crate does not know those settings.
+    pub settings: Vec<(String, String)>,
     /// Whether a starting node drops keys that it cannot decode from its snapshots, instead of
     /// exiting. Only the command line sets this.
     pub skip_unreadable_keys: bool,

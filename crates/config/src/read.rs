@@ -164,6 +164,7 @@ pub(super) fn config(
         unix_socket,
         process_memory,
         variables,
+        settings: Vec::new(),
         skip_unreadable_keys: false,
         file: None,
     })

@@ -111,6 +111,9 @@ impl Config {
         // These two are derived from fields that were compared.
         compared.classes.clone_from(&new.classes);
         compared.security.plaintext_fields.clone_from(&new.security.plaintext_fields);
+        // The variables of a running process cannot change.
+        compared.variables.clone_from(&new.variables);
+        compared.settings.clone_from(&new.settings);
         // A field that is missing from the lists above must not go unreported.
         if compared != *new {
             changes.push(("another field".to_owned(), NeedsRestart));
