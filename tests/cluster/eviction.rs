@@ -195,3 +195,13 @@ fn cache_fits_the_fullest_node() {
     fill(&mut cache, "page", 1_500);
     wait_for_size(&mut cache, 250..=424);
 }
+
+/// Each command adds 1 MB, and several batches arrive between two periodic measurements.
+#[test]
+fn pipeline_of_growing_values_stops_at_the_memory_limit() {
+    let cluster = Cluster::start_with("limits: { memory: 20mb, pipeline: 8 }\n");
+    let mut client = on_table(&cluster, 1, 0);
+    let writes: Vec<String> = (0..200).map(|key| format!("SETBIT {{a}}{key} 8000000 1")).collect();
+    let accepted = client.pipeline(&writes).iter().filter(|reply| *reply == "0").count();
+    assert!((8..=21).contains(&accepted), "{accepted} values of 1 MB");
+}

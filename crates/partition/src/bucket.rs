@@ -193,6 +193,8 @@ pub struct Bucket<M> {
     /// The log growth in bytes after which a partition takes a snapshot. If the last snapshot was
     /// larger, its size applies instead.
     snapshot_after: u64,
+    /// The total size in bytes of the partitions' logs above which the longest is compacted.
+    replay_bytes_max: u64,
     backup_bytes_max: usize,
     snapshot_requests: Vec<ToSnapshotStore>,
     /// The latest replica generation that each other node has announced for each partition.
@@ -245,6 +247,7 @@ impl<M: StateMachine> Bucket<M> {
             dirty: Vec::new(),
             ready_output: None,
             snapshot_after: u64::MAX,
+            replay_bytes_max: u64::MAX,
             backup_bytes_max: usize::MAX,
             snapshot_requests: Vec::new(),
             generations: BTreeMap::new(),
@@ -334,6 +337,18 @@ impl<M: StateMachine> Bucket<M> {
         self.snapshot_after = bytes;
     }
 
+    /// Limits the total size of the logs that a restart would replay, which must fit in memory.
+    pub fn replay_bytes_max(&mut self, bytes: u64) {
+        self.replay_bytes_max = bytes;
+    }
+
+    /// Returns the partition with the longest log, if the logs exceed their total limit.
+    fn overlong_log(&self) -> Option<PartitionId> {
+        let total: u64 = self.partitions().map(Partition::log_since_snapshot).sum();
+        let longest = || self.partitions().max_by_key(|partition| partition.log_since_snapshot());
+        (total > self.replay_bytes_max).then(longest)?.map(Partition::id)
+    }
+
     /// Sets the maximum number of bytes that backups may retain in this Bucket. Above it, all of
     /// the Bucket's backups are abandoned.
     pub fn backup_bytes_max(&mut self, bytes: usize) {
@@ -392,7 +407,7 @@ impl<M: StateMachine> Bucket<M> {
             match self.partitions.get_mut(id.index()) {
                 Some(Some(partition))
                     if M::grows(op.head.code)
-                        && !try_reserve_memory(&mut self.budget, partition, &op) =>
+                        && !try_reserve_memory(&mut self.budget, partition, &op, &mut cost) =>
                 {
                     M::refuse(&Refusal::OutOfMemory, &mut replies.bytes);
                 }
@@ -773,7 +788,7 @@ impl<M: StateMachine> Bucket<M> {
     /// Runs periodic maintenance, including retries, snapshots, expiry and the timeouts of lock
     /// waits.
     pub fn tick(&mut self, now: Now, out: &mut Outbox) {
-        let is_full = self.is_full();
+        let (is_full, overlong) = (self.is_full(), self.overlong_log());
         for index in 0..self.partitions.len() {
             let Some(partition) = &mut self.partitions[index] else { continue };
             partition.tick(now, &self.liveness, &mut out.effects);
@@ -788,7 +803,9 @@ impl<M: StateMachine> Bucket<M> {
             let of_it = (id, NodeId(0))..=(id, NodeId(u16::MAX));
             let generations = self.generations.range(of_it);
             partition.replace_members(generations.map(|((_, node), number)| (*node, *number)));
-            if partition.snapshot_is_due(self.snapshot_after, now.mono, is_full) {
+            if partition.snapshot_is_due(self.snapshot_after, now.mono, is_full)
+                || overlong == Some(id) && partition.may_snapshot(now.mono)
+            {
                 partition.request_snapshot(&mut self.snapshot_requests);
                 let orders = self.snapshot_requests.drain(..);
                 out.snapshot_requests
@@ -883,11 +900,14 @@ impl<M: StateMachine> Bucket<M> {
 /// Returns whether the memory budget allows an operation, and reserves its growth if so. Operations
 /// that add no more than their own arguments reserve nothing; memory usage is measured ten times
 /// per second. A follower allows everything, because it redirects the operation to the leader.
+///
+/// The growth is added to the batch's `cost`, so that a cache can evict before it grows further.
 #[inline]
 fn try_reserve_memory<M: StateMachine>(
     budget: &mut MemoryBudget,
     partition: &Partition<M>,
     op: &Op<'_>,
+    cost: &mut usize,
 ) -> bool {
     let is_full = budget.is_full(op.head.table);
     if !is_full && M::max_growth(op) == 0 || !partition.is_led_here() {
@@ -899,6 +919,7 @@ fn try_reserve_memory<M: StateMachine>(
         && growth <= budget.room(op.head.table);
     if fits {
         budget.reserve(growth);
+        *cost = cost.saturating_add(growth);
     }
     fits
 }

@@ -58,15 +58,16 @@ impl Bucket {
     /// current time.
     #[inline]
     pub(super) fn refresh_budget(&mut self) -> Now {
-        if self.setup.memory.version() != self.memory.version {
+        if self.core.budget().needs_measurement() {
+            self.measure_memory();
+        } else if self.setup.memory.version() != self.memory.version {
             self.read_other_usage();
         }
-        self.core.release_reservations();
         let now = self.now();
         let is_alarmed =
             |worker: &Rc<WorkerState>| worker.router.memory_alarm.is_raised(self.epoch + now.mono);
         if self.worker.as_ref().is_some_and(is_alarmed) {
-            self.core.allow_growth(0);
+            self.core.forbid_growth();
             // The next call must restore the budget if the alarm has ended.
             self.memory.version = u64::MAX;
         }

@@ -47,6 +47,10 @@ use tokio::sync::watch;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
+/// A starting node holds its log in memory beside its tables, so snapshots keep the log below 1/n
+/// of the available memory.
+const REPLAY_PART: u64 = 8;
+
 /// How often a node retries its startup while the disk is full. The next constant is the number of
 /// retries between warnings.
 const DISK_FULL_RETRY: Duration = Duration::from_secs(1);
@@ -411,6 +415,10 @@ impl StartupContext {
         core.set_quorums(std::array::from_fn(|index| quorum(&config.tables()[index])));
         core.backup_bytes_max(config.limits.backup / config.threads.max(1));
         let snapshot_after = config.replication.snapshot_after;
+        if config.process_memory > 0 {
+            let bytes = snapshot_after.max(config.process_memory / REPLAY_PART);
+            core.replay_bytes_max(bytes / config.threads.max(1) as u64);
+        }
         core.snapshot_after(recovery::per_partition_limit(
             config,
             &persisted.placement,

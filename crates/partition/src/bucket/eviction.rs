@@ -50,6 +50,9 @@ pub(super) struct Evictor {
     is_behind: bool,
     /// Whether the limits may be outdated, so that nothing may be evicted.
     is_suspended: bool,
+    /// Reserved bytes whose operations may still be in the log. They are released once each listed
+    /// partition has applied this many mutations.
+    unapplied: (usize, Vec<(PartitionId, u64)>),
     key: Vec<u8>,
 }
 
@@ -210,6 +213,7 @@ impl<M: StateMachine> Bucket<M> {
             own.tables[cache.table.index()] += cache.selector_usage();
         }
         self.evictor.own = own;
+        self.release_reservations();
         self.update_budget();
         own
     }
@@ -223,7 +227,9 @@ impl<M: StateMachine> Bucket<M> {
     fn update_budget(&mut self) {
         let (Evictor { limits, is_suspended, tracked, .. }, node) =
             (&self.evictor, self.evictor.node_usage());
+        let reserved = self.budget.reserved();
         self.budget = limits.budget(&node);
+        self.budget.reserve(reserved);
         for table in tracked.all.iter().filter(|_| *is_suspended) {
             let bytes = node.tables[table.index()].bytes;
             let limits = MemoryLimits { ceiling: None, ..*limits };
@@ -255,15 +261,42 @@ impl<M: StateMachine> Bucket<M> {
         &self.budget
     }
 
-    /// Drops the reservations that operations have made for the growth of their values.
-    #[inline]
-    pub fn release_reservations(&mut self) {
-        self.budget.release();
+    /// Releases the reservations of the operations that have been applied.
+    fn release_reservations(&mut self) {
+        let (bytes, mut fences) = std::mem::take(&mut self.evictor.unapplied);
+        fences.retain(|(id, proposed)| {
+            let pipeline = self.partition(*id).and_then(Partition::pipeline);
+            // The numbers restart with each leadership.
+            pipeline.is_some_and(|pipeline| {
+                pipeline.leads()
+                    && *proposed <= pipeline.proposed()
+                    && !pipeline.has_resolved(*proposed)
+            })
+        });
+        if !fences.is_empty() {
+            self.evictor.unapplied = (bytes, fences);
+            return;
+        }
+        self.budget.release(bytes);
+        let bytes = self.budget.reserved();
+        fences.extend(self.partitions().filter_map(|partition| {
+            let pipeline = partition.pipeline().filter(|pipeline| pipeline.backlog() > 0)?;
+            Some((partition.id(), pipeline.proposed()))
+        }));
+        match bytes == 0 || fences.is_empty() {
+            true => self.budget.release(bytes),
+            false => self.evictor.unapplied = (bytes, fences),
+        }
     }
 
     /// Lets every table grow by `bytes` until the next measurement, regardless of the limits.
     pub fn allow_growth(&mut self, bytes: usize) {
         self.budget = MemoryBudget::of(bytes);
+    }
+
+    /// Rejects all operations that need memory, until the budget is next updated.
+    pub fn forbid_growth(&mut self) {
+        TableIndex::stored().for_each(|table| self.budget.exhaust(table));
     }
 
     /// Returns whether the last flush left keys to evict, so that another one should follow soon.

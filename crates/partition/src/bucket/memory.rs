@@ -133,7 +133,7 @@ pub(super) fn scale(bytes: usize, part: usize, whole: usize) -> usize {
 pub struct MemoryBudget {
     /// The bytes for each table at the last measurement. The catalog has only the node's limit.
     rooms: [usize; STORED_TABLES],
-    /// The growth of values that has been admitted since then.
+    /// The growth of values that has been admitted, and that the measurement may not include.
     reserved: usize,
 }
 
@@ -174,10 +174,22 @@ impl MemoryBudget {
         self.reserved = self.reserved.saturating_add(bytes);
     }
 
-    /// Drops all reservations.
+    /// Returns the reserved bytes.
+    pub(super) fn reserved(&self) -> usize {
+        self.reserved
+    }
+
+    /// Releases reserved bytes, because a measurement includes their values.
+    pub(super) fn release(&mut self, bytes: usize) {
+        self.reserved = self.reserved.saturating_sub(bytes);
+    }
+
+    /// Returns whether reservations take a quarter of some table's room. They are only upper bounds,
+    /// so the next batch should wait for a measurement rather than be rejected.
     #[inline]
-    pub(super) fn release(&mut self) {
-        self.reserved = 0;
+    pub fn needs_measurement(&self) -> bool {
+        self.reserved > 0
+            && self.rooms.iter().any(|room| (1..=self.reserved).contains(&room.div_ceil(4)))
     }
 }
 
