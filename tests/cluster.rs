@@ -88,6 +88,8 @@ mod scripts;
 mod server;
 #[path = "cluster/settings.rs"]
 mod settings;
+#[path = "cluster/sources.rs"]
+mod sources;
 #[path = "cluster/stalls.rs"]
 mod stalls;
 #[path = "cluster/standalone.rs"]

@@ -1,21 +1,9 @@
 //! Tests that `DUMP` and `RESTORE` move values of every type to and from a real redis-server.
 
-use crate::harness::{Cluster, Process, TIMEOUT, eventually, free_port};
+use crate::harness::Cluster;
+use crate::sources::{REDIS_7, Source};
 use redis::{Connection, Value, cmd};
 use std::fmt::Write as _;
-use std::net::TcpStream;
-use std::process::{Command, Stdio};
-
-/// Starts a redis-server without persistence, and returns its port.
-fn start_redis() -> (u16, Process) {
-    let port = free_port();
-    let mut command = Command::new("redis-server");
-    command.args(["--port", &port.to_string(), "--save", "", "--bind", "127.0.0.1"]);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let process = Process::adopt(command.spawn().expect("redis-server starts"));
-    eventually("redis-server listens", TIMEOUT, || TcpStream::connect(("127.0.0.1", port)).ok());
-    (port, process)
-}
 
 fn connect(port: u16) -> Connection {
     let client = redis::Client::open(format!("redis://127.0.0.1:{port}/")).unwrap();
@@ -142,9 +130,9 @@ fn values() -> Vec<TestValue> {
 #[test]
 #[ignore = "needs redis-server: run ./test.sh redis"]
 fn dump_payloads_round_trip_through_redis() {
-    let (port, _redis) = start_redis();
+    let redis = Source::start(REDIS_7);
     let cluster = Cluster::start();
-    let mut theirs = connect(port);
+    let mut theirs = connect(redis.port);
     for (at, TestValue { name, kind, lines, ordered }) in values().into_iter().enumerate() {
         let mut ours = connect(cluster.ports(1 + at as u16 % 3).client);
         for line in &lines {

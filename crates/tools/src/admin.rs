@@ -10,11 +10,13 @@ mod fake;
 mod functions;
 mod image;
 mod manifest;
+pub(crate) mod progress;
 mod replicas;
 mod restore;
 mod retry;
 mod settings;
 mod show;
+mod source;
 mod tables;
 mod verify;
 

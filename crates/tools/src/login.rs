@@ -54,7 +54,8 @@ impl Login {
         Login { cacert: self.cacert.clone().or(named), ..self.clone() }
     }
 
-    fn tls_client(&self) -> Result<TlsClient, String> {
+    /// Loads the certificates that the options specify.
+    pub(crate) fn tls_client(&self) -> Result<TlsClient, String> {
         let authorities = self
             .cacert
             .as_deref()

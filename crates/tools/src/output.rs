@@ -5,6 +5,7 @@
 //! disk is an error, because the output is lost. `println!` and related macros panic in both cases,
 //! so clippy.toml forbids them.
 
+use crate::admin::progress;
 use quorate_base::error::Error;
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -18,7 +19,7 @@ pub const WRITE_FAILED: &str = "cannot write the output";
 /// Returns any write error except a closed pipe.
 pub(crate) fn print(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+    match progress::suspend(|| out.write_all(text.as_bytes()).and_then(|()| out.flush())) {
         Err(error) if !is_closed(&error) => Err(error),
         _ => Ok(()),
     }
@@ -36,7 +37,7 @@ pub fn print_line(text: &str) -> io::Result<()> {
 /// them.
 pub(crate) fn eprint_line(text: &str) {
     // Use one write per line, so that lines from different processes do not interleave.
-    let _ = io::stderr().write_all(format!("{text}\n").as_bytes());
+    let _ = progress::suspend(|| io::stderr().write_all(format!("{text}\n").as_bytes()));
 }
 
 /// Prints an error message to standard error, prefixed with the program name.

@@ -16,7 +16,8 @@ const REPLY_BYTES_MAX: usize = 1024;
 pub struct Dialler {
     /// The TLS configuration, or `None` for plaintext.
     pub tls: Option<TlsClient>,
-    /// The user name and password, if the server requires a login.
+    /// The user name and password, if the server requires a login. An empty name is not sent,
+    /// because Redis before 6.0 accepts only a password.
     pub login: Option<(String, Vec<u8>)>,
 }
 
@@ -71,7 +72,10 @@ impl Dialler {
         let mut channel = self.connect(host, port, timeout)?;
         let Some((user, password)) = &self.login else { return Ok(channel) };
         let (mut request, mut answer, mut byte) = (Vec::new(), Vec::new(), [0]);
-        encode_request(&[b"AUTH", user.as_bytes(), password], &mut request);
+        match user.as_bytes() {
+            [] => encode_request(&[&b"AUTH"[..], password], &mut request),
+            user => encode_request(&[b"AUTH", user, password], &mut request),
+        }
         channel.write_all(&request)?;
         channel.flush()?;
         while byte != *b"\n" && answer.len() < REPLY_BYTES_MAX {

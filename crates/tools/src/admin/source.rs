@@ -1,0 +1,369 @@
+//! The Redis or Valkey server that `admin follow` and `admin compare` read from.
+//!
+//! The user names the server with a URL, as for `redis-cli -u`:
+//!
+//! ```text
+//! redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]     rediss:// for TLS
+//! ```
+//!
+//! The URL may contain a password, so no message repeats it. Messages name a server by its host
+//! and port.
+
+use super::{call, unexpected_reply};
+use crate::client::link::Link;
+use crate::login::Login;
+use clap::Args;
+use quorate_config::Secret;
+use quorate_resp::Value;
+use quorate_transport::dial::{Channel, Dialler};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::TcpStream;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const PASSWORD_VARIABLE: &str = "QUORATE_SOURCE_PASSWORD";
+
+const DEFAULT_PORT: u16 = 6379;
+
+/// The number of hash slots in a Redis Cluster.
+const SLOTS: usize = 16_384;
+
+/// The timeout for the requests that describe a server.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(30);
+
+// No doc comment here: clap would use it as the description of the subcommand. The URL is parsed
+// later, because clap's error messages would repeat it.
+#[derive(Clone, Args)]
+pub(super) struct SourceOptions {
+    /// Redis or Valkey server, as redis://USER:PASSWORD@HOST:PORT/DATABASE, or rediss:// for TLS;
+    /// only the host is required
+    #[arg(value_name = "URL")]
+    url: String,
+    /// File containing the server's password; otherwise it is read from the URL or
+    /// QUORATE_SOURCE_PASSWORD
+    #[arg(long, value_name = "FILE")]
+    source_password_file: Option<PathBuf>,
+    /// CA certificate for verifying the server, instead of the system's trusted authorities
+    #[arg(long, value_name = "FILE")]
+    source_cacert: Option<PathBuf>,
+    /// Client certificate for the server
+    #[arg(long, value_name = "FILE", requires = "source_key")]
+    source_cert: Option<PathBuf>,
+    /// Private key for --source-cert
+    #[arg(long, value_name = "FILE", requires = "source_cert")]
+    source_key: Option<PathBuf>,
+}
+
+impl fmt::Debug for SourceOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SourceOptions").finish_non_exhaustive()
+    }
+}
+
+impl SourceOptions {
+    /// Parses the URL and loads the password and certificates, without connecting.
+    pub(super) fn source(&self) -> Result<Source, String> {
+        let Url { is_tls, user, password, host, port, database } = Url::parse(&self.url)?;
+        let password = match &self.source_password_file {
+            Some(file) => Some(Secret::File(file.clone()).read().map_err(|e| e.to_string())?),
+            None => password.or_else(|| Secret::Env(PASSWORD_VARIABLE.into()).read().ok()),
+        };
+        if password.is_none() && !user.is_empty() {
+            // The user is not named, because redis-cli takes `redis://TEXT@HOST` as a password.
+            return Err(format!(
+                "the URL has a user but no password: pass --source-password-file, set \
+                 {PASSWORD_VARIABLE}, or write redis://:PASSWORD@HOST for the default user"
+            ));
+        }
+        let certificates = Login {
+            cacert: self.source_cacert.clone(),
+            cert: self.source_cert.clone(),
+            key: self.source_key.clone(),
+            ..Login::default()
+        };
+        if certificates.wants_tls() && !is_tls {
+            return Err("--source-cacert and --source-cert need a rediss:// URL".into());
+        }
+        let tls = is_tls.then(|| certificates.tls_client()).transpose()?;
+        let dialler = Dialler { tls, login: password.map(|password| (user, password)) };
+        Ok(Source { host, port, database, dialler })
+    }
+}
+
+/// A server's address and credentials. It is displayed as `host:port`.
+#[derive(Clone, Debug)]
+pub(super) struct Source {
+    pub(super) host: String,
+    pub(super) port: u16,
+    /// The only database to read, if the URL names one.
+    pub(super) database: Option<u32>,
+    dialler: Dialler,
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Source { host, port, .. } = self;
+        if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
+    }
+}
+
+impl Source {
+    /// Connects and logs in. The connection starts in database 0. `timeout` applies to each read
+    /// and write.
+    pub(super) fn link(&self, timeout: Duration) -> Result<Link, String> {
+        let mut link =
+            Link::new(self.host.clone(), self.port, self.dialler.clone()).with_timeout(timeout);
+        link.connect().map_err(|error| error.to_string())?;
+        Ok(link)
+    }
+
+    /// Connects and logs in like [`Source::link`], but returns the unbuffered byte stream.
+    pub(super) fn channel(&self, timeout: Duration) -> Result<Channel<TcpStream>, String> {
+        let channel = self.dialler.log_in(&self.host, self.port, timeout);
+        channel.map_err(|error| format!("Could not connect to {self}: {error}"))
+    }
+
+    /// Returns the server's family, version and mode.
+    pub(super) fn server(&self) -> Result<Server, String> {
+        let fields = info(&mut self.link(DESCRIBE_TIMEOUT)?, "server")?;
+        Server::from_info(&fields).ok_or_else(|| format!("{self}: INFO reports no version"))
+    }
+
+    /// Returns the primaries of a Redis Cluster, ordered by their first slot. Any other server is
+    /// its own only shard.
+    ///
+    /// # Errors
+    /// Fails if a slot has no primary, because the keys of that slot would be missed.
+    pub(super) fn shards(&self) -> Result<Vec<Shard>, String> {
+        if !self.server()?.is_cluster {
+            let slots = vec![0..=SLOTS as u16 - 1];
+            return Ok(vec![Shard { primary: self.clone(), slots }]);
+        }
+        let reply = call(&mut self.link(DESCRIBE_TIMEOUT)?, &["CLUSTER", "SLOTS"]);
+        let shards = reply.and_then(|reply| self.parse_shards(&reply));
+        shards.map_err(|reason| format!("{self}: CLUSTER SLOTS: {reason}"))
+    }
+
+    fn parse_shards(&self, reply: &Value) -> Result<Vec<Shard>, String> {
+        let Value::Array(rows) = reply else { return Err(unexpected_reply(reply)) };
+        let ranges: Option<Vec<_>> = rows.iter().map(|row| self.parse_range(row)).collect();
+        let mut ranges = ranges.ok_or("a primary has no usable address")?;
+        ranges.sort_by_key(|(slots, _)| *slots.start());
+        let served: usize = ranges.iter().map(|(slots, _)| slots.len()).sum();
+        if served != SLOTS {
+            return Err(format!(
+                "only {served} of {SLOTS} slots have a primary: repair the Redis Cluster first"
+            ));
+        }
+        let mut shards: Vec<Shard> = Vec::new();
+        for (slots, primary) in ranges {
+            let address = (&primary.host, primary.port);
+            match shards.iter_mut().find(|one| (&one.primary.host, one.primary.port) == address) {
+                Some(shard) => shard.slots.push(slots),
+                None => shards.push(Shard { primary, slots: vec![slots] }),
+            }
+        }
+        Ok(shards)
+    }
+
+    /// Parses one row of `CLUSTER SLOTS` into its slots and their primary.
+    fn parse_range(&self, row: &Value) -> Option<(RangeInclusive<u16>, Source)> {
+        let Value::Array(row) = row else { return None };
+        let [Value::Int(first), Value::Int(last), Value::Array(primary), ..] = &row[..] else {
+            return None;
+        };
+        let [host, Value::Int(port), ..] = &primary[..] else { return None };
+        let host = match host {
+            Value::Bulk(host) if host == b"?" => return None,
+            Value::Bulk(host) if !host.is_empty() => String::from_utf8_lossy(host).into_owned(),
+            // An empty or null host stands for the host that received the request.
+            _ => self.host.clone(),
+        };
+        let slots = u16::try_from(*first).ok()?..=u16::try_from(*last).ok()?;
+        Some((slots, Source { host, port: u16::try_from(*port).ok()?, ..self.clone() }))
+    }
+}
+
+/// A primary and the hash slots that it serves.
+#[derive(Clone, Debug)]
+pub(super) struct Shard {
+    pub(super) primary: Source,
+    pub(super) slots: Vec<RangeInclusive<u16>>,
+}
+
+/// The product that a server runs. The two have diverged since Redis 7.2.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Family {
+    Redis,
+    Valkey,
+}
+
+/// A server's description of itself. It is displayed as, for example, `Valkey 9.0.1`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Server {
+    pub(super) family: Family,
+    /// The major, minor and patch version.
+    pub(super) version: [u32; 3],
+    pub(super) is_cluster: bool,
+}
+
+impl Server {
+    fn from_info(fields: &BTreeMap<String, String>) -> Option<Server> {
+        // Valkey also reports a fixed `redis_version`, for old clients.
+        let (family, version) = match fields.get("valkey_version") {
+            Some(version) => (Family::Valkey, version),
+            None => (Family::Redis, fields.get("redis_version")?),
+        };
+        let mut numbers = version.split('.').map(|number| number.parse().unwrap_or(0));
+        let version = [(); 3].map(|()| numbers.next().unwrap_or(0));
+        let mode = fields.get("server_mode").or(fields.get("redis_mode"));
+        Some(Server { family, version, is_cluster: mode.is_some_and(|mode| mode == "cluster") })
+    }
+}
+
+impl fmt::Display for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [major, minor, patch] = self.version;
+        write!(f, "{:?} {major}.{minor}.{patch}", self.family)
+    }
+}
+
+/// Returns the fields of one section of `INFO`, by name.
+pub(super) fn info(link: &mut Link, section: &str) -> Result<BTreeMap<String, String>, String> {
+    let text = match call(link, &["INFO", section]) {
+        Ok(Value::Bulk(text)) => Ok(text),
+        Ok(Value::Error(error)) if error.starts_with("NOAUTH") => {
+            Err(format!("{error} Pass --source-password-file, or set {PASSWORD_VARIABLE}"))
+        }
+        Ok(other) => Err(unexpected_reply(&other)),
+        Err(lost) => Err(lost),
+    };
+    let text = text.map_err(|reason| format!("{}: INFO: {reason}", link.address()))?;
+    let text = String::from_utf8_lossy(&text);
+    let fields = text.lines().filter_map(|line| line.split_once(':'));
+    Ok(fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+}
+
+/// The parts of a URL. An empty `user` stands for the default user.
+#[cfg_attr(test, derive(Debug, PartialEq))]
+struct Url {
+    is_tls: bool,
+    user: String,
+    password: Option<Vec<u8>>,
+    host: String,
+    port: u16,
+    database: Option<u32>,
+}
+
+impl Url {
+    fn parse(url: &str) -> Result<Url, String> {
+        let invalid = |problem: &str| format!("invalid URL: {problem}, as in redis://HOST:6379/0");
+        let (is_tls, rest) = match url.split_once("://") {
+            Some(("redis" | "valkey", rest)) => (false, rest),
+            Some(("rediss" | "valkeys", rest)) => (true, rest),
+            _ => return Err(invalid("it must start with redis:// or rediss://")),
+        };
+        // Split at the last `@`, so that a password may contain an unescaped `@` or `/`.
+        let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let (user, password) = login.split_once(':').unwrap_or((login, ""));
+        let (address, database) = rest.split_once('/').unwrap_or((rest, ""));
+        let (host, port) = match address.rsplit_once(':') {
+            Some((host, port)) if !address.ends_with(']') => {
+                (host, port.parse().map_err(|_| invalid("the port must be a number"))?)
+            }
+            _ => (address, DEFAULT_PORT),
+        };
+        let host = host.trim_start_matches('[').trim_end_matches(']');
+        if host.is_empty() {
+            return Err(invalid("it must name a host"));
+        }
+        let database = (!database.is_empty()).then(|| database.parse()).transpose();
+        Ok(Url {
+            is_tls,
+            user: String::from_utf8_lossy(&percent_decode(user)).into_owned(),
+            password: (!password.is_empty()).then(|| percent_decode(password)),
+            host: host.to_owned(),
+            port,
+            database: database.map_err(|_| invalid("the database must be a number"))?,
+        })
+    }
+}
+
+/// Replaces each `%XX` with its byte. Any other `%` is kept.
+fn percent_decode(text: &str) -> Vec<u8> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    let (mut decoded, mut rest) = (Vec::new(), text.as_bytes());
+    while let [first, tail @ ..] = rest {
+        rest = tail;
+        if let (b'%', [high, low, tail @ ..]) = (first, tail)
+            && let (Some(high), Some(low)) = (digit(high), digit(low))
+        {
+            decoded.push((high * 16 + low) as u8);
+            rest = tail;
+        } else {
+            decoded.push(*first);
+        }
+    }
+    decoded
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn url_parts_are_optional() {
+        let plain = || Url::parse("redis://cache").unwrap();
+        assert_eq!((plain().host.as_str(), plain().port, plain().database), ("cache", 6379, None));
+        assert_eq!(Url::parse("redis://cache/"), Ok(plain()));
+        let password = Some(b"a@/b c%".to_vec());
+        assert_eq!(
+            Url::parse("redis://:a@/b%20c%@cache"),
+            Ok(Url { password: password.clone(), ..plain() })
+        );
+        let (user, host) = ("ann".into(), "::1".into());
+        assert_eq!(
+            Url::parse("rediss://ann:a%40%2fb%20c%25@[::1]:7000/3"),
+            Ok(Url { is_tls: true, user, password, host, port: 7000, database: Some(3) })
+        );
+        assert_eq!(Url::parse("redis://[::1]").unwrap().port, 6379);
+    }
+
+    #[test]
+    fn errors_do_not_repeat_the_password() {
+        for url in ["http://:secret@h", "redis://:secret@", "redis://u:secret", "redis://h/secret"]
+        {
+            let error = Url::parse(url).unwrap_err();
+            assert!(error.starts_with("invalid URL") && !error.contains("secret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn valkey_is_recognised_despite_its_redis_version() {
+        let fields =
+            [("redis_version", "7.2.4"), ("valkey_version", "9.1.0"), ("server_mode", "cluster")];
+        let fields = fields.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        let server = Server::from_info(&fields).unwrap();
+        assert_eq!((server.to_string().as_str(), server.is_cluster), ("Valkey 9.1.0", true));
+    }
+
+    #[test]
+    fn slot_ranges_are_grouped_by_primary_and_must_be_complete() {
+        let row = |first, last, host: &str, port| {
+            let primary = Value::Array(vec![Value::Bulk(host.into()), Value::Int(port)]);
+            Value::Array(vec![Value::Int(first), Value::Int(last), primary])
+        };
+        let seed =
+            Source { host: "seed".into(), port: 1, database: None, dialler: Dialler::default() };
+        let mut rows = vec![row(200, 16_383, "", 1), row(100, 199, "b", 2), row(0, 99, "", 1)];
+        let shards = seed.parse_shards(&Value::Array(rows.clone())).unwrap();
+        let shown: Vec<_> =
+            shards.iter().map(|shard| format!("{} {:?}", shard.primary, shard.slots)).collect();
+        assert_eq!(shown, ["seed:1 [0..=99, 200..=16383]", "b:2 [100..=199]"]);
+        rows.pop();
+        let error = seed.parse_shards(&Value::Array(rows)).unwrap_err();
+        assert!(error.starts_with("only 16284 of 16384 slots"), "{error}");
+    }
+}
