@@ -54,6 +54,8 @@ mod faults;
 mod formation;
 #[path = "cluster/harness.rs"]
 mod harness;
+#[path = "cluster/holds.rs"]
+mod holds;
 #[path = "cluster/http.rs"]
 mod http;
 #[path = "cluster/info.rs"]

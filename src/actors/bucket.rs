@@ -53,6 +53,7 @@ use quorate_partition::bucket::{self as core, Executed, Outbox, Parked};
 use quorate_pubsub::updates::UpdateRecipient;
 use quorate_wire::Packet;
 use smallvec::SmallVec;
+use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::Poll;
@@ -87,6 +88,8 @@ pub struct Bucket {
     own: Option<Addr<Bucket>>,
     quorum_reads: QuorumReads,
     leader_history: LeaderHistory,
+    /// The holds that were last reported in the log.
+    holds: BTreeSet<String>,
     failpoint: Failpoint,
 }
 
@@ -146,6 +149,7 @@ impl Bucket {
             own: None,
             quorum_reads: QuorumReads::default(),
             leader_history: LeaderHistory::default(),
+            holds: BTreeSet::new(),
             failpoint,
         }
     }
@@ -317,6 +321,7 @@ impl Actor for Bucket {
             bucket.reply_to_completed();
             bucket.maintain_replicas();
             bucket.leader_history.log_changes();
+            bucket.log_holds();
             bucket.measure_memory();
             bucket.send_cache_rooms();
             bucket.release_memory(now.mono);

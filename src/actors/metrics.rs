@@ -246,6 +246,7 @@ impl Metrics {
             let average_ttl = details.ttls[usize::from(index)].mean_ms();
             TableStats { index, keys, volatile, average_ttl }
         });
+        let holds: BTreeSet<_> = details.partitions.iter().flat_map(|one| &one.holds).collect();
         NodeStats {
             now: (self.env.clock)().wall,
             started_at: self.env.started,
@@ -298,6 +299,7 @@ impl Metrics {
                 details.partitions.iter().filter(|one| one.role == "leader").count(),
                 details.partitions.len(),
             ),
+            holds: holds.into_iter().cloned().collect(),
             applied_entries: details.partitions.iter().map(|one| one.applied).sum(),
             calls: details.calls.clone().into_iter().collect(),
             transactions: (snapshot.commits, snapshot.aborts, snapshot.wounds),

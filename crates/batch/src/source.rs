@@ -39,6 +39,9 @@ pub trait KeySource {
     /// with the original.
     fn snapshot(&mut self, partition: PartitionId, key: KeyRef<'_>) -> Option<HeldValue>;
 
+    /// Returns whether the partition of an opened key has a hold, so that nothing expires.
+    fn is_held(&self, partition: PartitionId) -> bool;
+
     /// Runs a read-only operation on one opened key in place. Returns `false` if the caller must
     /// run it on a copy instead.
     fn read(&mut self, _: &Op<'_>, _: KeyRef<'_>, _reply: &mut Vec<u8>) -> bool {

@@ -7,12 +7,13 @@
 
 use super::argv::{Argv, ArgvBuf};
 use super::client::{Client, SessionAction};
+use super::holds;
 use super::node_query::{NodeQuery, NodeReplyFormat, StatsFn, WorkerRequest};
 use super::rename::table_index;
 use super::reply::Reply;
 use super::spec::{
     ADMIN, CONNECTION, CommandGroup, DANGEROUS, Doc, FAST, LOADING, Merge, NO_KEYS, NO_MULTI,
-    READONLY, Run, STALE, Spec, Split, TableScope, WRITE, data,
+    NOSCRIPT, READONLY, Run, STALE, Spec, Split, TableScope, WRITE, data,
 };
 use super::stats::{NodeInfo, NodeStats, PartitionInfo};
 use super::{Call, NOT_AN_INTEGER, SYNTAX};
@@ -39,6 +40,12 @@ pub(super) const COMMANDS: &[Spec] = &[
 /// `@dangerous` ACL categories.
 const BACKUP: u32 = READONLY | ADMIN | DANGEROUS | NO_MULTI;
 
+const HOLD: u32 = ADMIN | NOSCRIPT | NO_MULTI;
+const CHANGE_HOLDS: Split =
+    Split::AllPartitions { over: TableScope::Table, merge: Merge::Status, locked: true };
+const LIST_HOLDS: Split =
+    Split::AllPartitions { over: TableScope::Table, merge: Merge::Status, locked: false };
+
 #[rustfmt::skip]
 const CLUSTER: &[Spec] = &[
     Spec { name: "countkeysinslot", arity: 3, flags: READONLY | STALE, keys: NO_KEYS, run: data(91, count_keys, Split::Slot),
@@ -51,6 +58,12 @@ const CLUSTER: &[Spec] = &[
         doc: doc("7.0.0", "Returns the chunk of a partition's backup at a position, or an empty chunk at the end.", "partition token position") },
     Spec { name: "release", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(95, release_backup, Split::AllPartitions { merge: Merge::Status, locked: false, over: TableScope::AllButSkipped }),
         doc: doc("7.0.0", "Releases the snapshots held by the named backup.", "name [SKIP table [table ...]]") },
+    Spec { name: "hold", arity: 3, flags: WRITE | HOLD, keys: NO_KEYS, run: data(97, holds::hold, CHANGE_HOLDS),
+        doc: doc("7.0.0", "Suspends expiry and eviction in the selected table's storage class, until the named hold is removed.", "name") },
+    Spec { name: "unhold", arity: -2, flags: WRITE | HOLD, keys: NO_KEYS, run: data(98, holds::unhold, CHANGE_HOLDS),
+        doc: doc("7.0.0", "Removes one hold, or all, from the selected table's storage class.", "[name]") },
+    Spec { name: "holds", arity: 2, flags: READONLY | HOLD, keys: NO_KEYS, run: data(99, holds::list, LIST_HOLDS),
+        doc: doc("7.0.0", "Lists the holds on the selected table's storage class.", "") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "Lists the subcommands.", "") },
     Spec { name: "info", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _, _, _| collect(info)),

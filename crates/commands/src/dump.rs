@@ -213,7 +213,7 @@ pub(super) fn expanded_len(args: Args<'_>) -> usize {
 }
 
 fn dump(call: &mut Call<'_>) {
-    let frame = (call.tables.thresholds(), call.now);
+    let frame = (call.tables.thresholds(), call.expiry_time());
     let payload = call.get().map(|item| dump_value(item.value(), frame));
     call.reply.bulk_or_nil(payload.as_deref());
 }
@@ -297,7 +297,7 @@ fn restore_from(call: &mut Call<'_>, formats: Formats) {
         Err(error) => return call.reply.error(error),
     };
     match expires {
-        Expires::At(moment) if moment <= call.now => drop(call.remove()),
+        Expires::At(moment) if moment <= call.expiry_time() => drop(call.remove()),
         expires => call.tables.put_value(call.key(), value, expires),
     }
     if let Some(item) = call.tables.peek(call.table, call.hash, call.args.get(0)) {

@@ -382,6 +382,8 @@ mod tests {
             "v.merge",
             "copy",
             "flushall",
+            "hold",
+            "unhold",
             "flushdb",
             "getex",
             "lmove",

@@ -456,9 +456,9 @@ fn hpexpireat(call: &mut Call<'_>) -> CommandResult {
 /// condition is not met, 1 if the expiry was set, or 2 if the field was deleted because the time
 /// has passed.
 fn set_expiry(call: &mut Call<'_>, command: &str, unit: Unit) -> CommandResult {
-    let (key, now) = (call.key(), call.now);
+    let (key, now) = (call.key(), call.expiry_time());
     call.tables.hash(key)?;
-    let moment = moment(call.args.get(1), unit, now, command)?;
+    let moment = moment(call.args.get(1), unit, call.now, command)?;
     let condition = ExpiryCondition::named(call.args.get(2));
     let at = if condition.is_some() { 3 } else { 2 };
     let fields = named_fields(call.args, at, "ERR Parameter `numFields` should be greater than 0")?;
@@ -583,7 +583,7 @@ fn hgetdel(call: &mut Call<'_>) -> CommandResult {
 }
 
 fn hgetex(call: &mut Call<'_>) -> CommandResult {
-    let (args, now) = (call.args, call.now);
+    let (args, now) = (call.args, call.expiry_time());
     call.tables.hash(call.key())?;
     if args.get(1).eq_ignore_ascii_case(b"persist") {
         let fields = named_fields(args, 2, NOT_POSITIVE)?;
@@ -597,7 +597,7 @@ fn hgetex(call: &mut Call<'_>) -> CommandResult {
         let fields = named_fields(args, 1, NOT_POSITIVE)?;
         return read_and(call, fields, |_, _| {});
     };
-    let moment = moment(args.get(2), unit, now, "hgetex")?;
+    let moment = moment(args.get(2), unit, call.now, "hgetex")?;
     let fields = named_fields(args, 3, NOT_POSITIVE)?;
     read_and(call, fields, |hash, field| {
         expire_field(hash, field, moment, now);
@@ -665,8 +665,8 @@ fn set_fields_options(args: Args<'_>, now: Millis) -> Result<SetFieldsOptions, C
 }
 
 fn hsetex(call: &mut Call<'_>) -> CommandResult {
-    let (args, now) = (call.args, call.now);
-    let options = set_fields_options(args, now)?;
+    let (args, now) = (call.args, call.expiry_time());
+    let options = set_fields_options(args, call.now)?;
     let pairs = (options.first..args.len()).step_by(2);
     let set = call.tables.edit_hash(call.key(), |hash| {
         if let Some(present) = options.if_present

@@ -191,6 +191,7 @@ fn replication(stats: &NodeStats, section: &mut InfoSection) {
     section.field("quorate_replicas", class.replicas);
     section.field("quorate_partitions_led", stats.led_and_held.0);
     section.field("quorate_partitions_held", stats.led_and_held.1);
+    section.field("quorate_holds", stats.holds.join(","));
     for (number, class) in stats.classes.iter().enumerate() {
         let tables = runs(class.tables.iter().map(|table| u16::from(*table))).replace(", ", " ");
         let (replicas, durability) = (class.replicas, class.durability);

@@ -219,7 +219,7 @@ fn set_expiry(call: &mut Call<'_>, command: &str, unit: i64, relative: bool) {
         return call.reply.int(0);
     }
     let moment = u64::try_from(moment).unwrap_or(0);
-    if moment <= call.now.0 {
+    if moment <= call.expiry_time().0 {
         call.remove();
     } else {
         call.tables.set_expiry(call.table, call.hash, call.args.get(0), Some(Millis(moment)));

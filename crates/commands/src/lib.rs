@@ -49,7 +49,7 @@
 //! | Scripts | [`scripts`], [`workspace`], [`effects`], [`ttl`], [`catalog`] |
 //! | Notifications | [`pubsub`], [`tracking`], `events` |
 //! | Eventually consistent tables | [`eventual`] |
-//! | Connection and server | [`connection`], [`acl`], [`settings`], [`latency`], [`histogram`], [`node_query`], [`sentinel`], `server`, `cluster` |
+//! | Connection and server | [`connection`], [`acl`], [`settings`], [`latency`], [`histogram`], [`node_query`], [`sentinel`], `server`, `cluster`, `holds` |
 
 #![forbid(unsafe_code)]
 
@@ -76,6 +76,7 @@ pub mod stats;
 
 mod hashes;
 pub mod histogram;
+mod holds;
 mod hyperloglog;
 mod info;
 mod keys;
@@ -505,6 +506,13 @@ impl<'a> Call<'a> {
     /// Returns whether a log entry is being replayed whose writes must behave as in Redis 7.0.
     fn is_redis_7_0(&self) -> bool {
         self.tables.dialect() <= Dialect::Redis70
+    }
+
+    /// Returns the time up to which keys and hash fields have expired: the operation's timestamp,
+    /// or 0 during a hold.
+    #[inline]
+    fn expiry_time(&self) -> Millis {
+        self.tables.expiry_time(self.now)
     }
 
     /// Returns the item stored at the key in the first argument.

@@ -345,10 +345,10 @@ fn found<'a>(call: &mut Call<'_>, pattern: &[u8], element: &'a [u8]) -> Option<C
         None => (behind, None),
     };
     let key = [before, element, behind].concat();
-    let hash = call.tables.hasher().hash(&key);
+    let (hash, now) = (call.tables.hasher().hash(&key), call.expiry_time());
     let value: Value<'_> = call.tables.get(call.table, hash, &key)?.value();
     let found = match field {
-        Some(field) => HashRef::of(value, call.now).ok()?.get(field)?.to_vec(),
+        Some(field) => HashRef::of(value, now).ok()?.get(field)?.to_vec(),
         None => value.string().ok()?.to_vec(),
     };
     Some(found.into())

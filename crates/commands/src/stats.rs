@@ -91,6 +91,8 @@ pub struct NodeStats {
     /// The number of partitions that the node leads, and the number that it has a replica of,
     /// across all tables.
     pub led_and_held: (usize, usize),
+    /// The names of the holds on the node's replicas, in order.
+    pub holds: Vec<String>,
     /// The sum of the applied log indexes of the node's replicas, which `INFO` reports as the
     /// replication offset.
     pub applied_entries: u64,

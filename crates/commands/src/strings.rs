@@ -299,7 +299,7 @@ fn expiry(call: &mut Call<'_>, command: &str, unit: Unit, number: &[u8]) -> Opti
 /// Stores a value with an expiry, or removes the key if that time has passed. Either way the key
 /// counts as written, even if it did not exist.
 fn put_until(call: &mut Call<'_>, value: &[u8], moment: Millis) {
-    if moment <= call.now {
+    if moment <= call.expiry_time() {
         call.tables.touch(call.table, call.hash);
         call.remove();
     } else {
@@ -399,7 +399,8 @@ fn getex(call: &mut Call<'_>) {
         },
     };
     get(call);
-    let past = |moment| moment <= call.now && options.expiry.is_some_and(|e| e.0.is_absolute());
+    let past =
+        |moment| moment <= call.expiry_time() && options.expiry.is_some_and(|e| e.0.is_absolute());
     match moment {
         Some(moment) if past(moment) => {
             call.remove();

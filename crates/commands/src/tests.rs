@@ -314,6 +314,11 @@ fn hashes() {
 }
 
 #[test]
+fn holds() {
+    script("holds");
+}
+
+#[test]
 fn tools() {
     script("tools");
 }

@@ -302,6 +302,9 @@ impl Workspace {
             return Err(AbortReason::LimitExceeded);
         }
         let timestamp = source.open(partition, key).ok_or(AbortReason::MissingKey)?;
+        if self.copies.is_empty() {
+            self.scratch.set_held(source.is_held(partition));
+        }
         let KeyRef { table, hash, name } = key;
         if !self.emptied[table.index()]
             && let Some(held) = source.snapshot(partition, key)

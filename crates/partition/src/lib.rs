@@ -713,10 +713,10 @@ impl<M: StateMachine> Partition<M> {
     /// Returns the number of removals, or `None` if no key can expire, this node is not the leader,
     /// or the backlog is too long.
     pub(crate) fn expire_some(&mut self, now: Now) -> Option<usize> {
-        if !self.is_led_here() || self.has_long_backlog() {
+        let tables = self.replica.tables();
+        if !self.is_led_here() || self.has_long_backlog() || tables.is_held() {
             return None;
         }
-        let tables = self.replica.tables();
         let volatile =
             |table: &TableIndex| tables.volatile(*table) > 0 && tables.rule(*table).is_none();
         if !volatile(&self.sweep.table) || self.sweep.cursor == 0 {

@@ -55,7 +55,7 @@ pub enum Mutation<'a> {
     Run(Op<'a>),
     /// Removes an expired item.
     Expire(TableIndex, &'a [u8]),
-    /// Removes a key to free memory, unless an intent locks it.
+    /// Removes a key to free memory, unless an intent locks it or the partition has a hold.
     Evict {
         /// The key's table.
         table: TableIndex,
@@ -328,12 +328,16 @@ impl<M: StateMachine> Replica<M> {
         mode: Mode,
         timestamp: Millis,
     ) -> Expiries {
+        if self.tables.is_held() {
+            return Expiries { is_held: true, ..Expiries::default() };
+        }
         let each = lock_requests.iter().map(|lock_request| match &lock_request.key {
             LockKey::Key(table, key) => self.tables.expiries(*table, key, timestamp),
             // A script may go on to read any key of the partition, and any of them may expire next.
-            LockKey::Whole if matches!(mode, Mode::Interactive { .. }) => {
-                Expiries { next: Some(Millis(timestamp.0.saturating_add(1))), any_missing: false }
-            }
+            LockKey::Whole if matches!(mode, Mode::Interactive { .. }) => Expiries {
+                next: Some(Millis(timestamp.0.saturating_add(1))),
+                ..Expiries::default()
+            },
             LockKey::Whole => Expiries::default(),
         });
         each.fold(Expiries::default(), Expiries::merge)
@@ -615,7 +619,7 @@ impl<M: StateMachine> Replica<M> {
             }
             Mutation::Evict { table, key, only_expiring } => {
                 let is_locked = !self.intents.is_empty() && self.locks_key(table, key);
-                if is_locked || self.tables.rule(table).is_some() {
+                if is_locked || self.tables.rule(table).is_some() || self.tables.is_held() {
                     return Applied::Refused;
                 }
                 self.tables.evict(table, key, only_expiring, timestamp);

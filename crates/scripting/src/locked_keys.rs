@@ -74,6 +74,8 @@ pub(super) struct LockedKeys {
     /// Whether commands that must share a timestamp may have run at different timestamps. If the
     /// calls also set TTLs, the keys must be read again.
     is_mixed: bool,
+    /// Whether one of the partitions has a hold, so that nothing expires.
+    is_held: bool,
     /// The total size of the key names. The next field is the limit beyond which no more keys are
     /// locked.
     name_bytes: usize,
@@ -124,6 +126,7 @@ impl LockedKeys {
             common: (Millis(0), 0),
             is_consistent: true,
             is_mixed: false,
+            is_held: false,
             name_bytes: 0,
             bytes_max,
             opened: Vec::new(),
@@ -160,10 +163,12 @@ impl LockedKeys {
             timestamp,
             received_at,
             is_consistent,
+            is_held,
             snapshots,
             replies,
         } = locked_read;
         self.is_consistent &= is_consistent;
+        self.is_held |= is_held;
         (self.first_received, self.last_received) =
             (self.first_received.min(received_at), self.last_received.max(received_at));
         self.latest = self.latest.max(timestamp);
@@ -334,6 +339,10 @@ impl KeySource for LockedKeySource<'_, '_> {
         self.0.keys[at].latest().cloned()
     }
 
+    fn is_held(&self, _: PartitionId) -> bool {
+        self.0.is_held
+    }
+
     fn is_speculative(&self) -> bool {
         self.0.is_guessing()
     }
@@ -361,7 +370,7 @@ impl KeySource for LockedKeySource<'_, '_> {
     fn changes(&self, table: TableIndex) -> TableChanges {
         let keys = self.0.keys.iter().enumerate().filter(|(_, key)| key.table == table);
         let keys = keys.map(|(place, key)| {
-            let timestamp = self.0.timestamp(place);
+            let timestamp = if self.0.is_held { Millis(0) } else { self.0.timestamp(place) };
             let live = key.latest().filter(|held| held.expires.is_none_or(|at| at > timestamp));
             let holds = live.map(|held| held.value.borrow().encoding().value_type());
             (key.name.clone(), KeyChange { was_there: key.was_there, holds })

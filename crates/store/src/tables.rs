@@ -12,10 +12,13 @@
 //! An item is expired *at* its expiry time, and is last visible one millisecond earlier. Hash
 //! fields expire in the same way: a write removes some of the expired fields, a read records the
 //! key, and neither sees an expired field.
+//!
+//! Nothing expires while the partition has a [hold](Tables::add_hold).
 
 mod backup;
 mod eviction;
 mod expiries;
+mod holds;
 mod restore;
 mod scratch;
 mod verification;
@@ -137,6 +140,8 @@ pub struct Tables {
     tables: [Option<Box<Table>>; STORED_TABLES],
     hasher: KeyHasher,
     now: Millis,
+    /// All zeros during a hold, and otherwise all ones. See [`Tables::expiry_time`].
+    expiry_mask: u64,
     accesses: AccessTracker,
     /// The number of items removed to free memory.
     evictions: u64,
@@ -213,6 +218,7 @@ impl Tables {
             tables: [const { None }; STORED_TABLES],
             hasher,
             now: Millis(0),
+            expiry_mask: u64::MAX,
             accesses: AccessTracker::default(),
             evictions: 0,
             is_ephemeral: false,
@@ -363,7 +369,7 @@ impl Tables {
     /// `now`.
     fn is_expired(&self, table: TableIndex, hash: u64, key: &[u8], now: Millis) -> bool {
         let Some(items) = self.table(table) else { return false };
-        items.find(hash, key).is_some_and(|place| items.at(place).is_due(now))
+        items.find(hash, key).is_some_and(|place| items.at(place).is_due(self.expiry_time(now)))
     }
 
     /// Returns the blocked clients, mutably. The caller must replace them when this replica becomes
@@ -433,7 +439,7 @@ impl Tables {
     /// Returns whether the key exists and is not expired at `now`. Has no side effects.
     pub fn has_key(&self, table: TableIndex, key: &[u8], now: Millis) -> bool {
         let Some(items) = self.table(table) else { return false };
-        let place = items.find(self.hasher.hash(key), key);
+        let (place, now) = (items.find(self.hasher.hash(key), key), self.expiry_time(now));
         place.is_some_and(|place| !items.at(place).is_due(now) || has_live(items.at(place), now))
     }
 
@@ -496,7 +502,7 @@ impl Tables {
             }
             return None;
         };
-        if !items.at(place).is_due(self.now) {
+        if !items.at(place).is_due(self.now) || self.expiry_mask == 0 {
             self.hits += reads;
             return Some((items, place, &mut self.accesses));
         }
@@ -633,7 +639,7 @@ impl Tables {
         for table in [one, other] {
             // As in Redis, a key that exists in either table changes in both.
             for hash in self.watches.watched(table) {
-                if one != other && (self.holds(one, hash) || self.holds(other, hash)) {
+                if one != other && (self.has_hash(one, hash) || self.has_hash(other, hash)) {
                     self.watches.touch(table, hash);
                 }
             }
@@ -646,7 +652,7 @@ impl Tables {
     }
 
     /// Returns whether the table has a key with this hash.
-    fn holds(&self, table: TableIndex, hash: u64) -> bool {
+    fn has_hash(&self, table: TableIndex, hash: u64) -> bool {
         self.item_by_hash(table, hash).is_some()
     }
 
@@ -786,7 +792,12 @@ impl Tables {
     /// Translates the key's expiry, if any, from one clock to another by shifting it by
     /// `to - from`, which preserves its remaining TTL. Scratch tables use this for keys from
     /// partitions with different timestamps. This does not count as a change of the key.
+    ///
+    /// During a hold, expiry times refer to another server's clock, and stay as they are.
     pub fn rebase(&mut self, table: TableIndex, key: &[u8], from: Millis, to: Millis) {
+        if self.is_held() {
+            return;
+        }
         let hash = self.hasher.hash(key);
         let Some(items) = self.tables[table.index()].as_deref_mut() else { return };
         let Some(place) = items.find(hash, key) else { return };
@@ -810,7 +821,7 @@ impl Tables {
     pub fn clear(&mut self, table: TableIndex) {
         assert!(self.access == Access::Write, "a read-only operation must not write");
         for hash in self.watches.watched(table) {
-            if self.holds(table, hash) {
+            if self.has_hash(table, hash) {
                 self.watches.remove(table, hash);
             }
         }
@@ -957,6 +968,9 @@ impl Tables {
         let item = Item::of(key, value.into(), expires);
         let place = items.insert(hash, item, |key| hasher.hash(key));
         items.at(place).set_access_stats(AccessStats::at(last_access));
+        if table == TableIndex::CATALOG && key == holds::KEY {
+            self.set_held(true);
+        }
         true
     }
 
@@ -1020,13 +1034,13 @@ impl Tables {
     pub fn was_expired(&self, table: TableIndex, key: &[u8], then: Millis) -> bool {
         let Some(items) = self.table(table) else { return false };
         let place = items.find(self.hasher.hash(key), key);
-        place.is_some_and(|place| items.at(place).is_due(then))
+        place.is_some_and(|place| items.at(place).is_due(self.expiry_time(then)))
     }
 
     /// Removes the key if it is expired at `now`, or else some of its expired hash fields. Returns
     /// whether anything had expired.
     pub fn expire(&mut self, table: TableIndex, key: &[u8], now: Millis) -> bool {
-        let hash = self.hasher.hash(key);
+        let (hash, now) = (self.hasher.hash(key), self.expiry_time(now));
         let is_eventual = self.rule(table).is_some();
         let Some(items) = self.tables[table.index()].as_deref_mut() else { return false };
         let Some(place) = items.find(hash, key) else { return false };
@@ -1125,7 +1139,7 @@ impl Tables {
     /// Fails if the key holds another type.
     #[inline]
     pub fn hash(&mut self, key: KeyRef<'_>) -> Result<HashRef<'_>, WrongType> {
-        let now = self.now;
+        let now = self.expiry_time(self.now);
         let item = self.get(key.table, key.hash, key.name);
         item.map_or(Ok(HashRef::EMPTY), |item| HashRef::of(item.value(), now))
     }
@@ -1270,7 +1284,7 @@ impl Tables {
         change: impl FnOnce(Draft<'_>) -> (Draft<'_>, R),
     ) -> Result<R, WrongType> {
         let KeyRef { table, hash, name } = key;
-        let frame = (self.thresholds, self.hasher, self.now);
+        let frame = (self.thresholds, self.hasher, self.expiry_time(self.now));
         let mut packed = std::mem::take(&mut self.packed);
         packed.clear();
         let Some((items, place)) = self.hit_mut(table, hash, name) else {
@@ -1380,8 +1394,9 @@ impl Tables {
         visit: &mut dyn FnMut(ItemRef<'_>),
     ) -> u64 {
         let Some(items) = self.table(table) else { return 0 };
+        let now = self.expiry_time(self.now);
         items.scan(cursor, budget, &mut |item| {
-            if !item.is_expired(self.now) {
+            if !item.is_expired(now) {
                 visit(item);
             }
         })
@@ -1389,14 +1404,14 @@ impl Tables {
 
     /// Returns an unexpired item, selected roughly uniformly by the 64 random bits in `random`.
     pub fn pick(&self, table: TableIndex, random: u64) -> Option<ItemRef<'_>> {
-        self.table(table)?.pick(random, |item| !item.is_expired(self.now))
+        self.table(table)?.pick(random, |item| !item.is_expired(self.expiry_time(self.now)))
     }
 
     /// Runs one step of active expiry: scans like [`Tables::scan`] and records the expired keys for
     /// [`Tables::take_expired`].
     pub fn sweep(&mut self, table: TableIndex, cursor: u64, budget: usize) -> u64 {
         let Some(items) = self.tables[table.index()].as_deref() else { return 0 };
-        if items.volatile() == 0 {
+        if items.volatile() == 0 || self.is_held() {
             return 0;
         }
         items.scan(cursor, budget, &mut |item| {

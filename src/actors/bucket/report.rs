@@ -9,7 +9,7 @@ use quorate_batch::machine::StateMachine;
 use quorate_consensus::Role;
 use quorate_partition::Partition;
 use quorate_partition::bucket::replication::ReplicationStatus;
-use quorate_store::tables::ContentDigest;
+use quorate_store::tables::{ContentDigest, Tables};
 use serde::Serialize;
 use std::collections::BTreeSet;
 
@@ -85,6 +85,9 @@ pub struct PartitionReport {
     pub unresolved: usize,
     /// Whether no lock, intent, outcome or waiting request remains.
     pub idle: bool,
+    /// The names of the holds that suspend expiry and eviction.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub holds: Vec<String>,
     /// The replication state of the other replicas, for a partition of an eventual table.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub peer_replicas: Vec<PeerReplicaReport>,
@@ -140,6 +143,21 @@ impl Bucket {
     }
 }
 
+impl Bucket {
+    /// Logs the holds that were added or removed since the last call.
+    pub(super) fn log_holds(&mut self) {
+        let tables = self.core.partitions().map(|partition| partition.replica().tables());
+        let holds: BTreeSet<String> = tables.flat_map(Tables::holds).map(str::to_owned).collect();
+        for name in holds.difference(&self.holds) {
+            log::warn!(target: "node", "hold '{name}' suspends expiry and eviction until CLUSTER UNHOLD");
+        }
+        for name in self.holds.difference(&holds) {
+            log::info!(target: "node", "hold '{name}' was removed");
+        }
+        self.holds = holds;
+    }
+}
+
 impl PartitionReport {
     /// Builds the report for one partition.
     pub fn of<M: StateMachine>(
@@ -167,6 +185,7 @@ impl PartitionReport {
             bytes: tables.bytes(),
             unresolved: replica.intents().len() + replica.outcomes().len(),
             idle: partition.is_idle(),
+            holds: tables.holds().map(str::to_owned).collect(),
             peer_replicas: Vec::new(),
             verified: tables.verified().map(|ContentDigest { token, digest }| {
                 [token, digest].map(|number| format!("{number:016x}"))

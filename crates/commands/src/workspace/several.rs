@@ -104,6 +104,7 @@ impl Workspace {
     ) -> Result<(), AbortReason> {
         loop {
             let mut trial = Workspace::new(place.hasher, self.bytes_max);
+            trial.scratch.set_held(self.scratch.is_held());
             for ((table, key), timestamp) in &*keys {
                 self.scratch.begin(*timestamp, Access::Read);
                 trial.scratch.install(self.scratch.key_state(*table, key));

@@ -195,6 +195,10 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
         tables.copy(key)
     }
 
+    fn is_held(&self, id: PartitionId) -> bool {
+        self.bucket.partition(id).is_some_and(|partition| partition.replica.tables().is_held())
+    }
+
     fn read(&mut self, op: &Op<'_>, key: KeyRef<'_>, reply: &mut Vec<u8>) -> bool {
         let now = self.now;
         let Some(partition) = self.partition(op.head.partition) else { return false };

@@ -42,6 +42,7 @@ impl<M: StateMachine> Replica<M> {
         store_replies: bool,
         replies: &mut Replies,
     ) -> Result<(), CostLimit> {
+        self.scratch.set_held(self.tables.is_held());
         let mut copied = BTreeSet::new();
         let whole = ops.heads(0, ops.len()).any(|head| M::scope(head.code) == Scope::Partition);
         if whole {

@@ -127,6 +127,7 @@ impl Tables {
         let items = self.table(table)?;
         let bytes = items.bytes();
         let evictable = match policy {
+            _ if self.is_held() => 0,
             EvictionPolicy::AllKeys(_) if items.len() > 0 => bytes,
             EvictionPolicy::Volatile(_) if items.expiring_bytes() > 0 => {
                 let overhead = (bytes - items.item_bytes()) / items.len();

@@ -21,6 +21,8 @@ pub struct Expiries {
     /// Whether a key or a hash field may have expired already. An expired key leaves no trace, so
     /// every missing key and every hash counts.
     pub any_missing: bool,
+    /// Whether the keys' partition has a hold, so that copies of the keys must not expire either.
+    pub is_held: bool,
 }
 
 impl Expiries {
@@ -30,6 +32,7 @@ impl Expiries {
         Expiries {
             next: self.next.into_iter().chain(other.next).min(),
             any_missing: self.any_missing || other.any_missing,
+            is_held: self.is_held || other.is_held,
         }
     }
 }
@@ -63,11 +66,12 @@ impl Tables {
             Some(items.at(place))
         });
         let Some(item) = item.filter(|item| !item.is_expired(now)) else {
-            return Expiries { next: None, any_missing: true };
+            return Expiries { next: None, any_missing: true, is_held: false };
         };
         // A field that has expired but is still stored hides the expiry of the next field.
         let next =
             item.earliest_expiry().map(|soonest| soonest.max(Millis(now.0.saturating_add(1))));
-        Expiries { next, any_missing: item.encoding().value_type() == ValueType::Hash }
+        let any_missing = item.encoding().value_type() == ValueType::Hash;
+        Expiries { next, any_missing, is_held: false }
     }
 }

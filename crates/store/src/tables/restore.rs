@@ -88,7 +88,7 @@ impl Tables {
         fill: impl FnOnce(Draft<'_>) -> (Draft<'_>, R),
     ) -> (ValueBuf, R) {
         let mut packed = Vec::new();
-        let frame = (self.thresholds, self.hasher, self.now);
+        let frame = (self.thresholds, self.hasher, self.expiry_time(self.now));
         let (draft, result) = fill(Draft::new(Form::Packed(initial, &mut packed), frame));
         let value = match draft.form {
             Form::Packed(encoding, content) => ValueBuf::Encoded(encoding, std::mem::take(content)),

@@ -4,7 +4,7 @@ use super::availability::format_runs;
 use super::{Cluster, Node, show};
 use quorate_commands::stats::format_partition_count;
 use serde_json::{Value as Json, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Prints the cluster's status. Fails if a node does not respond or a partition has no leader, so
 /// that shell scripts can rely on the exit code.
@@ -79,6 +79,13 @@ fn table(cluster: &Cluster) -> String {
         let mode = class["mode"].as_str().unwrap_or("?");
         text += &format!("{tables}: {mode}, {replicas} replica{plural}, {durability}\n");
         has_eventual |= mode == "eventual";
+    }
+    let holds = partitions.values().flatten().filter_map(|leader| leader["holds"].as_array());
+    for name in holds.flatten().filter_map(Json::as_str).collect::<BTreeSet<_>>() {
+        text += &format!(
+            "hold '{name}' suspends expiry and eviction; if its migration was abandoned, send \
+             CLUSTER UNHOLD {name}\n"
+        );
     }
     text += "\nNODE  ADDRESS                STATE     LEADERS  REPLICAS  LOG BYTES  SEGMENTS      SYNCS\n";
     for node in &cluster.nodes {

@@ -33,6 +33,8 @@ pub struct LockedRead {
     /// False if a key from an earlier read may have expired since, so that all keys must be read
     /// again.
     pub is_consistent: bool,
+    /// Whether the partition has a hold, so that nothing expires.
+    pub is_held: bool,
     /// Snapshots of the keys.
     pub snapshots: Vec<KeyState>,
     /// The replies to the operations in the request.
@@ -71,6 +73,7 @@ impl Txn {
             timestamp: grant.timestamp,
             received_at: grant.received,
             is_consistent,
+            is_held: grant.expiries.is_held,
             snapshots: std::mem::take(&mut grant.snapshots),
             replies: std::mem::take(&mut grant.replies),
         });

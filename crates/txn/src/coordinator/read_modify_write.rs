@@ -26,7 +26,7 @@ impl<M: StateMachine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let mut scratch = Tables::new(self.hasher);
+        let mut scratch = scratch_tables(self.hasher, &grants);
         let mut versions = BTreeMap::new();
         let mut timestamps = KeyTimestamps::default();
         for Grant { timestamp, snapshots, .. } in grants.values() {
@@ -218,6 +218,14 @@ impl KeyTimestamps<'_> {
     }
 }
 
+/// Returns empty tables for copies of the granted keys. Nothing expires in them if a participant has
+/// a hold.
+fn scratch_tables(hasher: KeyHasher, grants: &BTreeMap<PartitionId, Grant>) -> Tables {
+    let mut tables = Tables::new(hasher);
+    tables.set_held(grants.values().any(|grant| grant.expiries.is_held));
+    tables
+}
+
 /// Returns the state of the named keys after only the whole-partition operations, or `None` if
 /// there are no such operations. A key that differs from this baseline must be written explicitly.
 fn baseline<M: StateMachine>(
@@ -230,7 +238,7 @@ fn baseline<M: StateMachine>(
     if !work.coordinator_ops.iter().any(|op| whole(&op)) {
         return None;
     }
-    let mut baseline = Tables::new(hasher);
+    let mut baseline = scratch_tables(hasher, grants);
     baseline.begin(now, Access::Write);
     for image in grants.values().flat_map(|grant| &grant.snapshots) {
         baseline.install(image.clone());

@@ -161,7 +161,8 @@ impl goldenscript::Runner for CoordinatorRunner {
                 let length: usize = args.key("length", 0)?;
                 let timestamp = Millis(args.key("stamp", 0)?);
                 let next = Some(Millis(args.key("expires", 0)?)).filter(|at| at.0 > 0);
-                let expiries = Expiries { next, any_missing: args.key("missing", false)? };
+                let expiries =
+                    Expiries { next, any_missing: args.key("missing", false)?, is_held: false };
                 for word in args.positional() {
                     let partition = PartitionId(word.parse()?);
                     let value = b"tag0".repeat(length);

@@ -1,0 +1,40 @@
+//! `CLUSTER HOLD`, `CLUSTER UNHOLD` and `CLUSTER HOLDS`, with which a migration suspends expiry and
+//! eviction. [`Tables::add_hold`](quorate_store::tables::Tables::add_hold) explains the effect.
+//!
+//! A change locks all partitions of the storage class, like `FLUSHDB`. Every transaction therefore
+//! runs entirely with a hold or entirely without it.
+
+use super::{Call, SYNTAX};
+
+const NAME_BYTES_MAX: usize = 128;
+
+const INVALID_NAME: &str =
+    "ERR invalid hold name: use 1 to 128 printable ASCII characters, without spaces or commas";
+
+/// Validates a name. `INFO` separates the names by commas.
+fn name(arg: &[u8]) -> Option<&str> {
+    let is_valid = (1..=NAME_BYTES_MAX).contains(&arg.len())
+        && arg.iter().all(|byte| byte.is_ascii_graphic() && *byte != b',');
+    std::str::from_utf8(arg).ok().filter(|_| is_valid)
+}
+
+pub(super) fn hold(call: &mut Call<'_>) {
+    let Some(name) = name(call.args.get(1)) else { return call.reply.error(INVALID_NAME) };
+    call.tables.add_hold(name);
+    call.reply.ok();
+}
+
+pub(super) fn unhold(call: &mut Call<'_>) {
+    match (call.args.len(), name(call.args.get(1))) {
+        (1, _) => call.tables.remove_holds(None),
+        (2, Some(name)) => call.tables.remove_holds(Some(name)),
+        (2, None) => return call.reply.error(INVALID_NAME),
+        _ => return call.reply.error(SYNTAX),
+    }
+    call.reply.ok();
+}
+
+pub(super) fn list(call: &mut Call<'_>) {
+    call.reply.array(call.tables.holds().count());
+    call.tables.holds().for_each(|name| call.reply.bulk(name.as_bytes()));
+}
