@@ -543,6 +543,7 @@ fn invalid_pieces_are_rejected() {
     assert_eq!(take(&piece(1.0, b"\x01a")), Ok(()));
     for damaged in [
         piece(f64::NAN, b"\x01a"),
+        piece(-0.0, b"\x01a"),
         piece(1.0, b""),
         piece(1.0, b"\x02a"),
         piece(1.0, b"\x81\x00a"),
