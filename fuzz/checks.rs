@@ -517,13 +517,15 @@ fn with_record_checksums(batches: &[u8]) -> Vec<u8> {
 fn recover(segment: &[u8]) {
     let disk = MemoryDisk::with_segment(segment);
     let Ok((log, recovered)) = disk.log() else { return };
-    for (group, found) in &recovered.groups {
-        let (from, to) = (found.covered + 1, log.next_index(*group));
-        let entries = log.read_entries(*group, from, to, usize::MAX).expect("the recovered state");
-        assert_eq!(entries, found.entries, "a recovered entry is readable");
-    }
-    let (_, again) = disk.log().expect("a recovered log can be reopened");
-    assert_eq!(again.groups, recovered.groups);
+    let entries = |log: &SegmentLog<MemoryDisk>| -> Vec<_> {
+        let read = |(group, found): (_, &quorate_wal::GroupLog)| {
+            log.read_entries(group, found.covered + 1, u64::MAX, usize::MAX).expect("live entries")
+        };
+        recovered.groups.iter().map(|(group, found)| read((*group, found))).collect()
+    };
+    let first = entries(&log);
+    let (log, again) = disk.log().expect("a recovered log can be reopened");
+    assert_eq!((&again.groups, entries(&log)), (&recovered.groups, first));
 }
 
 /// Runs WAL recovery with the input as a segment's batches, and then as its header.

@@ -12,9 +12,11 @@ use quorate_consensus::{
     plan_unsafe_recovery,
 };
 use quorate_partition::Partition;
+use quorate_partition::bucket::Bucket;
 use quorate_partition::replica::Replica;
 use quorate_partition::snapshot::Restorer;
 use quorate_store::tables::KeyHasher;
+use quorate_sys::memory::release_free_memory;
 use quorate_wal::directory::PLACEMENT;
 use quorate_wal::reserve;
 use quorate_wal::{
@@ -31,6 +33,9 @@ const HEARTBEAT_TICKS: usize = 2;
 
 /// The number of bytes by which a segment is preallocated at a time.
 const STEP_BYTES: u64 = 4 << 20;
+
+/// The number of bytes of log that are read and applied at a time.
+const REPLAY_BYTES: usize = 1 << 20;
 
 /// The state recovered from a node's data directory.
 pub struct RecoveredState {
@@ -74,6 +79,7 @@ pub fn open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<
     if let Err(error) = reserve::ensure(&RealDisk, &dir) {
         log::warn!(target: "node", "cannot reserve disk space for the next start: {error}");
     }
+    release_free_memory();
     Ok(found)
 }
 
@@ -108,19 +114,17 @@ fn try_open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<
             let class = config.class_of(*id);
             class.is_eventual() && is_logged(class.durability)
         });
-        let term = |id: &PartitionId| {
-            let log = found.groups.get(id)?;
+        let term = |id: PartitionId| -> Result<_> {
+            let next = log.next_index(id);
+            let last = log.read_entries(id, next.saturating_sub(1), next, usize::MAX)?;
             // The term is at the start of a group's state, and after the kind byte of an entry. An
             // entry may have reached the disk before the state.
-            let state = log.state.as_ref().and_then(|state| state.first_chunk());
-            let last = log.entries.last().and_then(|(_, entry)| entry.get(1..)?.first_chunk());
-            state.max(last).is_some().then(|| {
-                let number =
-                    |term: Option<&[u8; 8]>| term.map_or(0, |term| u64::from_le_bytes(*term));
-                number(state).max(number(last))
-            })
+            let state = found.groups.get(&id).and_then(|log| log.state.as_ref()?.first_chunk());
+            let last = last.last().and_then(|(_, entry)| entry.get(1..)?.first_chunk());
+            let number = |term: Option<&[u8; 8]>| term.map_or(0, |term| u64::from_le_bytes(*term));
+            Ok((id, number(state).max(number(last))))
         };
-        let replicas: Vec<_> = replicas.map(|id| (id, term(&id).unwrap_or(0))).collect();
+        let replicas = replicas.map(term).collect::<Result<Vec<_>>>()?;
         directory.rename_writers(replicas, clock.0 / 1000)?;
     }
     let incarnation = directory.mark_running(boot, clock, unsynced(config, &placement, node))?;
@@ -232,8 +236,12 @@ fn plan_forced_replicas<D: Disk + Clone>(
         let generation = directory.replica_of(id);
         let setup =
             setup(config, &placement, id, node, generation, Incarnation(0), KeyHasher::new(0));
-        let recovered =
-            RecoveredGroup { state: log.state.map(Into::into), snapshot, entries: log.entries };
+        let recovered = RecoveredGroup {
+            state: log.state.map(Into::into),
+            snapshot,
+            replayed: None,
+            entries: log.entries,
+        };
         let recovery = plan_unsafe_recovery(&setup, recovered, lost).map_err(|reason| {
             Error::Config(format!("cannot force recovery of partition {id} on this node: {reason}"))
         })?;
@@ -417,19 +425,19 @@ pub fn restore<D: Disk>(
 }
 
 impl RecoveredState {
-    /// Rebuilds a partition from its snapshot and log.
+    /// Rebuilds a partition from its snapshot and log, and places it in `bucket`. The log is applied
+    /// up to its checkpoint, so only its last entries remain in memory.
     ///
     /// # Errors
     /// When the snapshot cannot be restored or the log is not a valid raft log.
-    pub fn partition(
+    pub fn place(
         &mut self,
+        bucket: &mut Bucket<Redis>,
         config: &Config,
         id: PartitionId,
         node: NodeId,
-        incarnation: Incarnation,
         hasher: KeyHasher,
-    ) -> Result<Partition<Redis>> {
-        let log = self.groups.remove(&id).unwrap_or_default();
+    ) -> Result<()> {
         let latest = self.latest.remove(&id);
         let restored = match &latest {
             Some(snapshot) => Some(restore(config, self.snapshots.read(snapshot)?, id, hasher)?),
@@ -437,23 +445,41 @@ impl RecoveredState {
         };
         let (snapshot, replica) = restored.unzip();
         let replica = replica.unwrap_or_else(|| Replica::new(id, hasher));
-        let generation = self.directory.replica_of(id);
-        let setup = setup(config, &self.placement, id, node, generation, incarnation, hasher);
-        let recovered = RecoveredGroup {
-            state: log.state.map(Into::into),
-            snapshot: snapshot.clone(),
-            entries: log.entries,
-        };
-        let group = Group::new(&setup, recovered, 0).map_err(|reason| {
-            Error::Config(format!("partition {id} cannot be recovered: {reason}"))
-        })?;
         self.partitions += 1;
         self.items += TableIndex::all().map(|table| replica.tables().len(table)).sum::<usize>();
-        let mut partition = Partition::replicated(id, node, incarnation, replica, group);
-        if let (Some(meta), Some(latest)) = (snapshot, latest) {
+
+        let invalid =
+            |reason: String| Error::Config(format!("partition {id} cannot be recovered: {reason}"));
+        let (generation, incarnation) = (self.directory.replica_of(id), self.incarnation);
+        let setup = setup(config, &self.placement, id, node, generation, incarnation, hasher);
+        let state = self.groups.remove(&id).and_then(|log| log.state).map(Into::into);
+        let mut recovered = RecoveredGroup { state, snapshot, ..RecoveredGroup::default() };
+        let group = Group::new(&setup, recovered.clone(), 0).map_err(invalid)?;
+        bucket.place(Partition::replicated(id, node, incarnation, replica, group));
+
+        // If a majority has lost its unsynced entries, the group may overwrite committed ones.
+        let checkpoint = if self.may_have_lost_writes(id) { 0 } else { recovered.checkpoint() };
+        while recovered.applied() < checkpoint {
+            let next = recovered.applied() + 1;
+            let chunk =
+                self.log.read_entries(id, next, checkpoint.saturating_add(1), REPLAY_BYTES)?;
+            let committed = recovered.replay(&setup, chunk).map_err(invalid)?;
+            bucket.replay(id, &committed).map_err(invalid)?;
+        }
+        let next = recovered.applied() + 1;
+        recovered.entries = self.log.read_entries(id, next, u64::MAX, usize::MAX)?;
+        let snapshot = recovered.snapshot.clone().zip(latest);
+        bucket.finish_replay(id, Group::new(&setup, recovered, 0).map_err(invalid)?);
+        if let (Some((meta, latest)), Some(partition)) = (snapshot, bucket.partition_mut(id)) {
             partition.recovered_from(meta, latest.bytes);
         }
-        Ok(partition)
+        release_free_memory();
+        Ok(())
+    }
+
+    /// Returns whether other nodes may rely on writes that this replica lost in a machine crash.
+    fn may_have_lost_writes(&self, id: PartitionId) -> bool {
+        self.directory.unverified().contains(&id) && self.placement.is_replicated(id)
     }
 
     /// Describes the recovered replica of a partition, which Bucket `bucket` holds on `node`.
@@ -464,7 +490,7 @@ impl RecoveredState {
             id,
             bucket,
             generation: self.directory.replica_of(id),
-            may_have_lost_writes: self.directory.unverified().contains(&id) && !others.is_empty(),
+            may_have_lost_writes: self.may_have_lost_writes(id),
             others,
         }
     }
@@ -486,7 +512,7 @@ impl RecoveredState {
             let seconds = self.begun.elapsed().as_secs_f64();
             log::info!(
                 target: "log",
-                "read {partitions} partitions in {seconds:.1} s: {records} log records to replay, on \
+                "read {partitions} partitions in {seconds:.1} s: {records} log records, on \
                  top of {items} keys from snapshots{torn}"
             );
         }

@@ -664,14 +664,14 @@ impl WalHandle {
                 records.reset(partition, snapshot.meta.index);
                 sync = true;
             }
+            let relaxed = self.durability.get(partition.index()) == Some(&Durability::Interval);
             if let Some(state) = &persist.state {
                 records.state(partition, state);
-                sync = true;
+                sync |= persist.changes_vote || !relaxed;
             }
             for entry in &persist.entries {
                 records.entry(partition, entry.index, &[&entry.head[..], &entry.data]);
             }
-            let relaxed = self.durability.get(partition.index()) == Some(&Durability::Interval);
             sync |= persist.entries.iter().any(|entry| !relaxed || must_sync(&entry.data));
             match numbers.last_mut() {
                 Some((last, number, synced)) if *last == partition => {

@@ -181,3 +181,32 @@ fn leader_steps_down_when_its_disk_hangs() {
     });
     assert_eq!(cluster.connect(3).call(&format!("GET {key}")), "\"after\"");
 }
+
+/// The log is as large as the data, and all of it belongs to one partition.
+#[test]
+fn restart_does_not_hold_the_log_in_memory() {
+    const VALUES: u64 = 80;
+    let mut cluster = Cluster::new(3);
+    let file = cluster.yaml(cluster.name(), crate::harness::PARTITIONS);
+    cluster.write("cluster.yaml", &file.replace("segment:", "snapshot_after: 8GiB, segment:"));
+    cluster.start_all();
+    let empty = cluster.process(1).peak_memory();
+    let mut client = cluster.connect(1);
+    let value = "v".repeat(1 << 20);
+    for key in 0..VALUES {
+        let key = format!("{{a}}{key}");
+        eventually("the write succeeds", TIMEOUT, || client.query(&["SET", &key, &value]).ok());
+    }
+    let applied = |cluster: &Cluster| {
+        let info = cluster.connect(1).call("INFO memory");
+        let (_, used) = info.split_once("used_memory:").expect("the field");
+        used.split("\\r").next().and_then(|used| used.parse().ok()) > Some(VALUES << 20)
+    };
+    eventually("node 1 has all values", TIMEOUT, || applied(&cluster).then_some(()));
+    cluster.kill(1);
+    cluster.spawn(1);
+    cluster.wait_ready(1);
+    eventually("node 1 has all values again", TIMEOUT, || applied(&cluster).then_some(()));
+    let used = (cluster.process(1).peak_memory() - empty) >> 20;
+    assert!(used < VALUES * 3 / 2, "{used} MiB for {VALUES} MiB of data");
+}

@@ -88,6 +88,7 @@ mod propose;
 mod ready;
 mod recover;
 mod replace;
+mod replay;
 mod rules;
 mod setup;
 mod step;
@@ -211,6 +212,8 @@ pub struct Group {
     /// The total size of the entries that are not yet durable, in bytes. When it is too large, a
     /// follower drops appends and a leader stops applying ahead of its own sync.
     unsynced_bytes: u64,
+    /// The size of the entries committed since the last checkpoint ([`replay`]), in bytes.
+    bytes_since_checkpoint: u64,
     /// The index of the last entry emitted for the caller to apply.
     emitted_index: u64,
     /// The index of the last committed entry emitted by the raft crate. It can trail

@@ -112,7 +112,8 @@ pub(crate) struct Log {
     wanted: RefCell<BTreeSet<u64>>,
 }
 
-fn entry_size(entry: &Entry) -> u64 {
+/// Returns the number of bytes that an entry counts towards the size limits.
+pub(crate) fn entry_size(entry: &Entry) -> u64 {
     entry.data.len() as u64 + ENTRY_OVERHEAD
 }
 
@@ -151,7 +152,6 @@ impl Log {
             log.members = meta.members.clone();
         }
         log.base = floor;
-        log.forbid_fetch_up_to(floor.0);
         let mut first_dropped = None;
         for (index, payload) in entries {
             let (entry, before) = read_entry(*index, payload)?;
@@ -202,6 +202,11 @@ impl Log {
         (self.state.term, self.state.vote) != (state.term, state.vote)
     }
 
+    /// Returns the term, vote and commit index.
+    pub(crate) fn state(&self) -> &HardState {
+        &self.state
+    }
+
     /// Returns the configuration at startup.
     pub(crate) fn members(&self) -> &Members {
         &self.members
@@ -230,7 +235,7 @@ impl Log {
 
     /// Forbids fetching entries up to a snapshot's `index`, because the snapshot may have replaced
     /// the entries on disk.
-    fn forbid_fetch_up_to(&mut self, index: u64) {
+    pub(crate) fn forbid_fetch_up_to(&mut self, index: u64) {
         if enabled(GroupRule::StaleEntriesAreNotFetched) {
             self.raise_floor(index);
         }

@@ -4,8 +4,8 @@ use super::{EntryHeader, LeadershipState, Members, ReadIndexTicket, ReplicaId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The size of the encoded hard state (term and vote), in bytes.
-pub(crate) const STATE_BYTES: usize = 16;
+/// The size of the encoded hard state (term, vote and checkpoint), in bytes.
+pub(crate) const STATE_BYTES: usize = 24;
 
 /// A snapshot's metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,15 +50,17 @@ pub struct Envelope {
 /// A batch of writes to make durable and then report to
 /// [`Group::persisted`](super::Group::persisted). Batches must be written in order. Several batches
 /// may share one sync.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Persist {
     /// The batch's sequence number. Numbers increase, with gaps.
     pub number: u64,
     /// A snapshot that replaces the replica's entire state; the log restarts after it. Its data has
     /// already arrived. Install it before any write that follows.
     pub snapshot: Option<IncomingSnapshot>,
-    /// The encoded term and vote, if either changed.
+    /// The encoded term, vote and checkpoint of the commit index, if any of them changed.
     pub state: Option<[u8; STATE_BYTES]>,
+    /// Whether the term or vote changed. If not, losing `state` only makes recovery use more memory.
+    pub changes_vote: bool,
     /// The entries to append. An entry whose index is already in the log replaces the existing
     /// entry and all later ones.
     pub entries: Vec<LoggedEntry>,

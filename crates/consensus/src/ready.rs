@@ -1,13 +1,14 @@
 //! `Ready` handling: turns the raft crate's output into messages, disk writes, committed entries
 //! and confirmed reads. Messages that depend on a disk write are held until the write is durable.
 
+use super::log::entry_size;
 use super::members;
 use super::output::{
     Committed, Envelope, IncomingSnapshot, OutgoingSnapshot, Output, Persist, SnapshotMeta,
 };
 use super::recover::write_state;
 use super::rules::{GroupRule, enabled};
-use super::{Group, LeadershipState, Members, ReadIndexTicket, ReplicaId, wire};
+use super::{Group, LeadershipState, Members, ReadIndexTicket, ReplicaId, STATE_BYTES, wire};
 use bytes::Bytes;
 use protobuf::Message as _;
 use quorate_base::ids::Now;
@@ -90,19 +91,18 @@ impl Group {
         let number = ready.number();
         self.send(ready.take_messages(), out);
         let mut messages = ready.take_persisted_messages();
-        let mut persist = Persist { number, snapshot: None, state: None, entries: Vec::new() };
+        let mut persist = Persist { number, ..Persist::default() };
         if !ready.snapshot().is_empty() {
             persist.snapshot = self.restore(ready.snapshot());
         }
         if let Some(state) = ready.hs() {
-            if self.raw.store().state_differs(state) {
-                persist.state = Some(write_state(state));
-            }
+            persist.changes_vote = self.raw.store().state_differs(state);
             self.raw.mut_store().set_state(state.clone());
         }
         let entries = ready.take_entries();
         self.raw.mut_store().append(entries, &mut persist.entries);
         let committed = ready.take_committed_entries();
+        persist.state = self.state_to_persist(persist.changes_vote, &committed);
         let reads = ready.take_read_states();
         self.raw.advance_append_async(ready);
 
@@ -140,6 +140,23 @@ impl Group {
         }
         self.advance_raft_applied();
         self.after_raft_call();
+    }
+
+    /// Returns the encoded hard state if the vote has changed or a checkpoint is due. The raft
+    /// crate emits only `committed` entries that this replica has already written.
+    fn state_to_persist(
+        &mut self,
+        changes_vote: bool,
+        committed: &[Entry],
+    ) -> Option<[u8; STATE_BYTES]> {
+        let bytes = committed.iter().map(entry_size).sum();
+        self.bytes_since_checkpoint = self.bytes_since_checkpoint.saturating_add(bytes);
+        if !changes_vote && self.bytes_since_checkpoint <= self.retain_bytes {
+            return None;
+        }
+        self.bytes_since_checkpoint = 0;
+        let checkpoint = committed.last().map_or(self.raft_emitted_index, |entry| entry.index);
+        Some(write_state(self.raw.store().state(), checkpoint))
     }
 
     fn restore(&mut self, snapshot: &raft::eraftpb::Snapshot) -> Option<IncomingSnapshot> {

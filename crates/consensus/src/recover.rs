@@ -35,16 +35,21 @@ impl Group {
         }
         let restarts = !recovered.is_empty();
         let first = Members::of(setup.voters.iter().copied());
-        let snapshot = recovered.snapshot.as_ref();
-        let (mut log, left_out) = Log::recover(first, snapshot, &recovered.entries)?;
+        let start = recovered.replayed.as_ref().or(recovered.snapshot.as_ref());
+        let (mut log, left_out) = Log::recover(first, start, &recovered.entries)?;
+        log.forbid_fetch_up_to(recovered.snapshot.as_ref().map_or(0, |meta| meta.index));
         if let Some(index) = left_out {
             ::log::info!(target: "raft", "replica {}: skipping overwritten entries from index {index}", setup.id);
         }
-        let applied = snapshot.map_or(0, |meta| meta.index);
+        let applied = recovered.applied();
         let changes = changes_of_members(&log, applied);
         let committed = if all_committed { log.last() } else { changes.known_committed };
         log.set_state(read_state(&recovered, &log, committed.max(applied))?);
         log.compact(applied, setup.retain_bytes);
+        // Entries that were not replayed may be overwritten, so the first write withdraws their
+        // checkpoint.
+        let bytes_since_checkpoint =
+            if recovered.checkpoint() > applied { setup.retain_bytes.saturating_add(1) } else { 0 };
         let members = log.members().clone();
         // A single voter with no membership change in its log cannot have had a follower lease.
         let alone = members.is_single_voter() && members.votes(setup.id) && !changes.any;
@@ -64,6 +69,7 @@ impl Group {
             window: setup.appends_max,
             unsynced_bytes_max: setup.unsynced_bytes_max,
             unsynced_bytes: 0,
+            bytes_since_checkpoint,
             emitted_index: applied,
             raft_emitted_index: applied,
             applied,
@@ -132,28 +138,35 @@ fn changes_of_members(log: &Log, applied: u64) -> Changes {
     Changes { any: !indexes.is_empty(), known_committed }
 }
 
-/// Encodes the term and vote for the disk.
-pub(super) fn write_state(state: &HardState) -> [u8; STATE_BYTES] {
+/// Encodes the term, the vote and a [`checkpoint`](Recovered::checkpoint) for the disk.
+pub(super) fn write_state(state: &HardState, checkpoint: u64) -> [u8; STATE_BYTES] {
     let mut bytes = [0; STATE_BYTES];
     bytes[..8].copy_from_slice(&state.term.to_le_bytes());
-    bytes[8..].copy_from_slice(&state.vote.to_le_bytes());
+    bytes[8..16].copy_from_slice(&state.vote.to_le_bytes());
+    bytes[16..].copy_from_slice(&checkpoint.to_le_bytes());
     bytes
+}
+
+/// Decodes the output of [`write_state`], with the checkpoint as the commit index. Earlier versions
+/// wrote no checkpoint.
+pub(super) fn decode_state(bytes: &[u8]) -> Option<HardState> {
+    let (term, vote, commit) = match bytes.as_chunks() {
+        ([term, vote], []) => (term, vote, &[0; 8]),
+        ([term, vote, checkpoint], []) => (term, vote, checkpoint),
+        _ => return None,
+    };
+    let [term, vote, commit] = [term, vote, commit].map(|number| u64::from_le_bytes(*number));
+    Some(HardState { term, vote, commit, ..HardState::default() })
 }
 
 /// Decodes the persisted term and vote, and sets the commit index to `commit`. The term is raised
 /// to that of the last entry if necessary.
 fn read_state(recovered: &Recovered, log: &Log, commit: u64) -> Result<HardState, String> {
-    let mut state = HardState::default();
-    if let Some(bytes) = &recovered.state {
-        let Some((term, vote)) = bytes.split_first_chunk::<8>() else {
-            return Err(format!("invalid hard state of {} bytes", bytes.len()));
-        };
-        let Ok(vote) = <[u8; 8]>::try_from(vote) else {
-            return Err(format!("invalid hard state of {} bytes", bytes.len()));
-        };
-        state.term = u64::from_le_bytes(*term);
-        state.vote = u64::from_le_bytes(vote);
-    }
+    let mut state = match &recovered.state {
+        Some(bytes) => decode_state(bytes)
+            .ok_or_else(|| format!("invalid hard state of {} bytes", bytes.len()))?,
+        None => HardState::default(),
+    };
     // Entries can reach the disk before the hard state written with them. In that case no vote in
     // their term was ever sent, because a vote waits for the sync.
     let shown = log.term_at(log.last()).unwrap_or_default();

@@ -37,7 +37,8 @@ pub struct GroupConfig {
     /// The maximum bytes of unsynced entries on a follower. Further appends are dropped, and the
     /// leader resends them.
     pub unsynced_bytes_max: u64,
-    /// The bytes of applied entries to retain in memory for slow followers.
+    /// The bytes of applied entries to retain in memory for slow followers. Also the distance
+    /// between two checkpoints of the commit index.
     pub retain_bytes: u64,
 }
 
@@ -117,10 +118,12 @@ impl GroupConfig {
 /// The state recovered from a replica's disk. All fields are empty for a new replica.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
-    /// The encoded term and vote: the latest [`Persist::state`](super::Persist::state).
+    /// The encoded hard state: the latest [`Persist::state`](super::Persist::state).
     pub state: Option<Bytes>,
     /// The snapshot from which the state machine was restored.
     pub snapshot: Option<SnapshotMeta>,
+    /// The last entry that [`Recovered::replay`] has applied on top of the snapshot, if any.
+    pub replayed: Option<SnapshotMeta>,
     /// The index and payload of each entry, in write order. A payload is the header followed by the
     /// data; see `LoggedEntry`.
     pub entries: Vec<(u64, Bytes)>,

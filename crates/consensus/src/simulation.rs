@@ -68,6 +68,22 @@ impl State {
     }
 }
 
+/// Applies the entries up to the checkpoint in small chunks, and leaves only the later entries.
+fn replay(setup: &GroupConfig, recovered: &mut Recovered, state: &mut State) {
+    let mut log = BTreeMap::new();
+    for (index, payload) in std::mem::take(&mut recovered.entries) {
+        log.split_off(&index);
+        log.insert(index, payload);
+    }
+    let after = |index: u64| log.range(index + 1..).map(|(index, entry)| (*index, entry.clone()));
+    while recovered.applied() < recovered.checkpoint() {
+        let count = (recovered.checkpoint() - recovered.applied()).min(20) as usize;
+        let chunk = after(recovered.applied()).take(count).collect();
+        recovered.replay(setup, chunk).unwrap().iter().for_each(|entry| state.apply(entry));
+    }
+    recovered.entries = after(recovered.applied()).collect();
+}
+
 /// A record on a simulated disk.
 #[derive(Clone)]
 enum Record {
@@ -362,7 +378,15 @@ impl World {
         if node.group.is_some() || !node.is_member {
             return;
         }
-        let (recovered, state) = node.disk.recover();
+        let (mut recovered, mut state) = node.disk.recover();
+        // An unverified replica does not replay, so cover both kinds of start.
+        if node.incarnation.is_multiple_of(2) {
+            replay(&node.setup, &mut recovered, &mut state);
+            if let Some(at) = state.index.checked_sub(1) {
+                let (_, expected) = self.committed[at as usize];
+                assert_eq!(state, expected, "{}: replay diverges at {}", node.id, state.index);
+            }
+        }
         node.incarnation += 1;
         node.state = state;
         node.group = Some(Group::new(&node.setup, recovered, node.now(now).mono).unwrap());

@@ -40,7 +40,7 @@ impl Replica {
 
     fn recovered(&self) -> Recovered {
         let (state, entries) = (self.state.clone(), self.entries.clone());
-        Recovered { state, snapshot: self.snapshot.clone(), entries }
+        Recovered { state, snapshot: self.snapshot.clone(), replayed: None, entries }
     }
 }
 
@@ -1238,7 +1238,8 @@ fn a_damaged_log_is_refused() {
     let recover = |state: Option<&'static [u8]>, entry: &'static [u8]| {
         let setup = GroupConfig::new(replica_id(1), vec![replica_id(1)], 1);
         let entries = vec![(1, Bytes::from_static(entry))];
-        let recovered = Recovered { state: state.map(Bytes::from_static), snapshot: None, entries };
+        let recovered =
+            Recovered { state: state.map(Bytes::from_static), entries, ..Recovered::default() };
         Group::new(&setup, recovered, 0).err().unwrap()
     };
     assert_eq!(recover(None, b"short"), "log entry 1 is too short: 5 bytes");
@@ -1253,7 +1254,7 @@ fn recovery_raises_term_to_last_entry() {
     let setup = GroupConfig::new(replica_id(1), (1..=3).map(replica_id).collect(), 1);
     let state = Bytes::from([3u64.to_le_bytes(), replica_id(2).0.to_le_bytes()].concat());
     let entries = vec![on_disk(1, 4, 0)];
-    let recovered = Recovered { state: Some(state), snapshot: None, entries };
+    let recovered = Recovered { state: Some(state), entries, ..Recovered::default() };
     let group = Group::new(&setup, recovered, 0).unwrap();
     assert_eq!((group.term(), group.raw.raft.vote), (4, 0));
 }

@@ -47,6 +47,7 @@ pub fn plan_unsafe_recovery(
     recovered: Recovered,
     lost: &[NodeId],
 ) -> Result<Option<UnsafeRecovery>, String> {
+    let checkpoint = recovered.checkpoint();
     let mut group = Group::recover(setup, recovered, 0, true)?;
     group.drive(Now::default(), &mut Output::default());
     let members = group.members().clone();
@@ -79,6 +80,6 @@ pub fn plan_unsafe_recovery(
         entries.push(LoggedEntry { index, head: forced_head(&entry, before), data });
         before = term;
     }
-    let state = write_state(&HardState { term, ..HardState::default() });
+    let state = write_state(&HardState { term, ..HardState::default() }, checkpoint);
     Ok(Some(UnsafeRecovery { last, others, state, entries }))
 }

@@ -18,6 +18,7 @@ pub mod memory;
 mod nodes;
 mod parking;
 pub mod quorum;
+mod recovery;
 pub mod replication;
 mod tombstones;
 
@@ -193,8 +194,6 @@ pub struct Bucket<M> {
     /// The log growth in bytes after which a partition takes a snapshot. If the last snapshot was
     /// larger, its size applies instead.
     snapshot_after: u64,
-    /// The total size in bytes of the partitions' logs above which the longest is compacted.
-    replay_bytes_max: u64,
     backup_bytes_max: usize,
     snapshot_requests: Vec<ToSnapshotStore>,
     /// The latest replica generation that each other node has announced for each partition.
@@ -247,7 +246,6 @@ impl<M: StateMachine> Bucket<M> {
             dirty: Vec::new(),
             ready_output: None,
             snapshot_after: u64::MAX,
-            replay_bytes_max: u64::MAX,
             backup_bytes_max: usize::MAX,
             snapshot_requests: Vec::new(),
             generations: BTreeMap::new(),
@@ -335,18 +333,6 @@ impl<M: StateMachine> Bucket<M> {
     /// Sets the log growth in bytes after which a partition takes a snapshot.
     pub fn snapshot_after(&mut self, bytes: u64) {
         self.snapshot_after = bytes;
-    }
-
-    /// Limits the total size of the logs that a restart would replay, which must fit in memory.
-    pub fn replay_bytes_max(&mut self, bytes: u64) {
-        self.replay_bytes_max = bytes;
-    }
-
-    /// Returns the partition with the longest log, if the logs exceed their total limit.
-    fn overlong_log(&self) -> Option<PartitionId> {
-        let total: u64 = self.partitions().map(Partition::log_since_snapshot).sum();
-        let longest = || self.partitions().max_by_key(|partition| partition.log_since_snapshot());
-        (total > self.replay_bytes_max).then(longest)?.map(Partition::id)
     }
 
     /// Sets the maximum number of bytes that backups may retain in this Bucket. Above it, all of
@@ -788,7 +774,7 @@ impl<M: StateMachine> Bucket<M> {
     /// Runs periodic maintenance, including retries, snapshots, expiry and the timeouts of lock
     /// waits.
     pub fn tick(&mut self, now: Now, out: &mut Outbox) {
-        let (is_full, overlong) = (self.is_full(), self.overlong_log());
+        let is_full = self.is_full();
         for index in 0..self.partitions.len() {
             let Some(partition) = &mut self.partitions[index] else { continue };
             partition.tick(now, &self.liveness, &mut out.effects);
@@ -803,9 +789,7 @@ impl<M: StateMachine> Bucket<M> {
             let of_it = (id, NodeId(0))..=(id, NodeId(u16::MAX));
             let generations = self.generations.range(of_it);
             partition.replace_members(generations.map(|((_, node), number)| (*node, *number)));
-            if partition.snapshot_is_due(self.snapshot_after, now.mono, is_full)
-                || overlong == Some(id) && partition.may_snapshot(now.mono)
-            {
+            if partition.snapshot_is_due(self.snapshot_after, now.mono, is_full) {
                 partition.request_snapshot(&mut self.snapshot_requests);
                 let orders = self.snapshot_requests.drain(..);
                 out.snapshot_requests

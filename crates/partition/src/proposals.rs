@@ -585,7 +585,8 @@ impl<M: StateMachine> Partition<M> {
         Ok(())
     }
 
-    fn apply(
+    /// Applies a committed entry, and completes the proposals that it resolves.
+    pub(super) fn apply(
         &mut self,
         index: u64,
         term: u64,

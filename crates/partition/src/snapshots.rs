@@ -199,12 +199,7 @@ impl<M: StateMachine> Partition<M> {
         self.pipeline.is_some()
             && (self.snapshots.since >= after.max(snapshot_bytes).max(1)
                 || self.log_is_mostly_obsolete(mono, scarce))
-            && self.may_snapshot(mono)
-    }
-
-    /// Returns whether the pause after a failed snapshot has ended.
-    pub(crate) fn may_snapshot(&self, mono: u64) -> bool {
-        self.snapshots.not_before <= mono
+            && self.snapshots.not_before <= mono
     }
 
     /// Returns whether the log since the last snapshot is much larger than the live data. Unless

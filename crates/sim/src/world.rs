@@ -285,7 +285,7 @@ impl World {
             let setup = GroupConfig::new(ReplicaId::new(node_id(node), 1), voters, seed);
             let stored = self.disks[node].stored(id);
             let entries = stored.entries.into_iter().collect();
-            let recovered = Recovered { state: stored.state, snapshot: None, entries };
+            let recovered = Recovered { state: stored.state, entries, ..Recovered::default() };
             let group = Group::new(&setup, recovered, self.now(node).mono).unwrap();
             let replica = Replica::new(id, hasher());
             bucket.place(Partition::replicated(id, node_id(node), incarnation, replica, group));

@@ -30,7 +30,7 @@ use super::directory::Identity;
 use super::disk::{BLOCK, Disk, File, RealDisk, failed, write_failed};
 use super::index::{Index, RecordLocation};
 use super::record::{self, Kind, RECORD_HEADER, Records};
-use super::recovery::{self, Recovered, Segment, corrupt};
+use super::recovery::{self, Load, Recovered, Segment, read_record};
 use super::segment::{
     self, BATCH_BYTES_MAX, BATCH_BYTES_TARGET, BATCH_HEADER, Batch, END, FIRST_BATCH, Header,
 };
@@ -213,7 +213,7 @@ impl<D: Disk> SegmentLog<D> {
         }
         let opened = options.synced.as_ref().map(|path| SyncMarker::open(&disk, path));
         let (sync_marker, synced) = opened.transpose()?.unzip();
-        let reading = recovery::read(&disk, dir, &options, synced.flatten())?;
+        let reading = recovery::read(&disk, dir, &options, synced.flatten(), Load::States)?;
         let last = reading.segments.iter().next_back();
         let (current, previous_end) = last.map_or((0, 0), |(number, last)| (*number, last.end));
         let first = reading.segments.keys().next();
@@ -246,7 +246,7 @@ impl<D: Disk> SegmentLog<D> {
     /// As [`SegmentLog::open`].
     pub fn read_contents(disk: &D, dir: &Path, options: &Options) -> Result<Recovered> {
         let synced = options.synced.as_ref().map(|path| SyncedTo::read(disk, path)).transpose()?;
-        Ok(recovery::read(disk, dir, options, synced.flatten())?.recovered)
+        Ok(recovery::read(disk, dir, options, synced.flatten(), Load::Entries)?.recovered)
     }
 
     /// Appends the records as one batch, or as several if they exceed 16 MiB. Each batch is
@@ -443,7 +443,7 @@ impl<D: Disk> SegmentLog<D> {
                 Some((_, file)) => file,
                 None => self.open_segment(place.segment)?,
             };
-            let record = self.read_record(&file, place)?;
+            let record = read_record(&file, &self.dir, place)?;
             open = Some((place.segment, file));
             bytes += record.len();
             entries.push((index, Bytes::from(record).slice(RECORD_HEADER..)));
@@ -637,7 +637,7 @@ impl<D: Disk> SegmentLog<D> {
         let mut records = Records::default();
         let file = self.open_segment(number)?;
         for (group, place) in needed {
-            let bytes = self.read_record(&file, place)?;
+            let bytes = read_record(&file, &self.dir, place)?;
             let Some(record) = record::read(&bytes) else {
                 unreachable!("a validated record is complete");
             };
@@ -701,18 +701,6 @@ impl<D: Disk> SegmentLog<D> {
     fn open_segment(&self, number: u32) -> Result<D::File> {
         let path = segment::path(&self.dir, number);
         self.disk.open(&path).map_err(failed("open", &path))
-    }
-
-    /// Reads the record at `place`, including its header, and verifies its checksum.
-    fn read_record(&self, file: &D::File, place: RecordLocation) -> Result<Vec<u8>> {
-        let path = segment::path(&self.dir, place.segment);
-        let offset = u64::from(place.offset);
-        let end = offset + u64::from(place.bytes);
-        let bytes = file.read_range(offset, end).map_err(failed("read", &path))?;
-        match record::read(&bytes) {
-            Some(_) => Ok(bytes),
-            None => Err(corrupt(&path, offset, "record checksum mismatch")),
-        }
     }
 }
 

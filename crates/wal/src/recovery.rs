@@ -43,7 +43,7 @@ use super::index::{Index, RecordLocation};
 use super::log::Options;
 #[cfg(doc)]
 use super::log::SegmentLog;
-use super::record::{self, Kind, Record};
+use super::record::{self, RECORD_HEADER};
 use super::segment::{self, BATCH_HEADER, BadHeader, Batch, FIRST_BATCH, Header};
 use super::synced::SyncedTo;
 use bytes::Bytes;
@@ -71,11 +71,12 @@ pub struct Recovered {
 /// One group's recovered state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupLog {
-    /// The latest term and vote.
+    /// The latest hard state.
     pub state: Option<Vec<u8>>,
     /// The index up to which a snapshot covers the entries.
     pub covered: u64,
-    /// The consecutive entries after `covered`.
+    /// The consecutive entries after `covered`. [`SegmentLog::open`] leaves them on disk, because
+    /// they may not fit in memory: read them with [`SegmentLog::read_entries`].
     pub entries: Vec<(u64, Bytes)>,
 }
 
@@ -94,6 +95,15 @@ impl fmt::Display for Torn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "log tail torn at byte {} of {}, truncated", self.offset, self.file.display())
     }
+}
+
+/// The records that recovery loads into memory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Load {
+    /// Only the state of each group.
+    States,
+    /// The states and the live entries.
+    Entries,
 }
 
 /// The result of recovery: the log's contents, index and segments.
@@ -121,6 +131,7 @@ pub(super) fn read<D: Disk>(
     dir: &Path,
     options: &Options,
     synced: Option<SyncedTo>,
+    load: Load,
 ) -> Result<RecoveryScan<D::File>> {
     let mut reading = RecoveryScan {
         recovered: Recovered::default(),
@@ -181,7 +192,7 @@ pub(super) fn read<D: Disk>(
         return Err(corrupt(dir, 0, &problem));
     }
     reading.index.finish_recovery();
-    collect_groups(&mut reading, disk, dir)?;
+    collect_groups(&mut reading, disk, dir, load)?;
     Ok(reading)
 }
 
@@ -268,46 +279,39 @@ fn rewrite_unproven<F: File>(file: &F, bytes: &[u8], proven_synced: u64) -> std:
     file.sync_data()
 }
 
-/// Loads each group's live entries and state, one segment at a time to avoid holding the whole log
-/// in memory.
+/// Loads each group's state, and its live entries if `load` asks for them.
 fn collect_groups<D: Disk>(
     reading: &mut RecoveryScan<D::File>,
     disk: &D,
     dir: &Path,
+    load: Load,
 ) -> Result<()> {
-    let mut needed: BTreeMap<u32, Vec<(RecordLocation, PartitionId)>> = BTreeMap::new();
-    for (id, group) in reading.index.groups() {
-        let log = GroupLog { covered: group.covered(), ..GroupLog::default() };
-        reading.recovered.groups.insert(id, log);
-        let entries = group.needed().map(|(_, place)| place);
-        for place in entries.chain(group.state()) {
-            needed.entry(place.segment).or_default().push((place, id));
-        }
-    }
-    for (number, mut places) in needed {
-        places.sort_unstable();
-        let path = segment::path(dir, number);
-        let segment = &reading.segments[&number];
+    let payload = |place: RecordLocation| -> Result<Bytes> {
+        let path = segment::path(dir, place.segment);
         let file = disk.open(&path).map_err(failed("open", &path))?;
-        let bytes = file.read_range(0, segment.end).map_err(failed("read", &path))?;
-        for (place, id) in places {
-            let offset = u64::from(place.offset);
-            let record = bytes.get(place.offset as usize..).and_then(record::read);
-            let Some(Record { kind, index, payload, .. }) = record else {
-                return Err(corrupt(&path, offset, "an indexed record is unreadable"));
-            };
-            let log = reading.recovered.groups.entry(id).or_default();
-            match kind {
-                Kind::State => log.state = Some(payload.to_vec()),
-                _ => log.entries.push((index, Bytes::copy_from_slice(payload))),
-            }
-        }
-    }
-    for log in reading.recovered.groups.values_mut() {
-        // Entries that were copied forward are read out of order.
-        log.entries.sort_by_key(|(index, _)| *index);
+        Ok(Bytes::from(read_record(&file, dir, place)?).slice(RECORD_HEADER..))
+    };
+    for (id, group) in reading.index.groups() {
+        let state = group.state().map(payload).transpose()?.map(Vec::from);
+        let entries = group.needed().filter(|_| load == Load::Entries);
+        let entries = entries.map(|(index, place)| Ok((index, payload(place)?)));
+        let log =
+            GroupLog { state, covered: group.covered(), entries: entries.collect::<Result<_>>()? };
+        reading.recovered.groups.insert(id, log);
     }
     Ok(())
+}
+
+/// Reads a record, with its header, from a segment of the log in `dir`, and verifies its checksum.
+pub(super) fn read_record<F: File>(file: &F, dir: &Path, place: RecordLocation) -> Result<Vec<u8>> {
+    let path = segment::path(dir, place.segment);
+    let offset = u64::from(place.offset);
+    let end = offset + u64::from(place.bytes);
+    let bytes = file.read_range(offset, end).map_err(failed("read", &path))?;
+    match record::read(&bytes) {
+        Some(_) => Ok(bytes),
+        None => Err(corrupt(&path, offset, "record checksum mismatch")),
+    }
 }
 
 pub(super) fn corrupt(file: &Path, offset: u64, problem: &str) -> Error {

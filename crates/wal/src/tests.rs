@@ -90,7 +90,8 @@ impl Script {
             retain_bytes: 2 * bytes,
             ..Options::new(owner)
         };
-        let (log, recovered) = SegmentLog::open(self.disk.clone(), Path::new(DIR), options)?;
+        let (log, recovered) =
+            with_entries(SegmentLog::open(self.disk.clone(), Path::new(DIR), options)?)?;
         self.log = Some(log);
         Ok(recovered)
     }
@@ -197,4 +198,14 @@ fn errors_include_file_and_position() {
         full.to_string(),
         "not enough disk space to extend /log/0000000001.log by 12 bytes: no space"
     );
+}
+
+/// Adds the live entries of a log that was just opened to its recovered groups.
+pub(crate) fn with_entries<D: crate::Disk>(
+    (log, mut recovered): (SegmentLog<D>, Recovered),
+) -> Result<(SegmentLog<D>, Recovered)> {
+    for (id, group) in &mut recovered.groups {
+        group.entries = log.read_entries(*id, group.covered + 1, u64::MAX, usize::MAX)?;
+    }
+    Ok((log, recovered))
 }

@@ -47,10 +47,6 @@ use tokio::sync::watch;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
-/// A starting node holds its log in memory beside its tables, so snapshots keep the log below 1/n
-/// of the available memory.
-const REPLAY_PART: u64 = 8;
-
 /// How often a node retries its startup while the disk is full. The next constant is the number of
 /// retries between warnings.
 const DISK_FULL_RETRY: Duration = Duration::from_secs(1);
@@ -381,20 +377,6 @@ impl StartupContext {
             self.partitions()
                 .filter(|id| config.class_of(*id).mode == quorate_config::Mode::LeaderOnly),
         );
-        for partition in logged {
-            let Some(recovered) = &mut persisted.recovered else { continue };
-            core.place(recovered.partition(config, partition, id, incarnation, hasher)?);
-            let replica = recovered.logged_replica(partition, number, id);
-            if replica.may_have_lost_writes {
-                core.mark_unverified(partition);
-            }
-            logged_replicas.push(replica);
-        }
-        // With a new disk, the groups stay paused until the cluster is formed, because the disk may
-        // replace a lost one. A node without peers need not wait.
-        if persisted.recovered.is_some() && !persisted.is_formed() && config.nodes().len() > 1 {
-            core.pause_raft();
-        }
         let replicas = self.partitions().filter(|id| {
             config.class_of(*id).is_eventual() && config.replicas_of(*id) == [self.id]
         });
@@ -411,14 +393,25 @@ impl StartupContext {
         let writers =
             persisted.recovered.as_ref().map_or(&[][..], |recovered| recovered.directory.writers());
         core.set_eventual(rules, others, &config.virtual_partition_replicas(), writers);
+        core.set_thresholds(self.setup.settings.collections());
+        for partition in logged {
+            let Some(recovered) = &mut persisted.recovered else { continue };
+            recovered.place(&mut core, config, partition, id, hasher)?;
+            let replica = recovered.logged_replica(partition, number, id);
+            if replica.may_have_lost_writes {
+                core.mark_unverified(partition);
+            }
+            logged_replicas.push(replica);
+        }
+        // With a new disk, the groups stay paused until the cluster is formed, because the disk may
+        // replace a lost one. A node without peers need not wait.
+        if persisted.recovered.is_some() && !persisted.is_formed() && config.nodes().len() > 1 {
+            core.pause_raft();
+        }
         let quorum = |table: &Table| Quorum { read: table.read, write: table.write };
         core.set_quorums(std::array::from_fn(|index| quorum(&config.tables()[index])));
         core.backup_bytes_max(config.limits.backup / config.threads.max(1));
         let snapshot_after = config.replication.snapshot_after;
-        if config.process_memory > 0 {
-            let bytes = snapshot_after.max(config.process_memory / REPLAY_PART);
-            core.replay_bytes_max(bytes / config.threads.max(1) as u64);
-        }
         core.snapshot_after(recovery::per_partition_limit(
             config,
             &persisted.placement,

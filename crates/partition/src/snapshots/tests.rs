@@ -442,16 +442,3 @@ fn mostly_obsolete_log_triggers_a_snapshot() {
     nodes.pass(15_000);
     assert!(due(&mut nodes));
 }
-
-#[test]
-fn log_that_is_too_long_to_replay_is_compacted_before_it_is_due() {
-    let mut nodes = Nodes::new(1);
-    nodes.set(0, "value");
-    let (logged, now) = (nodes.partition(0).log_since_snapshot(), nodes.now());
-    let Node { bucket, out, .. } = &mut nodes.nodes[0];
-    for (limit, requests) in [(logged, 0), (logged - 1, 1)] {
-        bucket.replay_bytes_max(limit);
-        bucket.tick(now, out);
-        assert_eq!(out.snapshot_requests.len(), requests, "a limit of {limit}");
-    }
-}

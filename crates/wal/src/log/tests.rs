@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::faulty::FaultyDisk;
+use crate::tests::with_entries;
 use quorate_base::ids::NodeId;
 
 const DIR: &str = "/data/log";
@@ -23,7 +24,7 @@ fn options() -> Options {
 }
 
 fn open(disk: &FaultyDisk) -> Result<(SegmentLog<FaultyDisk>, Recovered)> {
-    SegmentLog::open(disk.clone(), Path::new(DIR), options())
+    SegmentLog::open(disk.clone(), Path::new(DIR), options()).and_then(with_entries)
 }
 
 fn entry(group: PartitionId, index: u64, payload: &[u8]) -> Records {
@@ -69,7 +70,8 @@ fn log_recovers_on_the_real_disk() {
     log.sync().expect("synced");
     drop(log);
 
-    let (log, recovered) = SegmentLog::open(RealDisk, &path, options).expect("the same log");
+    let (log, recovered) =
+        SegmentLog::open(RealDisk, &path, options).and_then(with_entries).expect("the same log");
     assert_eq!((recovered.torn, recovered.records), (None, 3));
     let busy = &recovered.groups[&BUSY];
     assert_eq!(busy.state.as_deref(), Some(&b"term 1"[..]));
@@ -456,7 +458,8 @@ fn large_write_is_split_into_bounded_batches() {
 fn idle_log_shrinks() {
     let disk = FaultyDisk::new(1);
     let options = Options { retain_bytes: 0, ..options() };
-    let open = || SegmentLog::open(disk.clone(), Path::new(DIR), options.clone());
+    let open =
+        || SegmentLog::open(disk.clone(), Path::new(DIR), options.clone()).and_then(with_entries);
     let (mut log, _) = open().expect("a new log");
     for index in 1..=20 {
         log.write(&entry(BUSY, index, &[1; 1000])).expect("written");

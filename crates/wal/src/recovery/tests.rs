@@ -5,7 +5,9 @@ use super::*;
 use crate::faulty::FaultyDisk;
 use crate::log::{Options, SegmentLog, remove_dropped};
 use crate::record::Records;
+use crate::record::{Kind, Record};
 use crate::segment::END;
+use crate::tests::with_entries;
 use quorate_base::ids::NodeId;
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng, SeedableRng};
@@ -30,13 +32,14 @@ fn options() -> Options {
 }
 
 fn open(disk: &FaultyDisk) -> Result<(Log, Recovered)> {
-    SegmentLog::open(disk.clone(), Path::new(DIR), options())
+    SegmentLog::open(disk.clone(), Path::new(DIR), options()).and_then(with_entries)
 }
 
 /// Opens the log with a sync marker and a known newest segment, as a data directory does.
 fn open_with_marker(disk: &FaultyDisk, newest: u32) -> Result<(Log, Recovered)> {
     let synced = Some(PathBuf::from(SYNCED));
     SegmentLog::open(disk.clone(), Path::new(DIR), Options { newest, synced, ..options() })
+        .and_then(with_entries)
 }
 
 fn path(number: u32) -> PathBuf {

@@ -1,0 +1,54 @@
+//! Replay of the committed part of the on-disk log at startup, in chunks.
+//!
+//! Raft need not persist the commit index, because the next leader supplies it. A replica would
+//! then hold its whole log in memory until that happens, and the log can be as large as the data.
+//! So a replica writes a *checkpoint* of its commit index after every
+//! [`retain_bytes`](GroupConfig::retain_bytes) of committed entries. At startup, it applies the
+//! entries up to the checkpoint chunk by chunk, and keeps only the later ones in memory.
+//!
+//! A checkpoint covers only entries that precede it in the on-disk log. A crash removes a suffix of
+//! that log, so a checkpoint never outlives its entries.
+
+use super::output::{Committed, Output};
+use super::recover::decode_state;
+use super::{Group, GroupConfig, Recovered};
+use bytes::Bytes;
+use quorate_base::ids::Now;
+
+impl Recovered {
+    /// Returns the index up to which the on-disk entries are known to be committed.
+    pub fn checkpoint(&self) -> u64 {
+        self.state.as_deref().and_then(decode_state).map_or(0, |state| state.commit)
+    }
+
+    /// Returns the index of the last entry that the state machine includes, or 0.
+    pub fn applied(&self) -> u64 {
+        self.replayed.as_ref().or(self.snapshot.as_ref()).map_or(0, |meta| meta.index)
+    }
+
+    /// Decodes the on-disk entries that follow [`Recovered::applied`], up to the checkpoint at
+    /// most, and counts them as applied. The caller must apply the result to its state machine.
+    ///
+    /// # Errors
+    /// Fails if an entry is corrupt or does not continue the log.
+    pub fn replay(
+        &mut self,
+        setup: &GroupConfig,
+        entries: Vec<(u64, Bytes)>,
+    ) -> Result<Vec<Committed>, String> {
+        let (first, last) = (self.applied() + 1, entries.last().map(|(index, _)| *index));
+        assert!(last <= Some(self.checkpoint()), "only committed entries are replayed");
+        let snapshot = self.replayed.clone().or_else(|| self.snapshot.clone());
+        // A temporary group checks the chain of terms, and follows the membership changes.
+        let chunk = Recovered { snapshot, entries, ..Recovered::default() };
+        let (mut group, mut out) = (Group::recover(setup, chunk, 0, true)?, Output::default());
+        group.drive(Now::default(), &mut out);
+        let Some(last) = last.filter(|last| *last >= first && *last == group.last_index()) else {
+            let missing = group.last_index() + 1;
+            return Err(format!("committed entry {missing} is missing from the log"));
+        };
+        group.applied(last);
+        self.replayed = group.snapshot_meta();
+        Ok(out.committed)
+    }
+}

@@ -1,0 +1,33 @@
+//! Startup of a replicated partition whose log is replayed before its raft group runs.
+
+use super::Bucket;
+use crate::proposals::{ProposalPipeline, ReadyOutput};
+use quorate_base::ids::PartitionId;
+use quorate_batch::machine::StateMachine;
+use quorate_consensus::{Committed, Group};
+
+impl<M: StateMachine> Bucket<M> {
+    /// Applies committed entries from the on-disk log to a partition that has not run yet.
+    /// [`Bucket::finish_replay`] must follow the last call.
+    ///
+    /// # Errors
+    /// Returns a description if an entry cannot be read.
+    pub fn replay(&mut self, id: PartitionId, entries: &[Committed]) -> Result<(), String> {
+        let Some(Some(partition)) = self.partitions.get_mut(id.index()) else { return Ok(()) };
+        partition.replica.set_thresholds(self.thresholds);
+        // No client or transaction waits for these entries, so they have no output.
+        let (mut effects, mut turn) = (Vec::new(), ReadyOutput::default());
+        for Committed { index, term, data } in entries {
+            partition.apply(*index, *term, data, &mut effects, &mut turn)?;
+        }
+        while partition.run_background_step() {}
+        Ok(())
+    }
+
+    /// Gives a partition the raft group that continues after its replayed entries.
+    pub fn finish_replay(&mut self, id: PartitionId, group: Group) {
+        if let Some(Some(partition)) = self.partitions.get_mut(id.index()) {
+            partition.pipeline = Some(Box::new(ProposalPipeline::new(group)));
+        }
+    }
+}
