@@ -19,6 +19,7 @@
 //!
 //! control thread: the watchdog, and the sockets of control connections
 //! Runner threads: long-running Lua scripts
+//! Exporter thread: the conversion of an RDB file, during a SYNC
 //! ```
 //!
 //! Each worker thread (an *arbiter* in actix) runs one Bucket, which owns some partitions, and one
@@ -67,6 +68,7 @@
 pub mod bucket;
 pub mod coordinator;
 pub mod dispatch;
+mod exporter;
 pub mod failpoint;
 mod interval;
 pub mod lock_manager;

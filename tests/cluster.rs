@@ -43,6 +43,8 @@ mod eventual;
 mod eviction;
 #[path = "cluster/expiry.rs"]
 mod expiry;
+#[path = "cluster/export.rs"]
+mod export;
 #[path = "cluster/failover.rs"]
 mod failover;
 #[cfg(feature = "failpoints")]
@@ -64,6 +66,8 @@ mod info;
 mod liveness;
 #[path = "cluster/load.rs"]
 mod load;
+#[path = "cluster/migrate.rs"]
+mod migrate;
 #[path = "cluster/operations.rs"]
 mod operations;
 #[path = "cluster/payloads.rs"]

@@ -14,6 +14,7 @@ use crate::actors::peer::Peer;
 use crate::actors::sentinel::{Observed, Sentinel};
 use crate::actors::snapshot_store::{self, SnapshotStore};
 use crate::actors::users::UserStore;
+use crate::actors::wal_writer::WalWriter;
 use actix::{Addr, Recipient};
 use bytes::Bytes;
 use quorate_base::ids::Term;
@@ -52,6 +53,8 @@ pub struct Router {
     pub locks: Addr<LockManager>,
     /// This node's user store.
     pub users: Addr<UserStore>,
+    /// This node's WAL writer, if the node has a log.
+    pub log: Option<Addr<WalWriter>>,
     /// This node's snapshot store, if the node has a log.
     pub snapshot_store: Option<Addr<SnapshotStore>>,
     /// This node's Sentinel actor, if any node has a Sentinel port.
@@ -104,9 +107,10 @@ impl Router {
         coordinator: Addr<Coordinator>,
         locks: Addr<LockManager>,
         users: Addr<UserStore>,
-        snapshot_store: Option<Addr<SnapshotStore>>,
+        disk: Option<(Addr<WalWriter>, Addr<SnapshotStore>)>,
         sentinel: Option<Addr<Sentinel>>,
     ) -> Arc<Router> {
+        let (log, snapshot_store) = disk.unzip();
         let mut destinations: Vec<Recipient<Execute>> =
             buckets.iter().map(|bucket| bucket.clone().recipient()).collect();
         let last = peers.keys().max().map_or(0, |node| usize::from(node.0));
@@ -138,6 +142,7 @@ impl Router {
             coordinator,
             locks,
             users,
+            log,
             snapshot_store,
             sentinel,
             memory_alarm: MemoryAlarm::default(),

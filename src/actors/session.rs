@@ -13,8 +13,10 @@ mod cluster_mode;
 mod fan_out;
 mod guard;
 mod http;
+mod migrate;
 mod node_query;
 mod outcome;
+mod persistence;
 mod pipeline;
 mod pubsub;
 mod redirect;
@@ -42,7 +44,7 @@ use quorate_batch::in_flight::InFlight;
 use quorate_batch::machine::{Scope, StateMachine};
 use quorate_cluster::barrier::Readiness;
 use quorate_commands::Redis;
-use quorate_commands::acl::{AclCommand, public_arg_count};
+use quorate_commands::acl::{AclCommand, redacted};
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::blocked::BlockedCall;
 use quorate_commands::client::{Client, SessionAction};
@@ -930,8 +932,7 @@ fn note_untimed(spec: &Spec, argv: Argv<'_>, client: &Client, worker: &WorkerSta
 
 /// Returns a request's arguments for the slow log, with secrets redacted.
 fn slowlog_args(argv: Argv<'_>) -> SlowArgs {
-    let public = public_arg_count(argv);
-    SlowArgs::new((0..argv.len()).map(|at| if at < public { argv.get(at) } else { b"(redacted)" }))
+    SlowArgs::new(redacted(argv))
 }
 
 impl Gathered {

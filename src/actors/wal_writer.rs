@@ -236,6 +236,11 @@ pub struct PersistDecisions {
     pub second: u64,
 }
 
+/// Syncs all records received so far. Returns false if that failed and the node must stop.
+#[derive(Message)]
+#[rtype(result = "bool")]
+pub struct SyncLog;
+
 /// Flushes the log and records a clean shutdown.
 #[derive(Message)]
 #[rtype(result = "()")]
@@ -422,12 +427,12 @@ impl WalWriter {
         ctx.run_later(pause, WalWriter::maintain);
     }
 
-    fn sync(&mut self) {
+    /// Writes and syncs all pending records. Returns whether the sync succeeded.
+    fn sync(&mut self) -> bool {
         self.flush();
-        if let Err(error) = self.log.sync() {
-            (self.stop)(&error.to_string());
-        }
+        let synced = self.log.sync().map_err(|error| (self.stop)(&error.to_string()));
         self.publish_stats();
+        synced.is_ok()
     }
 }
 
@@ -437,7 +442,9 @@ impl Actor for WalWriter {
     fn started(&mut self, ctx: &mut Context<Self>) {
         ctx.set_mailbox_capacity(MAILBOX);
         self.publish_stats();
-        run_interval(ctx, SYNC_EVERY, |log, _| log.sync());
+        run_interval(ctx, SYNC_EVERY, |log, _| {
+            log.sync();
+        });
         ctx.run_later(COLLECT_EVERY, WalWriter::maintain);
         ctx.spawn(Drained);
     }
@@ -495,6 +502,14 @@ impl Handler<Append> for WalWriter {
             }
             numbers.into_iter().for_each(|(id, number, sync)| waiting.add(id, number, sync));
         }
+    }
+}
+
+impl Handler<SyncLog> for WalWriter {
+    type Result = bool;
+
+    fn handle(&mut self, _: SyncLog, _: &mut Context<Self>) -> bool {
+        self.sync()
     }
 }
 

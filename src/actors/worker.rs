@@ -336,9 +336,10 @@ impl WorkerState {
         self.stats.replace(Arc::new(stats));
     }
 
-    /// Returns a copy of `stats` with this thread's settings.
+    /// Returns a copy of `stats` with this thread's settings and time of the last `SAVE`.
     pub fn with_settings(&self, stats: &NodeStats) -> NodeStats {
-        NodeStats { settings: self.stats.borrow().settings.clone(), ..stats.clone() }
+        let own = self.stats.borrow();
+        NodeStats { settings: own.settings.clone(), saved_at: own.saved_at, ..stats.clone() }
     }
 
     /// Answers a node-wide query for this thread's clients.
@@ -372,6 +373,12 @@ impl WorkerState {
             }
             WorkerRequest::ResetCounters => {
                 self.command_stats.reset(*self.counters.borrow());
+                WorkerResponse::Done
+            }
+            WorkerRequest::Saved(at) => {
+                let mut stats = self.stats.borrow_mut();
+                let stats = Arc::make_mut(&mut stats);
+                stats.saved_at = stats.saved_at.max(at);
                 WorkerResponse::Done
             }
             // The Bucket handles these itself.

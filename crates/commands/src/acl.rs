@@ -123,11 +123,18 @@ pub fn public_arg_count(argv: Argv<'_>) -> usize {
     let last = match () {
         () if is(0, "auth") => Some(0),
         () if is(0, "hello") => behind(&["auth"]).or((!is(2, "setname")).then_some(1)),
+        () if is(0, "migrate") => behind(&["auth", "auth2"]),
         () if is(0, "acl") => behind(&["setuser", "dryrun"]),
         () if is(0, "config") => behind(&["requirepass", "masterauth"]),
         () => None,
     };
     last.map_or(argv.len(), |last| argv.len().min(last + 1))
+}
+
+/// Returns a request's arguments, with a placeholder for each that may contain a password.
+pub fn redacted(argv: Argv<'_>) -> impl ExactSizeIterator<Item = &[u8]> {
+    let public = public_arg_count(argv);
+    (0..argv.len()).map(move |at| if at < public { argv.get(at) } else { b"(redacted)" })
 }
 
 fn whoami(client: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {

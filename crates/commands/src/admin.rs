@@ -8,7 +8,7 @@ use super::spec::{
     ADMIN, ADMINISTRATION, ALLOW_BUSY, BLOCKING, CONNECTION, CommandGroup, Doc, FAST, Keys,
     LOADING, NO_KEYS, NO_MULTI, NOSCRIPT, READONLY, Run, STALE, Spec, Split, data,
 };
-use super::stats::{NodeStats, REDIS_VERSION, runs};
+use super::stats::{NodeStats, REDIS_VERSION};
 use super::{Call, NOT_AN_INTEGER, SYNTAX};
 use quorate_store::number::parse_int;
 
@@ -23,8 +23,6 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "debug", arity: -2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Node(debug),
         doc: doc("1.0.0", "Provides test hooks: SLEEP pauses the connection, and SET-ACTIVE-EXPIRE toggles background removal of expired keys.",
             "SLEEP seconds | SET-ACTIVE-EXPIRE 0 | 1") },
-    Spec { name: "lastsave", arity: 1, flags: LOADING | STALE | FAST | ADMINISTRATION, keys: NO_KEYS, run: Run::Session(lastsave),
-        doc: doc("1.0.0", "Returns the node's start time. Writes are logged continuously, so there is no last save.", "") },
     Spec { name: "lolwut", arity: -1, flags: READONLY | FAST, keys: NO_KEYS, run: Run::Session(lolwut),
         doc: doc("5.0.0", "Returns the versions of Quorate and of the Redis commands that it implements.", "[VERSION version]") },
     Spec { name: "memory", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: MEMORY, bare: None },
@@ -122,8 +120,7 @@ fn shutdown(
         reply.error(SYNTAX);
         return None;
     }
-    let unlogged = (0..).zip(&stats.guarantees).filter(|(_, guarantee)| !guarantee.is_logged);
-    let unlogged = runs(unlogged.map(|(table, _)| table));
+    let unlogged = stats.unlogged_tables();
     if save && !force && !unlogged.is_empty() {
         reply.error(&format!(
             "ERR Errors trying to SHUTDOWN. Tables with durability none ({unlogged}) cannot be \
@@ -136,16 +133,6 @@ fn shutdown(
         (false, true) => NodeQuery::Shutdown(ShutdownMode::Now),
         (false, false) => NodeQuery::Shutdown(ShutdownMode::HandOver),
     })
-}
-
-fn lastsave(
-    _: &mut Client,
-    stats: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    reply.int((stats.started_at.0 / 1000) as i64);
-    SessionAction::Continue
 }
 
 fn role(_: &mut Client, stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {

@@ -3,6 +3,7 @@
 use super::acl::AclCommand;
 use super::argv::Argv;
 use super::connection::{HelloOptions, hello};
+use super::persistence::SyncOptions;
 use super::reply::Reply;
 use super::spec::{self, Run, Spec};
 use super::stats::NodeStats;
@@ -51,6 +52,8 @@ pub struct Client {
     pub is_cluster_mode: bool,
     /// Whether `READONLY` is in effect, so that reads on the cluster port are not redirected.
     pub is_readonly: bool,
+    /// The options that `REPLCONF` has set for a later `SYNC`.
+    pub sync: SyncOptions,
     /// Whether the client is blocked in a command such as `BLPOP`.
     pub blocked: bool,
     /// The time at which the client connected.
@@ -139,6 +142,7 @@ impl Client {
             is_sentinel: false,
             is_cluster_mode: false,
             is_readonly: false,
+            sync: SyncOptions::default(),
             blocked: false,
             connected_at: now,
             active_at: now,
@@ -177,6 +181,7 @@ impl Client {
         }
         self.monitor = false;
         self.is_readonly = false;
+        self.sync = SyncOptions::default();
     }
 
     /// Activates a pending `CLIENT REPLY SKIP`. Call this before each command.

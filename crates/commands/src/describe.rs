@@ -8,9 +8,10 @@
 
 use super::argv::Argv;
 use super::client::{Client, SessionAction};
+use super::migrate;
 use super::reply::Reply;
 use super::sort;
-use super::spec::{self, CommandGroup, Keys, NO_KEYS, READONLY, SORTS, Spec};
+use super::spec::{self, CommandGroup, Keys, MOVABLE_KEYS, NO_KEYS, READONLY, SORTS, Spec};
 use super::stats::NodeStats;
 use super::strings;
 use quorate_base::ids::{PartitionId, TableIndex};
@@ -35,7 +36,7 @@ enum KeyPosition {
     /// The keys follow a `numkeys` argument at the first index, and are the second number apart.
     Counted(i16, i16),
     /// The keys follow a keyword, which is searched for from the given index. They are either one
-    /// argument or the first half of the remaining arguments.
+    /// argument, the first half of the remaining arguments, or all of them.
     AfterKeyword(&'static str, i16, KeywordKeys),
     /// The position cannot be determined without command-specific parsing.
     Unknown,
@@ -46,6 +47,7 @@ enum KeyPosition {
 enum KeywordKeys {
     One,
     HalfOfAll,
+    All,
 }
 
 // Key specification flags, from an existence check (`METADATA_READ`) to access that depends on the
@@ -120,6 +122,10 @@ fn key_specs(spec: &Spec) -> Vec<KeySpec> {
         "lmove" | "rpoplpush" | "smove" | "blmove" | "brpoplpush" => {
             vec![at(TAKE, 1, 1), at(EXTEND, 2, 2)]
         }
+        "migrate" => {
+            let incomplete = &["RW", "access", "delete", "incomplete"];
+            vec![all(TAKE), behind(incomplete, "KEYS", -2, KeywordKeys::All)]
+        }
         "xackdel" => vec![all(&["RW", "update", "delete"])],
         "delex" => vec![all(&["RW", "delete", "variable_flags"])],
         "sinterstore" | "sdiffstore" | "sunionstore" => vec![at(REPLACE, 1, 1), at(READ, 2, -1)],
@@ -183,6 +189,7 @@ fn tips(full_name: &str) -> &'static [&'static str] {
         | "memory|doctor"
         | "memory|malloc-stats"
         | "memory|stats"
+        | "migrate"
         | "object|encoding"
         | "object|freq"
         | "object|idletime"
@@ -294,7 +301,11 @@ fn describe_keys(spec: &KeySpec, reply: &mut Reply<'_>) {
         KeyPosition::AfterKeyword(arg, from, run) => {
             let fields = [("keyword", Word(arg)), ("startfrom", Number(from))];
             search(reply, "begin_search", "keyword", &fields);
-            let (last, limit) = if run == KeywordKeys::One { (0, 0) } else { (-1, 2) };
+            let (last, limit) = match run {
+                KeywordKeys::One => (0, 0),
+                KeywordKeys::HalfOfAll => (-1, 2),
+                KeywordKeys::All => (-1, 0),
+            };
             search(reply, "find_keys", "range", &range(last, 1, limit));
         }
         KeyPosition::Unknown => {
@@ -392,6 +403,9 @@ pub fn visit_keys(spec: &Spec, argv: Argv<'_>, visit: &mut dyn FnMut(&[u8])) {
         let count = callee.keys(argv.get(2), argv.len().saturating_sub(3)).unwrap_or(0);
         return argv.from(3).take(count).for_each(visit);
     }
+    if spec.flags & MOVABLE_KEYS != 0 && spec.name == "migrate" {
+        return migrate::keys(argv).for_each(visit);
+    }
     let Some((code, reach)) = spec.data().and_then(|data| Some((data.code, data.visit_keys?)))
     else {
         return spec.keys.positions(argv.len()).for_each(|at| visit(argv.get(at)));
@@ -407,6 +421,7 @@ pub fn visit_keys(spec: &Spec, argv: Argv<'_>, visit: &mut dyn FnMut(&[u8])) {
 pub fn unnamed_keys(spec: &Spec, argv: Argv<'_>) -> Option<&'static str> {
     match (spec.doc.group, spec.name) {
         (CommandGroup::Cluster, "backup" | "image") => Some("A backup"),
+        (CommandGroup::Server, "sync") => Some("An export"),
         _ if spec.flags & SORTS != 0 => sort::dynamic_key_option(argv),
         _ => None,
     }
@@ -414,6 +429,9 @@ pub fn unnamed_keys(spec: &Spec, argv: Argv<'_>) -> Option<&'static str> {
 
 /// Returns the keys of a request with their flags, or `None` if the arguments are invalid.
 fn keys_of<'a>(spec: &Spec, argv: Argv<'a>) -> Option<Vec<(&'a [u8], &'static [&'static str])>> {
+    if spec.name == "migrate" {
+        return Some(migrate::keys(argv).map(|key| (key, TAKE)).collect());
+    }
     let flags = |flags| narrowed(spec, argv).unwrap_or(flags);
     let mut keys = Vec::new();
     for run in key_specs(spec) {
@@ -439,6 +457,7 @@ fn keys_of<'a>(spec: &Spec, argv: Argv<'a>) -> Option<Vec<(&'a [u8], &'static [&
                 let number = |first| match run_of {
                     KeywordKeys::One => 1,
                     KeywordKeys::HalfOfAll => (argv.len() - first) / 2,
+                    KeywordKeys::All => argv.len() - first,
                 };
                 keys.extend(first.into_iter().flat_map(|first| {
                     argv.from(first).take(number(first)).map(|key| (key, flags(run.flags)))

@@ -18,6 +18,8 @@ mod build;
 mod code;
 mod crc64;
 mod dumped;
+pub mod export;
+mod file;
 mod intset;
 mod legacy;
 mod libraries;
@@ -28,6 +30,7 @@ mod payload;
 mod round_trip;
 mod stream;
 mod strings;
+mod target;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -54,6 +57,7 @@ use quorate_store::packed::intset::IntSet;
 use quorate_store::tables::{Expires, KeyHasher, Tables};
 use quorate_store::value::{Encoding, Value, ValueBuf};
 use std::borrow::Cow;
+pub use target::RdbTarget;
 use write::dump_value;
 
 const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
@@ -99,7 +103,7 @@ fn payload(value: Value<'_>) -> Vec<u8> {
     payload.raw(&[value.encoding().number()]);
     match value {
         Value::Encoded(_, content) => payload.raw(content),
-        Value::Large(large) => payload.append(|bytes| large.write_whole(bytes)),
+        Value::Large(large) => large.write_whole(payload.bytes_mut()),
     }
     payload.finish()
 }

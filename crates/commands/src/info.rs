@@ -166,7 +166,10 @@ fn persistence(stats: &NodeStats, section: &mut InfoSection) {
     let durability = stats.classes.first().map_or("none", |class| class.durability);
     section.field("loading", 0);
     section.field("async_loading", 0);
+    // `BGSAVE` completes before it replies, and replies with any error itself.
     section.field("rdb_bgsave_in_progress", 0);
+    section.field("rdb_last_save_time", stats.last_save());
+    section.field("rdb_last_bgsave_status", "ok");
     section.field("aof_enabled", u8::from(durability != "none"));
     section.field("aof_rewrite_in_progress", 0);
     // A node exits if a disk write fails, so a running node always reports `ok`.

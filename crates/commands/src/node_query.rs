@@ -8,6 +8,7 @@
 use super::argv::{Argv, ArgvBuf};
 use super::client::ClientInfo;
 use super::latency::{self, SlowLogEntry, Spike};
+use super::migrate::Migration;
 use super::reply::Reply;
 use super::settings::SettingsChange;
 use super::stats::NodeStats;
@@ -31,6 +32,12 @@ pub enum NodeQuery {
     Shutdown(ShutdownMode),
     /// Replies to `SHUTDOWN ABORT`, which depends on whether the process is stopping.
     AbortShutdown,
+    /// Syncs the node's log, advances `LASTSAVE`, and replies with this status.
+    Save(&'static str),
+    /// Sends the whole cluster as an RDB file, and closes the connection.
+    SendRdb,
+    /// Moves keys to another server.
+    Migrate(Box<Migration>),
 }
 
 /// The way in which a stopping node gives up its partitions.
@@ -87,6 +94,8 @@ pub enum WorkerRequest {
     SetLeader(PartitionId, NodeId),
     /// Takes a snapshot of every local partition.
     Snapshot,
+    /// Records the time of a `SAVE`.
+    Saved(Millis),
 }
 
 /// A worker thread's response.

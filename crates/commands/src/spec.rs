@@ -18,8 +18,8 @@ use super::scripts::{Callee, ScriptCommand};
 use super::stats::NodeStats;
 use super::{
     admin, bits, blocking, catalog, cluster, connection, dump, effects, eventual, geo, hashes,
-    hyperloglog, keys, latency, lcs, lists, object, pubsub, rename, scan, scripts, server, sets,
-    sort, sorted_sets, streams, strings, transaction, waits,
+    hyperloglog, keys, latency, lcs, lists, migrate, object, persistence, pubsub, rename, scan,
+    scripts, server, sets, sort, sorted_sets, streams, strings, transaction, waits,
 };
 use quorate_base::ids::TableIndex;
 use quorate_batch::machine::{Answered, Scope};
@@ -29,7 +29,7 @@ use quorate_store::tables::Access;
 use std::ops::Range;
 
 /// The specs of all client commands, one slice per module.
-const GROUPS: [&[Spec]; 27] = [
+const GROUPS: [&[Spec]; 29] = [
     connection::COMMANDS,
     server::COMMANDS,
     admin::COMMANDS,
@@ -40,6 +40,8 @@ const GROUPS: [&[Spec]; 27] = [
     rename::COMMANDS,
     object::COMMANDS,
     dump::COMMANDS,
+    migrate::COMMANDS,
+    persistence::COMMANDS,
     sort::COMMANDS,
     strings::COMMANDS,
     eventual::COMMANDS,
@@ -804,7 +806,7 @@ const ROWS_CONST: [&Spec; ROWS_LEN] = {
 
 /// The number of slots in the name index. There are at least four per name, so most hits and misses
 /// need only one probe.
-const NAME_SLOTS: usize = 1024;
+const NAME_SLOTS: usize = 2048;
 
 /// The name index, an open-addressing hash table. A slot holds an index into `ROWS` plus one, or 0
 /// if it is empty.
@@ -953,7 +955,7 @@ mod tests {
                 // Shard channels are declared as keys so that cluster clients can route by them.
                 let names_shards = spec.flags & PUBSUB != 0;
                 assert!(
-                    spec.keys == NO_KEYS || names_shards,
+                    spec.keys == NO_KEYS || names_shards || name == "migrate",
                     "{name} has keys but is not a data command"
                 );
                 continue;

@@ -18,6 +18,9 @@ pub struct NodeStats {
     pub now: Millis,
     /// The time at which the node started.
     pub started_at: Millis,
+    /// The time of the last `SAVE` or `BGSAVE` on this node, or 0. Each worker thread has its own
+    /// copy.
+    pub saved_at: Millis,
     /// The id of this incarnation of the node, as 40 hexadecimal digits.
     pub run_id: String,
     /// The node's id.
@@ -118,6 +121,19 @@ pub struct NodeStats {
     pub eventual: (u64, u64, u64, u64),
     /// Pub/sub and client tracking statistics.
     pub messages: MessageCounts,
+}
+
+impl NodeStats {
+    /// Returns the reply to `LASTSAVE`, in Unix seconds. As in Redis, it is initially the start time.
+    pub fn last_save(&self) -> u64 {
+        self.saved_at.max(self.started_at).0 / 1000
+    }
+
+    /// Lists the tables with `durability: none`, such as `1-3, 7`.
+    pub(crate) fn unlogged_tables(&self) -> String {
+        let unlogged = (0..).zip(&self.guarantees).filter(|(_, guarantee)| !guarantee.is_logged);
+        runs(unlogged.map(|(table, _)| table))
+    }
 }
 
 /// The statistics of one command, for `INFO commandstats` and `INFO latencystats`.

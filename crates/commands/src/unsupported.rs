@@ -6,7 +6,9 @@ use quorate_store::glob;
 
 pub(crate) const DURABILITY: &str = "persistence is set per table by `durability` in cluster.yaml";
 pub(crate) const NO_RDB: &str =
-    "there are no RDB files: set `durability` in cluster.yaml, or run admin backup";
+    "nodes keep no RDB files: set `durability` in cluster.yaml, or run admin export";
+pub(crate) const NO_REPLICATION: &str = "a Redis replica cannot follow this cluster; copy the data \
+     with `quorate --role admin export`, or with `redis-cli --rdb` of version 6.2 or later";
 pub(crate) const NO_REPLICAS: &str = "replication is set per table by `replicas` in cluster.yaml";
 pub(crate) const NO_DEFRAG: &str =
     "memory is not defragmented: restart one node at a time to compact it";
@@ -16,17 +18,15 @@ const MEMBERSHIP: &str = "nodes and slots are set by `nodes` and `partitions` in
 /// Comma-separated command names, and what to do instead.
 pub(crate) const UNSUPPORTED: &[(&str, &str)] = &[
     (
-        "SAVE, BGSAVE, BGREWRITEAOF",
+        "BGREWRITEAOF",
         "writes are logged continuously; use CLUSTER SNAPSHOT to compact the log, or \
          `quorate --role admin backup` for a copy",
     ),
     ("REPLICAOF, SLAVEOF, CLUSTER REPLICATE", "set `replicas` in cluster.yaml"),
-    (
-        "SYNC, PSYNC, REPLCONF, CLIENT IMPORT-SOURCE",
-        "copy data with `quorate --role admin backup`, or with SCAN, DUMP and RESTORE",
-    ),
+    ("PSYNC", NO_REPLICATION),
+    ("CLIENT IMPORT-SOURCE", "copy data with SCAN, DUMP and RESTORE"),
     ("FAILOVER, CLUSTER FAILOVER", "failover is automatic; use CLUSTER TRANSFER to move a leader"),
-    ("MIGRATE, RESTORE-ASKING", "use DUMP and RESTORE"),
+    ("RESTORE-ASKING", "use RESTORE"),
     ("ASKING, CLIENT CAPA", "every node serves every key, so send the command directly"),
     (
         "CLUSTER MEET, CLUSTER FORGET, CLUSTER RESET, CLUSTER SAVECONFIG, CLUSTER BUMPEPOCH, \

@@ -3,6 +3,7 @@
 //! [`ReplyReader`] only finds the end of each reply, which is enough for a load generator.
 //! [`Value::parse`] decodes a complete reply. Both support RESP2 and RESP3.
 
+use quorate_commands::dump::export::ImageHandle;
 use quorate_commands::reply::Reply;
 use quorate_store::number::parse_int;
 use std::fmt;
@@ -216,6 +217,20 @@ impl Value {
             }
         }
     }
+}
+
+/// Returns the images that a reply to `CLUSTER BACKUP` lists, or `None` for any other reply.
+pub fn backup_images(reply: &Value) -> Option<Vec<ImageHandle>> {
+    let Value::Array(images) = reply else { return None };
+    let image = |image: &Value| {
+        let Value::Array(fields) = image else { return None };
+        let [Value::Bulk(token), Value::Int(keys), Value::Int(partition)] = &fields[..] else {
+            return None;
+        };
+        let partition = u16::try_from(*partition).ok()?;
+        Some(ImageHandle { partition, token: token.clone(), keys: keys.unsigned_abs() })
+    };
+    images.iter().map(image).collect()
 }
 
 fn parse_at(buf: &[u8], at: &mut usize, depth: usize) -> Result<Value, ReplyError> {

@@ -12,6 +12,7 @@
 pub mod context;
 pub mod crdt;
 pub mod delta;
+pub mod merged;
 pub mod progress;
 pub mod record;
 pub mod replica;

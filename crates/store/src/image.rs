@@ -129,3 +129,60 @@ impl ImageReader {
         if self.ended { Ok(self.items) } else { Err("truncated backup file".into()) }
     }
 }
+
+/// A decoder for an image that arrives in chunks of any size.
+#[derive(Debug, Default)]
+pub struct ImageStream {
+    /// `None` until the prefix has arrived.
+    reader: Option<ImageReader>,
+    /// The bytes that have arrived but are not decoded yet.
+    input: Vec<u8>,
+}
+
+impl ImageStream {
+    /// Appends the next chunk.
+    pub fn push(&mut self, chunk: &[u8]) {
+        self.input.extend_from_slice(chunk);
+    }
+
+    /// Decodes up to `blocks` complete blocks, and passes their items to `put`.
+    ///
+    /// # Errors
+    /// Fails if the image is corrupt.
+    pub fn decode(
+        &mut self,
+        blocks: usize,
+        put: &mut dyn FnMut(PagedItem<'_>),
+    ) -> Result<(), String> {
+        let mut rest = &self.input[..];
+        let reader = match (&mut self.reader, rest.split_first_chunk()) {
+            (Some(reader), _) => reader,
+            (None, None) => return Ok(()),
+            (reader @ None, Some((prefix, after))) => {
+                rest = after;
+                reader.insert(ImageReader::read(*prefix)?)
+            }
+        };
+        for _ in 0..blocks {
+            let Some((head, after)) = rest.split_first_chunk() else { break };
+            let length = ImageReader::content_bytes(*head)?;
+            let Some((content, after)) = after.split_at_checked(length) else { break };
+            reader.take(*head, content, put)?;
+            rest = after;
+        }
+        let decoded = self.input.len() - rest.len();
+        self.input.drain(..decoded);
+        Ok(())
+    }
+
+    /// Returns the watermark, if the image is from a replica of eventual tables and its first block
+    /// has been decoded.
+    pub fn watermark(&self) -> Option<&ImageWatermark> {
+        self.reader.as_ref()?.watermark.as_ref()
+    }
+
+    /// Returns whether the end block has been decoded.
+    pub fn is_complete(&self) -> bool {
+        self.reader.as_ref().is_some_and(|reader| reader.ended)
+    }
+}

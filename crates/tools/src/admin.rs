@@ -5,6 +5,7 @@
 
 mod availability;
 mod backup;
+mod export;
 #[cfg(test)]
 mod fake;
 mod functions;
@@ -105,6 +106,8 @@ enum AdminCommand {
         #[arg(long, alias = "patience", default_value_t = 60, value_name = "SECONDS")]
         timeout: u16,
     },
+    /// Write one moment of the whole cluster as an RDB file for Redis or Valkey
+    Export(export::ExportArgs),
     /// Force a stopped node to continue alone in partitions that have permanently lost their quorum
     Recover {
         /// ID of the surviving node; it must be stopped, with its data directory on this machine
@@ -183,6 +186,7 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         AdminCommand::Backup { dir, skip_tables, timeout } => {
             backup::take(&cluster, dir, skip_tables, seconds(timeout))
         }
+        AdminCommand::Export(args) => export::run(&cluster, args),
         AdminCommand::Restore { force, settings, from, timeout, .. } => {
             let held = match (from, force) {
                 (Some(keys), _) => ExistingKeys::Resume(*keys),

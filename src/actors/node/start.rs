@@ -149,7 +149,7 @@ pub async fn start(
         actors.coordinator.clone(),
         actors.locks.clone(),
         users.start(),
-        actors.disk.as_ref().map(|(_, snapshot_store)| snapshot_store.clone()),
+        actors.disk.clone(),
         sentinel.map(Actor::start),
     );
     plan.start_watchdog(router.clone(), log_counts.clone());

@@ -153,7 +153,7 @@ fn compile(worker: &WorkerState, text: &[u8], max: Duration) -> Result<Program, 
 }
 
 /// Returns the current libraries and their version.
-async fn libraries(worker: &Rc<WorkerState>) -> Result<(Arc<Libraries>, Sha), Refused> {
+pub(super) async fn libraries(worker: &Rc<WorkerState>) -> Result<(Arc<Libraries>, Sha), Refused> {
     let (known, version) = worker.scripts.cache.borrow().libraries();
     let answer = query_catalog(worker, CatalogQuery::Libraries(version)).await?;
     let texts = match answer.content.as_deref() {

@@ -264,7 +264,7 @@ pub(super) fn needs_majority(spec: &Spec, table: TableIndex, worker: &WorkerStat
         Run::Acl(command) => {
             matches!(command, AclCommand::SetUser | AclCommand::DeleteUsers | AclCommand::Load)
         }
-        _ => spec.is_exec(),
+        _ => spec.is_exec() || matches!(spec.name, "migrate" | "sync"),
     };
     worker.serves()
         && (spec.data().is_some() && worker.needs_quorum(table)

@@ -188,6 +188,12 @@ impl Session {
                 tokio::time::sleep(Duration::from_millis(ms)).await;
                 Reply::new(out, self.state.client.resp3).ok();
             }
+            NodeQuery::Save(status) => {
+                self.save().await?;
+                Reply::new(out, false).simple(status);
+            }
+            NodeQuery::SendRdb => Box::pin(self.send_rdb(out)).await?,
+            NodeQuery::Migrate(migration) => Box::pin(self.migrate(&migration, out)).await?,
             NodeQuery::Shutdown(mode) => return self.shut_down(mode).await,
             NodeQuery::AbortShutdown => {
                 Reply::new(out, false).error(match self.worker.setup.shutdown.is_closed() {

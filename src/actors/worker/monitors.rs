@@ -3,6 +3,7 @@
 use super::WorkerState;
 use crate::actors::bucket::BucketQuery;
 use quorate_base::ids::TableIndex;
+use quorate_commands::acl::redacted;
 use quorate_commands::argv::Argv;
 use quorate_commands::client::Client;
 use quorate_commands::node_query::{ClientFilter, WorkerRequest};
@@ -39,9 +40,9 @@ impl WorkerState {
         !self.monitors.0.borrow().is_empty()
     }
 
-    /// Sends a client's command to the monitors.
+    /// Sends a client's command to the monitors, with secrets redacted.
     pub fn feed_monitors(&self, client: &Client, argv: Argv<'_>) {
-        self.feed_monitors_from(&client.address, client.table, argv.from(0));
+        self.feed_monitors_from(&client.address, client.table, redacted(argv));
     }
 
     /// Sends a command to the monitors, and disconnects any whose queue is full. `source` is the

@@ -22,6 +22,8 @@ pub(super) const LIST_QUICKLIST_2: u8 = 18;
 pub(super) const STREAM_2: u8 = 19;
 pub(super) const SET_LISTPACK: u8 = 20;
 pub(super) const STREAM_3: u8 = 21;
+/// A hash whose fields may expire, in the format of Valkey 9.
+pub(super) const VALKEY_HASH_EXPIRING: u8 = 22;
 /// A hash whose fields may expire.
 pub(super) const HASH_EXPIRING: u8 = 24;
 pub(super) const HASH_EXPIRING_LISTPACK: u8 = 25;

@@ -28,10 +28,15 @@ static CRC64: [[u64; 256]; 8] = {
     tables
 };
 
-/// Computes the checksum eight bytes at a time, like the CRC16 of slots (`cluster/slots.rs`).
+/// Returns the checksum of `bytes`.
 pub(super) fn crc64(bytes: &[u8]) -> u64 {
+    extend(0, bytes)
+}
+
+/// Continues a checksum eight bytes at a time, like the CRC16 of slots (`cluster/slots.rs`).
+pub(super) fn extend(crc: u64, bytes: &[u8]) -> u64 {
     let (chunks, rest) = bytes.as_chunks::<8>();
-    let crc = chunks.iter().fold(0, |crc: u64, chunk| {
+    let crc = chunks.iter().fold(crc, |crc: u64, chunk| {
         let mixed = (crc ^ u64::from_le_bytes(*chunk)).to_le_bytes();
         let behind = CRC64.iter().rev().zip(mixed);
         behind.fold(0, |crc, (table, byte)| crc ^ table[usize::from(byte)])

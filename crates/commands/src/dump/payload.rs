@@ -26,7 +26,7 @@ pub(super) const VERSION_WITH_EXPIRY: u16 = 12;
 /// The newest RDB version that can be read.
 const VERSION_MAX: u16 = VERSION_WITH_EXPIRY;
 /// The size in bytes of the version and the checksum.
-const FOOTER_BYTES: usize = 10;
+pub(super) const FOOTER_BYTES: usize = 10;
 
 const LENGTH_14: u8 = 0x40;
 const LENGTH_32: u8 = 0x80;
@@ -41,8 +41,8 @@ const INTEGER_TEXT_MAX: usize = 11;
 /// Strings up to this length are never compressed.
 const PLAIN_MAX: usize = 20;
 
-/// A payload builder.
-#[derive(Debug)]
+/// A builder for a payload, or for a part of an RDB file.
+#[derive(Debug, Default)]
 pub(super) struct PayloadWriter {
     bytes: Vec<u8>,
     compressor: Compressor,
@@ -56,14 +56,23 @@ impl PayloadWriter {
         PayloadWriter { bytes, compressor: Compressor::default() }
     }
 
+    /// Returns the bytes written so far.
+    pub(super) fn bytes_mut(&mut self) -> &mut Vec<u8> {
+        &mut self.bytes
+    }
+
+    /// Appends a type code, then whatever `write` appends. `write` returns the code.
+    pub(super) fn typed(&mut self, write: impl FnOnce(&mut PayloadWriter) -> u8) -> u8 {
+        let at = self.bytes.len();
+        self.bytes.push(0);
+        let code = write(self);
+        self.bytes[at] = code;
+        code
+    }
+
     /// Appends bytes without encoding them.
     pub(super) fn raw(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
-    }
-
-    /// Lets `write` append directly to the payload buffer.
-    pub(super) fn append(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
-        write(&mut self.bytes);
     }
 
     pub(super) fn length(&mut self, length: u64) {

@@ -13,7 +13,7 @@
 
 use super::code;
 use super::listpack::{Listpack, ListpackEntries};
-use super::payload::{PayloadReader, PayloadWriter, VERSION_WITH_ACTIVE_TIME};
+use super::payload::{PayloadReader, PayloadWriter};
 use super::strings::Strings;
 use crate::streams::NAME_BYTES_MAX;
 use quorate_base::ids::Millis;
@@ -213,32 +213,39 @@ impl BlocksWriter {
     }
 }
 
-/// Serialises a stream.
-pub(super) fn dump_stream(stream: &Stream, thresholds: Thresholds) -> Vec<u8> {
+/// Returns whether the stream needs the format of Redis 7.2. The older format, which more servers
+/// read, implies that each consumer was last active when it was last seen.
+pub(super) fn needs_active_time(stream: &Stream) -> bool {
+    let mut consumers = stream.groups().flat_map(|group| group.consumers());
+    consumers.any(|consumer| consumer.active() != Some(consumer.seen()))
+}
+
+/// Appends a stream, with the active times of its consumers if `has_active` is set. Returns its
+/// type code.
+pub(super) fn write_stream(
+    out: &mut PayloadWriter,
+    stream: &Stream,
+    thresholds: Thresholds,
+    has_active: bool,
+) -> u8 {
     let limits = (thresholds.stream_block_bytes, thresholds.stream_block_entries);
     let mut writer = BlocksWriter { limits, blocks: Vec::new(), open: None };
     let log = stream.log();
     log.range(EntryId::MIN, EntryId::MAX).for_each(|entry| writer.push(entry));
     writer.blocks.extend(writer.open.take().map(OpenBlock::finish));
-    let bytes = writer.blocks.iter().map(|(_, block)| block.len() + 20).sum();
-    // More versions of Redis read the older format, which implies that both times are equal.
-    let mut consumers = stream.groups().flat_map(|group| group.consumers());
-    let has_active = consumers.any(|consumer| consumer.active() != Some(consumer.seen()));
-    let code = if has_active { code::STREAM_3 } else { code::STREAM_2 };
-    let mut payload = PayloadWriter::new(code, bytes);
-    payload.length(writer.blocks.len() as u64);
-    for (first, block) in &writer.blocks {
-        payload.string(&id_bytes(*first));
-        payload.string(block);
+    out.length(writer.blocks.len() as u64);
+    for (first, block) in writer.blocks {
+        out.string(&id_bytes(first));
+        out.string(&block);
     }
-    payload.length(log.len() as u64);
-    write_id(&mut payload, log.last_id());
-    write_id(&mut payload, log.first().map_or(EntryId::MIN, |entry| entry.id));
-    write_id(&mut payload, log.max_removed_id());
-    payload.length(log.added());
-    payload.length(stream.groups_len() as u64);
-    stream.groups().for_each(|group| write_group(&mut payload, group, has_active));
-    if has_active { payload.finish_as(VERSION_WITH_ACTIVE_TIME) } else { payload.finish() }
+    out.length(log.len() as u64);
+    write_id(out, log.last_id());
+    write_id(out, log.first().map_or(EntryId::MIN, |entry| entry.id));
+    write_id(out, log.max_removed_id());
+    out.length(log.added());
+    out.length(stream.groups_len() as u64);
+    stream.groups().for_each(|group| write_group(out, group, has_active));
+    if has_active { code::STREAM_3 } else { code::STREAM_2 }
 }
 
 /// Encodes an id in big-endian form, so that byte order equals id order.

@@ -1,17 +1,19 @@
 use super::dumped::{Dumped, unpacked_bytes};
 use super::payload::{PayloadReader, PayloadWriter};
-use super::stream::{DumpedConsumer, DumpedGroup, DumpedPending, DumpedStream, dump_stream};
+use super::stream::{DumpedConsumer, DumpedGroup, DumpedPending, DumpedStream};
 use super::strings::Strings;
+use super::write::dump_with;
 use super::{BAD_DATA, BAD_FOOTER, RESTORED_BYTES_MAX, code, write};
 use proptest::prelude::*;
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_store::collection::Thresholds;
 use quorate_store::fields::Field;
+use quorate_store::large::Large;
 use quorate_store::packed::Element;
 use quorate_store::packed::intset::{IntSet, IntSetMut};
 use quorate_store::stream::EntryId;
 use quorate_store::tables::{Access, KeyHasher, KeyRef, Tables};
-use quorate_store::value::ValueBuf;
+use quorate_store::value::{Value, ValueBuf};
 
 /// Decodes a payload that has no footer.
 fn read(body: &[u8]) -> Option<Dumped> {
@@ -30,18 +32,18 @@ fn elements<T: AsRef<[u8]>>(all: &[T]) -> impl ExactSizeIterator<Item = Element<
 }
 
 fn dump_set<T: AsRef<[u8]>>(all: &[T]) -> Vec<u8> {
-    write::dump_set(all.len(), all.iter().map(AsRef::as_ref))
+    dump_with(|out| write::write_set(out, all.len(), all.iter().map(AsRef::as_ref)))
 }
 
 fn dump_hash<T: AsRef<[u8]>>(all: &[T]) -> Vec<u8> {
-    write::dump_hash(all.len() / 2, all.iter().map(AsRef::as_ref))
+    dump_with(|out| write::write_hash(out, all.len() / 2, all.iter().map(AsRef::as_ref)))
 }
 
 fn dump_integers(integers: impl IntoIterator<Item = i64>) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut set = IntSetMut::new(&mut bytes);
     integers.into_iter().for_each(|integer| assert!(set.insert(integer)));
-    write::dump_integers(IntSet::new(&bytes))
+    dump_with(|out| write::write_integers(out, IntSet::new(&bytes)))
 }
 
 /// Serialises a hash from triples of field, value and expiry time (0 for no expiry).
@@ -53,7 +55,7 @@ fn dump_expiring<T: AsRef<[u8]>>(fields: &[(T, T, u64)]) -> Vec<u8> {
             expires: Some(Millis(*moment)).filter(|moment| moment.0 > 0),
         })
     };
-    write::dump_expiring_hash(fields().len(), fields)
+    dump_with(|out| write::write_expiring_hash(out, fields().len(), fields))
 }
 
 const LONG: &str = "xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx";
@@ -235,17 +237,26 @@ fn body(payload: &[u8]) -> &[u8] {
 #[test]
 fn dumps_match_redis_byte_for_byte() {
     let pairs = ["f", "v", "7", ""];
-    assert_eq!(body(&write::dump_list(elements(&NUMBERS), -2)), sample("7.0 list"));
+    assert_eq!(
+        body(&dump_with(|out| write::write_list(out, elements(&NUMBERS), -2))),
+        sample("7.0 list")
+    );
     assert_eq!(body(&dump_integers([-2, 3, 70_000])), sample("7.0 intset"));
     assert_eq!(body(&dump_set(&["5", "-1", "a", ""])), sample("7.0 set"));
-    assert_eq!(body(&write::dump_small_hash(elements(&pairs))), sample("7.0 hash"));
+    assert_eq!(
+        body(&dump_with(|out| write::write_small_hash(out, elements(&pairs)))),
+        sample("7.0 hash")
+    );
     assert_eq!(body(&dump_hash(&["f", LONG])), sample("7.0 long hash"));
     let small = [("a", f64::NEG_INFINITY), ("b", 1.5), ("c", 3.0)];
     let small = small.map(|(member, score)| (Element::new(member.as_bytes()), score));
-    let written = write::dump_small_sorted_set(small.into_iter());
+    let written = dump_with(|out| write::write_small_sorted_set(out, small.into_iter()));
     assert_eq!(body(&written), sample("7.0 sorted set"));
     let long = [(LONG.as_bytes(), 1.5), (b"a", f64::NEG_INFINITY)];
-    assert_eq!(body(&write::dump_sorted_set(2, long.into_iter())), sample("7.0 long sorted set"));
+    assert_eq!(
+        body(&dump_with(|out| write::write_sorted_set(out, 2, long.into_iter()))),
+        sample("7.0 long sorted set")
+    );
     let written = dump_expiring(&[("g", "w", 0), ("f", LONG, FIRST_EXPIRES)]);
     assert_eq!(body(&written), sample("8.2 long expiring hash"));
     assert!(PayloadReader::open(&written).is_ok());
@@ -258,7 +269,8 @@ fn write_stream(stream: &DumpedStream, (bytes, entries): (usize, usize)) -> Vec<
         stream_block_entries: entries,
         ..Thresholds::default()
     };
-    dump_stream(&stream.build().unwrap(), limits)
+    let stream = Large::Stream(stream.build().unwrap());
+    write::dump_value(Value::Large(&stream), (limits, Millis(0)))
 }
 
 #[test]
@@ -275,7 +287,9 @@ fn scores_are_written_as_redis_writes_them() {
     ];
     for (score, text) in texts {
         assert_eq!(&crate::double::format(score)[..], text.as_bytes());
-        let payload = write::dump_small_sorted_set([(Element::new(b"m"), score)].into_iter());
+        let payload = dump_with(|out| {
+            write::write_small_sorted_set(out, [(Element::new(b"m"), score)].into_iter())
+        });
         let Some(Dumped::SortedSet(_, scores)) = read(body(&payload)) else { panic!("{score}") };
         assert_eq!(scores, [score]);
     }
@@ -319,7 +333,11 @@ fn decompressed_size_is_estimated_and_limited() {
             "the contents do not match the declared size"
         );
     }
-    assert_eq!(reach(&write::dump_string(b"short")), 0, "the value is no longer than its payload");
+    assert_eq!(
+        reach(&dump_with(|out| write::write_string(out, b"short"))),
+        0,
+        "the value is no longer than its payload"
+    );
     assert_eq!([reach(b""), reach(b"\0\xc3")], [0, 0]);
     // The size estimate must traverse every format in the same way as the decoder.
     for (name, sample) in SAMPLES {
@@ -334,7 +352,7 @@ fn decompressed_size_is_estimated_and_limited() {
 #[test]
 fn size_limit_applies_to_all_strings_together() {
     // Each string is within the limit, but four of them together exceed it.
-    let run = write::dump_string(&vec![b'x'; RESTORED_BYTES_MAX / 4]);
+    let run = dump_with(|out| write::write_string(out, &vec![b'x'; RESTORED_BYTES_MAX / 4]));
     assert!(run.len() < RESTORED_BYTES_MAX / 200);
     let list = |len: u8| [&[code::LIST, len], &body(&run)[1..].repeat(len.into())[..]].concat();
     assert!(matches!(read(&list(3)), Some(Dumped::List(list)) if list.len() == 3));
@@ -346,7 +364,7 @@ fn bit_flips_and_truncation_are_detected() {
     let tables = Tables::new(KeyHasher::new(7));
     let deserialise =
         |payload: &[u8]| super::deserialise(payload, super::Formats::RedisAndNative, &tables);
-    let payload = write::dump_string(b"some value that is long enough");
+    let payload = dump_with(|out| write::write_string(out, b"some value that is long enough"));
     for at in 0..payload.len() * 8 {
         let mut damaged = payload.clone();
         damaged[at / 8] ^= 1 << (at % 8);
@@ -369,10 +387,12 @@ fn duplicates_are_rejected() {
         dump_set(&twice),
         dump_set(&many),
         dump_hash(&["a", "1", "a", "2"]),
-        write::dump_small_hash(elements(&["a", "1", "a", "2"])),
+        dump_with(|out| write::write_small_hash(out, elements(&["a", "1", "a", "2"]))),
         dump_expiring(&[("a", "1", 5), ("a", "2", 0)]),
-        write::dump_sorted_set(3, scored.into_iter()),
-        write::dump_sorted_set(1000, many.iter().map(|member| (member.as_bytes(), 1.0))),
+        dump_with(|out| write::write_sorted_set(out, 3, scored.into_iter())),
+        dump_with(|out| {
+            write::write_sorted_set(out, 1000, many.iter().map(|member| (member.as_bytes(), 1.0)))
+        }),
     ];
     for payload in payloads {
         assert!(read(body(&payload)).is_some());
@@ -382,8 +402,12 @@ fn duplicates_are_rejected() {
         );
     }
     assert!(
-        super::deserialise(&write::dump_list(elements(&twice), -2), super::Formats::Redis, &tables)
-            .is_ok()
+        super::deserialise(
+            &dump_with(|out| write::write_list(out, elements(&twice), -2)),
+            super::Formats::Redis,
+            &tables
+        )
+        .is_ok()
     );
     let mut stream = sampled_stream();
     stream.groups.extend_from_within(..);
@@ -399,12 +423,12 @@ fn empty_collections_are_rejected() {
     let payloads = [
         dump_set(&empty),
         dump_hash(&empty),
-        write::dump_small_hash(elements(&empty)),
-        write::dump_list(elements(&empty), -2),
+        dump_with(|out| write::write_small_hash(out, elements(&empty))),
+        dump_with(|out| write::write_list(out, elements(&empty), -2)),
         dump_integers([]),
-        write::dump_sorted_set(0, [].into_iter()),
-        write::dump_small_sorted_set([].into_iter()),
-        write::dump_small_hash([Element::new(b"lone")].into_iter()),
+        dump_with(|out| write::write_sorted_set(out, 0, [].into_iter())),
+        dump_with(|out| write::write_small_sorted_set(out, [].into_iter())),
+        dump_with(|out| write::write_small_hash(out, [Element::new(b"lone")].into_iter())),
     ];
     for payload in payloads {
         assert_eq!(read(body(&payload)), None, "{payload:?}");
@@ -471,9 +495,15 @@ fn stream() -> impl Strategy<Value = DumpedStream> {
 fn payload() -> impl Strategy<Value = (Vec<u8>, Dumped)> {
     let all = || prop::collection::vec(string(), 1..40);
     prop_oneof![
-        string().prop_map(|string| (write::dump_string(&string), Dumped::String(string))),
+        string().prop_map(|string| (
+            dump_with(|out| write::write_string(out, &string)),
+            Dumped::String(string)
+        )),
         (all(), -6i64..20).prop_map(|(all, size)| {
-            (write::dump_list(elements(&all), size), Dumped::List(strings(&all)))
+            (
+                dump_with(|out| write::write_list(out, elements(&all), size)),
+                Dumped::List(strings(&all)),
+            )
         }),
         all().prop_map(|all| (dump_set(&all), Dumped::Set(strings(&all)))),
         prop::collection::btree_set(any::<i64>(), 1..40).prop_map(|all| {
@@ -482,17 +512,26 @@ fn payload() -> impl Strategy<Value = (Vec<u8>, Dumped)> {
         }),
         (all(), any::<bool>()).prop_map(|(mut all, small)| {
             all.extend_from_within(..);
-            let written =
-                if small { write::dump_small_hash(elements(&all)) } else { dump_hash(&all) };
+            let written = if small {
+                dump_with(|out| write::write_small_hash(out, elements(&all)))
+            } else {
+                dump_hash(&all)
+            };
             (written, Dumped::Hash(strings(&all)))
         }),
         (all(), any::<bool>(), -1e30..1e30).prop_map(|(all, small, score)| {
             let scores: Vec<f64> = (1..=all.len()).map(|at| score / at as f64).collect();
             let scores_of = || scores.iter().copied();
             let written = if small {
-                write::dump_small_sorted_set(elements(&all).zip(scores_of()))
+                dump_with(|out| write::write_small_sorted_set(out, elements(&all).zip(scores_of())))
             } else {
-                write::dump_sorted_set(all.len(), all.iter().map(Vec::as_slice).zip(scores_of()))
+                dump_with(|out| {
+                    write::write_sorted_set(
+                        out,
+                        all.len(),
+                        all.iter().map(Vec::as_slice).zip(scores_of()),
+                    )
+                })
             };
             (written, Dumped::SortedSet(strings(&all), scores))
         }),

@@ -1,64 +1,100 @@
-//! Serialises values in the formats of Redis 7.0. Every later version reads them. Only a value
-//! that needs a later format uses it.
+//! Serialises values for `DUMP` and for RDB files, in the formats of Redis 7.0. Every later version
+//! reads them. Only a value that needs a later format uses it, and only if the target reads it.
+//!
+//! Each `write_` function appends a value without its type code, and returns the code. In a file,
+//! the key lies between the two.
 
 use super::code;
 use super::intset::write_intset;
 use super::listpack::Listpack;
-use super::payload::{PayloadWriter, VERSION_WITH_EXPIRY};
-use super::stream::dump_stream;
+use super::payload::{PayloadWriter, VERSION, VERSION_WITH_ACTIVE_TIME, VERSION_WITH_EXPIRY};
+use super::stream::{needs_active_time, write_stream};
+use super::target::RdbTarget;
 use crate::double;
 use quorate_base::ids::Millis;
 use quorate_store::collection::Thresholds;
-use quorate_store::fields::Field;
+use quorate_store::fields::{Field, Fields};
 use quorate_store::large::Large;
 use quorate_store::packed::intset::IntSet;
 use quorate_store::packed::{Element, Packed};
 use quorate_store::value::{Encoding, Value};
 use std::ops::Deref;
 
-/// Serialises a value, omitting hash fields that have expired at `now`.
+/// Returns the `DUMP` payload of a value, omitting hash fields that have expired at `now`.
 pub(super) fn dump_value(value: Value<'_>, (thresholds, now): (Thresholds, Millis)) -> Vec<u8> {
+    dump_with(|out| write_value(out, value, (thresholds, now), RdbTarget::Lossless))
+}
+
+/// Returns a payload of the value that `write` appends, with the oldest version that has its type.
+pub(super) fn dump_with(write: impl FnOnce(&mut PayloadWriter) -> u8) -> Vec<u8> {
+    let mut payload = PayloadWriter::default();
+    let version = match payload.typed(write) {
+        code::STREAM_3 => VERSION_WITH_ACTIVE_TIME,
+        code::HASH_EXPIRING => VERSION_WITH_EXPIRY,
+        _ => VERSION,
+    };
+    payload.finish_as(version)
+}
+
+/// Appends a value, omitting hash fields that have expired at `now` and anything that `target`
+/// cannot represent.
+pub(super) fn write_value(
+    out: &mut PayloadWriter,
+    value: Value<'_>,
+    (thresholds, now): (Thresholds, Millis),
+    target: RdbTarget,
+) -> u8 {
     match value {
         Value::Encoded(encoding, content) => {
             let packed = Packed::new(content);
-            let texts = packed.iter().map(Element::text);
             match encoding {
-                Encoding::PackedHash => dump_small_hash(packed.iter()),
-                Encoding::PackedList => dump_list(packed.iter(), thresholds.list_size),
-                Encoding::IntSet => dump_integers(IntSet::new(content)),
+                Encoding::PackedHash => write_small_hash(out, packed.iter()),
+                Encoding::PackedList => write_list(out, packed.iter(), thresholds.list_size),
+                Encoding::IntSet => write_integers(out, IntSet::new(content)),
                 // Redis 7.0 has no compact format for sets with non-integer members.
-                Encoding::PackedSet => dump_set(packed.len(), texts),
-                Encoding::PackedSortedSet => dump_small_sorted_set(packed.scores()),
-                _ => dump_string(content),
+                Encoding::PackedSet => {
+                    write_set(out, packed.len(), packed.iter().map(Element::text))
+                }
+                Encoding::PackedSortedSet => write_small_sorted_set(out, packed.scores()),
+                _ => write_string(out, content),
             }
         }
         Value::Large(Large::Hash(fields)) => {
-            let live = || fields.iter().filter(|field| !field.is_expired(now));
-            match fields.earliest_expiry() {
-                Some(_) => dump_expiring_hash(fields.live(now), live),
-                None => {
-                    let strings = live().flat_map(|field| [field.name, field.value]);
-                    dump_hash(fields.len(), strings)
-                }
+            let (len, live) =
+                (fields.live(now), || fields.iter().filter(|field| !field.is_expired(now)));
+            if !target.has_field_expiry() || !needs_field_expiry(fields, now) {
+                write_hash(out, len, live().flat_map(|field| [field.name, field.value]))
+            } else if target == RdbTarget::Valkey9 {
+                write_valkey_hash(out, len, live())
+            } else {
+                write_expiring_hash(out, len, live)
             }
         }
         Value::Large(Large::List(list)) => {
-            dump_list(list.range(0..list.len()), thresholds.list_size)
+            write_list(out, list.range(0..list.len()), thresholds.list_size)
         }
-        Value::Large(Large::Set(members)) => dump_set(members.len(), members.iter()),
+        Value::Large(Large::Set(members)) => write_set(out, members.len(), members.iter()),
         Value::Large(Large::SortedSet(members)) => {
             let last_first = members.iter().rev().map(|entry| (entry.member, entry.score));
-            dump_sorted_set(members.len(), last_first)
+            write_sorted_set(out, members.len(), last_first)
         }
-        Value::Large(Large::Stream(stream)) => dump_stream(stream, thresholds),
+        Value::Large(Large::Stream(stream)) => {
+            let has_active = target.has_active_time() && needs_active_time(stream);
+            write_stream(out, stream, thresholds, has_active)
+        }
     }
 }
 
-/// Serialises a string.
-pub(crate) fn dump_string(string: &[u8]) -> Vec<u8> {
-    let mut payload = PayloadWriter::new(code::STRING, string.len());
-    payload.string(string);
-    payload.finish()
+/// Returns whether a field will expire after `now`.
+pub(super) fn needs_field_expiry(fields: &Fields, now: Millis) -> bool {
+    fields.earliest_expiry().is_some()
+        && fields.iter().any(|field| field.expires.is_some() && !field.is_expired(now))
+}
+
+/// Appends a string.
+pub(super) fn write_string(out: &mut PayloadWriter, string: &[u8]) -> u8 {
+    out.string(string);
+    code::STRING
 }
 
 /// The size limits of a list node in bytes, for `list-max-listpack-size` values -1 to -5.
@@ -69,12 +105,13 @@ const COUNTED_NODE_BYTES_MAX: usize = 8 << 10;
 /// fits in the current node.
 const ELEMENT_OVERHEAD: usize = 8;
 
-/// Serialises a list. `node_size` is the `list-max-listpack-size` setting, and nodes are filled as
+/// Appends a list. `node_size` is the `list-max-listpack-size` setting, and nodes are filled as
 /// if the elements had been pushed one at a time.
-pub(crate) fn dump_list<'a>(
+pub(super) fn write_list<'a>(
+    out: &mut PayloadWriter,
     elements: impl Iterator<Item = Element<'a>>,
     node_size: i64,
-) -> Vec<u8> {
+) -> u8 {
     let fits = |node: &Listpack, element: Element<'_>| {
         let bytes = node.byte_len() + element.byte_len() + ELEMENT_OVERHEAD;
         match usize::try_from(node_size) {
@@ -94,63 +131,58 @@ pub(crate) fn dump_list<'a>(
         node.push(element);
     }
     nodes.push(node.finish());
-    let bytes = nodes.iter().map(|node| node.len() + 6).sum();
-    let mut payload = PayloadWriter::new(code::LIST_QUICKLIST_2, bytes);
-    payload.length(nodes.len() as u64);
+    out.length(nodes.len() as u64);
     for node in nodes {
-        payload.length(code::PACKED_NODE);
-        payload.string(&node);
+        out.length(code::PACKED_NODE);
+        out.string(&node);
     }
-    payload.finish()
+    code::LIST_QUICKLIST_2
 }
 
-/// Serialises a set of integers as an intset.
-pub(crate) fn dump_integers(integers: IntSet<'_>) -> Vec<u8> {
-    let intset = write_intset(integers);
-    let mut payload = PayloadWriter::new(code::SET_INTSET, intset.len());
-    payload.string(&intset);
-    payload.finish()
+/// Appends a set of integers as an intset.
+pub(super) fn write_integers(out: &mut PayloadWriter, integers: IntSet<'_>) -> u8 {
+    out.string(&write_intset(integers));
+    code::SET_INTSET
 }
 
-/// Serialises a set of `len` members that is not an intset.
-pub(crate) fn dump_set(len: usize, members: impl Iterator<Item: Deref<Target = [u8]>>) -> Vec<u8> {
-    dump_strings(code::SET, len, members)
-}
-
-/// Serialises a hash of `len` fields, given its alternating fields and values.
-pub(crate) fn dump_hash(len: usize, strings: impl Iterator<Item: Deref<Target = [u8]>>) -> Vec<u8> {
-    dump_strings(code::HASH, len, strings)
-}
-
-fn dump_strings(
-    code: u8,
+/// Appends a set of `len` members that is not an intset.
+pub(super) fn write_set(
+    out: &mut PayloadWriter,
     len: usize,
-    strings: impl Iterator<Item: Deref<Target = [u8]>>,
-) -> Vec<u8> {
-    let mut payload = PayloadWriter::new(code, 0);
-    payload.length(len as u64);
-    strings.for_each(|string| payload.string(&string));
-    payload.finish()
+    members: impl Iterator<Item: Deref<Target = [u8]>>,
+) -> u8 {
+    out.length(len as u64);
+    members.for_each(|member| out.string(&member));
+    code::SET
 }
 
-/// Serialises a small hash as a listpack, given its alternating fields and values.
-pub(crate) fn dump_small_hash<'a>(strings: impl Iterator<Item = Element<'a>>) -> Vec<u8> {
+/// Appends a hash of `len` fields, given its alternating fields and values.
+pub(super) fn write_hash<'a>(
+    out: &mut PayloadWriter,
+    len: usize,
+    strings: impl Iterator<Item = &'a [u8]>,
+) -> u8 {
+    out.length(len as u64);
+    strings.for_each(|string| out.string(string));
+    code::HASH
+}
+
+/// Appends a small hash as a listpack, given its alternating fields and values.
+pub(super) fn write_small_hash<'a>(
+    out: &mut PayloadWriter,
+    strings: impl Iterator<Item = Element<'a>>,
+) -> u8 {
     let mut listpack = Listpack::default();
     strings.for_each(|string| listpack.push(string));
-    dump_listpack(code::HASH_LISTPACK, listpack)
+    out.string(&listpack.finish());
+    code::HASH_LISTPACK
 }
 
-fn dump_listpack(code: u8, listpack: Listpack) -> Vec<u8> {
-    let listpack = listpack.finish();
-    let mut payload = PayloadWriter::new(code, listpack.len());
-    payload.string(&listpack);
-    payload.finish()
-}
-
-/// Serialises a small sorted set as a listpack, given its members in ascending order.
-pub(crate) fn dump_small_sorted_set<'a>(
+/// Appends a small sorted set as a listpack, given its members in ascending order.
+pub(super) fn write_small_sorted_set<'a>(
+    out: &mut PayloadWriter,
     members: impl Iterator<Item = (Element<'a>, f64)>,
-) -> Vec<u8> {
+) -> u8 {
     let mut listpack = Listpack::default();
     for (member, score) in members {
         listpack.push(member);
@@ -159,39 +191,55 @@ pub(crate) fn dump_small_sorted_set<'a>(
             None => listpack.push(Element::new(&double::format(score))),
         }
     }
-    dump_listpack(code::SORTED_SET_LISTPACK, listpack)
+    out.string(&listpack.finish());
+    code::SORTED_SET_LISTPACK
 }
 
-/// Serialises a large sorted set, given its members in descending order.
-pub(crate) fn dump_sorted_set<'a>(
+/// Appends a large sorted set, given its members in descending order.
+pub(super) fn write_sorted_set<'a>(
+    out: &mut PayloadWriter,
     len: usize,
     members: impl Iterator<Item = (&'a [u8], f64)>,
-) -> Vec<u8> {
-    let mut payload = PayloadWriter::new(code::SORTED_SET_2, 0);
-    payload.length(len as u64);
+) -> u8 {
+    out.length(len as u64);
     for (member, score) in members {
-        payload.string(member);
-        payload.raw(&score.to_le_bytes());
+        out.string(member);
+        out.raw(&score.to_le_bytes());
     }
-    payload.finish()
+    code::SORTED_SET_2
 }
 
-/// Serialises a hash with expiring fields, in the format that Redis 7.4 introduced.
-pub(crate) fn dump_expiring_hash<'a, I: Iterator<Item = Field<'a>>>(
+/// Appends a hash with expiring fields, in the format that Redis 7.4 introduced.
+pub(super) fn write_expiring_hash<'a, I: Iterator<Item = Field<'a>>>(
+    out: &mut PayloadWriter,
     len: usize,
     fields: impl Fn() -> I,
-) -> Vec<u8> {
+) -> u8 {
     let first = fields().filter_map(|field| field.expires).min().unwrap_or_default();
-    let mut payload = PayloadWriter::new(code::HASH_EXPIRING, 0);
-    payload.raw(&first.0.to_le_bytes());
-    payload.length(len as u64);
+    out.raw(&first.0.to_le_bytes());
+    out.length(len as u64);
     for field in fields() {
         // Store the offset from the earliest expiry plus 1. Zero means no expiry.
-        payload.length(field.expires.map_or(0, |Millis(moment)| moment - first.0 + 1));
-        payload.string(field.name);
-        payload.string(field.value);
+        out.length(field.expires.map_or(0, |Millis(moment)| moment - first.0 + 1));
+        out.string(field.name);
+        out.string(field.value);
     }
-    payload.finish_as(VERSION_WITH_EXPIRY)
+    code::HASH_EXPIRING
+}
+
+/// Appends a hash with expiring fields, in the format of Valkey 9.
+fn write_valkey_hash<'a>(
+    out: &mut PayloadWriter,
+    len: usize,
+    fields: impl Iterator<Item = Field<'a>>,
+) -> u8 {
+    out.length(len as u64);
+    for field in fields {
+        out.string(field.name);
+        out.string(field.value);
+        out.raw(&field.expires.map_or(-1, |at| at.0.cast_signed()).to_le_bytes());
+    }
+    code::VALKEY_HASH_EXPIRING
 }
 
 /// Returns the score as an integer if Redis would write it as one. Negative zero loses its sign.

@@ -15,6 +15,7 @@
 //! `docs/internals/eventual.md` describes the whole protocol.
 
 use super::context::{Context, Dot};
+use super::record::SiblingRule;
 use crate::pages::{self, BlockKind};
 use quorate_base::ids::{Millis, NodeId, PartitionId, ReplicaId};
 use quorate_base::rules::{Rule, enabled};
@@ -225,4 +226,8 @@ pub struct ImageWatermark {
     pub group: PartitionId,
     /// The replica's watermark.
     pub watermark: Context,
+    /// The rule of each eventual table, by index, with which an export selects a key's value. Empty
+    /// in images from earlier versions.
+    #[serde(default)]
+    pub rules: Vec<Option<SiblingRule>>,
 }

@@ -4,6 +4,7 @@ use super::context::{Context, Dot};
 use crate::tables::KeyHasher;
 use crate::varint::{put_varint, take_varint};
 use quorate_base::ids::{Millis, ReplicaId};
+use serde::{Deserialize, Serialize};
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
@@ -57,7 +58,7 @@ pub struct WrittenAt {
 }
 
 /// The rule that selects a sibling for a client that reads a single value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SiblingRule {
     /// No sibling wins. The client learns that there are several and must merge them.
     All,

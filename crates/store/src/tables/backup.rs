@@ -93,8 +93,8 @@ impl Tables {
         let mut bytes = Vec::new();
         image::put_image_prefix(&mut bytes);
         if let Some(copy) = self.eventual() {
-            let mark =
-                ImageWatermark { group: copy.group, watermark: copy.progress.watermark().clone() };
+            let (watermark, rules) = (copy.progress.watermark().clone(), copy.rules.to_vec());
+            let mark = ImageWatermark { group: copy.group, watermark, rules };
             pages::put_value(&mut bytes, pages::BlockKind::Watermark, &mark);
         }
         self.backups.current = Some(Backup {

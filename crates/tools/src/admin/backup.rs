@@ -14,7 +14,8 @@ use super::retry::{Request, RetryingClient, is_transient};
 use super::{Cluster, Node, availability, functions, settings, show, unexpected_reply};
 use crate::output;
 use quorate_base::ids::TABLES;
-use quorate_resp::Value;
+use quorate_commands::dump::export::ImageHandle;
+use quorate_resp::{Value, backup_images};
 use quorate_sys::clock::wall_clock;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -35,7 +36,7 @@ const PIPELINE_DEPTH: usize = 3;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reason that a backup attempt failed.
-enum Failure {
+pub(super) enum Failure {
     /// The point-in-time snapshot was lost. Another attempt may succeed.
     SnapshotLost(String),
     /// A permanent error.
@@ -46,6 +47,14 @@ impl From<String> for Failure {
     fn from(reason: String) -> Failure {
         Failure::Fatal(reason)
     }
+}
+
+/// One point in time of the cluster.
+pub(super) struct Moment {
+    /// The partitions' snapshots.
+    pub(super) images: Vec<ImageHandle>,
+    /// The function libraries, as returned by [`functions::dump`].
+    pub(super) functions: Option<String>,
 }
 
 /// The parameters of one backup.
@@ -100,24 +109,9 @@ pub(super) fn take(
 ) -> Result<(), String> {
     prepare(dir)?;
     let mut client = RetryingClient::new(cluster, timeout);
-    // `RandomState` is randomly seeded, which makes the name unique to this process.
-    let name = format!("{:016x}", RandomState::new().hash_one(std::process::id()));
-    let job = Job { cluster, name, skipped };
-    let mut attempts = 1;
-    let copied = loop {
-        match copy(&mut client, &job, dir) {
-            Err(Failure::SnapshotLost(reason)) if attempts < ATTEMPTS_MAX => {
-                output::eprint_line(&format!("{reason}; restarting the backup"));
-                attempts += 1;
-            }
-            Err(Failure::SnapshotLost(reason)) => {
-                break Err(format!("{reason} (after {attempts} attempts)"));
-            }
-            Err(Failure::Fatal(reason)) => break Err(reason),
-            Ok(copied) => break Ok(copied),
-        }
-    };
-    release(&mut client, &job);
+    let copied = read_moment(cluster, &mut client, skipped, |client, moment| {
+        Ok((copy(client, moment.images, dir)?, moment.functions))
+    });
     let copied = copied.and_then(|copied| Ok((copied, settings::dump(&mut client)?)));
     let ((images, functions), settings) = copied.inspect_err(|_| clear(dir))?;
     let skipped_tables = skipped.to_vec();
@@ -134,6 +128,48 @@ pub(super) fn take(
         "backed up {keys} keys of cluster '{cluster}'{without} in {files} files: {}",
         dir.display()
     ))
+}
+
+/// Fixes a point in time of all tables except `skipped`, and passes it to `read`. Starts again at a
+/// later point if a snapshot is lost.
+pub(super) fn read_moment<T>(
+    cluster: &Cluster,
+    client: &mut RetryingClient<'_>,
+    skipped: &[u8],
+    mut read: impl FnMut(&mut RetryingClient<'_>, Moment) -> Result<T, Failure>,
+) -> Result<T, String> {
+    // `RandomState` is randomly seeded, which makes the name unique to this process.
+    let name = format!("{:016x}", RandomState::new().hash_one(std::process::id()));
+    let job = Job { cluster, name, skipped };
+    let mut attempts = 1;
+    let outcome = loop {
+        match fix_moment(client, &job).and_then(|moment| read(client, moment)) {
+            Err(Failure::SnapshotLost(reason)) if attempts < ATTEMPTS_MAX => {
+                output::eprint_line(&format!("{reason}; restarting the backup"));
+                attempts += 1;
+            }
+            Err(Failure::SnapshotLost(reason)) => {
+                break Err(format!("{reason} (after {attempts} attempts)"));
+            }
+            Err(Failure::Fatal(reason)) => break Err(reason),
+            Ok(result) => break Ok(result),
+        }
+    };
+    release(client, &job);
+    outcome
+}
+
+/// Starts the snapshots, and reads the function libraries as of the same point in time.
+fn fix_moment(client: &mut RetryingClient<'_>, job: &Job<'_>) -> Result<Moment, Failure> {
+    job.wait_for_partitions(client)?;
+    let functions = functions::dump(client)?;
+    let images = begin(client, job)?;
+    if functions::dump(client)? != functions {
+        return Err(Failure::SnapshotLost(
+            "the functions changed while the backup was starting".into(),
+        ));
+    }
+    Ok(Moment { images, functions })
 }
 
 /// Creates the backup directory. Fails if it exists and is not empty.
@@ -167,18 +203,22 @@ fn clear(dir: &Path) {
 struct SnapshotDownload {
     /// The number in the name of the backup file.
     number: usize,
-    partition: i64,
-    token: String,
-    keys: u64,
+    handle: ImageHandle,
     path: PathBuf,
     position: u64,
     is_complete: bool,
 }
 
 impl SnapshotDownload {
+    /// Creates the file, or truncates the one left by an earlier attempt.
+    fn new(number: usize, handle: ImageHandle, dir: &Path) -> Result<SnapshotDownload, String> {
+        let path = dir.join(image_name(number));
+        File::create(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        Ok(SnapshotDownload { number, handle, path, position: 0, is_complete: false })
+    }
+
     fn request(&self) -> Request {
-        let (partition, position) = (self.partition.to_string(), self.position.to_string());
-        request(&["CLUSTER", "IMAGE", &partition, &self.token, &position])
+        self.handle.request(self.position).argv().from(0).map(<[u8]>::to_vec).collect()
     }
 
     /// Appends the next chunk; an empty chunk marks the end. The file is reopened for each chunk,
@@ -201,9 +241,9 @@ impl SnapshotDownload {
             .and_then(|file| file.sync_all())
             .map_err(|error| format!("{path}: {error}"))?;
         let BackupFileSummary { bytes, keys, crc32 } = inspect(&self.path, &mut |_| ())?;
-        match (bytes, keys) == (self.position, self.keys) {
+        match (bytes, keys) == (self.position, self.handle.keys) {
             true => Ok(Image { file: image_name(self.number), bytes, keys, crc32 }),
-            false => Err(format!("{path}: {keys} keys of {} in {bytes} bytes", self.keys)),
+            false => Err(format!("{path}: {keys} keys of {} in {bytes} bytes", self.handle.keys)),
         }
     }
 }
@@ -212,22 +252,15 @@ fn request(args: &[&str]) -> Request {
     args.iter().map(|arg| arg.as_bytes().to_vec()).collect()
 }
 
-/// Makes one backup attempt. Returns the written files and the function libraries, both from the
-/// same point in time.
+/// Downloads each snapshot into a file.
 fn copy(
     client: &mut RetryingClient<'_>,
-    job: &Job<'_>,
+    images: Vec<ImageHandle>,
     dir: &Path,
-) -> Result<(Vec<Image>, Option<String>), Failure> {
-    job.wait_for_partitions(client)?;
-    let functions = functions::dump(client)?;
-    let mut pulls = begin(client, job, dir)?;
-    if functions::dump(client)? != functions {
-        return Err(Failure::SnapshotLost(
-            "the functions changed while the backup was starting".into(),
-        ));
-    }
-    let keys: u64 = pulls.iter().map(|pull| pull.keys).sum();
+) -> Result<Vec<Image>, Failure> {
+    let pulls = (0..).zip(images).map(|(number, image)| SnapshotDownload::new(number, image, dir));
+    let mut pulls = pulls.collect::<Result<Vec<_>, _>>()?;
+    let keys: u64 = pulls.iter().map(|pull| pull.handle.keys).sum();
     output::eprint_line(&format!("backing up {keys} keys of {} partitions", pulls.len()));
     let mut last_report = Instant::now();
     // Download round-robin, because the cluster discards a snapshot that stays idle for too long.
@@ -247,7 +280,7 @@ fn copy(
             ));
         }
     }
-    Ok((pulls.iter().map(SnapshotDownload::finish).collect::<Result<_, _>>()?, functions))
+    Ok(pulls.iter().map(SnapshotDownload::finish).collect::<Result<_, _>>()?)
 }
 
 /// Releases the snapshots. There is no retry, because idle snapshots expire anyway.
@@ -257,19 +290,12 @@ fn release(client: &mut RetryingClient<'_>, job: &Job<'_>) {
 
 /// Starts a snapshot of every partition. All snapshots reflect one instant, at or shortly before
 /// the reply.
-fn begin(
-    client: &mut RetryingClient<'_>,
-    job: &Job<'_>,
-    dir: &Path,
-) -> Result<Vec<SnapshotDownload>, Failure> {
+fn begin(client: &mut RetryingClient<'_>, job: &Job<'_>) -> Result<Vec<ImageHandle>, Failure> {
     let begin = [job.request("BACKUP")];
-    let copies = loop {
+    let reply = loop {
         let reason = match client.call_once(&begin).map(|answers| answers.into_iter().next()) {
-            Ok(Some(Value::Array(copies))) => break copies,
             Ok(Some(Value::Error(error))) if is_transient(&error) => error,
-            Ok(other) => {
-                return Err(Failure::Fatal(unexpected_reply(&other.unwrap_or(Value::Nil))));
-            }
+            Ok(other) => break other.unwrap_or(Value::Nil),
             Err(lost) => lost,
         };
         // Release before retrying. Otherwise two concurrent backups could each wait forever for the
@@ -279,27 +305,7 @@ fn begin(
         client.back_off(&reason)?;
     };
     client.record_progress();
-    let mut pulls = Vec::new();
-    for (number, copy) in copies.into_iter().enumerate() {
-        let Value::Array(copy) = copy else { return Err(Failure::Fatal(unexpected_reply(&copy))) };
-        let [Value::Bulk(token), Value::Int(keys), Value::Int(partition)] = copy.as_slice() else {
-            return Err(Failure::Fatal("unexpected reply type".into()));
-        };
-        let token = String::from_utf8_lossy(token).into_owned();
-        let (keys, path) = (keys.unsigned_abs(), dir.join(image_name(number)));
-        // Truncate any file left by an earlier attempt.
-        File::create(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-        pulls.push(SnapshotDownload {
-            number,
-            partition: *partition,
-            token,
-            keys,
-            path,
-            position: 0,
-            is_complete: false,
-        });
-    }
-    Ok(pulls)
+    backup_images(&reply).ok_or_else(|| Failure::Fatal(unexpected_reply(&reply)))
 }
 
 /// Downloads one chunk of each snapshot in `pulls`.

@@ -7,7 +7,7 @@
 
 use super::image::{BackupFileSummary, ImageFile, inspect};
 use super::manifest::{Image, Manifest};
-use super::replicas::MergedReplicas;
+use super::replicas::read_replicas;
 use super::retry::{Request, RetryingClient, is_transient};
 use super::tables::{ClusterTables, TablesNeeded};
 use super::{Cluster, functions, settings, show, show_key, unexpected_reply};
@@ -131,7 +131,7 @@ impl Verified<'_> {
         });
         let put = put.and_then(|()| {
             for group in copies.values() {
-                let merged = MergedReplicas::read(group)?;
+                let merged = read_replicas(group)?;
                 merged.for_each(|item| writer.put(&item));
                 writer.pass(merged.redundant());
                 writer.check()?;

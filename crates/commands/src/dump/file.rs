@@ -1,0 +1,213 @@
+//! Writes an RDB file, and records the data that its target cannot represent.
+//!
+//! ```text
+//! file  | header | metadata | libraries | table | key | key | table | .. | ff | CRC-64 (8) |
+//! table | fe | index |
+//! key   | fc | expiry (8) | type | name | value |            the first two are optional
+//! ```
+//!
+//! A table may be selected any number of times, so keys can be written in any order.
+
+use super::crc64;
+use super::payload::{FOOTER_BYTES, PayloadWriter};
+use super::stream::needs_active_time;
+use super::target::RdbTarget;
+use super::write::{needs_field_expiry, write_hash, write_set, write_string, write_value};
+use quorate_base::ids::{Millis, TableIndex};
+use quorate_store::collection::Thresholds;
+use quorate_store::eventual::crdt::MergedValue;
+use quorate_store::eventual::record::{Record, Sibling, SiblingRule};
+use quorate_store::large::Large;
+use quorate_store::pages::PagedItem;
+use quorate_store::value::Value;
+use std::collections::BTreeMap;
+use std::fmt;
+
+const METADATA: u8 = 0xfa;
+const EXPIRY_MS: u8 = 0xfc;
+const SELECT_TABLE: u8 = 0xfe;
+const END: u8 = 0xff;
+
+/// The number of example keys in a [`Loss`], and the number of bytes shown of each.
+const EXAMPLES_MAX: usize = 10;
+const EXAMPLE_BYTES_MAX: usize = 100;
+
+/// A kind of data that a target cannot represent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum LossKind {
+    FieldExpiry,
+    ActiveTime,
+    Siblings,
+}
+
+/// The keys from which an export has omitted one kind of data. It is displayed as a sentence that
+/// names the first keys and the remedy.
+#[derive(Clone, Debug)]
+pub struct Loss {
+    kind: LossKind,
+    keys: u64,
+    examples: Vec<String>,
+}
+
+/// An encoder that appends keys to a buffer, from which the caller takes the file in parts.
+#[derive(Debug)]
+pub(super) struct RdbWriter {
+    out: PayloadWriter,
+    target: RdbTarget,
+    /// The time of the export. Keys and fields that have expired by then are omitted.
+    now: Millis,
+    selected: Option<TableIndex>,
+    /// The checksum of the bytes that have been taken.
+    crc: u64,
+    keys: u64,
+    losses: BTreeMap<LossKind, Loss>,
+}
+
+impl RdbWriter {
+    /// Starts a file. `libraries` is a `FUNCTION DUMP` payload, or empty.
+    pub(super) fn new(target: RdbTarget, now: Millis, libraries: &[u8]) -> RdbWriter {
+        let mut out = PayloadWriter::default();
+        out.raw(target.header());
+        let seconds = (now.0 / 1000).to_string();
+        for (name, value) in [("quorate-ver", env!("CARGO_PKG_VERSION")), ("ctime", &seconds)] {
+            out.raw(&[METADATA]);
+            out.string(name.as_bytes());
+            out.string(value.as_bytes());
+        }
+        // Apart from its footer, the payload consists of the same records as the file.
+        out.raw(&libraries[..libraries.len().saturating_sub(FOOTER_BYTES)]);
+        RdbWriter { out, target, now, selected: None, crc: 0, keys: 0, losses: BTreeMap::new() }
+    }
+
+    /// Appends a key of a strong table, unless it has expired.
+    pub(super) fn put(&mut self, item: PagedItem<'_>) {
+        let (target, now) = (self.target, self.now);
+        if item.expires.is_some_and(|at| at <= now) {
+            return;
+        }
+        match item.value {
+            Value::Large(Large::Hash(fields)) if fields.live(now) == 0 => return,
+            Value::Large(Large::Hash(fields))
+                if !target.has_field_expiry() && needs_field_expiry(fields, now) =>
+            {
+                self.record_loss(LossKind::FieldExpiry, item);
+            }
+            Value::Large(Large::Stream(stream))
+                if !target.has_active_time() && needs_active_time(stream) =>
+            {
+                self.record_loss(LossKind::ActiveTime, item);
+            }
+            _ => {}
+        }
+        self.write_key(item, |out| {
+            write_value(out, item.value, (Thresholds::default(), now), target)
+        });
+    }
+
+    /// Appends a key of an eventual table, with the value that a read would return under `rule`.
+    /// If the rule leaves the choice among different values to the client, the latest is written.
+    pub(super) fn put_record(&mut self, item: PagedItem<'_>, rule: SiblingRule) {
+        let Some(record) = Record::read_from(item.value.content()) else { return };
+        let now = self.now;
+        if rule == SiblingRule::Merged {
+            let Some((value, expires)) = record.merged(now) else { return };
+            return self.write_key(PagedItem { expires, ..item }, |out| match &value {
+                MergedValue::Text(text) => write_string(out, text),
+                MergedValue::Set(all) => write_set(out, all.len(), all.iter().map(Vec::as_slice)),
+                MergedValue::Hash(all) => {
+                    let strings = all.iter().flat_map(|(name, value)| [&name[..], &value[..]]);
+                    write_hash(out, all.len(), strings)
+                }
+            });
+        }
+        let is_live = |one: &Sibling| one.is_live(now);
+        let winner = record.winner(rule, is_live);
+        let has_conflict = winner.is_err();
+        let winner = winner.or_else(|_| record.winner(SiblingRule::Latest, is_live));
+        let Ok(Some(Sibling { value, expires, .. })) = winner else { return };
+        let differs =
+            |one: &Sibling| is_live(one) && (&one.value, &one.expires) != (value, expires);
+        if has_conflict && record.siblings().iter().any(differs) {
+            self.record_loss(LossKind::Siblings, item);
+        }
+        self.write_key(PagedItem { expires: *expires, ..item }, |out| write_string(out, value));
+    }
+
+    /// Returns the number of bytes that have not been taken.
+    pub(super) fn buffered(&mut self) -> usize {
+        self.out.bytes_mut().len()
+    }
+
+    /// Takes the next part of the file.
+    pub(super) fn take(&mut self) -> Vec<u8> {
+        let bytes = std::mem::take(self.out.bytes_mut());
+        self.crc = crc64::extend(self.crc, &bytes);
+        bytes
+    }
+
+    /// Takes the last part of the file.
+    pub(super) fn finish(&mut self) -> Vec<u8> {
+        self.out.raw(&[END]);
+        let mut bytes = self.take();
+        bytes.extend_from_slice(&self.crc.to_le_bytes());
+        bytes
+    }
+
+    /// Returns the number of keys written.
+    pub(super) fn keys(&self) -> u64 {
+        self.keys
+    }
+
+    pub(super) fn losses(&self) -> impl Iterator<Item = &Loss> {
+        self.losses.values()
+    }
+
+    fn write_key(&mut self, item: PagedItem<'_>, value: impl FnOnce(&mut PayloadWriter) -> u8) {
+        if self.selected.replace(item.table) != Some(item.table) {
+            self.out.raw(&[SELECT_TABLE]);
+            self.out.length(item.table.index() as u64);
+        }
+        if let Some(at) = item.expires {
+            self.out.raw(&[EXPIRY_MS]);
+            self.out.raw(&at.min(Millis::LATEST).0.to_le_bytes());
+        }
+        self.out.typed(|out| {
+            out.string(item.key);
+            value(out)
+        });
+        self.keys += 1;
+    }
+
+    fn record_loss(&mut self, kind: LossKind, item: PagedItem<'_>) {
+        let loss = self.losses.entry(kind).or_insert(Loss { kind, keys: 0, examples: Vec::new() });
+        loss.keys += 1;
+        if loss.examples.len() < EXAMPLES_MAX {
+            let key = item.key[..item.key.len().min(EXAMPLE_BYTES_MAX)].escape_ascii();
+            loss.examples.push(format!("\"{key}\" in table {}", item.table));
+        }
+    }
+}
+
+impl fmt::Display for Loss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (data, outcome) = match self.kind {
+            LossKind::FieldExpiry => (
+                "the expiry times of hash fields",
+                "the fields would never expire; redis-7.4 and valkey-9 keep the times",
+            ),
+            LossKind::ActiveTime => (
+                "the times at which stream consumers last received an entry",
+                "XINFO CONSUMERS would show their last request instead; redis-7.2, valkey-8 and \
+                 later targets keep the times",
+            ),
+            LossKind::Siblings => (
+                "concurrent values",
+                "only the latest would remain; resolve them with V.GET and V.SET",
+            ),
+        };
+        let (keys, examples) = (self.keys, self.examples.join(", "));
+        let plural = if keys == 1 { "" } else { "s" };
+        let more = if keys > self.examples.len() as u64 { ", ..." } else { "" };
+        write!(f, "cannot represent {data} in {keys} key{plural} ({examples}{more}): {outcome}")
+    }
+}

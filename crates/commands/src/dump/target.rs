@@ -1,0 +1,69 @@
+//! The servers for which an RDB file can be written, and the features of their formats.
+
+use std::fmt;
+
+/// The oldest server that must be able to load an RDB file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RdbTarget {
+    /// RDB version 10, which all later versions of Redis and Valkey also load.
+    Redis70,
+    /// RDB version 11, which adds the active times of stream consumers.
+    Redis72,
+    /// RDB version 12, which adds field expiry. Valkey does not load it.
+    Redis74,
+    /// The same format as Redis 7.2.
+    Valkey8,
+    /// Valkey's RDB version 80, which has its own format for field expiry. Redis does not load it.
+    Valkey9,
+    /// The header of Redis 7.0, with a later format of Redis for each value that needs one. A server
+    /// loads the file unless it meets a type that it does not know. This suits a client that cannot
+    /// state its version.
+    Lossless,
+}
+
+impl RdbTarget {
+    /// The targets that a user can choose.
+    pub const CHOICES: [RdbTarget; 5] = [
+        RdbTarget::Redis70,
+        RdbTarget::Redis72,
+        RdbTarget::Redis74,
+        RdbTarget::Valkey8,
+        RdbTarget::Valkey9,
+    ];
+
+    /// Returns the name on the command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            RdbTarget::Redis70 => "redis-7.0",
+            RdbTarget::Redis72 => "redis-7.2",
+            RdbTarget::Redis74 => "redis-7.4",
+            RdbTarget::Valkey8 => "valkey-8",
+            RdbTarget::Valkey9 => "valkey-9",
+            RdbTarget::Lossless => "lossless",
+        }
+    }
+
+    /// Returns the magic word and version with which a file starts.
+    pub(super) fn header(self) -> &'static [u8; 9] {
+        match self {
+            RdbTarget::Redis70 | RdbTarget::Lossless => b"REDIS0010",
+            RdbTarget::Redis72 | RdbTarget::Valkey8 => b"REDIS0011",
+            RdbTarget::Redis74 => b"REDIS0012",
+            RdbTarget::Valkey9 => b"VALKEY080",
+        }
+    }
+
+    pub(super) fn has_active_time(self) -> bool {
+        self != RdbTarget::Redis70
+    }
+
+    pub(super) fn has_field_expiry(self) -> bool {
+        matches!(self, RdbTarget::Redis74 | RdbTarget::Valkey9 | RdbTarget::Lossless)
+    }
+}
+
+impl fmt::Display for RdbTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}

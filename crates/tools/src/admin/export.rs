@@ -1,0 +1,144 @@
+//! `admin export`: writes one moment of the whole cluster as an RDB file.
+//!
+//! The tool reads the same snapshots as a backup, and converts them with an [`Export`]. It writes
+//! to a temporary file, which gets its final name only once it is complete and synced.
+
+use super::backup::{Failure, Moment, read_moment};
+use super::progress::{Progress, Unit};
+use super::retry::RetryingClient;
+use super::{Cluster, show, unexpected_reply};
+use crate::output;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use quorate_base::ids::{Millis, TABLES};
+use quorate_commands::dump::RdbTarget;
+use quorate_commands::dump::export::{Export, ExportSource, ExportStep};
+use quorate_resp::Value;
+use quorate_store::number::parse_int;
+use quorate_sys::clock::clocks;
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tempfile::NamedTempFile;
+
+/// The arguments of `admin export`.
+#[derive(Debug, clap::Args)]
+pub(super) struct ExportArgs {
+    /// RDB file to create
+    file: PathBuf,
+    /// Oldest server that must load the file; redis-7.0 suits all later versions and Valkey
+    #[arg(long, value_name = "SERVER", default_value = "redis-7.0", value_parser = target_parser())]
+    target: RdbTarget,
+    /// Write the file even if the target cannot represent some data, such as field expiry
+    #[arg(long)]
+    accept_loss: bool,
+    /// Replace the file if it exists
+    #[arg(long)]
+    force: bool,
+    /// Leave out these tables; their partitions may then be unavailable
+    #[arg(long, value_name = "N,N", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(..TABLES as i64))]
+    skip_tables: Vec<u8>,
+    /// Give up after this many seconds without progress
+    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
+    timeout: u16,
+}
+
+fn target_parser() -> impl TypedValueParser<Value = RdbTarget> {
+    PossibleValuesParser::new(RdbTarget::CHOICES.map(RdbTarget::name)).try_map(|name| {
+        RdbTarget::CHOICES.into_iter().find(|one| one.name() == name).ok_or("unknown server")
+    })
+}
+
+/// Exports the cluster.
+pub(super) fn run(cluster: &Cluster, args: &ExportArgs) -> Result<(), String> {
+    let (path, target) = (args.file.display(), args.target);
+    match args.file.symlink_metadata() {
+        Ok(found) if !found.is_file() => return Err(format!("{path} is not a regular file")),
+        Ok(_) if !args.force => return Err(format!("{path} exists: use --force to replace it")),
+        _ => {}
+    }
+    let mut client = RetryingClient::new(cluster, Duration::from_secs(args.timeout.into()));
+    let (export, file) = read_moment(cluster, &mut client, &args.skip_tables, |client, moment| {
+        convert(client, moment, args)
+    })?;
+    export.losses().for_each(|loss| output::eprint_line(&format!("{target} {loss}")));
+    if export.losses().next().is_some() && !args.accept_loss {
+        return Err(format!(
+            "{path} was not written, because data would be lost: follow the advice above, or add \
+             --accept-loss"
+        ));
+    }
+    args.publish(file).map_err(|error| args.describe(&error))?;
+    let (keys, name) = (export.keys_written(), &cluster.name);
+    show(&format!("exported {keys} keys of cluster '{name}' for {target}: {path}"))
+}
+
+/// Converts the snapshots into a new temporary file.
+fn convert(
+    client: &mut RetryingClient<'_>,
+    Moment { images, functions }: Moment,
+    args: &ExportArgs,
+) -> Result<(Export, NamedTempFile), Failure> {
+    let mut file = args.create_temporary().map_err(|error| args.describe(&error))?;
+    let libraries = BASE64_STANDARD.decode(functions.unwrap_or_default());
+    let libraries = libraries.map_err(|error| format!("functions: {error}"))?;
+    let keys = images.iter().map(|image| image.keys).sum();
+    let source = ExportSource { images, libraries, now: cluster_time(client)? };
+    let (mut export, mut chunk) = (Export::new(source, args.target), Vec::new());
+    let progress = Progress::new("exporting", Unit::Keys, Some(keys));
+    loop {
+        match export.step(&chunk, clocks().mono)? {
+            ExportStep::Read(request) => {
+                chunk = match client.call(&request.argv().from(0).collect::<Vec<_>>())? {
+                    Value::Bulk(chunk) => chunk,
+                    Value::Error(error) if error.starts_with("NOSNAPSHOT") => {
+                        return Err(Failure::SnapshotLost(error));
+                    }
+                    other => return Err(unexpected_reply(&other).into()),
+                };
+            }
+            ExportStep::Write(bytes) => {
+                file.write_all(&bytes).map_err(|error| args.describe(&error))?;
+            }
+            ExportStep::Done => return Ok((export, file)),
+        }
+        progress.set_position(export.keys_read());
+    }
+}
+
+/// Returns the cluster's time. This machine's clock might be ahead, and would then omit live keys.
+fn cluster_time(client: &mut RetryingClient<'_>) -> Result<Millis, String> {
+    let reply = client.call(&["TIME"])?;
+    if let Value::Array(parts) = &reply
+        && let [Value::Bulk(seconds), Value::Bulk(micros)] = &parts[..]
+        && let (Some(seconds @ 0..), Some(micros @ 0..)) = (parse_int(seconds), parse_int(micros))
+    {
+        return Ok(Millis(
+            seconds.saturating_mul(1000).unsigned_abs() + micros.unsigned_abs() / 1000,
+        ));
+    }
+    Err(unexpected_reply(&reply))
+}
+
+impl ExportArgs {
+    fn directory(&self) -> &Path {
+        self.file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+    }
+
+    /// Creates a file that only its owner can read, and that is deleted when it is dropped.
+    fn create_temporary(&self) -> io::Result<NamedTempFile> {
+        tempfile::Builder::new().prefix("export-").suffix(".partial").tempfile_in(self.directory())
+    }
+
+    /// Gives the complete file its final name, durably.
+    fn publish(&self, file: NamedTempFile) -> io::Result<()> {
+        file.as_file().sync_all()?;
+        file.persist(&self.file)?;
+        File::open(self.directory())?.sync_all()
+    }
+
+    fn describe(&self, error: &io::Error) -> String {
+        format!("{}: {error}", self.file.display())
+    }
+}

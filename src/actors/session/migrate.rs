@@ -1,0 +1,308 @@
+//! `MIGRATE`: moves keys to another server without holding a lock while that server works.
+//!
+//! Redis blocks all clients during a `MIGRATE`. Here each key is moved optimistically instead:
+//!
+//! 1. Watch the key, then read its value and its time to live.
+//! 2. Send `RESTORE` to the target.
+//! 3. Delete the key, unless it has changed since step 1.
+//!
+//! A changed key starts again, and replaces the outdated copy on the target. If the change was a
+//! deletion, the copy is deleted too. A write that races with the move thus either reaches the
+//! target or stays here.
+
+use super::fan_out::{await_replies, send};
+use super::persistence::{error_text, parse_reply};
+use super::transaction::write_result;
+use super::{Session, killed};
+use crate::actors::coordinator::{Begin, Start};
+use crate::actors::worker::WorkerState;
+use crate::net::listen::{TcpStream, dial};
+use futures::future::join_all;
+use quorate_batch::Batch;
+use quorate_commands::argv::ArgvBuf;
+use quorate_commands::client::Client;
+use quorate_commands::migrate::Migration;
+use quorate_commands::plan::{self, Plan};
+use quorate_commands::reply::Reply;
+use quorate_commands::spec;
+use quorate_commands::transaction::{Counts, Exec, Queue, WatchedKeys, read_versions};
+use quorate_resp::{Value, encode_request};
+use quorate_txn::protocol::TxnResult;
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io;
+use std::rc::Rc;
+use std::task::Poll;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+/// The number of keys that move concurrently. Their values are in memory together.
+const KEYS_MAX: usize = 8;
+
+/// The number of times that a changing key is sent before `MIGRATE` gives up.
+const ATTEMPTS_MAX: u32 = 16;
+
+/// The size in bytes of one write to the target. The timeout applies to each write.
+const WRITE_BYTES: usize = 64 << 10;
+
+/// The maximum length in bytes of a reply from the target.
+const REPLY_BYTES_MAX: u64 = 4096;
+
+const STOPPING: &str = "UNKNOWN the node stopped during the command";
+
+/// The error text for a client.
+type Refused = String;
+
+impl Session {
+    /// Runs a `MIGRATE` and appends its reply.
+    pub(super) async fn migrate(&self, migration: &Migration, out: &mut Vec<u8>) -> io::Result<()> {
+        let client = Client { resp3: false, ..self.state.client.clone() };
+        let source = Source { worker: &self.worker, client };
+        let is_killed = poll_fn(|context| match self.entry.signal.poll_kill(context) {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        });
+        let outcome = tokio::select! {
+            biased;
+            () = is_killed => return Err(killed()),
+            outcome = run(&source, migration) => outcome,
+        };
+        match outcome {
+            Ok(status) => Reply::new(out, false).simple(status),
+            Err(error) => Reply::new(out, false).error(&error),
+        }
+        Ok(())
+    }
+}
+
+/// Moves the keys. As in Redis, a key that fails does not stop the others, and the first error
+/// becomes the reply.
+async fn run(source: &Source<'_>, migration: &Migration) -> Result<&'static str, Refused> {
+    if source.worker.setup.slot_map.is_eventual(source.client.table) {
+        let reason = "it requires totally ordered writes";
+        return Err(format!("ERR MIGRATE is not supported on eventual tables: {reason}"));
+    }
+    // Each key, with the number of times that the target has accepted it.
+    let mut queue: VecDeque<(&[u8], u32)> =
+        migration.keys.iter().map(|key| (&key[..], 0)).collect();
+    let (mut connection, mut failure) = (None, None);
+    while !queue.is_empty() {
+        let keys: Vec<_> = queue.drain(..queue.len().min(KEYS_MAX)).collect();
+        let reads = keys.iter().map(|(key, _)| source.read(key, !migration.is_copy));
+        let mut sent = Vec::new();
+        for ((key, copies), read) in keys.iter().copied().zip(join_all(reads).await) {
+            let (watch, dump) = match read {
+                Ok((_, None)) if copies == 0 => continue,
+                Ok(read) => read,
+                Err(error) => {
+                    failure.get_or_insert(error);
+                    continue;
+                }
+            };
+            let target = match &mut connection {
+                Some(target) => target,
+                None => connection.insert(Target::connect(migration).await?),
+            };
+            match &dump {
+                Some(dump) => target.restore(key, dump, migration.replaces || copies > 0).await?,
+                None => target.send(&[b"DEL", key]).await?,
+            }
+            sent.push((key, copies + 1, watch, dump.is_some() && !migration.is_copy));
+        }
+        let Some(target) = &mut connection else { continue };
+        let mut restored = Vec::new();
+        for (key, copies, watch, is_to_delete) in sent {
+            match target.receive().await? {
+                Ok(()) if is_to_delete => restored.push((key, copies, watch)),
+                Ok(()) => {}
+                Err(error) => drop(failure.get_or_insert(error)),
+            }
+        }
+        let deletions = restored.iter().map(|(key, _, watch)| source.delete(key, watch));
+        for ((key, copies, _), deleted) in restored.iter().zip(join_all(deletions).await) {
+            match deleted {
+                Ok(true) => {}
+                Ok(false) if *copies < ATTEMPTS_MAX => queue.push_back((key, *copies)),
+                Ok(false) => drop(failure.get_or_insert(keeps_changing(key))),
+                Err(error) => drop(failure.get_or_insert(error)),
+            }
+        }
+    }
+    failure.map_or(Ok(if connection.is_some() { "OK" } else { "NOKEY" }), Err)
+}
+
+fn keeps_changing(key: &[u8]) -> Refused {
+    format!(
+        "TRYAGAIN key \"{}\" changed during {ATTEMPTS_MAX} attempts: it remains here, and the \
+         target has an older copy; stop its writers, and retry with REPLACE",
+        key[..key.len().min(100)].escape_ascii()
+    )
+}
+
+/// This cluster, as seen by the client that sent the `MIGRATE`.
+struct Source<'a> {
+    worker: &'a Rc<WorkerState>,
+    client: Client,
+}
+
+/// A key's `DUMP` payload, and its time to live in ms (0 for none).
+struct Dump {
+    payload: Vec<u8>,
+    ttl: i64,
+}
+
+/// A watch on at most one key, which is released when it is dropped.
+struct Watch<'a> {
+    worker: &'a WorkerState,
+    keys: WatchedKeys,
+}
+
+impl Drop for Watch<'_> {
+    fn drop(&mut self) {
+        for (partition, batch) in self.keys.clear(self.worker.setup.hasher) {
+            drop(send(self.worker, partition, batch));
+        }
+    }
+}
+
+impl Source<'_> {
+    /// Reads a key, after watching it if `watches` is set.
+    async fn read(&self, key: &[u8], watches: bool) -> Result<(Watch<'_>, Option<Dump>), Refused> {
+        let mut watch = Watch { worker: self.worker, keys: WatchedKeys::default() };
+        if watches {
+            self.watch(key, &mut watch.keys).await?;
+        }
+        let replies = self.exec(&["DUMP", "PTTL"], key, &WatchedKeys::default()).await?;
+        match <[Value; 2]>::try_from(replies.unwrap_or_default()) {
+            Ok([Value::Nil, _]) => Ok((watch, None)),
+            Ok([Value::Bulk(payload), Value::Int(ttl)]) => {
+                Ok((watch, Some(Dump { payload, ttl: if ttl < 0 { 0 } else { ttl.max(1) } })))
+            }
+            _ => Err(error_text(Value::Nil)),
+        }
+    }
+
+    async fn watch(&self, key: &[u8], watched: &mut WatchedKeys) -> Result<(), Refused> {
+        let request: ArgvBuf = [b"WATCH", key].into_iter().collect();
+        let place = self.worker.routing_context(self.client.table, false);
+        let plan = spec::find(request.argv()).map(|spec| plan::plan(spec, request.argv(), &place));
+        let head = match plan {
+            Some(Plan::One(head)) => head,
+            Some(Plan::Rejected(error)) => return Err(error),
+            _ => return Err(error_text(Value::Nil)),
+        };
+        let mut batch = Batch::new();
+        batch.push(head, [key]);
+        let replies = await_replies(self.worker.clone(), send(self.worker, head.partition, batch));
+        let reply = replies.await.map_err(|_| STOPPING)?.bytes;
+        let version = read_versions(&reply).and_then(|versions| versions.first().copied());
+        let version = version.ok_or_else(|| error_text(parse_reply(&reply)))?;
+        watched.watch(head.table, key, head.partition, version);
+        Ok(())
+    }
+
+    /// Deletes a key. Returns false, and leaves the key, if it has changed since it was watched.
+    async fn delete(&self, key: &[u8], watch: &Watch<'_>) -> Result<bool, Refused> {
+        Ok(self.exec(&["DEL"], key, &watch.keys).await?.is_some())
+    }
+
+    /// Runs commands on one key as a transaction. Returns their replies, or `None` if a watched key
+    /// has changed.
+    async fn exec(
+        &self,
+        names: &[&str],
+        key: &[u8],
+        watched: &WatchedKeys,
+    ) -> Result<Option<Vec<Value>>, Refused> {
+        let mut queue = Queue::default();
+        for spec in names.iter().filter_map(|name| spec::lookup(name.as_bytes())) {
+            let request: ArgvBuf = [spec.name.as_bytes(), key].into_iter().collect();
+            queue.push(spec, request.argv(), usize::MAX)?;
+        }
+        let place = self.worker.routing_context(self.client.table, false);
+        let (work, plan) = match queue.plan(&self.client, &self.worker.stats(), watched, &place) {
+            Exec::Run(work, plan) => (work, plan),
+            Exec::Rejected(error) => return Err(error),
+        };
+        let (ended, result) = oneshot::channel();
+        match work.parts.is_empty() {
+            // Planning has rejected the commands, for example because the key is too long.
+            true => drop(ended.send(TxnResult::Done(Vec::new()))),
+            false => self.worker.router.coordinator.do_send(Begin(vec![Start { work, ended }])),
+        }
+        let (result, mut out) = (result.await.map_err(|_| STOPPING)?, Vec::new());
+        write_result(result, &mut Reply::new(&mut out, false), |replies, reply| {
+            reply.array(plan.steps.len());
+            plan.steps.iter().for_each(|step| step.merge(&replies, &mut Counts::default(), reply));
+        });
+        match parse_reply(&out) {
+            Value::Nil => Ok(None),
+            Value::Array(mut replies) => match replies.iter().position(Value::is_error) {
+                Some(at) => Err(error_text(replies.swap_remove(at))),
+                None => Ok(Some(replies)),
+            },
+            other => Err(error_text(other)),
+        }
+    }
+}
+
+/// The connection to the target. Its errors use Redis's texts.
+struct Target {
+    stream: BufReader<TcpStream>,
+    timeout: Duration,
+}
+
+impl Target {
+    /// Connects, logs in and selects the database. No key is sent unless all of this succeeds.
+    async fn connect(migration: &Migration) -> Result<Target, Refused> {
+        let limit = Duration::from_millis(migration.timeout_ms);
+        let Ok(Ok(stream)) = timeout(limit, dial(&migration.host, migration.port)).await else {
+            return Err("IOERR error or timeout connecting to the client".into());
+        };
+        let mut target = Target { stream: BufReader::new(stream), timeout: limit };
+        if !migration.login.is_empty() {
+            let mut auth = vec![&b"AUTH"[..]];
+            auth.extend(migration.login.iter().map(Vec::as_slice));
+            target.send(&auth).await?;
+            target.receive().await??;
+        }
+        target.send(&[b"SELECT", migration.database.to_string().as_bytes()]).await?;
+        target.receive().await??;
+        Ok(target)
+    }
+
+    async fn restore(&mut self, key: &[u8], dump: &Dump, replaces: bool) -> Result<(), Refused> {
+        let ttl = dump.ttl.to_string();
+        let mut args = vec![&b"RESTORE"[..], key, ttl.as_bytes(), &dump.payload];
+        args.extend(replaces.then_some(&b"REPLACE"[..]));
+        self.send(&args).await
+    }
+
+    async fn send(&mut self, args: &[&[u8]]) -> Result<(), Refused> {
+        let mut request = Vec::new();
+        encode_request(args, &mut request);
+        for part in request.chunks(WRITE_BYTES) {
+            if !matches!(timeout(self.timeout, self.stream.write_all(part)).await, Ok(Ok(()))) {
+                return Err("IOERR error or timeout writing to target instance".into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads one reply. The inner error is the target's, after which the connection remains usable.
+    async fn receive(&mut self) -> Result<Result<(), Refused>, Refused> {
+        let (mut line, mut limited) = (Vec::new(), (&mut self.stream).take(REPLY_BYTES_MAX));
+        // A timeout or an error leaves the line incomplete.
+        let _ = timeout(self.timeout, limited.read_until(b'\n', &mut line)).await;
+        match line.strip_suffix(b"\r\n") {
+            Some(b"+OK" | b":0" | b":1") => Ok(Ok(())),
+            Some([b'-', error @ ..]) => {
+                let error = String::from_utf8_lossy(error);
+                Ok(Err(format!("ERR Target instance replied with error: {error}")))
+            }
+            _ => Err("IOERR error or timeout reading to target instance".into()),
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! `SAVE`, and the `SYNC` of `redis-cli --rdb`.
+//!
+//! The reply to `SYNC` is `$EOF:`, a random marker, the file, and the marker again. Once it has
+//! begun, a failure can only close the connection. The client then misses the second marker and
+//! fails, and the node logs the reason.
+
+use super::outcome::stopping;
+use super::transaction::write_result;
+use super::{Session, catalog};
+use crate::actors::bucket::BucketQuery;
+use crate::actors::exporter::{Advance, Exporter};
+use crate::actors::wal_writer::SyncLog;
+use quorate_commands::argv::ArgvBuf;
+use quorate_commands::dump::export::{ExportSource, ExportStep};
+use quorate_commands::node_query::WorkerRequest;
+use quorate_commands::plan::{self, Plan};
+use quorate_commands::reply::Reply;
+use quorate_commands::spec;
+use quorate_resp::{Value, backup_images};
+use std::io;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// How long the client may take to read one part of the file. The partitions drop their images
+/// after the same time without a read.
+const READER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The error text for a client.
+type Refused = String;
+
+impl Session {
+    /// Syncs this node's log, and advances `LASTSAVE` on all worker threads.
+    pub(super) async fn save(&mut self) -> io::Result<()> {
+        let wall = || (self.worker.setup.clock)().wall;
+        // Scripts wait until `LASTSAVE` changes, so a save must not share a second with the last.
+        let next = (self.worker.stats().last_save() + 1) * 1000;
+        let early = next.saturating_sub(wall().0);
+        if early > 0 {
+            sleep(Duration::from_millis(early.min(1000) + 1)).await;
+        }
+        let begun = wall();
+        let log = self.worker.router.log.as_ref().ok_or_else(stopping)?;
+        if !log.send(SyncLog).await.unwrap_or(false) {
+            return Err(stopping());
+        }
+        for bucket in &self.worker.router.buckets {
+            bucket.send(BucketQuery(WorkerRequest::Saved(begun))).await.map_err(|_| stopping())?;
+        }
+        Ok(())
+    }
+
+    /// Sends the cluster's data as an RDB file, and ends the Session. If the export cannot start,
+    /// appends an error reply instead.
+    pub(super) async fn send_rdb(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
+        let mut random = [0; 20];
+        aws_lc_rs::rand::fill(&mut random).map_err(|_| io::Error::other("no random numbers"))?;
+        let marker: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
+        // The backup's name has 16 digits.
+        let name = &marker[..16];
+        let sent = match self.begin_export(name).await? {
+            Ok(source) => Ok(self.stream_rdb(source, &marker).await),
+            Err(refused) => Err(refused),
+        };
+        if !self.state.client.sync.omits_keys {
+            // If this fails, the partitions drop their images once they are idle.
+            self.call_cluster(["CLUSTER", "RELEASE", name].into_iter().collect()).await?;
+        }
+        let (id, address) = (self.state.client.id, self.state.client.address.clone());
+        match sent {
+            Err(refused) => {
+                Reply::new(out, false).error(&refused);
+                Ok(())
+            }
+            Ok(Err(error)) => {
+                log::warn!(target: "backup", "export to client {id} at {address} failed: {error}");
+                Err(error)
+            }
+            Ok(Ok(())) => {
+                log::info!(target: "backup", "exported an RDB file to client {id} at {address}");
+                self.write_part(marker.as_bytes()).await?;
+                Err(io::Error::other("the RDB file is complete"))
+            }
+        }
+    }
+
+    /// Starts the backup, and reads the function libraries as of the same moment.
+    async fn begin_export(&mut self, name: &str) -> io::Result<Result<ExportSource, Refused>> {
+        let now = (self.worker.setup.clock)().wall;
+        let libraries = match self.dump_libraries().await {
+            Ok(libraries) => libraries,
+            Err(refused) => return Ok(Err(refused)),
+        };
+        if self.state.client.sync.omits_keys {
+            return Ok(Ok(ExportSource { images: Vec::new(), libraries, now }));
+        }
+        let reply = self.call_cluster(["CLUSTER", "BACKUP", name].into_iter().collect()).await?;
+        let Some(images) = backup_images(&reply) else { return Ok(Err(error_text(reply))) };
+        Ok(self.dump_libraries().await.and_then(|after| match after == libraries {
+            true => Ok(ExportSource { images, libraries, now }),
+            false => Err("TRYAGAIN the functions changed while the export was starting".into()),
+        }))
+    }
+
+    async fn dump_libraries(&self) -> Result<Vec<u8>, Refused> {
+        match catalog::libraries(&self.worker).await {
+            Ok((libraries, _)) => Ok(libraries.dump()),
+            Err(error) => Err(String::from_utf8_lossy(&error).into_owned()),
+        }
+    }
+
+    /// Writes the reply to `SYNC`, except for the final marker.
+    async fn stream_rdb(&mut self, source: ExportSource, marker: &str) -> io::Result<()> {
+        self.write_part(format!("$EOF:{marker}\r\n").as_bytes()).await?;
+        let exporter = Exporter::spawn(source, self.worker.limits().backup);
+        let mut chunk = Vec::new();
+        loop {
+            let mono = (self.worker.setup.clock)().mono;
+            let step = exporter.send(Advance { chunk: std::mem::take(&mut chunk), mono }).await;
+            match step.map_err(|_| stopping())?.map_err(io::Error::other)? {
+                ExportStep::Read(request) => match self.call_cluster(request).await? {
+                    Value::Bulk(bytes) => chunk = bytes,
+                    other => return Err(io::Error::other(error_text(other))),
+                },
+                ExportStep::Write(bytes) => self.write_part(&bytes).await?,
+                ExportStep::Done => return Ok(()),
+            }
+        }
+    }
+
+    /// Writes to the client, and waits until the socket has accepted all of it.
+    async fn write_part(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.write(bytes).await?;
+        let stalled = |_| io::Error::new(io::ErrorKind::TimedOut, "the client has stopped reading");
+        timeout(READER_TIMEOUT, self.finish()).await.map_err(stalled)?
+    }
+
+    /// Runs one of the backup subcommands of `CLUSTER`, and returns its reply.
+    async fn call_cluster(&mut self, request: ArgvBuf) -> io::Result<Value> {
+        let (argv, mut out) = (request.argv(), Vec::new());
+        let place = self.worker.routing_context(self.state.client.table, false);
+        let plan = spec::find(argv).map(|spec| plan::plan(spec, argv, &place));
+        match plan {
+            Some(Plan::One(head)) => self.execute_one(head, argv.from(1), &mut out).await?,
+            Some(Plan::FanOut { batches, layout }) => {
+                self.fan_out_into(batches, layout, &mut out).await?;
+            }
+            Some(Plan::MultiPartition { work, layout }) => {
+                let ended = self.coordinate(work).await?;
+                write_result(ended, &mut Reply::new(&mut out, false), |replies, reply| {
+                    layout.merge(&replies, reply);
+                });
+            }
+            _ => {}
+        }
+        Ok(parse_reply(&out))
+    }
+}
+
+/// Decodes a reply of this cluster. A malformed one becomes nil.
+pub(super) fn parse_reply(reply: &[u8]) -> Value {
+    Value::parse(reply).ok().flatten().map_or(Value::Nil, |(value, _)| value)
+}
+
+/// Returns the error for the client, given a reply of this cluster that was not the expected one.
+pub(super) fn error_text(reply: Value) -> String {
+    match reply {
+        Value::Error(error) => error,
+        _ => "ERR a partition's reply is missing or malformed".into(),
+    }
+}
