@@ -33,6 +33,8 @@ mod client;
 mod clocks;
 #[path = "cluster/commands.rs"]
 mod commands;
+#[path = "cluster/compare.rs"]
+mod compare;
 #[path = "cluster/disks.rs"]
 mod disks;
 #[path = "cluster/durability.rs"]

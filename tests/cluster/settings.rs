@@ -1,8 +1,9 @@
 //! Tests of changes that reach every node without a restart: `CONFIG SET`, SIGHUP, and the
 //! invalidation of script caches.
 
-use crate::harness::{Client, Cluster, PARTITIONS, TIMEOUT, eventually, show};
+use crate::harness::{Client, Cluster, PARTITIONS, TIMEOUT, eventually, run, show};
 use crate::operations::{admin, admin_ok};
+use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
 /// Returns a setting's value on a node, through a new connection.
@@ -151,4 +152,58 @@ fn script_changes_wait_for_revocations_or_else_for_the_lease() {
         assert_eq!(admin.call("SCRIPT FLUSH"), "OK");
         assert!(begun.elapsed() > LEASE);
     }
+}
+
+#[test]
+fn restore_creates_missing_users_and_leaves_existing_ones() {
+    let (cluster, dir) = (Cluster::start_in_memory(), tempfile::tempdir().unwrap());
+    let (mut client, backup) = (cluster.connect(3), dir.path().join("backup"));
+    let (backup, password) = (backup.to_str().unwrap(), cluster.write("password", "old"));
+    let rules = [
+        "shop on >pw ~shop:* +get (~log:* +append)",
+        "boss on >old ~* &* +@all",
+        "default resetpass >pw",
+    ];
+    for user in rules {
+        assert_eq!(client.call(&format!("ACL SETUSER {user}")), "OK");
+    }
+    assert_eq!(client.call("SET shop:1 x"), "OK");
+    let shop = client.call("ACL GETUSER shop");
+    let as_boss = ["--user", "boss", "--password-file", password.to_str().unwrap()];
+    admin_ok(&cluster, &[&["backup", backup], &as_boss[..]].concat());
+    for file in std::fs::read_dir(backup).unwrap() {
+        assert_eq!(file.unwrap().metadata().unwrap().permissions().mode() & 0o077, 0);
+    }
+
+    for change in ["SETUSER default nopass", "SETUSER boss resetpass >new", "DELUSER shop"] {
+        assert!(!client.call(&format!("ACL {change}")).starts_with('-'), "{change}");
+    }
+    cluster.write("password", "new");
+    let restore = |more: &[&str]| {
+        let (code, _, notes) = admin(&cluster, &[&["restore", backup, "--force"], more].concat());
+        assert_eq!(code, Some(0), "{notes}");
+        notes
+    };
+    assert!(restore(&as_boss).contains("not restored without --users: user 'shop'"));
+    assert_eq!(client.call("ACL GETUSER shop"), "nil");
+    let notes = restore(&[&as_boss[..], &["--users"]].concat());
+    for note in ["created user 'shop'", "'boss' differs", "'default' needs no password"] {
+        assert!(notes.contains(note), "{note} in {notes}");
+    }
+    assert_eq!(client.call("ACL GETUSER shop"), shop);
+    assert_eq!(cluster.connect(1).call("AUTH boss new"), "OK");
+    assert_eq!(cluster.connect(2).call("AUTH shop pw"), "OK");
+
+    // Verification needs neither a cluster nor its configuration.
+    drop(cluster);
+    let verify = || run(&["--role", "admin", "--config", "absent", "verify-backup", backup]);
+    let (code, out, err) = verify();
+    assert_eq!(code, Some(0), "{err}");
+    assert!(out.contains("intact: 1 keys, 0 function libraries, 3 users, 0 settings"), "{out}");
+    let image = dir.path().join("backup/partition-0007.image");
+    let mut bytes = std::fs::read(&image).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    std::fs::write(image, bytes).unwrap();
+    let (code, _, err) = verify();
+    assert!(code == Some(1) && err.contains("partition-0007.image is damaged"), "{err}");
 }

@@ -20,6 +20,17 @@ use quorate_store::tables::{Encoding, Expires, KeyRef};
 pub(super) use sketch::DENSE_BYTES;
 use sketch::{Corrupted, InvalidSketch, REGISTERS, Sketch, SketchBuf, add_to_dense};
 
+/// Returns whether two strings are HyperLogLogs with equal registers. Their encodings and cached
+/// counts may differ.
+pub fn is_same_hyperloglog(one: &[u8], other: &[u8]) -> bool {
+    let registers = |bytes| {
+        let mut registers = [0; REGISTERS];
+        Sketch::read(bytes).ok()?.merge_into(&mut registers).ok()?;
+        Some(registers)
+    };
+    registers(one).is_some_and(|one| registers(other) == Some(one))
+}
+
 const fn doc(
     since: &'static str,
     complexity: &'static str,

@@ -113,6 +113,7 @@ pub mod workspace;
 pub mod written;
 
 use argv::Argv;
+pub use hyperloglog::is_same_hyperloglog;
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::machine::{
     Answered, Quorum, Scope, StateMachine, TXN_COST_MAX, TXN_ELEMENTS_MAX, too_long,

@@ -154,6 +154,31 @@ impl ImageStream {
         blocks: usize,
         put: &mut dyn FnMut(PagedItem<'_>),
     ) -> Result<(), String> {
+        self.consume(blocks, |reader, head, content| reader.take(head, content, put))
+    }
+
+    /// Discards the complete blocks, and returns the number of items that start in them. Unlike
+    /// [`ImageStream::decode`], it neither checks nor assembles values.
+    ///
+    /// # Errors
+    /// Fails if the prefix or the length of a block is invalid.
+    pub fn skim(&mut self) -> Result<u64, String> {
+        let mut items = 0;
+        self.consume(usize::MAX, |reader, [kind, ..], content| {
+            if kind == BlockKind::Items as u8 {
+                items += reader.pages.count_items(content);
+            }
+            Ok(())
+        })?;
+        Ok(items)
+    }
+
+    /// Removes up to `blocks` complete blocks from the input, and passes each to `take`.
+    fn consume(
+        &mut self,
+        blocks: usize,
+        mut take: impl FnMut(&mut ImageReader, [u8; IMAGE_BLOCK_BYTES], &[u8]) -> Result<(), String>,
+    ) -> Result<(), String> {
         let mut rest = &self.input[..];
         let reader = match (&mut self.reader, rest.split_first_chunk()) {
             (Some(reader), _) => reader,
@@ -167,7 +192,7 @@ impl ImageStream {
             let Some((head, after)) = rest.split_first_chunk() else { break };
             let length = ImageReader::content_bytes(*head)?;
             let Some((content, after)) = after.split_at_checked(length) else { break };
-            reader.take(*head, content, put)?;
+            take(reader, *head, content)?;
             rest = after;
         }
         let decoded = self.input.len() - rest.len();

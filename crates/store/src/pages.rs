@@ -397,6 +397,16 @@ impl PagesReader {
         Ok(())
     }
 
+    /// Returns the number of items in the content of an items block, up to the first malformed one.
+    pub(crate) fn count_items(&self, content: &[u8]) -> u64 {
+        let (mut rest, mut count) = (content.get(1..).unwrap_or_default(), 0);
+        while let Ok((head, behind)) = ItemHead::read(rest, self.is_version_1) {
+            let length = head.key + if head.paged { 0 } else { head.value };
+            (rest, count) = (behind.get(length..).unwrap_or_default(), count + 1);
+        }
+        count
+    }
+
     /// Decodes the content of a page. If the page completes an item, passes the item to `put`.
     ///
     /// # Errors

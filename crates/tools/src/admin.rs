@@ -5,6 +5,7 @@
 
 mod availability;
 mod backup;
+mod compare;
 mod export;
 #[cfg(test)]
 mod fake;
@@ -15,10 +16,12 @@ pub(crate) mod progress;
 mod replicas;
 mod restore;
 mod retry;
+mod selection;
 mod settings;
 mod show;
 mod source;
 mod tables;
+mod users;
 mod verify;
 
 use super::client::link::Link;
@@ -30,7 +33,7 @@ use quorate_base::ids::TABLES;
 use quorate_config::{Config, Secret};
 use quorate_resp::Value;
 use quorate_transport::dial::Dialler;
-use restore::ExistingKeys;
+use restore::{ExistingKeys, OptionalParts};
 use serde_json::Value as Json;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -121,6 +124,14 @@ enum AdminCommand {
         #[arg(long)]
         accept_loss: bool,
     },
+    /// Check that a backup is complete and undamaged, without a cluster
+    VerifyBackup {
+        /// Directory that contains the backup
+        dir: PathBuf,
+    },
+    /// Compare the cluster with a Redis or Valkey server; exits with 1 if they differ, and with 2
+    /// if the comparison fails
+    Compare(compare::CompareOptions),
     /// Restore a backup into a cluster of any size
     Restore {
         /// Directory that contains the backup
@@ -128,9 +139,8 @@ enum AdminCommand {
         /// Delete all existing keys in the cluster first, after the backup has been verified
         #[arg(long)]
         force: bool,
-        /// Also restore the values that CONFIG SET had stored
-        #[arg(long)]
-        settings: bool,
+        #[command(flatten)]
+        parts: OptionalParts,
         /// Resume an interrupted restore, skipping this many keys
         #[arg(long, value_name = "KEYS", conflicts_with = "force")]
         from: Option<u64>,
@@ -156,13 +166,17 @@ pub fn run(matches: &ArgMatches, recover: Recover) -> ExitCode {
         Ok(admin) => admin,
         Err(error) => error.exit(),
     };
-    match serve(&admin, recover) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(problem) => {
-            output::print_error(&problem);
-            ExitCode::FAILURE
+    let (outcome, failure) = match &admin.verb {
+        AdminCommand::Compare(options) => {
+            let outcome = Cluster::find(&admin).and_then(|cluster| compare::run(&cluster, options));
+            (outcome, ExitCode::from(compare::FAILED))
         }
-    }
+        _ => (serve(&admin, recover).map(|()| ExitCode::SUCCESS), ExitCode::FAILURE),
+    };
+    outcome.unwrap_or_else(|problem| {
+        output::print_error(&problem);
+        failure
+    })
 }
 
 fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
@@ -171,6 +185,7 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
     }
     // Verify the whole backup before contacting any node.
     let verified = match &admin.verb {
+        AdminCommand::VerifyBackup { dir } => return restore::verify(dir)?.report(),
         AdminCommand::Restore { dir, .. } => Some(restore::verify(dir)?),
         _ => None,
     };
@@ -181,20 +196,22 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         AdminCommand::Status { json, .. } => show::status(&cluster, *json),
         AdminCommand::TransferLeader { partition, node } => transfer(&cluster, *partition, *node),
         AdminCommand::Snapshot => snapshot(&cluster),
-        // Handled above, because recovery contacts no node.
-        AdminCommand::Recover { .. } => Ok(()),
+        // Handled earlier, because they contact no node or have their own exit codes.
+        AdminCommand::Recover { .. }
+        | AdminCommand::VerifyBackup { .. }
+        | AdminCommand::Compare(_) => Ok(()),
         AdminCommand::Backup { dir, skip_tables, timeout } => {
             backup::take(&cluster, dir, skip_tables, seconds(timeout))
         }
         AdminCommand::Export(args) => export::run(&cluster, args),
-        AdminCommand::Restore { force, settings, from, timeout, .. } => {
+        AdminCommand::Restore { force, parts, from, timeout, .. } => {
             let held = match (from, force) {
                 (Some(keys), _) => ExistingKeys::Resume(*keys),
                 (None, true) => ExistingKeys::Delete,
                 (None, false) => ExistingKeys::Reject,
             };
             let Some(verified) = verified else { return Ok(()) };
-            verified.restore(&cluster, held, *settings, seconds(timeout))
+            verified.restore(&cluster, held, *parts, seconds(timeout))
         }
     }
 }

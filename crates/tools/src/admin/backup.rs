@@ -10,20 +10,22 @@
 
 use super::image::{BackupFileSummary, inspect};
 use super::manifest::{Image, MANIFEST, Manifest, image_name};
+use super::progress::{Progress, Unit};
 use super::retry::{Request, RetryingClient, is_transient};
-use super::{Cluster, Node, availability, functions, settings, show, unexpected_reply};
+use super::{Cluster, Node, availability, functions, settings, show, unexpected_reply, users};
 use crate::output;
 use quorate_base::ids::TABLES;
 use quorate_commands::dump::export::ImageHandle;
 use quorate_resp::{Value, backup_images};
+use quorate_store::image::ImageStream;
 use quorate_sys::clock::wall_clock;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// The maximum number of attempts. A new attempt starts whenever a snapshot is lost.
 const ATTEMPTS_MAX: u32 = 5;
@@ -31,9 +33,6 @@ const ATTEMPTS_MAX: u32 = 5;
 /// The number of chunks requested per pipeline. The replies total less than a megabyte, which is
 /// below any reasonable `limits.output_buffer`.
 const PIPELINE_DEPTH: usize = 3;
-
-/// The interval between progress messages.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reason that a backup attempt failed.
 pub(super) enum Failure {
@@ -112,12 +111,14 @@ pub(super) fn take(
     let copied = read_moment(cluster, &mut client, skipped, |client, moment| {
         Ok((copy(client, moment.images, dir)?, moment.functions))
     });
-    let copied = copied.and_then(|copied| Ok((copied, settings::dump(&mut client)?)));
-    let ((images, functions), settings) = copied.inspect_err(|_| clear(dir))?;
+    let copied = copied
+        .and_then(|copied| Ok((copied, settings::dump(&mut client)?, users::dump(&mut client)?)));
+    let ((images, functions), settings, users) = copied.inspect_err(|_| clear(dir))?;
     let skipped_tables = skipped.to_vec();
     let manifest = Manifest {
         functions,
         settings,
+        users,
         skipped_tables,
         ..Manifest::new(&cluster.name, wall_clock().0, images)
     };
@@ -206,6 +207,9 @@ struct SnapshotDownload {
     handle: ImageHandle,
     path: PathBuf,
     position: u64,
+    /// The chunks, which are skimmed to count `keys`, the keys received so far.
+    stream: ImageStream,
+    keys: u64,
     is_complete: bool,
 }
 
@@ -213,8 +217,18 @@ impl SnapshotDownload {
     /// Creates the file, or truncates the one left by an earlier attempt.
     fn new(number: usize, handle: ImageHandle, dir: &Path) -> Result<SnapshotDownload, String> {
         let path = dir.join(image_name(number));
-        File::create(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-        Ok(SnapshotDownload { number, handle, path, position: 0, is_complete: false })
+        let created =
+            File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
+        created.map_err(|error| format!("{}: {error}", path.display()))?;
+        Ok(SnapshotDownload {
+            number,
+            handle,
+            path,
+            position: 0,
+            stream: ImageStream::default(),
+            keys: 0,
+            is_complete: false,
+        })
     }
 
     fn request(&self) -> Request {
@@ -231,16 +245,20 @@ impl SnapshotDownload {
         let append = || File::options().append(true).open(&self.path)?.write_all(piece);
         append().map_err(|error| format!("{}: {error}", self.path.display()))?;
         self.position += piece.len() as u64;
+        self.stream.push(piece);
+        self.keys +=
+            self.stream.skim().map_err(|error| format!("{}: {error}", self.path.display()))?;
         Ok(())
     }
 
     /// Syncs the file, then reads it back to verify its size and key count.
-    fn finish(&self) -> Result<Image, String> {
+    fn finish(&self, progress: &Progress) -> Result<Image, String> {
         let path = self.path.display();
         File::open(&self.path)
             .and_then(|file| file.sync_all())
             .map_err(|error| format!("{path}: {error}"))?;
-        let BackupFileSummary { bytes, keys, crc32 } = inspect(&self.path, &mut |_| ())?;
+        let BackupFileSummary { bytes, keys, crc32 } = inspect(&self.path, progress, &mut |_| ())?;
+        debug_assert_eq!(self.keys, keys, "skimming finds every key");
         match (bytes, keys) == (self.position, self.handle.keys) {
             true => Ok(Image { file: image_name(self.number), bytes, keys, crc32 }),
             false => Err(format!("{path}: {keys} keys of {} in {bytes} bytes", self.handle.keys)),
@@ -262,7 +280,7 @@ fn copy(
     let mut pulls = pulls.collect::<Result<Vec<_>, _>>()?;
     let keys: u64 = pulls.iter().map(|pull| pull.handle.keys).sum();
     output::eprint_line(&format!("backing up {keys} keys of {} partitions", pulls.len()));
-    let mut last_report = Instant::now();
+    let progress = Progress::new("backing up", Unit::Keys, Some(keys));
     // Download round-robin, because the cluster discards a snapshot that stays idle for too long.
     while pulls.iter().any(|pull| !pull.is_complete) {
         let mut open: Vec<&mut SnapshotDownload> =
@@ -270,17 +288,12 @@ fn copy(
         for together in open.chunks_mut(PIPELINE_DEPTH) {
             pull(client, together)?;
         }
-        if last_report.elapsed() >= PROGRESS_INTERVAL {
-            last_report = Instant::now();
-            let bytes: u64 = pulls.iter().map(|pull| pull.position).sum();
-            let (whole, all) = (pulls.iter().filter(|pull| pull.is_complete).count(), pulls.len());
-            output::eprint_line(&format!(
-                "{} MiB, {whole} of {all} partitions complete",
-                bytes >> 20
-            ));
-        }
+        progress.set_position(pulls.iter().map(|pull| pull.keys).sum());
     }
-    Ok(pulls.iter().map(SnapshotDownload::finish).collect::<Result<_, _>>()?)
+    drop(progress);
+    let bytes = pulls.iter().map(|pull| pull.position).sum();
+    let progress = Progress::new("verifying", Unit::Bytes, Some(bytes));
+    Ok(pulls.iter().map(|pull| pull.finish(&progress)).collect::<Result<_, _>>()?)
 }
 
 /// Releases the snapshots. There is no retry, because idle snapshots expire anyway.

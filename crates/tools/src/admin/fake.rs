@@ -52,7 +52,7 @@ fn serve(stream: TcpStream, connection: usize, answer: FakeHandler<'_>) -> io::R
             output.write_all(&reply)?;
             continue;
         }
-        if args == [&b"CONFIG"[..], b"OVERRIDES"] {
+        if args == [&b"CONFIG"[..], b"OVERRIDES"] || args[0] == b"ACL" {
             output.write_all(b"*0\r\n")?;
             continue;
         }

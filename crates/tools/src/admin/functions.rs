@@ -18,6 +18,11 @@ pub(super) fn dump(client: &mut RetryingClient<'_>) -> Result<Option<String>, St
     }
 }
 
+/// Returns the number of libraries in the result of [`dump`]. Fails if the payload is invalid.
+pub(super) fn count(functions: &str) -> Result<usize, String> {
+    Ok(libraries(&decode(functions)?)?.len())
+}
+
 /// Loads a manifest's libraries into the cluster, replacing libraries with the same names.
 ///
 /// If the payload is longer than `argument_bytes`, the libraries are loaded one by one.
@@ -26,8 +31,7 @@ pub(super) fn restore(
     functions: &str,
     argument_bytes: usize,
 ) -> Result<(), String> {
-    let payload =
-        BASE64_STANDARD.decode(functions).map_err(|error| format!("functions: {error}"))?;
+    let payload = decode(functions)?;
     let mut send = |args: [&[u8]; 4]| match client.call(&args)? {
         Value::Simple(_) | Value::Bulk(_) => Ok(()),
         other => Err(format!("functions: {}", unexpected_reply(&other))),
@@ -35,7 +39,14 @@ pub(super) fn restore(
     if payload.len() <= argument_bytes {
         return send([b"FUNCTION", b"RESTORE", &payload, b"REPLACE"]);
     }
-    let libraries =
-        read_libraries(&payload, usize::MAX).map_err(|error| format!("functions: {error}"))?;
+    let libraries = libraries(&payload)?;
     libraries.iter().try_for_each(|library| send([b"FUNCTION", b"LOAD", b"REPLACE", library]))
+}
+
+fn decode(functions: &str) -> Result<Vec<u8>, String> {
+    BASE64_STANDARD.decode(functions).map_err(|error| format!("functions: {error}"))
+}
+
+fn libraries(payload: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+    read_libraries(payload, usize::MAX).map_err(|error| format!("functions: {error}"))
 }

@@ -1,5 +1,6 @@
 //! Reads a partition's backup file, keeping only one block in memory at a time.
 
+use super::progress::Progress;
 use quorate_store::eventual::progress::ImageWatermark;
 use quorate_store::image::{IMAGE_BLOCK_BYTES, IMAGE_PREFIX_BYTES, ImageReader};
 use quorate_store::pages::PagedItem;
@@ -110,12 +111,18 @@ impl ImageFile {
     }
 }
 
-/// Reads a whole backup file, calls `visit` for each item, and returns the file's summary.
+/// Reads a whole backup file, calls `visit` for each item, and returns the file's summary. Adds the
+/// bytes read to `progress`.
 pub(super) fn inspect(
     path: &Path,
+    progress: &Progress,
     visit: &mut dyn FnMut(PagedItem<'_>),
 ) -> Result<BackupFileSummary, String> {
     let mut reader = ImageFile::open(path)?;
-    while reader.next(visit)? {}
+    let mut left = reader.bytes;
+    while reader.next(visit)? {
+        progress.advance(left - reader.left);
+        left = reader.left;
+    }
     reader.finish()
 }

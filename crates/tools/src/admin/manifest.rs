@@ -1,23 +1,24 @@
 //! The backup manifest. A directory is a complete backup only if it has one.
 //!
 //! The manifest lists every backup file with its size, key count and checksum. It also has a
-//! checksum of its own, so that a missing or altered entry is detected.
+//! checksum of its own, so that a missing or altered entry is detected. It contains password hashes,
+//! so only its owner can read it.
 
 use super::settings::Overrides;
 use quorate_commands::stats::runs;
+use quorate_wal::private;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
-use std::io::Write;
 use std::path::Path;
 
-/// The version of the backup format.
-const VERSION: u32 = 2;
+/// The version of the backup format. Version 3 added users.
+const VERSION: u32 = 3;
+
+/// The oldest version that can be read.
+const VERSION_MIN: u32 = 2;
 
 /// The manifest's file name.
 pub(super) const MANIFEST: &str = "manifest.json";
-
-/// The temporary name of the manifest while it is being written.
-const UNFINISHED: &str = "manifest.json.new";
 
 /// The maximum size of a manifest, in bytes. Each entry takes about 100 bytes.
 const BYTES_MAX: u64 = 64 << 20;
@@ -46,6 +47,9 @@ pub(super) struct Manifest {
     /// The values that `CONFIG SET` had stored.
     #[serde(default, skip_serializing_if = "Overrides::is_empty")]
     pub settings: Overrides,
+    /// The users, as a Base64-encoded ACL file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub users: Option<String>,
     /// The tables that `--skip-tables` left out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped_tables: Vec<u8>,
@@ -93,6 +97,7 @@ impl Manifest {
             images,
             functions: None,
             settings: Overrides::new(),
+            users: None,
             skipped_tables: Vec::new(),
         }
     }
@@ -111,18 +116,10 @@ impl Manifest {
         let crc32 = self.checksum()?;
         let sealed = ManifestFile { version: VERSION, crc32, backup: self.clone() };
         let text = serde_json::to_vec_pretty(&sealed).map_err(|error| error.to_string())?;
-        let (unfinished, path) = (dir.join(UNFINISHED), dir.join(MANIFEST));
-        let write = || {
-            let mut file = File::create(&unfinished)?;
-            file.write_all(&text)?;
-            file.sync_all()?;
-            // The directory entries of the backup files must be durable before the manifest
-            // appears.
-            File::open(dir)?.sync_all()?;
-            fs::rename(&unfinished, &path)?;
-            File::open(dir)?.sync_all()
-        };
-        write().map_err(|error: std::io::Error| format!("{}: {error}", path.display()))
+        // The directory entries of the backup files must be durable before the manifest appears.
+        let synced = File::open(dir).and_then(|dir| dir.sync_all());
+        synced.map_err(|error| format!("{}: {error}", dir.display()))?;
+        private::replace(&dir.join(MANIFEST), &text).map_err(|error| error.to_string())
     }
 
     /// Reads and validates the manifest in `dir`. Checks the names and sizes of the backup files,
@@ -140,12 +137,12 @@ impl Manifest {
         let json: serde_json::Value =
             serde_json::from_slice(&text).map_err(|error| damaged(&error.to_string()))?;
         match json["version"].as_u64() {
-            Some(version) if version == u64::from(VERSION) => {}
+            Some(version) if (VERSION_MIN.into()..=VERSION.into()).contains(&version) => {}
             Some(version) => {
                 let path = path.display();
                 return Err(format!(
                     "{path}: unsupported backup version {version}, expected \
-                     {VERSION}"
+                     {VERSION_MIN} to {VERSION}"
                 ));
             }
             None => return Err(damaged("missing version")),
@@ -252,7 +249,7 @@ mod tests {
         let (dir, manifest) = written();
         assert_eq!((manifest.keys, manifest.bytes), (21, 6));
         assert_eq!(Manifest::read(dir.path()), Ok(manifest));
-        assert!(!dir.path().join(UNFINISHED).exists());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 4);
         // Whitespace does not affect the checksum.
         change(&dir, false, |_| ());
         assert!(Manifest::read(dir.path()).is_ok());
@@ -317,6 +314,21 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let text = r#"{"version": 1, "cluster": "c", "taken_at_ms": 1, "keys": 0, "images": []}"#;
         fs::write(dir.path().join(MANIFEST), text).unwrap();
-        refused(&dir, "unsupported backup version 1, expected 2");
+        refused(&dir, "unsupported backup version 1, expected 2 to 3");
+    }
+
+    #[test]
+    fn manifest_of_version_2_is_read() {
+        let dir = TempDir::new().unwrap();
+        fs::write(dir.path().join(image_name(0)), b"ab").unwrap();
+        let backup = concat!(
+            r#"{"cluster":"c","taken_at_ms":5,"keys":7,"bytes":2,"images":[{"file":"#,
+            r#""partition-0000.image","bytes":2,"keys":7,"crc32":9}],"settings":{"timeout":"1"}}"#
+        );
+        let crc32 = crc32fast::hash(backup.as_bytes());
+        let text = format!(r#"{{"version": 2, "crc32": {crc32}, "backup": {backup}}}"#);
+        fs::write(dir.path().join(MANIFEST), text).unwrap();
+        let manifest = Manifest::read(dir.path()).unwrap();
+        assert_eq!((manifest.keys, manifest.settings.len(), manifest.users), (7, 1, None));
     }
 }

@@ -31,7 +31,7 @@ static BARS: OnceLock<MultiProgress> = OnceLock::new();
 pub(super) enum Unit {
     Bytes,
     Keys,
-    Partitions,
+    Replicas,
 }
 
 /// The progress of one phase of a command. Threads may share it by reference.
@@ -48,8 +48,8 @@ impl Progress {
     /// remaining time is shown.
     pub(super) fn new(action: &str, unit: Unit, total: Option<u64>) -> Progress {
         let template = match total {
-            Some(_) => "{prefix} [{bar:20}] {figures}{wide_msg}",
-            None => "{prefix}: {figures}{wide_msg}",
+            Some(_) => "{prefix} [{wide_bar}] {figures}{msg}",
+            None => "{prefix}: {figures}{msg}",
         };
         let figures = move |state: &ProgressState, out: &mut dyn Write| {
             let _ = out.write_str(&unit.describe(state.pos(), state.len(), state.per_sec()));
@@ -123,7 +123,7 @@ impl Unit {
         let (number, name): (fn(u64) -> String, _) = match self {
             Unit::Bytes => (|bytes| HumanBytes(bytes).to_string(), ""),
             Unit::Keys => (|keys| HumanCount(keys).to_string(), " keys"),
-            Unit::Partitions => (|count| HumanCount(count).to_string(), " partitions"),
+            Unit::Replicas => (|count| HumanCount(count).to_string(), " replicas"),
         };
         let (done, speed) = (number(position), number(rate.round() as u64));
         // A total may be an estimate, which the position can exceed.

@@ -7,11 +7,13 @@
 
 use super::image::{BackupFileSummary, ImageFile, inspect};
 use super::manifest::{Image, Manifest};
+use super::progress::{Progress, Unit};
 use super::replicas::read_replicas;
 use super::retry::{Request, RetryingClient, is_transient};
 use super::tables::{ClusterTables, TablesNeeded};
-use super::{Cluster, functions, settings, show, show_key, unexpected_reply};
+use super::{Cluster, functions, settings, show, show_key, unexpected_reply, users};
 use crate::output;
+use clap::Args;
 use quorate_base::ids::{TABLES, TableIndex};
 use quorate_commands::dump::backup::{Commands, commands};
 use quorate_resp::Value;
@@ -48,6 +50,18 @@ pub(super) enum ExistingKeys {
     Resume(u64),
 }
 
+// The parts of a backup that are restored only on request. This is not a doc comment, because clap
+// would use it as the description of the subcommand.
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub(super) struct OptionalParts {
+    /// Also restore the values that CONFIG SET had stored
+    #[arg(long)]
+    settings: bool,
+    /// Also create the backup's users; existing users are never changed
+    #[arg(long)]
+    users: bool,
+}
+
 /// A backup that has passed verification. The restore reads its files a second time.
 pub(super) struct Verified<'a> {
     dir: &'a Path,
@@ -56,6 +70,8 @@ pub(super) struct Verified<'a> {
     /// The files that contain records of eventual tables. They are merged across replicas before
     /// the restore, even if they come from an older backup without watermarks.
     eventual: BTreeSet<PathBuf>,
+    libraries: usize,
+    users: usize,
 }
 
 /// Reads a backup and checks it against its manifest.
@@ -63,11 +79,14 @@ pub(super) fn verify(dir: &Path) -> Result<Verified<'_>, String> {
     let manifest = Manifest::read(dir)?;
     let (keys, files) = (manifest.keys, manifest.images.len());
     output::eprint_line(&format!("verifying {keys} keys in {files} files"));
+    let libraries = manifest.functions.as_deref().map_or(Ok(0), functions::count)?;
+    let users = manifest.users.as_deref().map(users::decode).transpose()?.unwrap_or_default().len();
+    let progress = Progress::new("verifying", Unit::Bytes, Some(manifest.bytes));
     let (mut needed, mut eventual) = (TablesNeeded::default(), BTreeSet::new());
     for image in &manifest.images {
         let path = dir.join(&image.file);
         let mut has_records = false;
-        let BackupFileSummary { bytes, keys, crc32 } = inspect(&path, &mut |item| {
+        let BackupFileSummary { bytes, keys, crc32 } = inspect(&path, &progress, &mut |item| {
             needed.note(&item);
             has_records |= matches!(item.value.encoding(), Encoding::Siblings | Encoding::Pieces);
         })?;
@@ -77,17 +96,28 @@ pub(super) fn verify(dir: &Path) -> Result<Verified<'_>, String> {
         }
         eventual.extend(has_records.then_some(path));
     }
-    Ok(Verified { dir, manifest, needed, eventual })
+    Ok(Verified { dir, manifest, needed, eventual, libraries, users })
 }
 
 impl Verified<'_> {
-    /// Writes the backup's keys and functions to the cluster, and its settings if `with_settings`
-    /// is set.
+    /// Prints the result of `admin verify-backup`.
+    pub(super) fn report(&self) -> Result<(), String> {
+        let Verified { manifest, libraries, users, .. } = self;
+        let Manifest { cluster, keys, settings, .. } = manifest;
+        show(&format!(
+            "the backup of cluster '{cluster}'{} is intact: {keys} keys, {libraries} function \
+             libraries, {users} users, {} settings",
+            manifest.describe_skipped(),
+            settings.len()
+        ))
+    }
+
+    /// Writes the backup's keys and functions to the cluster, and the requested optional parts.
     pub(super) fn restore(
         &self,
         cluster: &Cluster,
         held: ExistingKeys,
-        with_settings: bool,
+        parts: OptionalParts,
         timeout: Duration,
     ) -> Result<(), String> {
         let Manifest { keys, cluster: name, images, .. } = &self.manifest;
@@ -98,6 +128,9 @@ impl Verified<'_> {
             ExistingKeys::Resume(done) => done,
             ExistingKeys::Reject | ExistingKeys::Delete => 0,
         };
+        if parts.users && self.manifest.users.is_none() {
+            return Err("the backup contains no users: omit --users".into());
+        }
         let tables = ClusterTables::of(cluster);
         self.needed.check(&tables)?;
         let (mut plain, mut copies) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
@@ -116,7 +149,10 @@ impl Verified<'_> {
         }
         let mut client = RetryingClient::new(cluster, timeout);
         handle_existing_keys(&mut client, held, &self.manifest.skipped_tables)?;
-        settings::restore(&mut client, &self.manifest.settings, with_settings)?;
+        settings::restore(&mut client, &self.manifest.settings, parts.settings)?;
+        if let Some(users) = &self.manifest.users {
+            users::restore(&mut client, users, parts.users)?;
+        }
         let piece_bytes = piece_bytes(&mut client)?;
         if let Some(functions) = &self.manifest.functions {
             functions::restore(&mut client, functions, piece_bytes)?;
@@ -432,7 +468,8 @@ mod tests {
         let file = image_name(number);
         fs::write(dir.join(&file), bytes).unwrap();
         let BackupFileSummary { bytes, keys, crc32 } =
-            inspect(&dir.join(&file), &mut |_| ()).unwrap();
+            inspect(&dir.join(&file), &Progress::new("reading", Unit::Bytes, None), &mut |_| ())
+                .unwrap();
         Image { file, bytes, keys, crc32 }
     }
 
@@ -521,7 +558,8 @@ mod tests {
             Some((reply + "\r\n").into_bytes())
         };
         fake::cluster(&mut answer, |cluster| {
-            verify(dir).and_then(|backup| backup.restore(cluster, held, false, timeout))
+            verify(dir)
+                .and_then(|backup| backup.restore(cluster, held, OptionalParts::default(), timeout))
         })
     }
 
@@ -569,7 +607,12 @@ mod tests {
             Some(reply.into())
         };
         let restored = fake::cluster(&mut answer, |cluster| {
-            verify(dir.path())?.restore(cluster, ExistingKeys::Reject, false, TIMEOUT)
+            verify(dir.path())?.restore(
+                cluster,
+                ExistingKeys::Reject,
+                OptionalParts::default(),
+                TIMEOUT,
+            )
         });
         assert_eq!((restored, merged), (Ok(()), vec![record.to_bytes()]));
     }

@@ -9,7 +9,7 @@
 //! The URL may contain a password, so no message repeats it. Messages name a server by its host
 //! and port.
 
-use super::{call, unexpected_reply};
+use super::{Cluster, Node, call, unexpected_reply};
 use crate::client::link::Link;
 use crate::login::Login;
 use clap::Args;
@@ -123,6 +123,13 @@ impl Source {
     pub(super) fn channel(&self, timeout: Duration) -> Result<Channel<TcpStream>, String> {
         let channel = self.dialler.log_in(&self.host, self.port, timeout);
         channel.map_err(|error| format!("Could not connect to {self}: {error}"))
+    }
+
+    /// Returns the server as a cluster of one node, for a [`super::retry::RetryingClient`].
+    pub(super) fn as_cluster(&self) -> Cluster {
+        let Source { host, port, dialler, .. } = self.clone();
+        let node = Node { host, client: port, dialler, ..Node::default() };
+        Cluster { name: self.to_string(), nodes: vec![node] }
     }
 
     /// Returns the server's family, version and mode.
@@ -240,10 +247,14 @@ pub(super) fn info(link: &mut Link, section: &str) -> Result<BTreeMap<String, St
         Ok(other) => Err(unexpected_reply(&other)),
         Err(lost) => Err(lost),
     };
-    let text = text.map_err(|reason| format!("{}: INFO: {reason}", link.address()))?;
-    let text = String::from_utf8_lossy(&text);
+    Ok(parse_info(&text.map_err(|reason| format!("{}: INFO: {reason}", link.address()))?))
+}
+
+/// Returns the fields of a reply to `INFO`, by name.
+pub(super) fn parse_info(text: &[u8]) -> BTreeMap<String, String> {
+    let text = String::from_utf8_lossy(text);
     let fields = text.lines().filter_map(|line| line.split_once(':'));
-    Ok(fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+    fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
 /// The parts of a URL. An empty `user` stands for the default user.

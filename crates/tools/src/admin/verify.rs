@@ -4,6 +4,7 @@
 //! the same log position ([`quorate_store::tables`]). Each node then reports its digests in its
 //! status.
 
+use super::progress::{Progress, Unit};
 use super::{Cluster, Node, availability, call, show, unexpected_reply};
 use quorate_resp::Value;
 use serde_json::Value as Json;
@@ -37,13 +38,17 @@ pub(super) fn compare(mut cluster: Cluster) -> Result<(), String> {
         }
     }
     let (mut found, mut idle) = (BTreeMap::new(), 0);
-    while idle < IDLE_POLLS_MAX && count(&found) < wanted.values().map(BTreeSet::len).sum() {
+    let replicas = wanted.values().map(BTreeSet::len).sum();
+    let progress = Progress::new("verifying", Unit::Replicas, Some(replicas as u64));
+    while idle < IDLE_POLLS_MAX && count(&found) < replicas {
         std::thread::sleep(POLL_INTERVAL);
         cluster.nodes.iter_mut().for_each(Node::refresh_status);
         let seen = digests(&cluster, &token);
         idle = if count(&seen) > count(&found) { 0 } else { idle + 1 };
         found = seen;
+        progress.set_position(count(&found) as u64);
     }
+    drop(progress);
     report(&wanted, &found)?;
     if missing.is_empty() { Ok(()) } else { Err(availability::describe(&missing)) }
 }

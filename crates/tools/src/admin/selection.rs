@@ -1,0 +1,61 @@
+//! The options that choose which keys of a Redis server are loaded, and into which tables.
+
+use clap::Args;
+use quorate_base::ids::{TABLES, TableIndex};
+use quorate_store::glob;
+
+// The keys to load. This is not a doc comment, because clap would use it as the description of the
+// subcommand.
+#[derive(Args, Clone, Debug, Default)]
+pub(super) struct Selection {
+    /// Only include keys that match this pattern, as in KEYS; may be repeated
+    #[arg(long = "match", value_name = "PATTERN")]
+    patterns: Vec<String>,
+    /// Leave out keys that match this pattern; may be repeated
+    #[arg(long, value_name = "PATTERN")]
+    exclude: Vec<String>,
+    /// Only include these databases of the source
+    #[arg(long = "db", value_name = "N,N", value_delimiter = ',')]
+    databases: Vec<u64>,
+    /// Put the source's database FROM into table TO; other databases keep their numbers
+    #[arg(long, value_name = "FROM:TO", value_delimiter = ',', value_parser = parse_mapping)]
+    map_db: Vec<(u64, TableIndex)>,
+    /// Skip and list the keys that cannot be stored, such as module values, instead of stopping
+    #[arg(long)]
+    pub(super) skip_unsupported: bool,
+}
+
+impl Selection {
+    /// Returns the table for a database of the source, or `None` if the database is not selected.
+    ///
+    /// # Errors
+    /// Fails if the database is selected and has no table.
+    pub(super) fn table(&self, db: u64) -> Result<Option<TableIndex>, String> {
+        if !self.databases.is_empty() && !self.databases.contains(&db) {
+            return Ok(None);
+        }
+        let mapped = self.map_db.iter().rfind(|(from, _)| *from == db).map(|(_, table)| *table);
+        mapped.or_else(|| TableIndex::new(db.try_into().ok()?)).map(Some).ok_or_else(|| {
+            format!("there is no table {db}: choose one with --map-db {db}:TO, or use --db")
+        })
+    }
+
+    /// Returns whether the patterns select `key`.
+    pub(super) fn matches(&self, key: &[u8]) -> bool {
+        let matches = |pattern: &String| glob::matches(pattern.as_bytes(), key, false);
+        (self.patterns.is_empty() || self.patterns.iter().any(matches))
+            && !self.exclude.iter().any(matches)
+    }
+
+    /// Returns whether any pattern is set.
+    pub(super) fn filters_keys(&self) -> bool {
+        !self.patterns.is_empty() || !self.exclude.is_empty()
+    }
+}
+
+fn parse_mapping(text: &str) -> Result<(u64, TableIndex), String> {
+    let parse =
+        |(from, to): (&str, &str)| Some((from.parse().ok()?, TableIndex::new(to.parse().ok()?)?));
+    let mapping = text.split_once(':').and_then(parse);
+    mapping.ok_or_else(|| format!("expected a database and a table below {TABLES}, such as 20:1"))
+}
