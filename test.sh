@@ -7,8 +7,8 @@
 #   ./test.sh clients      redis-py and two browsers; needs Python 3.11 with venv, and Chromium
 #   ./test.sh frameworks   Celery, BullMQ and others; needs Python 3.11 with venv, Node.js, Sidekiq,
 #                          Go with go-redis, and HAProxy
-#   ./test.sh examples     the examples in the README and the manual; needs Python 3.11, redis-cli
-#                          and curl
+#   ./test.sh examples     the examples in the README and the manual; needs Python 3.11,
+#                          redis-server, redis-cli and curl
 #   ./test.sh memory       the store and the Lua binding under AddressSanitizer
 #
 # Packages for Python and Node.js are installed under target/.
@@ -55,7 +55,7 @@ frameworks() {
 
 examples() {
     step "examples in the README and the manual"
-    require python3 redis-cli curl
+    require python3 redis-server redis-cli curl
     [[ -n ${QUORATE_BINARY:-} ]] || binary_test --no-run --test cluster
     QUORATE_BINARY=${QUORATE_BINARY:-${CARGO_TARGET_DIR:-target}/debug/quorate} \
         python3 -B -m unittest discover --start-directory tests/examples

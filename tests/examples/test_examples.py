@@ -20,6 +20,9 @@ from transcript import Example, Shell, extract
 REPOSITORY = Path(__file__).resolve().parents[2]
 # The first three digits of a documented port, as in 7001, 7103 or 720$1.
 PORT_PREFIX = re.compile(r"\b7([0-4])0(?=[1-3]\b|\$)")
+# The ports of real Redis servers, each with the last digit of its replacement.
+REDIS_PORTS = {"6379": 4, "6380": 5}
+REDIS_PORT = re.compile(rf"\b({'|'.join(REDIS_PORTS)})\b")
 # An overloaded machine causes elections and timeouts, for which these errors are correct replies.
 # They restart the page on a new cluster. Any other mismatch fails the test at once.
 TRANSIENT = re.compile(r"\b(CLUSTERDOWN|TRYAGAIN|UNKNOWN|NOREPLICAS)\b")
@@ -31,14 +34,14 @@ class TransientFailure(AssertionError):
 
 
 def free_port_prefix():
-    """Returns P such that the ports P1 to P3 are free, and likewise for P + 1 to P + 4.
+    """Returns P such that the ports P1 to P5 are free, and likewise for P + 1 to P + 4.
 
     The ports are below the ephemeral range, so no outgoing connection takes the port of a stopped
     node.
     """
     for prefix in random.sample(range(2400, 2496), 96):
         with contextlib.suppress(OSError):
-            for port in ((prefix + kind) * 10 + node for kind in range(5) for node in (1, 2, 3)):
+            for port in ((prefix + kind) * 10 + node for kind in range(5) for node in range(1, 6)):
                 with socket.socket() as probe:
                     probe.bind(("127.0.0.1", port))
             return prefix
@@ -51,6 +54,7 @@ def run_page(name, root):
 
     def with_free_ports(file):
         text = (REPOSITORY / file).read_text(encoding="utf-8")
+        text = REDIS_PORT.sub(lambda port: f"{prefix}{REDIS_PORTS[port[1]]}", text)
         return PORT_PREFIX.sub(lambda port: str(prefix + int(port[1])), text)
 
     (root / "cluster.yaml").write_text(with_free_ports("cluster.yaml"), encoding="utf-8")
@@ -65,7 +69,7 @@ def run_page(name, root):
             if status == 0 and example.matches(output):
                 continue
             logs = "".join(f"\n{log.name}:\n{log.read_text(errors='replace')[-2000:]}"
-                           for log in sorted(root.glob("*/node*.log")))
+                           for log in sorted(root.glob("*/*.log")))
             is_transient = TRANSIENT.search(output) or "already in use" in logs
             raise (TransientFailure if is_transient else AssertionError)("\n".join([
                 f"{name}:{example.line}: $ {example.command}",
@@ -115,6 +119,9 @@ class PageTest(unittest.TestCase):
 
     def test_redis_tools(self):
         self.check("docs/operating/redis-tools.md")
+
+    def test_migration(self):
+        self.check("docs/migrating/overview.md")
 
 
 class TranscriptTest(unittest.TestCase):
