@@ -338,20 +338,31 @@ pub(super) fn prepare_arrives_after_abort() -> Result<(), String> {
     run.finish_and_check()
 }
 
+impl Run {
+    /// Pauses the leader of partition 0 until a successor has committed a write. The paused leader
+    /// then receives a read before any other message.
+    fn read_at_paused_leader(mut self, freezes_clock: bool) -> Result<(), String> {
+        let since = self.world.now;
+        self.pause(0);
+        self.until(QUIESCE_MS, |run| (1..DATA).any(|node| run.leads(node, PartitionId(0))))?;
+        self.pass_time(MOMENT_MS);
+        let writing = self.submit(&[0], APPEND, BYSTANDER);
+        self.until(SOON_MS, |run| run.is_done(writing))?;
+        if freezes_clock {
+            self.world.clocks[0].frozen_ms += self.world.now - since;
+        }
+        let reading = self.submit(&[0], READ, 0);
+        let route = (Actor::Client(reading), Actor::Bucket(0, 0));
+        let execute = self.world.queues.get_mut(&route).and_then(VecDeque::pop_front);
+        execute.into_iter().for_each(|execute| self.world.deliver(Actor::Bucket(0, 0), execute));
+        self.resume();
+        self.finish_and_check()
+    }
+}
+
 /// A read reaches a paused leader that does not yet know that it has been replaced.
 pub(super) fn deposed_leader_receives_read() -> Result<(), String> {
-    let mut run = Run::new()?;
-    run.pause(0);
-    run.until(QUIESCE_MS, |run| (1..DATA).any(|node| run.leads(node, PartitionId(0))))?;
-    run.pass_time(MOMENT_MS);
-    let writing = run.submit(&[0], APPEND, BYSTANDER);
-    run.until(SOON_MS, |run| run.is_done(writing))?;
-    let reading = run.submit(&[0], READ, 0);
-    let route = (Actor::Client(reading), Actor::Bucket(0, 0));
-    let execute = run.world.queues.get_mut(&route).and_then(VecDeque::pop_front);
-    execute.into_iter().for_each(|execute| run.world.deliver(Actor::Bucket(0, 0), execute));
-    run.resume();
-    run.finish_and_check()
+    Run::new()?.read_at_paused_leader(false)
 }
 
 /// A leader's virtual machine is paused, which freezes its monotonic clock. After the pause, a read
@@ -362,19 +373,7 @@ pub(super) fn leader_receives_read_after_vm_pause() -> Result<(), String> {
     // This read makes the leader acquire a lease.
     let before = run.submit(&[0], READ, 0);
     run.until(SOON_MS, |run| run.is_done(before))?;
-    let since = run.world.now;
-    run.pause(0);
-    run.until(QUIESCE_MS, |run| (1..DATA).any(|node| run.leads(node, PartitionId(0))))?;
-    run.pass_time(MOMENT_MS);
-    let writing = run.submit(&[0], APPEND, BYSTANDER);
-    run.until(SOON_MS, |run| run.is_done(writing))?;
-    run.world.clocks[0].frozen_ms += run.world.now - since;
-    let reading = run.submit(&[0], READ, 0);
-    let route = (Actor::Client(reading), Actor::Bucket(0, 0));
-    let execute = run.world.queues.get_mut(&route).and_then(VecDeque::pop_front);
-    execute.into_iter().for_each(|execute| run.world.deliver(Actor::Bucket(0, 0), execute));
-    run.resume();
-    run.finish_and_check()
+    run.read_at_paused_leader(true)
 }
 
 /// A leader's disk hangs while the other disks work. Another node must take over.
