@@ -41,7 +41,7 @@ use crate::actors::worker::{WorkerSetup, WorkerState};
 use crate::net::frame::PIECE_BYTES;
 use crate::net::listen::TcpStream;
 use actix::fut::ActorFuture;
-use actix::{Actor, Addr, AsyncContext, Context, Handler, MessageResult};
+use actix::{Actor, Addr, AsyncContext, Context, Handler, MessageResult, ResponseFuture};
 use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_batch::{Batch, Replies};
@@ -817,10 +817,15 @@ impl Handler<Invalidate> for Bucket {
 }
 
 impl Handler<FlushRedirected> for Bucket {
-    type Result = bool;
+    type Result = ResponseFuture<bool>;
 
-    fn handle(&mut self, FlushRedirected(target): FlushRedirected, _: &mut Context<Self>) -> bool {
-        self.worker.as_ref().is_some_and(|worker| worker.flush_redirected(target))
+    fn handle(
+        &mut self,
+        FlushRedirected(target): FlushRedirected,
+        _: &mut Context<Self>,
+    ) -> Self::Result {
+        let Some(worker) = self.worker.clone() else { return Box::pin(async { false }) };
+        Box::pin(async move { worker.flush_redirected(target).await })
     }
 }
 

@@ -7,7 +7,8 @@
 //! | Share of the available memory | Action |
 //! | --- | --- |
 //! | 75% | Returns cached free memory to the kernel, once a second, and makes caches shrink. |
-//! | 85% | Raises the alarm, so that its Buckets reject commands that may need memory. |
+//! | 85% | Raises the alarm, so that commands that may need memory are rejected. |
+//! | 92% | Extends the alarm to all tables. Below this, it covers only caches if they hold keys. |
 //!
 //! A follower cannot reject a log entry. If replicated data is a likely cause, the node therefore
 //! raises the alarm on all nodes. An alarm expires unless it is renewed, so a node that crashes or
@@ -17,8 +18,9 @@ use super::node::NodeEnv;
 use super::node_memory::NodeMemory;
 use super::peer::SendPacket;
 use super::router::Router;
+use quorate_base::eviction::AlarmScope;
 use quorate_config::Config;
-use quorate_partition::bucket::ceiling::{ALARM_PERCENT, MemoryCeiling, PRESSURE_PERCENT};
+use quorate_partition::bucket::ceiling::{MemoryCeiling, PRESSURE_PERCENT, alarm_scope};
 use quorate_sys::memory::release_free_memory;
 use quorate_wire::Packet;
 use std::sync::Arc;
@@ -36,25 +38,49 @@ const STARTUP_MS: u64 = 1_000;
 const ALARM_MS: u64 = 2_000;
 
 /// The interval between samples. `SLOW_PERIOD` applies while the first threshold is more than
-/// `AMPLE_BYTES` away.
+/// `AMPLE_BYTES` away, and `FAST_PERIOD` above that threshold.
+const FAST_PERIOD: Duration = Duration::from_millis(5);
 const PERIOD: Duration = Duration::from_millis(25);
 const SLOW_PERIOD: Duration = Duration::from_secs(1);
 const AMPLE_BYTES: u64 = 4 << 30;
 
-/// A node's alarm: the time at which it expires, in milliseconds of the monotonic clock.
+/// A node's alarm: the times at which it expires, in milliseconds of the monotonic clock.
 #[derive(Debug, Default)]
-pub struct MemoryAlarm(AtomicU64);
+pub struct MemoryAlarm {
+    caches: AtomicU64,
+    all_tables: AtomicU64,
+}
 
 impl MemoryAlarm {
-    /// Returns whether the node must reject commands that may need memory.
+    /// Returns whether the alarm is raised in any scope.
     #[inline]
     pub fn is_raised(&self, mono: u64) -> bool {
-        mono < self.0.load(Ordering::Relaxed)
+        mono < self.caches.load(Ordering::Relaxed)
     }
 
-    /// Raises or renews the alarm. Returns whether it was off.
-    pub fn raise(&self, mono: u64) -> bool {
-        self.0.fetch_max(mono + ALARM_MS, Ordering::Relaxed) <= mono
+    /// Returns the tables in which the node must reject commands that may need memory, if any.
+    #[inline]
+    pub fn scope(&self, mono: u64) -> Option<AlarmScope> {
+        self.is_raised(mono).then(|| match mono < self.all_tables.load(Ordering::Relaxed) {
+            true => AlarmScope::AllTables,
+            false => AlarmScope::Caches,
+        })
+    }
+
+    /// Raises or renews the alarm. Returns whether it was off in this scope.
+    pub fn raise(&self, scope: AlarmScope, mono: u64) -> bool {
+        let renew =
+            |expiry: &AtomicU64| expiry.fetch_max(mono + ALARM_MS, Ordering::Relaxed) <= mono;
+        let was_off = renew(&self.caches);
+        if scope == AlarmScope::AllTables { renew(&self.all_tables) } else { was_off }
+    }
+}
+
+/// Describes the writes that an alarm rejects, for the log.
+pub fn rejected_writes(scope: AlarmScope) -> &'static str {
+    match scope {
+        AlarmScope::Caches => "writes to caches",
+        AlarmScope::AllTables => "writes that need memory",
     }
 }
 
@@ -79,8 +105,8 @@ pub(super) async fn monitor(
             release_free_memory();
             (resident, next_release) = (sample(), mono + RELEASE_INTERVAL_MS);
         }
+        let usage = memory.without(&Default::default());
         if mono >= started + STARTUP_MS {
-            let usage = memory.without(&Default::default());
             let tables = (usage.total - usage.garbage) as u64;
             let bytes = ceiling.update(mono, resident, config.process_memory, tables);
             if bytes.is_some() && memory.ceiling().is_none() && usage.evictable() > 0 {
@@ -92,24 +118,31 @@ pub(super) async fn monitor(
             }
             memory.set_ceiling(bytes.and_then(|bytes| bytes.try_into().ok()));
         }
-        if resident >= share(ALARM_PERCENT) {
-            if alarm.raise(mono) {
+        if let Some(scope) = alarm_scope(resident, config.process_memory, usage.evictable()) {
+            if alarm.raise(scope, mono) {
                 log::warn!(
                     target: "node",
-                    "memory alarm: the process uses {} of {} MiB, rejecting writes that need \
-                     memory; delete keys or add memory",
-                    resident >> 20, config.process_memory >> 20
+                    "memory alarm: the process uses {} of {} MiB, rejecting {}; delete keys or \
+                     add memory",
+                    resident >> 20, config.process_memory >> 20, rejected_writes(scope)
                 );
             }
             // Other nodes need not stop for memory that this node's clients hold in buffers.
             if is_replicated && memory.total() as u64 >= resident / 3 {
-                router.peers.values().for_each(|peer| peer.do_send(SendPacket(Packet::LowMemory)));
+                router
+                    .peers
+                    .values()
+                    .for_each(|peer| peer.do_send(SendPacket(Packet::LowMemory(scope))));
             }
         }
         if std::mem::replace(&mut was_raised, alarm.is_raised(mono)) && !was_raised {
             log::info!(target: "node", "the memory alarm has ended");
         }
-        let is_ample = share(PRESSURE_PERCENT).saturating_sub(resident) > AMPLE_BYTES;
-        sleep(if is_ample { SLOW_PERIOD } else { PERIOD }).await;
+        let period = match share(PRESSURE_PERCENT).saturating_sub(resident) {
+            0 => FAST_PERIOD,
+            1..=AMPLE_BYTES => PERIOD,
+            _ => SLOW_PERIOD,
+        };
+        sleep(period).await;
     }
 }

@@ -456,6 +456,7 @@ impl Metrics {
             },
             is_stopping: self.is_stopping,
             lacks_quorum: self.quorum_seen_at.is_none_or(is_stale),
+            is_disk_stalled: self.router.is_disk_stalled.load(Ordering::Relaxed),
             unavailable,
         }
     }

@@ -29,7 +29,7 @@ use quorate_txn::protocol::ToLocks;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use tokio::sync::oneshot;
 
 /// The addresses of a node's actors, and the routes from partitions to them.
@@ -61,6 +61,8 @@ pub struct Router {
     pub sentinel: Option<Addr<Sentinel>>,
     /// This node's memory alarm.
     pub memory_alarm: MemoryAlarm,
+    /// Whether the watchdog has found the disk of this node's log stalled.
+    pub is_disk_stalled: AtomicBool,
     /// The index into `destinations` of each other node's Peer, by node id.
     of_node: Vec<usize>,
     destinations: Vec<Recipient<Execute>>,
@@ -146,6 +148,7 @@ impl Router {
             snapshot_store,
             sentinel,
             memory_alarm: MemoryAlarm::default(),
+            is_disk_stalled: AtomicBool::new(false),
             of_node,
             destinations,
         })

@@ -7,7 +7,7 @@ use crate::actors::bucket::{self, Bucket};
 use crate::actors::peer::{Peer, SendPacket};
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult, SpawnHandle};
 use quorate_base::ids::NodeId;
-use quorate_cluster::availability::{Availability, AvailabilityEvent, REDIAL_MAX};
+use quorate_cluster::availability::{Availability, AvailabilityEvent, HostSet, REDIAL_MAX};
 use quorate_commands::sentinel::{SentinelNode, SentinelView};
 use quorate_config::{Config, Node};
 use quorate_wire::Packet;
@@ -115,6 +115,7 @@ impl Sentinel {
             for node in &mut new.nodes {
                 let report = self.availability.report(node.id);
                 (node.is_available, node.is_full) = (report.is_available, report.is_full);
+                node.hosts = report.hosts;
             }
             *std::mem::replace(view, Arc::new(new.clone())) != new
         });
@@ -150,6 +151,7 @@ fn advertised(node: &Node) -> SentinelNode {
         sentinel_port: node.sentinel.map(|port| node.advertised(port).1),
         is_available: false,
         is_full: false,
+        hosts: HostSet::default(),
     }
 }
 

@@ -120,6 +120,9 @@ pub async fn serve(
     (client.usage.descriptor, client.usage.thread) = (stream.as_raw_fd(), worker.own() as u32);
     let (is_sentinel, is_cluster_mode) = (kind == PortKind::Sentinel, kind == PortKind::Cluster);
     client.is_cluster_mode = is_cluster_mode;
+    if !is_sentinel {
+        worker.report_host(&client);
+    }
     let place = worker.register(&client);
     let received =
         Box::pin(guard::receive(stream, encryption, &client, &place.entry, &worker)).await;

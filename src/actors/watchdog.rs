@@ -114,6 +114,7 @@ pub async fn run(
                  swapping or a hung file system, then restart the node"
             ));
         }
+        router.is_disk_stalled.store(watchdog.is_disk_stalled(), Ordering::Relaxed);
         let stalled_ms = log.stalled_ms;
         if watchdog.is_disk_dead() {
             return stop(&format!(

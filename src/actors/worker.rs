@@ -49,7 +49,7 @@ use actix::Addr;
 use log::LevelFilter;
 use quorate_acl::users::Users;
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex, TableSet};
-use quorate_cluster::availability::AvailabilityEvent;
+use quorate_cluster::availability::{AvailabilityEvent, HostSet};
 use quorate_cluster::barrier::Readiness;
 use quorate_cluster::slots::SlotMap;
 use quorate_commands::argv::{Argv, ArgvBuf};
@@ -164,6 +164,8 @@ pub struct WorkerState {
     pauses: Pauses,
     /// The time of the last warning about an HTTP request on the Redis port.
     http_warned: Cell<Option<Millis>>,
+    /// The client hosts that this thread has reported to the Sentinel actor.
+    hosts: Cell<HostSet>,
     monitors: Monitors,
     pubsub: PubSubState,
     trackers: Trackers,
@@ -232,6 +234,7 @@ impl WorkerState {
             anchor,
             pauses: Pauses::default(),
             http_warned: Cell::default(),
+            hosts: Cell::default(),
             monitors: Monitors::default(),
             pubsub,
             trackers,
@@ -428,6 +431,14 @@ impl WorkerState {
         (spec.flags & STREAM_BLOCKS != 0).then(|| quorate_commands::with_block_size(argv, size))?
     }
 
+    /// Reports the host of a data connection to the Sentinel actor, unless it is already known.
+    pub fn report_host(&self, client: &Client) {
+        let hosts = self.hosts.get().union(HostSet::of(&client.address));
+        if self.hosts.replace(hosts) != hosts {
+            self.router.notify_sentinel(AvailabilityEvent::Connected(hosts));
+        }
+    }
+
     /// Logs a rate-limited warning that a client has sent an HTTP request to the Redis port.
     pub fn warn_of_http(&self, client: &Client) {
         let now = self.setup.steady();
@@ -517,11 +528,12 @@ pub(super) fn settings(config: &Config, node: &Node) -> Settings {
     settings.init("loglevel", level.to_owned());
     settings.init("maxclients", limits.connections.to_string());
     settings.limit_clients(limits.connections_max);
+    settings.set_available_memory(config.node_memory);
     settings.init("maxmemory", limits.memory.to_string());
     settings.init("maxmemory-policy", config.eviction.name().to_owned());
     for table in config.tables() {
-        let (index, bytes) = (table.index, table.memory.bytes(limits.memory as u64));
-        settings.init(&format!("maxmemory.{index}"), bytes.min(i64::MAX as u64).to_string());
+        let index = table.index;
+        settings.init(&format!("maxmemory.{index}"), table.memory.to_string());
         if table.class.is_eventual() {
             settings.forbid_eviction(index);
         } else if let Some(policy) = table.eviction {

@@ -575,20 +575,25 @@ mod tests {
     fn probes_follow_the_conventions_of_etcd() {
         let node = |request| {
             let NodeRequest::Health(reply) = request else { return };
-            let _ =
-                reply.send(Health { lacks_quorum: true, is_stopping: true, ..Health::default() });
+            let _ = reply.send(Health {
+                lacks_quorum: true,
+                is_stopping: true,
+                is_disk_stalled: true,
+                ..Health::default()
+            });
         };
         with_node(node, async |address| {
             let (ok, failed) = ("200 OK", "503 Service Unavailable");
             let passed = "[+]workers ok\n[+]formed ok\n";
             let quorum = "[-]quorum failed: no quorum is reachable, see /health\n";
+            let disk = "[-]disk failed: the log is waiting for the disk\n";
             let shutdown = "[-]shutdown failed: the node is shutting down\n";
             for (path, status, body) in [
                 ("/livez", ok, "ok\n"),
                 ("/livez?verbose", ok, "[+]workers ok\nok\n"),
-                ("/readyz", failed, &format!("{passed}{quorum}{shutdown}")),
-                ("/readyz?exclude=quorum", failed, &format!("{passed}{shutdown}")),
-                ("/readyz?exclude=quorum&exclude=shutdown", ok, "ok\n"),
+                ("/readyz", failed, &format!("{passed}{quorum}{disk}{shutdown}")),
+                ("/readyz?exclude=quorum", failed, &format!("{passed}{disk}{shutdown}")),
+                ("/readyz?exclude=quorum&exclude=disk&exclude=shutdown", ok, "ok\n"),
                 ("/readyz/formed", ok, "ok\n"),
                 ("/readyz/quorum", failed, quorum),
                 ("/health", failed, r#"{"status":"stopping"}"#),

@@ -87,6 +87,7 @@ fn caches_stay_within_their_budgets_and_other_tables_are_unaffected() {
     // The hash tag keeps the copy within one partition.
     assert_eq!(plain.call("SET {more}source 1"), "OK");
     assert!(plain.call("COPY {more}source {more}copy DB 3").starts_with("-OOM"));
+    assert!(plain.call("MOVE {more}source 3").starts_with("-OOM"));
     assert_eq!(plain.call("DEL {more}source"), "1");
     fill(&mut plain, "more", 10);
 

@@ -10,7 +10,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use tempfile::TempDir;
 
-const OOM: &str = "-OOM command not allowed when used memory > 'maxmemory'.";
+const ALARM: &str = "-OOM command not allowed during a memory alarm";
 
 /// Starts `quorate server` in `dir` with the log file `log`, and waits until it is ready.
 fn serve(dir: &Path, log: &str, line: &str, variables: &[(&str, &str)]) -> Process {
@@ -45,7 +45,7 @@ fn call_unix(socket: &Path, commands: &str) -> String {
 fn fill(client: &mut Client, mut keys: impl Iterator<Item = String>) {
     let value = "x".repeat(100_000);
     assert!(
-        keys.any(|key| client.call(&format!("SET {key} {value}")) == OOM),
+        keys.any(|key| client.call(&format!("SET {key} {value}")).starts_with("-OOM")),
         "nothing was rejected"
     );
 }
@@ -123,6 +123,15 @@ fn follower_that_is_short_of_memory_stops_the_leaders_writes() {
     fill(&mut client, (0..2_000).map(|number| format!("{{{tag}}}{number}")));
     cluster.wait_log(3, &["memory alarm", "of 128 MiB"]);
     cluster.wait_log(1, &["memory alarm", "node 3"]);
+    let (other, script) = (cluster.key_on(2, "k"), "return(redis.call('set',KEYS[1],1))");
+    let writes = [
+        format!("SET {tag} v"),
+        format!("MSET {tag} v {other} v"),
+        format!("EVAL {script} 1 {tag}"),
+    ];
+    for write in writes {
+        eventually(&write, TIMEOUT, || client.call(&write).starts_with(ALARM).then_some(()));
+    }
 
     eventually("the keys are deleted", TIMEOUT, || (client.call("FLUSHALL") == "OK").then_some(()));
     eventually("writes resume", TIMEOUT, || {
@@ -140,7 +149,8 @@ fn cache_shrinks_before_its_process_runs_out_of_memory() {
     let mut client = connect(port);
     for key in 0..3_000 {
         // A burst may outrun eviction and raise the alarm, which must then end by itself.
-        let is_stored = || (client.call(&format!("SETRANGE {key} 100000 x")) != OOM).then_some(());
+        let is_stored =
+            || (!client.call(&format!("SETRANGE {key} 100000 x")).starts_with(ALARM)).then_some(());
         eventually("the cache has room", TIMEOUT, is_stored);
     }
     wait_for(&dir.path().join("log"), "caches evict before their limits");

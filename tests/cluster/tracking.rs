@@ -165,3 +165,36 @@ fn tracking_messages_and_statistics_match_redis() {
     assert_eq!(pushed(&mut target), Vec::<String>::new());
     cluster.resume(3);
 }
+
+/// Six writers and a polling client keep syncs and transactions interleaved. Each `MSET` has its
+/// own keys, which have three leaders.
+#[test]
+fn concurrent_transactions_are_not_split_for_broadcast_clients() {
+    const WRITES: usize = 40;
+    let cluster = Cluster::start();
+    let tags = cluster.keys_everywhere("tag", 1);
+    let mut client = resp3(&cluster, 1);
+    assert_eq!(client.call("CLIENT TRACKING ON BCAST"), "OK");
+    let mut messages = Vec::new();
+    thread::scope(|scope| {
+        let writers = [1, 2, 3, 4, 5, 6].map(|writer: u16| {
+            let (mut connection, tags) = (cluster.connect(1 + writer % 3), &tags);
+            scope.spawn(move || {
+                for n in 0..WRITES {
+                    let keys: Vec<_> =
+                        tags.iter().map(|tag| format!("{{{tag}}}<{writer}.{n}>")).collect();
+                    connection.call(&format!("MSET {} 1", keys.join(" 1 ")));
+                }
+            })
+        });
+        while !writers.iter().all(|writer| writer.is_finished()) {
+            messages.extend(pushed(&mut client));
+        }
+    });
+    messages.extend(pushed(&mut client));
+    let names = (1..=6).flat_map(|writer| (0..WRITES).map(move |n| format!("<{writer}.{n}>")));
+    let is_whole = |name: &String| messages.iter().any(|text| text.matches(name).count() == 3);
+    let split: Vec<String> = names.filter(|name| !is_whole(name)).collect();
+    // Allow for an election or a timeout on a busy machine, which affects one write per writer.
+    assert!(split.len() <= 12, "{} were split: {split:?}", split.len());
+}

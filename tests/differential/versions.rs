@@ -4,10 +4,12 @@ use crate::harness::{Client, Protocol};
 use crate::scripts::compare_each;
 use crate::sides::{REDIS, Sides, VALKEY, is_installed, start_server};
 use quorate_commands::argv::ArgvBuf;
+use quorate_commands::settings::Settings;
 use quorate_commands::{spec, unsupported};
+use std::collections::BTreeMap;
 
 #[test]
-fn every_command_is_supported_or_names_an_alternative() {
+fn every_command_and_setting_is_supported_or_names_an_alternative() {
     for program in [REDIS, VALKEY] {
         if !is_installed(program) {
             eprintln!("SKIPPED: {program} is not installed");
@@ -23,6 +25,15 @@ fn every_command_is_supported_or_names_an_alternative() {
             spec::find(args.argv()).is_none() && unsupported::error(args.argv()).is_none()
         });
         assert!(names.is_empty(), "unknown commands of {program}: {names:?}");
+
+        let mut settings: BTreeMap<String, String> =
+            redis::from_redis_value(client.query(&["CONFIG", "GET", "*"]).unwrap()).unwrap();
+        assert!(settings.len() > 150);
+        settings.retain(|name, value| {
+            let result = Settings::default().validate(&[(name.as_bytes(), value.as_bytes())]);
+            result.is_err_and(|error| error.starts_with(b"ERR Unknown option"))
+        });
+        assert!(settings.is_empty(), "unknown settings of {program}: {settings:?}");
     }
 }
 

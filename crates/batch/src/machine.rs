@@ -59,6 +59,12 @@ pub trait StateMachine: 'static {
         false
     }
 
+    /// Returns the table to which an operation copies or moves the value of its first key. The
+    /// value counts towards that table's memory budget. [`StateMachine::max_growth`] must not be 0.
+    fn destination(_: &Op<'_>) -> Option<TableIndex> {
+        None
+    }
+
     /// Returns whether the operation searches inside the values of its keys, which makes them worth
     /// prefetching into the CPU cache.
     fn scans_values(_: OpCode) -> bool {

@@ -41,4 +41,6 @@ pub enum Refusal {
     CostLimit,
     /// A long-running script holds the key.
     Busy,
+    /// The process of this node or of another node is about to run out of memory.
+    MemoryAlarm,
 }

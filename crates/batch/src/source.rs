@@ -4,6 +4,7 @@
 //! A script never modifies its source. It writes to copies, so a run can be abandoned at any point.
 
 use crate::Op;
+use crate::refusal::Refusal;
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_store::key_state::HeldValue;
 use quorate_store::tables::KeyRef;
@@ -52,6 +53,11 @@ pub trait KeySource {
     /// commit.
     fn memory_budget(&self, _: TableIndex) -> usize {
         usize::MAX
+    }
+
+    /// Returns the reason for rejecting a write to a table whose memory budget is 0.
+    fn memory_refusal(&self, _: TableIndex) -> Refusal {
+        Refusal::OutOfMemory
     }
 
     /// Returns whether the run is speculative: it continues past missing keys only to discover the

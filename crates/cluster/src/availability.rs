@@ -22,6 +22,33 @@ use std::time::Duration;
 /// The longest time until a node dials a peer that has returned.
 pub const REDIAL_MAX: Duration = Duration::from_millis(DIAL_MS_MAX + BACKOFF_MS_MAX);
 
+/// A set of client hosts, as a Bloom filter of 256 bits with one hash. It may contain a host that
+/// was never added.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostSet([u64; 4]);
+
+impl HostSet {
+    /// Returns the set with the host of a `host:port` address.
+    pub fn of(address: &str) -> HostSet {
+        let host = address.rsplit_once(':').map_or("", |(host, _)| host);
+        let bit = host.bytes().fold(0_u8, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte));
+        let mut set = HostSet::default();
+        set.0[usize::from(bit / 64)] = 1 << (bit % 64);
+        set
+    }
+
+    /// Returns the hosts that are in either set.
+    #[must_use]
+    pub fn union(self, other: HostSet) -> HostSet {
+        HostSet(std::array::from_fn(|at| self.0[at] | other.0[at]))
+    }
+
+    /// Returns whether all hosts of `other` may be in this set.
+    pub fn contains(self, other: HostSet) -> bool {
+        self.union(other) == self
+    }
+}
+
 /// A node's report on itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AvailabilityReport {
@@ -33,6 +60,8 @@ pub struct AvailabilityReport {
     pub is_full: bool,
     /// The number of serving peers that the node reaches.
     pub reach: usize,
+    /// The hosts that have connected to the node's data ports since it started.
+    pub hosts: HostSet,
 }
 
 /// One node's knowledge of which nodes are available.
@@ -44,6 +73,7 @@ pub struct Availability {
     is_stopping: bool,
     has_withdrawn: bool,
     is_full: bool,
+    hosts: HostSet,
     /// The peers whose links are up.
     peers: BTreeMap<NodeId, LinkedPeer>,
 }
@@ -71,6 +101,8 @@ pub enum AvailabilityEvent {
     Reported(NodeId, AvailabilityReport),
     /// This node has stayed outranked for longer than links take to recover.
     StayedOutranked,
+    /// These hosts have connected to a data port of this node.
+    Connected(HostSet),
     /// This node has counted its client connections.
     Counted {
         /// The number of open connections.
@@ -90,6 +122,7 @@ impl Availability {
             is_stopping: false,
             has_withdrawn: false,
             is_full: false,
+            hosts: HostSet::default(),
             peers: BTreeMap::new(),
         }
     }
@@ -109,6 +142,7 @@ impl Availability {
                 self.peers.entry(node).and_modify(|peer| peer.report = report);
             }
             AvailabilityEvent::StayedOutranked => self.has_withdrawn = true,
+            AvailabilityEvent::Connected(hosts) => self.hosts = self.hosts.union(hosts),
             AvailabilityEvent::Counted { open, limit } => {
                 // The margin keeps the answers steady while connections come and go at the limit.
                 let margin = if self.is_full { limit / 10 } else { 0 };
@@ -142,7 +176,13 @@ impl Availability {
         }
         let serves = self.is_formed && !self.is_stopping && self.has_quorum();
         let is_available = serves && !self.has_withdrawn;
-        AvailabilityReport { serves, is_available, is_full: self.is_full, reach: self.reach() }
+        AvailabilityReport {
+            serves,
+            is_available,
+            is_full: self.is_full,
+            reach: self.reach(),
+            hosts: self.hosts,
+        }
     }
 
     fn has_quorum(&self) -> bool {
@@ -219,7 +259,8 @@ mod tests {
     #[test]
     fn availability_follows_links_and_reports() {
         let [one, two, three] = [1, 2, 3].map(NodeId);
-        let up = AvailabilityReport { serves: true, is_available: true, is_full: false, reach: 1 };
+        let up =
+            AvailabilityReport { serves: true, is_available: true, reach: 1, ..Default::default() };
         let mut availability = Availability::new(one, 2);
         // Each row has an event, the peers that receive a report, and the available nodes.
         let steps: &[(AvailabilityEvent, &[NodeId], &[NodeId])] = &[
@@ -236,6 +277,8 @@ mod tests {
             (Reported(three, up), &[], &[one]),
             (Linked(three), &[three], &[one]),
             (Reported(three, up), &[two, three], &[one, three]),
+            (Connected(HostSet::of("10.0.0.1:1")), &[two, three], &[one, three]),
+            (Connected(HostSet::of("10.0.0.1:2")), &[], &[one, three]),
             (Stopping, &[two, three], &[three]),
         ];
         for (event, reports, available) in steps {

@@ -36,6 +36,10 @@ const HUNG_MS_MAX: u64 = 10_000;
 /// writes.
 const DISK_HUNG_MS_MAX: u64 = 20_000;
 
+/// The node is not ready when the log has been blocked for this long, in ms, beyond the time for
+/// large writes.
+const DISK_UNREADY_MS: u64 = 5_000;
+
 /// The throughput that a working disk is assumed to have: 8 MiB/s. It determines how long a large
 /// write may take before the log counts as hung.
 const DISK_BYTES_PER_MS: u64 = (8 << 20) / 1_000;
@@ -99,6 +103,11 @@ impl Watchdog {
     /// leaders.
     pub fn is_disk_slow(&self) -> bool {
         self.disk_blocked_ms >= self.election_ms
+    }
+
+    /// Returns whether the log has been blocked for 5 s. The node then fails its readiness check.
+    pub fn is_disk_stalled(&self) -> bool {
+        self.disk_blocked_ms >= DISK_UNREADY_MS
     }
 
     /// Returns whether the log has been hung for 20 s. The node must then exit.
@@ -207,5 +216,17 @@ mod tests {
         assert_eq!(block_for(&mut watchdog, 10_000), (false, false));
         assert_eq!(block_for(&mut watchdog, 20_000), (true, false));
         assert_eq!(block_for(&mut watchdog, 1_000), (true, true));
+    }
+
+    #[test]
+    fn the_disk_is_stalled_from_5_s_until_it_responds() {
+        let mut watchdog = Watchdog::new(1, 800);
+        for _ in 0..5_000 / watchdog.period_ms() {
+            assert!(!watchdog.is_disk_stalled());
+            watchdog.sample(&[Responsive], Blocked);
+        }
+        assert!(watchdog.is_disk_stalled());
+        watchdog.sample(&[Responsive], Responsive);
+        assert!(!watchdog.is_disk_stalled());
     }
 }

@@ -9,7 +9,7 @@ use super::spec::{
     LOADING, NO_KEYS, NO_MULTI, NOSCRIPT, READONLY, Run, STALE, Spec, Split, data,
 };
 use super::stats::{NodeStats, REDIS_VERSION};
-use super::{Call, NOT_AN_INTEGER, SYNTAX};
+use super::{Call, NOT_AN_INTEGER, SYNTAX, unsupported};
 use quorate_store::number::parse_int;
 
 const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
@@ -115,6 +115,12 @@ fn shutdown(
     let is_known = |arg: &[u8]| OPTIONS.iter().any(|option| arg.eq_ignore_ascii_case(option));
     let [no_save, save, now, force, abort] =
         OPTIONS.map(|option| argv.from(1).any(|arg| arg.eq_ignore_ascii_case(option)));
+    let is_of_valkey =
+        |arg: &[u8]| arg.eq_ignore_ascii_case(b"safe") || arg.eq_ignore_ascii_case(b"failover");
+    if argv.from(1).any(is_of_valkey) {
+        reply.error(unsupported::SHUTDOWN_MODE);
+        return None;
+    }
     if !argv.from(1).all(is_known) || no_save && save || abort && (no_save || save || now || force)
     {
         reply.error(SYNTAX);
@@ -233,7 +239,10 @@ fn debug(_: &Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> Op
             }
             None => reply.error(NOT_AN_INTEGER),
         },
-        () => super::wrong_subcommand("debug", name, reply),
+        () => match unsupported::debug(name) {
+            Some(error) => reply.error(&error),
+            None => super::wrong_subcommand("debug", name, reply),
+        },
     }
     None
 }

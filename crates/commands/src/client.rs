@@ -54,6 +54,8 @@ pub struct Client {
     pub is_readonly: bool,
     /// The options that `REPLCONF` has set for a later `SYNC`.
     pub sync: SyncOptions,
+    /// Whether `CLIENT NO-EVICT` is on.
+    pub no_evict: bool,
     /// Whether the client is blocked in a command such as `BLPOP`.
     pub blocked: bool,
     /// The time at which the client connected.
@@ -143,6 +145,7 @@ impl Client {
             is_cluster_mode: false,
             is_readonly: false,
             sync: SyncOptions::default(),
+            no_evict: false,
             blocked: false,
             connected_at: now,
             active_at: now,
@@ -182,6 +185,7 @@ impl Client {
         self.monitor = false;
         self.is_readonly = false;
         self.sync = SyncOptions::default();
+        self.no_evict = false;
     }
 
     /// Activates a pending `CLIENT REPLY SKIP`. Call this before each command.
@@ -219,6 +223,7 @@ impl Client {
             monitor: self.monitor,
             is_cluster_mode: self.is_cluster_mode,
             is_readonly: self.is_readonly,
+            no_evict: self.no_evict,
             topics: self.topics,
             tracking: self.tracking.clone(),
             address: self.address.clone(),
@@ -255,6 +260,8 @@ pub struct ClientInfo {
     pub is_cluster_mode: bool,
     /// Whether `READONLY` is in effect.
     pub is_readonly: bool,
+    /// Whether `CLIENT NO-EVICT` is on.
+    pub no_evict: bool,
     /// The number of the client's pub/sub subscriptions, by kind.
     pub topics: TopicCounts,
     /// The client-side caching options set by `CLIENT TRACKING`.
@@ -297,6 +304,7 @@ impl ClientInfo {
             (self.tracking.is_on, 't'),
             (self.tracking.is_broadcast, 'B'),
             (self.is_readonly, 'r'),
+            (self.no_evict, 'e'),
         ];
         let flags: String = flags.iter().filter(|(is, _)| *is).map(|(_, flag)| *flag).collect();
         if flags.is_empty() { "N".to_owned() } else { flags }

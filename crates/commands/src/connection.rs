@@ -11,7 +11,7 @@ use super::spec::{
     Spec,
 };
 use super::stats::{NodeStats, REDIS_VERSION};
-use super::{NOT_AN_INTEGER, SYNTAX, clip, tracking};
+use super::{NOT_AN_INTEGER, SYNTAX, clip, tracking, unsupported};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_store::number::parse_int;
 
@@ -59,8 +59,8 @@ const CLIENT: &[Spec] = &[
         doc: doc("2.4.0", "Closes client connections on this node.", "ip:port | ID client-id | ADDR ip:port | LADDR ip:port | TYPE type | USER username | MAXAGE seconds | SKIPME YES | NO ...") },
     Spec { name: "list", arity: -2, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Node(client_list),
         doc: doc("2.4.0", "Lists the client connections on this node.", "[TYPE NORMAL | MASTER | REPLICA | PUBSUB] [ID client-id [client-id ...]]") },
-    Spec { name: "no-evict", arity: 3, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(client_switch),
-        doc: doc("7.0.0", "Has no effect, because connections are never evicted to free memory.", "ON | OFF") },
+    Spec { name: "no-evict", arity: 3, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(client_no_evict),
+        doc: doc("7.0.0", "Sets the flag e in CLIENT LIST. No connection is ever evicted to free memory.", "ON | OFF") },
     Spec { name: "no-touch", arity: 3, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(client_no_touch),
         doc: doc("7.2.0", "Accepts only OFF, because every client's reads count as accesses.", "ON | OFF") },
     Spec { name: "pause", arity: -3, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Node(client_pause),
@@ -313,7 +313,7 @@ fn client_list(
             ids.sort_unstable();
             selection.ids = Some(ids);
         }
-        _ => return reject(reply, SYNTAX),
+        _ => return reject(reply, unsupported::client_filter(argv.from(2)).unwrap_or(SYNTAX)),
     }
     Some(NodeQuery::Broadcast(WorkerRequest::Clients, NodeReplyFormat::Clients(selection)))
 }
@@ -375,7 +375,8 @@ fn client_kill(
                 selection.except = Some(client.id);
             }
             () if is("skipme") && value.eq_ignore_ascii_case(b"no") => selection.except = None,
-            () => return reject(reply, SYNTAX),
+            () if is("skipme") => return reject(reply, SYNTAX),
+            () => return reject(reply, unsupported::client_filter([option]).unwrap_or(SYNTAX)),
         }
     }
     Some(NodeQuery::Broadcast(WorkerRequest::Kill(Box::new(selection)), NodeReplyFormat::Sum))
@@ -416,33 +417,39 @@ fn client_unpause(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> 
 }
 
 fn client_no_touch(
-    client: &mut Client,
-    stats: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    if !argv.get(2).eq_ignore_ascii_case(b"on") {
-        return client_switch(client, stats, argv, reply);
-    }
-    let error = "ERR CLIENT NO-TOUCH ON is not supported by Quorate: inspect keys with SCAN, EXISTS, \
-                 TYPE, TTL and OBJECT, which do not count as accesses";
-    reply_error(reply, error)
-}
-
-/// Accepts `ON` and `OFF` without effect. `CLIENT NO-EVICT` needs no more, because connections are
-/// never evicted.
-fn client_switch(
     _: &mut Client,
     _: &NodeStats,
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> SessionAction {
-    let arg = argv.get(2);
-    match arg.eq_ignore_ascii_case(b"on") || arg.eq_ignore_ascii_case(b"off") {
-        true => reply.ok(),
-        false => reply.error(SYNTAX),
+    match switch(argv.get(2)) {
+        Some(true) => reply.error(
+            "ERR CLIENT NO-TOUCH ON is not supported by Quorate: inspect keys with SCAN, EXISTS, \
+             TYPE, TTL and OBJECT, which do not count as accesses",
+        ),
+        Some(false) => reply.ok(),
+        None => reply.error(SYNTAX),
     }
     SessionAction::Continue
+}
+
+/// Records the flag. As in Redis without `maxmemory-clients`, no connection is evicted either way.
+fn client_no_evict(
+    client: &mut Client,
+    _: &NodeStats,
+    argv: Argv<'_>,
+    reply: &mut Reply<'_>,
+) -> SessionAction {
+    let Some(is_on) = switch(argv.get(2)) else { return reply_error(reply, SYNTAX) };
+    client.no_evict = is_on;
+    reply.ok();
+    SessionAction::Continue
+}
+
+/// Parses `ON` or `OFF`.
+fn switch(arg: &[u8]) -> Option<bool> {
+    let is_on = arg.eq_ignore_ascii_case(b"on");
+    (is_on || arg.eq_ignore_ascii_case(b"off")).then_some(is_on)
 }
 
 fn client_reply(

@@ -12,7 +12,7 @@ use super::spec::{
     CommandGroup, DENYOOM, Doc, KEY, MOVABLE_KEYS, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec,
     Split, TWO_KEYS, WRITE, data, data_with_keys,
 };
-use super::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, fallible};
+use super::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, fallible, unsupported};
 use geohash::{GeoPoint, GeoShape, SearchArea};
 use quorate_base::ids::TableIndex;
 use quorate_batch::Args;
@@ -321,6 +321,7 @@ impl<'a> GeoSearch<'a> {
                     inside = Some(rectangle(args, at + 1)?);
                     arguments = 4;
                 }
+                () if is(b"bypolygon") => return Err(unsupported::BYPOLYGON.into()),
                 () => return Err(SYNTAX.into()),
             }
             at += arguments;

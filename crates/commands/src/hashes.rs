@@ -655,6 +655,8 @@ fn set_fields_options(args: Args<'_>, now: Millis) -> Result<SetFieldsOptions, C
                 return Err("ERR Only one of FXX or FNX arguments can be specified".into());
             }
             options.if_present = Some(is(b"fxx"));
+        } else if is(b"nx") || is(b"xx") {
+            return Err(super::unsupported::HSETEX_CONDITION.into());
         } else {
             let arg = String::from_utf8_lossy(arg.split(|byte| *byte == 0).next().unwrap_or(arg));
             return Err(format!("ERR unknown argument: {arg}").into());

@@ -212,7 +212,13 @@ impl StateMachine for Redis {
 
     #[inline]
     fn grows(code: OpCode) -> bool {
-        spec::by_code(code).is_some_and(|(spec, _)| spec.flags & spec::DENYOOM != 0)
+        spec::by_code(code)
+            .is_some_and(|(spec, _)| spec.flags & (spec::DENYOOM | spec::MOVES_VALUE) != 0)
+    }
+
+    fn destination(op: &Op<'_>) -> Option<TableIndex> {
+        let op = effects::growing_command(op).unwrap_or(*op);
+        rename::destination(spec::by_code(op.head.code)?.0, op.head.table, op.args)
     }
 
     #[inline]
@@ -472,6 +478,9 @@ pub fn refusal_text(refusal: &Refusal) -> String {
         }
         Refusal::Contention => "TRYAGAIN the transaction was aborted by repeated lock conflicts".into(),
         Refusal::OutOfMemory => "OOM command not allowed when used memory > 'maxmemory'.".into(),
+        Refusal::MemoryAlarm => "OOM command not allowed during a memory alarm: a node's process \
+             is about to run out of memory; retry later, delete keys or add memory"
+            .into(),
         Refusal::Busy => "BUSY Redis is busy running a script. You can stop it with SCRIPT KILL or FUNCTION KILL.".into(),
         Refusal::Stopping => "CLUSTERDOWN the node is stopping".into(),
     }

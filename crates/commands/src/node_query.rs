@@ -180,7 +180,7 @@ impl ClientType {
         match arg.to_ascii_lowercase().as_slice() {
             b"normal" => Some(ClientType::Normal),
             b"pubsub" => Some(ClientType::PubSub),
-            b"master" | b"replica" | b"slave" => Some(ClientType::Replica),
+            b"master" | b"primary" | b"replica" | b"slave" => Some(ClientType::Replica),
             _ => None,
         }
     }

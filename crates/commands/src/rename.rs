@@ -3,8 +3,8 @@
 
 use super::argv::Argv;
 use super::spec::{
-    CommandGroup, DANGEROUS, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, KEYSPACE, Merge, NO_KEYS,
-    SCANS_VALUES, Spec, Split, TWO_KEYS, TableScope, WRITE, data, data_with_keys,
+    CommandGroup, DANGEROUS, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, KEYSPACE, MOVES_VALUE, Merge,
+    NO_KEYS, SCANS_VALUES, Spec, Split, TWO_KEYS, TableScope, WRITE, data, data_with_keys,
 };
 use super::{Call, NOT_AN_INTEGER, SYNTAX};
 use quorate_base::ids::TableIndex;
@@ -29,7 +29,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     Spec { name: "copy", arity: -3, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES, keys: TWO_KEYS, run: data_with_keys(57, copy, Split::Gather, copy_keys),
         doc: doc("6.2.0", "O(N), where N is the length of the value", "Copies a key's value and expiry to another key.",
             "source destination [DB destination-db] [REPLACE]") },
-    Spec { name: "move", arity: 3, flags: WRITE | FAST | GROWS_VALUES, keys: KEY, run: data_with_keys(58, move_to, Split::Gather, move_keys),
+    Spec { name: "move", arity: 3, flags: WRITE | FAST | GROWS_VALUES | MOVES_VALUE, keys: KEY, run: data_with_keys(58, move_to, Split::Gather, move_keys),
         doc: doc("1.0.0", "O(1)", "Moves a key to another table.", "key db") },
     Spec { name: "rename", arity: 3, flags: WRITE | GROWS_VALUES, keys: TWO_KEYS, run: data(59, rename, Split::Gather),
         doc: doc("1.0.0", "O(N), where N is the length of the value", "Renames a key, overwriting any key with the new name.", "key newkey") },
@@ -111,6 +111,15 @@ fn copy_options(table: TableIndex, args: Args<'_>) -> Result<(TableIndex, bool),
         at += 1;
     }
     Ok((table, replace))
+}
+
+/// Returns the destination table of `COPY` or `MOVE`, or `None` for other or invalid commands.
+pub(super) fn destination(spec: &Spec, table: TableIndex, args: Args<'_>) -> Option<TableIndex> {
+    match spec.name {
+        "copy" => copy_options(table, args).ok().map(|(table, _)| table),
+        "move" => table_index(args.get(1)).ok(),
+        _ => None,
+    }
 }
 
 fn copy_keys(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {

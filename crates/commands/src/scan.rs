@@ -245,6 +245,9 @@ impl<'a> ElementScan<'a> {
                     scan.count = count.ok_or(SYNTAX)?.min(CELLS_MAX);
                 }
                 () if is(b"match") => scan.pattern = Some(pattern(args.get(at + 1))?),
+                () if args.get(at).eq_ignore_ascii_case(b"noscores") => {
+                    return Err(super::unsupported::NOSCORES.into());
+                }
                 () => return Err(SYNTAX.into()),
             }
             at += 2;

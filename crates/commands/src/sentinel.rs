@@ -26,7 +26,8 @@
 //! not published: `-sdown` would make some clients abandon a working connection.
 //!
 //! A client stays on its second choice after its first has returned, and a Sentinel that has
-//! restarted since cannot know that. Every subscriber may therefore be using its second choice.
+//! restarted since cannot know that. A subscriber may therefore be using its second choice if that
+//! node reports that the subscriber's host has connected to it.
 //!
 //! A node can fail between a client's question and its subscription. A new subscriber therefore
 //! also receives `+sdown` for the nodes that are already unavailable.
@@ -39,6 +40,7 @@ use super::reply::Reply;
 use super::spec::Run;
 use super::stats::{NodeStats, REDIS_VERSION};
 use quorate_base::ids::NodeId;
+use quorate_cluster::availability::HostSet;
 use quorate_pubsub::{Subscriptions, TopicKind};
 use quorate_store::glob;
 use std::cmp::Reverse;
@@ -94,6 +96,8 @@ pub struct SentinelNode {
     pub is_available: bool,
     /// Whether the node is at or near its connection limit.
     pub is_full: bool,
+    /// The hosts that have connected to the node's data ports.
+    pub hosts: HostSet,
 }
 
 /// The state of a connection to the Sentinel port.
@@ -102,8 +106,8 @@ pub struct SentinelConnection {
     topics: Subscriptions,
     /// The nodes that are available as far as the client knows from events.
     available: BTreeSet<NodeId>,
-    /// The nodes that the client may be using: its first two choices and each of its masters, if
-    /// they have been available and have not failed since.
+    /// The nodes that the client may be using: each of its masters, and those of its first two
+    /// choices that its host has connected to. A node leaves the set when it fails.
     masters: BTreeSet<NodeId>,
 }
 
@@ -205,7 +209,9 @@ impl SentinelConnection {
         }
         let mut choices: Vec<&SentinelNode> = view.nodes.iter().collect();
         choices.sort_by_key(|node| Reverse(rank(host_of(client), node.id)));
-        let used = choices.into_iter().take(2).chain(master);
+        let host = HostSet::of(&client.address);
+        let used = choices.into_iter().take(2).filter(|node| node.hosts.contains(host));
+        let used = used.chain(master);
         self.masters.extend(used.filter(|node| node.is_available).map(|node| node.id));
     }
 

@@ -13,6 +13,7 @@
 use super::unsupported::{self, DURABILITY, NO_RDB, NO_REPLICAS};
 use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::TableIndex;
+use quorate_base::size::Size;
 use quorate_store::collection::Thresholds;
 use quorate_store::events::EventClasses;
 use quorate_store::glob;
@@ -26,6 +27,8 @@ enum SettingKind {
     Number(i64, i64),
     /// A number of bytes in this inclusive range, with an optional unit.
     Bytes(i64, i64),
+    /// A memory limit: a number of bytes with an optional unit, or a percentage.
+    Memory,
     /// `yes` or `no`.
     Switch,
     /// One of these words.
@@ -52,8 +55,8 @@ enum SettingKind {
 }
 
 use SettingKind::{
-    Bytes, Choice, Events, Fixed, Immutable, Number, OutputLimits, Percentiles, Saves, Switch,
-    Text, UpTo,
+    Bytes, Choice, Events, Fixed, Immutable, Memory, Number, OutputLimits, Percentiles, Saves,
+    Switch, Text, UpTo,
 };
 
 const INT: i64 = i32::MAX as i64;
@@ -85,7 +88,7 @@ macro_rules! settings {
     (@tables [$($row:expr),*] $($table:literal)*) => {
         &[
             $($row,)*
-            $((concat!("maxmemory.", $table), "0", Bytes(0, i64::MAX)),)*
+            $((concat!("maxmemory.", $table), "0", Memory),)*
             $((concat!("maxmemory-policy.", $table), "default", Choice(TABLE_POLICIES)),)*
         ]
     };
@@ -154,7 +157,7 @@ const SETTINGS: &[(&str, &str, SettingKind)] = settings![
     ("lua-time-limit", "5000", Number(0, i64::MAX)),
     ("masterauth", "", Fixed(NO_REPLICAS, &Text)),
     ("maxclients", "10000", UpTo(&Number(1, u32::MAX as i64), 1_000_000)),
-    ("maxmemory", "0", Bytes(0, i64::MAX)),
+    ("maxmemory", "0", Memory),
     ("maxmemory-policy", "noeviction", Choice(TABLE_POLICIES.split_at(1).1)),
     ("maxmemory-samples", "5", Fixed(ADAPTIVE, &Number(1, INT))),
     ("min-replicas-to-write", "0", Fixed(NO_REPLICAS, &Number(0, INT))),
@@ -272,6 +275,10 @@ pub struct Settings {
     configured: BTreeMap<&'static str, String>,
     /// The values from `CONFIG SET`, which replace the configured ones.
     overrides: BTreeMap<&'static str, String>,
+    /// The bytes that the memory limits amount to, if they are given as percentages.
+    resolved: BTreeMap<&'static str, String>,
+    /// The bytes to which a percentage in `maxmemory` refers.
+    available_memory: u64,
     /// The number of clients that the operating system's limits allow, if known. `CONFIG SET`
     /// rejects a higher `maxclients`.
     clients_max: Option<i64>,
@@ -289,7 +296,29 @@ impl Settings {
     /// Returns a setting's current value, or its default `first` if it has not been changed.
     fn value(&self, name: &'static str, first: &'static str) -> &str {
         let name = canonical_name(name);
-        self.overrides.get(name).or_else(|| self.configured.get(name)).map_or(first, String::as_str)
+        let layers = [&self.resolved, &self.overrides, &self.configured];
+        layers.iter().find_map(|values| values.get(name)).map_or(first, String::as_str)
+    }
+
+    /// Converts the percentages in the memory limits to bytes. `maxmemory` is relative to the
+    /// available memory, and precedes the tables' budgets, which are relative to it.
+    fn resolve_percentages(&mut self) {
+        self.resolved.clear();
+        for (name, default, _) in SETTINGS.iter().filter(|row| matches!(row.2, Memory)) {
+            if let Some(share @ Size::Percent(_)) = Size::parse(self.value(name, default)) {
+                let total = match *name {
+                    "maxmemory" => self.available_memory,
+                    _ => self.size("maxmemory") as u64,
+                };
+                self.resolved.insert(name, share.bytes(total).to_string());
+            }
+        }
+    }
+
+    /// Sets the bytes to which a percentage in `maxmemory` refers.
+    pub fn set_available_memory(&mut self, bytes: u64) {
+        self.available_memory = bytes;
+        self.resolve_percentages();
     }
 
     /// Returns the name, the override and the configured value of each overridden setting.
@@ -387,6 +416,7 @@ impl Settings {
         if let Some((name, ..)) = row {
             self.configured.insert(canonical_name(name), value);
         }
+        self.resolve_percentages();
     }
 
     /// Fixes the eviction policy of an eventual table at `noeviction`.
@@ -410,6 +440,7 @@ impl Settings {
     pub fn apply(&mut self, name: &str, value: &str) -> Result<(), String> {
         let checked = self.check(name, value).ok_or("this version cannot change the setting")?;
         self.overrides.extend([checked?]);
+        self.resolve_percentages();
         Ok(())
     }
 
@@ -560,6 +591,10 @@ fn validate(kind: SettingKind, value: &[u8], now: &str) -> Result<String, String
             Some(number) => within(number, min, max),
             None => Err("argument must be a memory value".into()),
         },
+        Memory => match Size::parse(&text(value)) {
+            Some(share @ Size::Percent(_)) => Ok(share.to_string()),
+            _ => validate(Bytes(0, i64::MAX), value, now),
+        },
         Switch => match value.to_ascii_lowercase().as_slice() {
             b"yes" => Ok("yes".into()),
             b"no" => Ok("no".into()),
@@ -611,21 +646,12 @@ fn text(value: &[u8]) -> String {
     String::from_utf8_lossy(value).into_owned()
 }
 
-/// Parses a byte count with an optional unit, as Redis does: `1kb` is 1024 and `1k` is 1000.
-fn bytes(text: &[u8]) -> Option<i64> {
-    let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
-    let (number, unit) = text.split_at(digits);
-    let factor = match unit.to_ascii_lowercase().as_slice() {
-        b"" | b"b" => 1,
-        b"k" => 1000,
-        b"kb" => 1 << 10,
-        b"m" => 1_000_000,
-        b"mb" => 1 << 20,
-        b"g" => 1_000_000_000,
-        b"gb" => 1 << 30,
-        _ => return None,
-    };
-    parse_int(number)?.checked_mul(factor)
+/// Parses a byte count with an optional unit. As in Redis, `1kb` is 1024 and `1k` is 1000.
+fn bytes(value: &[u8]) -> Option<i64> {
+    match Size::parse(str::from_utf8(value).ok()?)? {
+        Size::Bytes(bytes) => i64::try_from(bytes).ok(),
+        Size::Percent(_) => None,
+    }
 }
 
 #[cfg(test)]
@@ -649,6 +675,8 @@ mod tests {
         for (name, value, taken) in [
             ("maxclients", "77", "77"),
             ("MaxMemory", "2mb", "2097152"),
+            ("maxmemory.3", "2Gi", "2147483648"),
+            ("proto-max-bulk-len", "1.5mb", "1572864"),
             ("slowlog-log-slower-than", "-1", "-1"),
             ("hash-max-listpack-entries", "9", "9"),
             ("notify-keyspace-events", "", ""),
@@ -671,6 +699,20 @@ mod tests {
         assert_eq!([settings.size("maxmemory"), settings.size("timeout")], [9, 7]);
         let overrides: Vec<_> = settings.overrides().collect();
         assert_eq!(overrides, [["maxmemory", "9", "8"], ["timeout", "7", "0"]]);
+    }
+
+    #[test]
+    fn percentages_follow_the_available_memory_and_maxmemory() {
+        let mut settings = Settings::default();
+        settings.set_available_memory(10_000);
+        settings.init("maxmemory.1", "25%".into());
+        store(&mut settings, "maxmemory.2", "10%");
+        for (value, sizes) in [("80%", [8_000, 2_000, 800]), ("1k", [1_000, 250, 100])] {
+            store(&mut settings, "maxmemory", value);
+            let names = ["maxmemory", "maxmemory.1", "maxmemory.2"];
+            assert_eq!(names.map(|name| settings.size(name)), sizes);
+        }
+        assert_eq!(settings.overrides().last(), Some(["maxmemory.2", "10%", "0"]));
     }
 
     #[test]
@@ -726,7 +768,9 @@ mod tests {
             ("appendonly", "maybe", "argument must be 'yes' or 'no'"),
             ("save", "900", "Invalid save parameters"),
             ("databases", "16", "can't set immutable config: there are always 16 tables"),
-            ("maxmemory", "1tb", "argument must be a memory value"),
+            ("maxmemory", "101%", "argument must be a memory value"),
+            ("maxmemory", "9000000Ti", "argument must be a memory value"),
+            ("proto-max-bulk-len", "50%", "argument must be a memory value"),
             ("activerehashing", "maybe", "argument must be 'yes' or 'no'"),
         ] {
             let expected =

@@ -174,6 +174,8 @@ pub(crate) const PUBSUB: Flags = 1 << 23;
 pub(crate) const SKIP_MONITOR: Flags = 1 << 24;
 /// The command may be called without keys.
 pub(crate) const NO_MANDATORY_KEYS: Flags = 1 << 25;
+/// The command needs memory in another table, although Redis does not flag it as `DENYOOM`.
+pub(crate) const MOVES_VALUE: Flags = 1 << 29;
 
 /// The command depends on the block size of streams: see
 /// [`with_block_size`](crate::with_block_size). Hidden from `COMMAND`.

@@ -398,6 +398,8 @@ fn add_options(call: &Call<'_>, adds: bool) -> Result<AddOptions, &'static str> 
         {
             options.references = Some(references);
             at += 1;
+        } else if adds && (is(b"idmp") || is(b"idmpauto")) {
+            return Err(super::unsupported::IDMP);
         } else if adds {
             parse_partial_id(arg, 0)?;
             break;

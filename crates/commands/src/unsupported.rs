@@ -1,5 +1,5 @@
-//! The Redis commands and settings that Quorate lacks, each with the alternative that its error
-//! reply names. The tables are consulted only for a name that would be rejected anyway.
+//! The Redis commands, options and settings that Quorate lacks, each with the alternative that its
+//! error reply names. The tables are consulted only for a name that would be rejected anyway.
 
 use super::argv::Argv;
 use quorate_store::glob;
@@ -65,13 +65,40 @@ pub(crate) const UNSUPPORTED: &[(&str, &str)] = &[
     ),
 ];
 
+/// Rows of glob patterns for the commands of the modules that Redis 8 includes, and the advice.
+const MODULES: &[(&str, &str)] = &[
+    ("json.*", "store documents as strings or hashes, and edit them with cjson in a script"),
+    ("ft.*", "keep search indexes in Redis, or maintain an index in a sorted set"),
+    ("ts.*", "use a stream or a sorted set instead of a time series"),
+    ("bf.* cf.* cms.* topk.* tdigest.*", "use a set, a sorted set, a bitmap or a HyperLogLog"),
+];
+
+/// Builds the error for an option that Quorate lacks.
+macro_rules! lacks {
+    ($option:literal, $alternative:literal) => {
+        concat!("ERR syntax error, Quorate does not support ", $option, ": ", $alternative)
+    };
+}
+
+pub(crate) const AGGREGATE_COUNT: &str =
+    lacks!("AGGREGATE COUNT", "use AGGREGATE SUM on sets, whose members have the score 1");
+pub(crate) const BYPOLYGON: &str = lacks!("BYPOLYGON", "use BYBOX, and filter the result");
+pub(crate) const HSETEX_CONDITION: &str =
+    lacks!("NX or XX in HSETEX", "use FNX or FXX, or check EXISTS in a script");
+pub(crate) const IDMP: &str =
+    lacks!("IDMP or IDMPAUTO", "give XADD an explicit ID to make it idempotent");
+pub(crate) const NOSCORES: &str = lacks!("NOSCORES", "omit it, and skip the scores in the reply");
+pub(crate) const SHUTDOWN_MODE: &str =
+    lacks!("SAFE or FAILOVER", "use plain SHUTDOWN, which first transfers the node's leaderships");
+
 /// Rows of space-separated glob patterns, and the advice for names that match one. The first
 /// matching row applies.
 const SETTINGS: &[(&str, &str)] = &[
     ("aof[-_]* append* auto-aof-* no-appendfsync-on-rewrite", DURABILITY),
     ("rdb* bgsave[-_]*", NO_RDB),
+    ("primary* dual-channel-* propagation-*", NO_REPLICAS),
     ("repl-* replica-* replicaof slave* master* min-replicas-* min-slaves-*", NO_REPLICAS),
-    ("cluster-*", MEMBERSHIP),
+    ("cluster-* slot-migration-* availability-zone", MEMBERSHIP),
     ("active-defrag-*", NO_DEFRAG),
     ("tls-*", "set `tls` in cluster.yaml"),
     ("aclfile", "set `acl_file` in cluster.yaml"),
@@ -79,6 +106,14 @@ const SETTINGS: &[(&str, &str)] = &[
     ("databases", "there are always 16 tables"),
     ("io-threads*", "set `threads` in cluster.yaml, and restart"),
     ("maxmemory-clients", "set `limits.query_buffer` and `limits.output_buffer` in cluster.yaml"),
+    ("unixsocket*", "set `unixsocket` and `unixsocketperm` in cluster.yaml, and restart"),
+    ("commandlog-*", "use `slowlog-log-slower-than` and `slowlog-max-len`"),
+    ("log-*", "set `log.format` in cluster.yaml, and restart"),
+    ("array-*", "use a list or a hash instead of an array"),
+    ("stream-idmp-*", "give XADD an explicit ID to make it idempotent"),
+    ("key-memory-histograms", "use `redis-cli --memkeys`"),
+    ("rdma-* mptcp socket-mark-id bind-source-addr", "use plain TCP, and route it in the kernel"),
+    ("search-* search.* json.* ts-* bf-* cf-* vset-*", "there are no modules, so omit the setting"),
     ("logfile syslog-* crash-*", "a node logs to standard error, so redirect that"),
     (
         "daemonize pidfile supervised oom-score-adj* *[-_]cpulist *proc-title* shutdown-*",
@@ -86,7 +121,9 @@ const SETTINGS: &[(&str, &str)] = &[
     ),
     (
         "active-expire-effort maxmemory-eviction-tenacity set-max-listpack-* sanitize-dump-payload \
-         tcp-backlog jemalloc-bg-thread disable-thp enable-* locale-collate slowlog-entry-*",
+         tcp-backlog jemalloc-bg-thread disable-thp enable-* locale-collate slowlog-entry-* \
+         always-show-logo extended-redis-compatibility hash-seed hide-user-data-from-log \
+         ignore-warnings import-mode lookahead max-new-* prefetch-*",
         "this behaviour is not configurable, so omit the setting",
     ),
 ];
@@ -104,20 +141,51 @@ pub fn error(argv: Argv<'_>) -> Option<String> {
         let mut args = name.split(' ').enumerate();
         args.all(|(at, arg)| argv.get(at).eq_ignore_ascii_case(arg.as_bytes()))
     };
-    UNSUPPORTED.iter().find_map(|(names, alternative)| {
-        let name = names.split(", ").find(is_requested)?;
-        // Libraries recognise a missing feature by the start of Redis's error.
-        let kind = if name.contains(' ') { "subcommand" } else { "command" };
-        Some(format!("ERR unknown {kind} '{name}', which Quorate does not support: {alternative}"))
-    })
+    let listed = UNSUPPORTED.iter().find_map(|(names, alternative)| {
+        Some((names.split(", ").find(is_requested)?.to_owned(), *alternative))
+    });
+    let (name, alternative) = listed.or_else(|| {
+        let alternative = advice(MODULES, argv.name())?;
+        Some((argv.name().to_ascii_uppercase().escape_ascii().to_string(), alternative))
+    })?;
+    // Libraries recognise a missing feature by the start of Redis's error.
+    let kind = if name.contains(' ') { "subcommand" } else { "command" };
+    Some(format!("ERR unknown {kind} '{name}', which Quorate does not support: {alternative}"))
+}
+
+/// Returns the error for Valkey's further filters of `CLIENT LIST` and `CLIENT KILL`, if an
+/// argument names one.
+pub(crate) fn client_filter<'a>(args: impl IntoIterator<Item = &'a [u8]>) -> Option<&'static str> {
+    const FILTERS: &[(&str, &str)] = &[(
+        "addr capa db flags idle ip laddr lib-name lib-ver maxage name not-* skipme user",
+        lacks!("this filter", "filter the output of CLIENT LIST, and select clients by ID"),
+    )];
+    args.into_iter().step_by(2).find_map(|name| advice(FILTERS, name))
+}
+
+/// Returns the error for a subcommand of `DEBUG` that tools and test suites use.
+pub(crate) fn debug(subcommand: &[u8]) -> Option<String> {
+    const SUBCOMMANDS: &[(&str, &str)] = &[
+        ("reload loadaof restart", "restart the node, which then loads its snapshots and its log"),
+        ("object sdslen listpack quicklist htstats*", "use OBJECT ENCODING and MEMORY USAGE"),
+        ("digest digest-value", "use DIGEST, or `quorate --role admin status --verify`"),
+        ("populate", "write the keys with a script, or with `quorate --role bench`"),
+    ];
+    let alternative = advice(SUBCOMMANDS, subcommand)?;
+    let name = subcommand.escape_ascii();
+    Some(format!("ERR unknown subcommand '{name}', which Quorate does not support: {alternative}"))
 }
 
 /// Returns the alternative to an unsupported Redis setting, or `None` for any other name.
 pub(crate) fn setting(name: &[u8]) -> Option<&'static str> {
+    advice(SETTINGS, name)
+}
+
+/// Returns the advice of the first row with a pattern that matches `name`.
+fn advice(rows: &[(&str, &'static str)], name: &[u8]) -> Option<&'static str> {
     /// No name in Redis is longer. The limit bounds the cost of matching, and the error's length.
     const NAME_BYTES_MAX: usize = 64;
     let matches = |pattern: &str| glob::matches(pattern.as_bytes(), name, true);
-    let row =
-        SETTINGS.iter().find(|row| name.len() <= NAME_BYTES_MAX && row.0.split(' ').any(matches));
+    let row = rows.iter().find(|row| name.len() <= NAME_BYTES_MAX && row.0.split(' ').any(matches));
     row.map(|(_, advice)| *advice)
 }

@@ -172,7 +172,7 @@ impl Workspace {
         if spec.access() == Access::Write && self.kind.is_none() {
             let grows = spec.flags & DENYOOM != 0;
             if grows && source.memory_budget(place.table) == 0 {
-                return refuse(&refusal_text(&Refusal::OutOfMemory));
+                return refuse(&refusal_text(&source.memory_refusal(place.table)));
             }
             self.kind = Some(if grows { GROWING_EFFECT } else { EFFECT });
         }

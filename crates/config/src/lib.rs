@@ -52,17 +52,16 @@ mod read;
 mod reload;
 mod replication;
 mod security;
-mod size;
 mod table;
 mod yaml;
 
 pub use environment::Environment;
 pub use limits::Limits;
+pub use quorate_base::size::Size;
 pub use reload::ReloadEffect;
 pub(crate) use replication::HEARTBEATS_PER_ELECTION;
 pub use replication::Replication;
 pub use security::{Encryption, Secret, Security, Tls};
-pub use size::Size;
 pub use table::{Class, Conflict, Durability, Mode, Table};
 pub(crate) use table::{EVENTUAL_REPLICAS_MAX, REPLICAS};
 
@@ -135,6 +134,8 @@ pub struct Config {
     pub unix_socket: Option<UnixSocket>,
     /// The memory available to the whole process in bytes, or 0 if it is unknown.
     pub process_memory: u64,
+    /// One node's part of `process_memory`, to which a percentage in `limits.memory` refers.
+    pub node_memory: u64,
     /// The names of the overriding variables and options, each with whether it names a setting.
     pub variables: Vec<(String, bool)>,
     /// The names and values of the `CONFIG` settings that come from variables. The server fills

@@ -163,6 +163,7 @@ pub(super) fn config(
         log_is_json,
         unix_socket,
         process_memory,
+        node_memory: memory,
         variables,
         settings: Vec::new(),
         skip_unreadable_keys: false,

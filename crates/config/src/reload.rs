@@ -108,7 +108,8 @@ impl Config {
         compare!("http_token", NeedsRestart, security.http_token);
         compare!("insecure", NeedsRestart, security.insecure);
 
-        // These two are derived from fields that were compared.
+        // These are derived from fields that were compared.
+        compared.node_memory = new.node_memory;
         compared.classes.clone_from(&new.classes);
         compared.security.plaintext_fields.clone_from(&new.security.plaintext_fields);
         // The variables of a running process cannot change.

@@ -31,7 +31,7 @@ pub struct Table {
     /// The table's own eviction policy. Without one, it follows [`crate::Config::eviction`].
     pub eviction: Option<EvictionPolicy>,
     /// The memory budget for the table's replicas on each node, or 0 bytes for none. A percentage
-    /// is relative to `limits.memory`.
+    /// is relative to the node's `maxmemory`.
     pub memory: Size,
 }
 

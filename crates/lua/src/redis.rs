@@ -194,17 +194,20 @@ fn setresp(lua: &mut Stack<'_>) -> Fallible<i32> {
     Ok(0)
 }
 
-/// Validates its argument and otherwise does nothing, because every write is replicated.
+/// Accepts only `REPL_ALL`. Replicas must stay identical, so every write is logged and replicated.
 fn set_repl(lua: &mut Stack<'_>) -> Fallible<i32> {
     if lua.arguments() != 1 {
         return Err(raise_error_reply(lua, "redis.set_repl() requires one argument."));
     }
-    if !(0..=3).contains(&number::truncate(lua.number(1))) {
-        let reason =
-            "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.";
-        return Err(raise_error_reply(lua, reason));
-    }
-    Ok(0)
+    let reason = match number::truncate(lua.number(1)) {
+        3 => return Ok(0),
+        0..3 => {
+            "Quorate does not support redis.set_repl() with flags other than REPL_ALL: remove the \
+             call, or keep temporary values in Lua variables"
+        }
+        _ => "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.",
+    };
+    Err(raise_error_reply(lua, reason))
 }
 
 fn log(lua: &mut Stack<'_>) -> Fallible<i32> {

@@ -59,6 +59,15 @@ fn eval(source: &str) -> Result<String, Interrupted> {
     run(&mut Interpreter::new(MEMORY_MAX, HASH_SEED), source, usize::MAX)
 }
 
+#[test]
+fn script_cannot_exempt_writes_from_replication() {
+    for (flag, is_accepted) in [("ALL", true), ("NONE", false), ("AOF", false), ("REPLICA", false)]
+    {
+        let reply = eval(&format!("redis.set_repl(redis.REPL_{flag}) return 1")).unwrap();
+        assert_eq!(reply.contains("does not support"), !is_accepted, "{flag}: {reply}");
+    }
+}
+
 /// The ways in which a script might try to catch an interruption inside `f`.
 const CATCHERS: &[&str] = &[
     "f()",

@@ -395,7 +395,8 @@ impl<M: StateMachine> Bucket<M> {
                     if M::grows(op.head.code)
                         && !try_reserve_memory(&mut self.budget, partition, &op, &mut cost) =>
                 {
-                    M::refuse(&Refusal::OutOfMemory, &mut replies.bytes);
+                    let table = M::destination(&op).unwrap_or(op.head.table);
+                    M::refuse(&self.budget.refusal(table), &mut replies.bytes);
                 }
                 Some(Some(partition)) => {
                     cost = cost.saturating_add(partition.cost(&op));
@@ -510,8 +511,9 @@ impl<M: StateMachine> Bucket<M> {
             if partition.is_led_here() {
                 match partition.needs_memory(&message, &self.budget, now) {
                     Ok(bytes) => self.budget.reserve(bytes),
-                    Err(txn) => {
-                        let full = ToCoordinator::OutOfMemory { txn };
+                    Err((txn, table)) => {
+                        let is_alarm = self.budget.refusal(table) == Refusal::MemoryAlarm;
+                        let full = ToCoordinator::OutOfMemory { txn, is_alarm };
                         out.effects.push(PartitionEffect::Coordinator(txn.node, full));
                         return;
                     }
@@ -897,10 +899,8 @@ fn try_reserve_memory<M: StateMachine>(
     if !is_full && M::max_growth(op) == 0 || !partition.is_led_here() {
         return true;
     }
-    let growth = partition.growth(op);
-    let fits = !is_full
-        && !Partition::<M>::uses_full_table(op, budget)
-        && growth <= budget.room(op.head.table);
+    let (table, growth) = partition.memory_demand(op);
+    let fits = growth.max(1) <= budget.room(table);
     if fits {
         budget.reserve(growth);
         *cost = cost.saturating_add(growth);

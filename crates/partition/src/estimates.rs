@@ -65,13 +65,16 @@ impl<M: StateMachine> Partition<M> {
         })
     }
 
-    /// Returns whether any of the operation's keys is in a full table. The destination of `COPY`
-    /// may be in another table than the operation.
+    /// Returns the table in which an operation needs memory, and the most bytes that it may add
+    /// there beyond its own arguments.
     #[inline(never)]
-    pub(crate) fn uses_full_table(op: &Op<'_>, budget: &MemoryBudget) -> bool {
-        let mut is_full = false;
-        M::keys(op, &mut |table, _| is_full |= budget.is_full(table));
-        is_full
+    pub(crate) fn memory_demand(&self, op: &Op<'_>) -> (TableIndex, usize) {
+        let Some(destination) = M::destination(op) else { return (op.head.table, self.growth(op)) };
+        let (tables, mut bytes) = (self.replica.tables(), None);
+        M::keys(op, &mut |table, key| {
+            bytes.get_or_insert_with(|| tables.value_bytes(table, tables.hasher().hash(key), key));
+        });
+        (destination, bytes.unwrap_or(0))
     }
 
     /// Estimates the reply size in bytes of an operation that has to wait, so that it counts
@@ -177,26 +180,25 @@ impl<M: StateMachine> Partition<M> {
     /// enlarge values.
     ///
     /// # Errors
-    /// Returns the message's transaction if its operations, or the growth of the values that it
-    /// replaces, would exceed the budget. No state is recorded. The Coordinator aborts the
-    /// transaction without a retry, because it cannot commit without this part.
+    /// Returns the message's transaction and the table if its operations, or the growth of the
+    /// values that it replaces, would exceed that table's budget. No state is recorded. The
+    /// Coordinator aborts the transaction without a retry, because it needs this part to commit.
     pub fn needs_memory(
         &mut self,
         message: &ToPartition,
         budget: &MemoryBudget,
         now: Now,
-    ) -> Result<usize, TxnId> {
+    ) -> Result<usize, (TxnId, TableIndex)> {
         let grows = |part: &TxnPart, txn: TxnId| {
             let mut bytes = 0_usize;
             for op in part.batch.iter().filter(|op| M::grows(op.head.code)) {
-                if M::max_growth(&op) > 0 {
-                    if Self::uses_full_table(&op, budget) {
-                        return Err(txn);
-                    }
-                    bytes = bytes.saturating_add(self.growth(&op));
-                }
-                if bytes.max(1) > budget.room(op.head.table) {
-                    return Err(txn);
+                let (table, growth) = match M::max_growth(&op) {
+                    0 => (op.head.table, 0),
+                    _ => self.memory_demand(&op),
+                };
+                bytes = bytes.saturating_add(growth);
+                if bytes.max(1) > budget.room(table) {
+                    return Err((txn, table));
                 }
             }
             Ok(bytes)
@@ -213,8 +215,8 @@ impl<M: StateMachine> Partition<M> {
                     held.map(|held| held.value.bytes()).sum()
                 };
                 let written = images.iter().filter(|image| image.held.is_some());
-                let budget = written.map(|image| budget.room(image.table)).min().unwrap_or(0);
-                if bytes(images) <= budget {
+                let room = written.map(|image| budget.room(image.table)).min().unwrap_or(0);
+                if bytes(images) <= room {
                     return Ok(0);
                 }
                 let lock_request = |image: &KeyState| LockRequest {
@@ -224,10 +226,15 @@ impl<M: StateMachine> Partition<M> {
                 let lock_requests: Vec<LockRequest> = images.iter().map(lock_request).collect();
                 let timestamp = self.timestamp(now);
                 let before = self.replica.key_snapshots(&lock_requests, timestamp);
-                match bytes(images).saturating_sub(bytes(&before)) > budget {
-                    true => Err(prepare.txn),
-                    false => Ok(0),
-                }
+                // Bytes that one table frees do not make room in another.
+                let full = TableIndex::stored().find(|table| {
+                    let bytes = |images: &[KeyState]| -> usize {
+                        let own = images.iter().filter(|image| image.table == *table);
+                        own.map(|image| bytes(std::slice::from_ref(image))).sum()
+                    };
+                    bytes(images).saturating_sub(bytes(&before)) > budget.room(*table)
+                });
+                full.map_or(Ok(0), |table| Err((prepare.txn, table)))
             }
             _ => Ok(0),
         }

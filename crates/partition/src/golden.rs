@@ -445,7 +445,7 @@ fn to_coordinator(message: &ToCoordinator) -> String {
         }
         ToCoordinator::Voted { txn, vote: None, .. } => format!("{} votes no", name(*txn)),
         ToCoordinator::Changed { txn } => format!("{} failed: watched key changed", name(*txn)),
-        ToCoordinator::OutOfMemory { txn } => {
+        ToCoordinator::OutOfMemory { txn, .. } => {
             format!("{} failed: out of memory", name(*txn))
         }
         ToCoordinator::CostLimit { txn } => format!("{} failed: cost limit exceeded", name(*txn)),

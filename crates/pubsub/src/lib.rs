@@ -40,10 +40,12 @@
 //! | `batch` | The encoding of a batch of messages ([`PublishBatch`]). |
 //! | `window` | Flow control for the batches to one node. |
 //! | `tracking` | Client-side caching (`CLIENT TRACKING`). |
+//! | `gathering` | The keys of one transaction, for tracking clients in broadcast mode. |
 
 #![forbid(unsafe_code)]
 
 mod batch;
+mod gathering;
 mod patterns;
 mod subscriptions;
 mod table;
@@ -54,6 +56,7 @@ pub mod updates;
 mod window;
 
 pub use self::batch::{PublishBatch, PublishedMessage, worker_bit};
+pub use self::gathering::{BroadcastKeys, Gatherer};
 pub(crate) use self::patterns::pattern_cost;
 pub use self::subscriptions::{Subscriptions, TopicCounts};
 pub use self::table::{Recipients, SubscriptionTable};

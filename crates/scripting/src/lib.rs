@@ -73,6 +73,7 @@ use self::host::{HostBuffers, ScriptHost};
 use quorate_acl::rights::Rights;
 use quorate_acl::user::{DEFAULT, User};
 use quorate_batch::Op;
+use quorate_batch::refusal::Refusal;
 use quorate_batch::source::KeySource;
 use quorate_cluster::slots::SlotMap;
 use quorate_commands::argv::Argv;
@@ -218,7 +219,10 @@ impl Evaluator {
             return self.fail(b"ERR malformed script call", out);
         };
         if call.needs_memory() && source.memory_budget(op.head.table) == 0 {
-            return self.fail(host::NO_MEMORY.as_bytes(), out);
+            return match source.memory_refusal(op.head.table) {
+                Refusal::OutOfMemory => self.fail(host::NO_MEMORY.as_bytes(), out),
+                refusal => self.fail(quorate_commands::refusal_text(&refusal).as_bytes(), out),
+            };
         }
         let rights = Some(ScriptCall::restrictions(op))
             .filter(|rules| !rules.is_empty())

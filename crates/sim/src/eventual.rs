@@ -703,16 +703,21 @@ fn tombstones_are_collected_under_constant_writes() {
 
 #[test]
 fn expired_crdt_is_retained_for_absent_replica_until_memory_is_low() {
+    let limit_memory = |world: &mut EventualWorld, node| {
+        let limits = quorate_partition::bucket::memory::MemoryLimits { node, ..Default::default() };
+        world.replicas[0].bucket.set_memory_limits(limits);
+        world.replicas[0].bucket.measure_memory();
+    };
     let mut world = EventualWorld::manual(SiblingRule::Merged);
     world.command(0, SETEX, &[&name(0), "30", "1"]);
     world.work(5, 1_000);
     world.isolate(2);
     world.quiesce();
     assert_eq!(world.replicas[0].tables().eventual_len(), 1);
-    world.replicas[0].bucket.allow_growth(0);
+    limit_memory(&mut world, 1);
     world.work(2, 1_000);
     assert_eq!(world.replicas[0].tables().eventual_len(), 0);
-    world.replicas[0].bucket.allow_growth(usize::MAX);
+    limit_memory(&mut world, 0);
     world.command(1, SETEX, &[&name(1), "5", "1"]);
     world.cut.clear();
     world.quiesce();

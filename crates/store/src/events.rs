@@ -3,7 +3,7 @@
 //! A partition records events only while some client in the cluster is subscribed, and only its
 //! leader publishes them.
 
-use quorate_base::ids::TableIndex;
+use quorate_base::ids::{TableIndex, TxnId};
 use std::fmt::{self, Write};
 
 /// An event on a key.
@@ -17,14 +17,25 @@ pub struct KeyEvent {
     pub event: EventCode,
     /// Whether an earlier event already reported a change of this key by the same operation.
     pub repeats: bool,
-    /// Whether the operation is a transaction that may also change keys in other partitions.
-    pub is_partial: bool,
+    /// The operation's transaction, if it may also change keys in other partitions.
+    pub txn: Option<(TxnId, TxnStage)>,
+}
+
+/// The stage of a transaction in the partition that reports an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TxnStage {
+    /// The key is locked, and changes if the transaction commits.
+    Prepared = 1,
+    /// The writes are applied, so all other partitions have prepared.
+    Committed = 2,
+    /// The transaction changes no key in any partition.
+    Aborted = 3,
 }
 
 impl KeyEvent {
     /// Returns the event that reports that any key of the table may have changed.
     pub fn table_change(table: TableIndex) -> KeyEvent {
-        KeyEvent { table, key: None, event: CHANGED, repeats: false, is_partial: false }
+        KeyEvent { table, key: None, event: CHANGED, repeats: false, txn: None }
     }
 
     /// Returns whether the event reports a change that is neither a repeat nor a key miss. Only
@@ -241,13 +252,7 @@ impl KeyEventLog {
             last.table == table && last.event != MISSED && last.key.as_deref() == Some(key)
         };
         let repeats = event != MISSED && own.last().is_some_and(is_same);
-        self.events.push(KeyEvent {
-            table,
-            key: Some(key.into()),
-            event,
-            repeats,
-            is_partial: false,
-        });
+        self.events.push(KeyEvent { table, key: Some(key.into()), event, repeats, txn: None });
     }
 
     /// Records the expiry of a key (`is_gone`) or of some of its hash fields.
@@ -288,18 +293,27 @@ impl KeyEventLog {
     }
 
     /// Records that a prepared transaction will change a key, or any key if `key` is `None`.
-    pub fn announce(&mut self, table: TableIndex, key: Option<&[u8]>) {
-        let key = key.map(Box::from);
-        self.events.push(KeyEvent { table, key, event: CHANGED, repeats: false, is_partial: true });
+    pub fn announce(&mut self, txn: TxnId, table: TableIndex, key: Option<&[u8]>) {
+        let (key, txn) = (key.map(Box::from), Some((txn, TxnStage::Prepared)));
+        self.events.push(KeyEvent { table, key, event: CHANGED, repeats: false, txn });
     }
 
-    /// Marks the events from index `first` on as those of a multi-partition transaction. If its
-    /// writes were announced, they count as repeats. Expiry does not, because it can also affect a
-    /// key that the transaction only reads.
-    pub fn mark_transaction(&mut self, first: usize, is_announced: bool) {
+    /// Records the outcome of a transaction whose writes were announced. The event changes no key.
+    pub fn conclude(&mut self, txn: TxnId, stage: TxnStage) {
+        let change = KeyEvent::table_change(TableIndex::default());
+        self.events.push(KeyEvent { repeats: true, txn: Some((txn, stage)), ..change });
+    }
+
+    /// Marks the events from index `first` on as those of a committed multi-partition transaction.
+    /// If its writes were announced, they count as repeats. Expiry does not, because it can also
+    /// affect a key that the transaction only reads.
+    pub fn mark_transaction(&mut self, txn: TxnId, first: usize, is_announced: bool) {
         for one in self.events.iter_mut().skip(first) {
-            one.is_partial = true;
+            one.txn = Some((txn, TxnStage::Committed));
             one.repeats |= is_announced && ![EXPIRED, FIELDS_EXPIRED].contains(&one.event);
+        }
+        if is_announced {
+            self.conclude(txn, TxnStage::Committed);
         }
     }
 

@@ -510,8 +510,9 @@ impl<M: StateMachine> Transactions<M> {
                 self.on_voted(txn, partition, vote, now, effects);
             }
             ToCoordinator::Changed { txn } => self.on_rejected(txn, TxnResult::Changed, effects),
-            ToCoordinator::OutOfMemory { txn } => {
-                self.on_rejected(txn, TxnResult::Refused(Refusal::OutOfMemory), effects);
+            ToCoordinator::OutOfMemory { txn, is_alarm } => {
+                let refusal = if is_alarm { Refusal::MemoryAlarm } else { Refusal::OutOfMemory };
+                self.on_rejected(txn, TxnResult::Refused(refusal), effects);
             }
             ToCoordinator::Stuck { txn } => {
                 self.on_rejected(txn, TxnResult::Refused(Refusal::Locked), effects);

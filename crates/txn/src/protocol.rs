@@ -524,6 +524,8 @@ pub enum ToCoordinator {
     OutOfMemory {
         /// The rejected transaction.
         txn: TxnId,
+        /// Whether the cause is a memory alarm rather than a limit.
+        is_alarm: bool,
     },
     /// The transaction exceeds the limit on its cost or its reply size, and must not be executed.
     CostLimit {

@@ -16,6 +16,7 @@
 #![forbid(unsafe_code)]
 
 use quorate_acl::lease::UsersGossip;
+use quorate_base::eviction::AlarmScope;
 use quorate_base::ids::TABLES;
 use quorate_base::ids::Term;
 use quorate_base::ids::{NodeId, PartitionId};
@@ -154,7 +155,7 @@ pub enum Packet {
     Available(AvailabilityReport),
     /// The sender is about to run out of memory. The receiver rejects writes that need memory, for
     /// as long as the sender repeats this packet.
-    LowMemory,
+    LowMemory(AlarmScope),
     /// The room in each of the sender's replicated tables that evict. Sent ten times per second.
     CacheRooms(Vec<CacheRoom>),
 }
@@ -424,7 +425,7 @@ impl Packet {
             | Packet::Users(_)
             | Packet::Keepalive
             | Packet::Available(_)
-            | Packet::LowMemory
+            | Packet::LowMemory(_)
             | Packet::CacheRooms(_)
             | Packet::Busy(_) => Ok(()),
         }

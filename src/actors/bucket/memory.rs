@@ -3,14 +3,12 @@
 use super::Bucket;
 use super::messages::RemoteCacheRooms;
 use crate::actors::peer::SendPacket;
-use crate::actors::worker::WorkerState;
 use actix::{Context, Handler};
 use quorate_base::ids::{Now, TableIndex, TableSet};
 use quorate_commands::settings::Settings;
 use quorate_partition::bucket::memory::{MemoryLimits, MemoryUsage, TableLimit};
 use quorate_sys::memory::{IdleDetector, release_free_memory};
 use quorate_wire::Packet;
-use std::rc::Rc;
 
 /// The state of a Bucket's exchange of measurements with the node's other Buckets.
 #[derive(Debug, Default)]
@@ -64,10 +62,10 @@ impl Bucket {
             self.read_other_usage();
         }
         let now = self.now();
-        let is_alarmed =
-            |worker: &Rc<WorkerState>| worker.router.memory_alarm.is_raised(self.epoch + now.mono);
-        if self.worker.as_ref().is_some_and(is_alarmed) {
-            self.core.forbid_growth();
+        if let Some(worker) = &self.worker
+            && let Some(scope) = worker.router.memory_alarm.scope(self.epoch + now.mono)
+        {
+            self.core.forbid_growth(scope);
             // The next call must restore the budget if the alarm has ended.
             self.memory.version = u64::MAX;
         }

@@ -165,12 +165,12 @@ impl Peer {
                     ));
                 }
             }
-            Packet::LowMemory => {
-                if router.memory_alarm.raise((self.clock)().mono) {
+            Packet::LowMemory(scope) => {
+                if router.memory_alarm.raise(scope, (self.clock)().mono) {
                     log::warn!(
                         target: "peer",
-                        "memory alarm: node {} is short of memory, rejecting writes that need memory",
-                        self.other
+                        "memory alarm: node {} is short of memory, rejecting {}",
+                        self.other, crate::actors::memory_alarm::rejected_writes(scope)
                     );
                 }
             }

@@ -216,7 +216,9 @@ impl Session {
         let client = self.state.client.id;
         let is_acknowledged = self.await_ack(self.worker.request_sync()).await?;
         let is_complete = is_acknowledged && !self.worker.may_miss_changes();
-        self.worker.send_gathered(client);
+        if is_complete {
+            self.worker.await_gathered(&[client]).await;
+        }
         if !is_complete {
             self.worker.invalidate(client, None);
         }

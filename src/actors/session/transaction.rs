@@ -297,7 +297,10 @@ pub(super) fn write_exec_result(
     reply: &mut Reply<'_>,
     done: impl FnOnce(Vec<Replies>, &mut Reply<'_>),
 ) {
-    if let TxnResult::Refused(refusal @ (Refusal::OutOfMemory | Refusal::CostLimit)) = &ended {
+    if let TxnResult::Refused(
+        refusal @ (Refusal::OutOfMemory | Refusal::MemoryAlarm | Refusal::CostLimit),
+    ) = &ended
+    {
         let reason = refusal_text(refusal);
         return reply.error(&format!("EXECABORT Transaction discarded because of: {reason}"));
     }

@@ -457,7 +457,12 @@ impl WorkerState {
         self.poll_pubsub(!self.is_backlogged(), context)
     }
 
-    fn poll_pubsub(&self, is_ready: bool, context: &Context<'_>) -> Poll<()> {
+    /// Wakes the Sessions that wait in [`WorkerState::poll_pubsub`].
+    pub(super) fn wake_sessions(&self) {
+        self.pubsub.wake_all();
+    }
+
+    pub(super) fn poll_pubsub(&self, is_ready: bool, context: &Context<'_>) -> Poll<()> {
         if is_ready {
             return Poll::Ready(());
         }

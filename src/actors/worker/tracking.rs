@@ -6,20 +6,22 @@
 //! cached keys are invalidated when one is lost.
 //!
 //! A client in broadcast mode receives one message per prefix for the keys of one command. The keys
-//! of a transaction come from several leaders, so the first of them starts a sync, and the thread
-//! gathers changed keys until the sync has fetched the rest.
+//! of a transaction come from several leaders, so a [`Gatherer`] holds them until all have arrived.
 
 use super::WorkerState;
 use super::output::OutputBuffer;
 use crate::actors::bucket::Invalidate;
-use quorate_base::ids::{Millis, NodeId};
+use quorate_base::ids::{Incarnation, NodeId, TxnId};
 use quorate_commands::reply::Reply;
-use quorate_pubsub::{MessageCounts, TopicKind, TrackedKeys, TrackingMode};
-use quorate_store::events::KeyEvent;
+use quorate_pubsub::{
+    BroadcastKeys, Gatherer, MessageCounts, TopicKind, TrackedKeys, TrackingMode,
+};
+use quorate_store::events::{KeyEvent, TxnStage};
 use quorate_store::varint::{put_varint, take_varint};
 use smallvec::SmallVec;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
 use std::rc::Rc;
 use tokio::sync::oneshot;
 
@@ -28,11 +30,6 @@ const CHANNEL: &[u8] = b"__redis__:invalidate";
 
 /// The payload of a change message that invalidates all keys.
 pub(super) const ALL_KEYS: &[u8] = &[0, 0];
-
-/// The bounds on gathering changed keys for broadcast clients: its duration in ms, and the total
-/// size of the keys in bytes. At either bound, the keys gathered so far are sent.
-const GATHER_MS_MAX: u64 = 1_000;
-const GATHER_BYTES_MAX: usize = 16 << 20;
 
 /// The maximum number of keys evicted per tick after `tracking-table-max-keys` was lowered.
 const EVICTED_KEYS_MAX: usize = 16 << 10;
@@ -44,24 +41,12 @@ pub(super) struct Trackers {
     /// The number of clients in broadcast mode.
     broadcast: Cell<usize>,
     keys: RefCell<TrackedKeys>,
-    /// The changed keys that each broadcast client has not been sent yet.
-    gathered: RefCell<BTreeMap<u64, BTreeSet<Box<[u8]>>>>,
-    gathering: Cell<Option<Gathering>>,
+    gatherer: RefCell<Gatherer>,
     /// The nodes whose key changes may not reach this thread.
     unreachable: RefCell<BTreeSet<NodeId>>,
     /// The maximum number of tracked keys, or 0 for no limit. Beyond it, a key is evicted and
     /// invalidated for its clients.
     pub(super) keys_max: Cell<usize>,
-}
-
-/// A wait for the keys that a transaction changes in other partitions.
-#[derive(Clone, Copy, Debug)]
-struct Gathering {
-    /// The number of the sync that fetches the keys.
-    sync: u64,
-    since: Millis,
-    /// The total size of the gathered keys.
-    bytes: usize,
 }
 
 #[derive(Debug)]
@@ -100,21 +85,26 @@ impl Trackers {
             clients: RefCell::default(),
             broadcast: Cell::default(),
             keys: RefCell::new(TrackedKeys::new(seed)),
-            gathered: RefCell::default(),
-            gathering: Cell::default(),
+            gatherer: RefCell::default(),
             unreachable: RefCell::new(peers.collect()),
             keys_max: Cell::default(),
         }
     }
 }
 
-/// Encodes changed keys. The first byte is 1 if any key belongs to a multi-partition transaction.
-/// Each key is then its length plus one, as a varint, followed by its bytes. A zero stands for all
-/// keys.
-fn encode(events: &[KeyEvent]) -> Vec<u8> {
-    let mut out = vec![0];
-    for KeyEvent { key, is_partial, .. } in events.iter().filter(|event| event.changes()) {
-        out[0] |= u8::from(*is_partial);
+/// Encodes changed keys that belong to the transaction `txn`, or to none.
+///
+/// The first byte is the transaction's stage, or 0 for none. The four fields of its id follow as
+/// varints. Each key is then its length plus one, as a varint, followed by its bytes. A zero stands
+/// for all keys.
+fn encode(txn: Option<(TxnId, TxnStage)>, events: &[KeyEvent]) -> Vec<u8> {
+    let mut out = vec![txn.map_or(0, |(_, stage)| stage as u8)];
+    if let Some((TxnId { node, incarnation, sequence, attempt }, _)) = txn {
+        for field in [node.0.into(), incarnation.0, sequence, attempt.into()] {
+            put_varint(&mut out, field);
+        }
+    }
+    for KeyEvent { key, .. } in events.iter().filter(|event| event.changes()) {
         match key {
             Some(key) => {
                 put_varint(&mut out, key.len() as u64 + 1);
@@ -124,6 +114,20 @@ fn encode(events: &[KeyEvent]) -> Vec<u8> {
         }
     }
     out
+}
+
+/// Decodes the transaction that precedes the keys, if there is one.
+fn take_txn(bytes: &mut &[u8]) -> Option<(TxnId, TxnStage)> {
+    let code = *bytes.split_off_first()?;
+    let stages = [TxnStage::Prepared, TxnStage::Committed, TxnStage::Aborted];
+    let stage = stages.into_iter().find(|stage| *stage as u8 == code)?;
+    let txn = TxnId {
+        node: NodeId(take_varint(bytes)?.try_into().ok()?),
+        incarnation: Incarnation(take_varint(bytes)?),
+        sequence: take_varint(bytes)?,
+        attempt: take_varint(bytes)?.try_into().ok()?,
+    };
+    Some((txn, stage))
 }
 
 /// Decodes the next changed key. `Some(None)` stands for all keys.
@@ -156,7 +160,7 @@ impl WorkerState {
         let tracker = self.trackers.clients.borrow_mut().remove(&client);
         if let Some(tracker) = tracker {
             tracker.output.set_tracking(false);
-            self.trackers.gathered.borrow_mut().remove(&client);
+            self.trackers.gatherer.borrow_mut().remove_client(client);
             self.unsubscribe(TopicKind::Change, b"", client);
             let count = self.trackers.broadcast.get();
             self.trackers.broadcast.set(count - usize::from(tracker.mode.is_broadcast));
@@ -242,17 +246,19 @@ impl WorkerState {
     /// Publishes changed keys to all threads that have tracking clients.
     pub fn publish_changes(&self, events: &[KeyEvent]) {
         if self.with_subscriptions(|all| all.has_trackers()) {
-            let changes = encode(events);
-            if changes.len() > 1 {
-                self.publish(TopicKind::Change, b"", &changes);
+            for events in events.chunk_by(|one, next| one.txn == next.txn) {
+                let changes = encode(events[0].txn, events);
+                if changes.len() > 1 {
+                    self.publish(TopicKind::Change, b"", &changes);
+                }
             }
         }
     }
 
     /// Invalidates changed keys for this thread's clients that may have cached them.
-    pub(super) fn on_key_changes(&self, changes: &[u8]) {
-        let Some((is_partial, mut changes)) = changes.split_first() else { return };
-        let (mut is_all, mut gathered_bytes) = (false, 0);
+    pub(super) fn on_key_changes(&self, mut changes: &[u8]) {
+        let txn = take_txn(&mut changes);
+        let (mut is_all, mut broadcast) = (false, BroadcastKeys::new());
         while let Some(key) = take(&mut changes) {
             let Some(key) = key else {
                 is_all = true;
@@ -274,65 +280,70 @@ impl WorkerState {
                 let matching =
                     clients.iter().filter(|(_, tracker)| tracker.mode.prefix_of(key).is_some());
                 for (client, _) in matching.filter(|(_, tracker)| !tracker.writes_now(key)) {
-                    let mut gathered = self.trackers.gathered.borrow_mut();
-                    gathered.entry(*client).or_default().insert(key.into());
-                    gathered_bytes += size_of::<Box<[u8]>>() + key.len();
+                    broadcast.entry(*client).or_default().insert(key.into());
                 }
             }
         }
         if is_all {
             self.invalidate_all();
         }
-        if gathered_bytes > 0 {
-            let begin = || Gathering { sync: self.request_sync(), since: self.now(), bytes: 0 };
-            let gathering =
-                self.trackers.gathering.get().or_else(|| (*is_partial != 0).then(begin));
-            let grown = |old: Gathering| Gathering { bytes: old.bytes + gathered_bytes, ..old };
-            self.trackers.gathering.set(gathering.map(grown));
+        let Some(txn) = txn else { return self.send_broadcast(&broadcast) };
+        let mut gatherer = self.trackers.gatherer.borrow_mut();
+        gatherer.add(txn, broadcast, self.now(), || self.request_sync());
+        let is_due = gatherer.is_full() || txn.1 == TxnStage::Aborted;
+        drop(gatherer);
+        if is_due {
             self.finish_gathering();
+            self.wake_sessions();
         }
     }
 
-    /// Sends the gathered keys to the broadcast clients, unless more keys of a transaction are
-    /// still expected.
+    /// Sends the broadcast clients the keys of each transaction that expects no more keys.
     pub fn finish_gathering(&self) {
-        if let Some(Gathering { sync, since, bytes }) = self.trackers.gathering.get()
-            && !self.is_acknowledged(sync)
-            && self.now().0.saturating_sub(since.0) < GATHER_MS_MAX
-            && bytes < GATHER_BYTES_MAX
-        {
-            return;
-        }
-        self.trackers.gathering.set(None);
-        let clients: Vec<u64> = self.trackers.gathered.borrow().keys().copied().collect();
-        clients.into_iter().for_each(|client| self.send_gathered(client));
-    }
-
-    /// Sends a broadcast client its gathered keys, in one message per prefix.
-    pub fn send_gathered(&self, client: u64) {
-        let Some(keys) = self.trackers.gathered.borrow_mut().remove(&client) else { return };
-        let clients = self.trackers.clients.borrow();
-        let Some(Tracker { mode, .. }) = clients.get(&client) else { return };
-        // The keys are sorted, so the keys of one prefix are adjacent.
-        let keys: Vec<&[u8]> = keys.iter().map(|key| &**key).collect();
-        for keys in keys.chunk_by(|one, next| mode.prefix_of(one) == mode.prefix_of(next)) {
-            self.invalidate(client, Some(keys));
+        let is_acknowledged = |sync| self.is_acknowledged(sync);
+        let due = self.trackers.gatherer.borrow_mut().take_due(self.now(), is_acknowledged);
+        if !due.is_empty() {
+            due.iter().for_each(|keys| self.send_broadcast(keys));
+            self.wake_sessions();
         }
     }
 
-    /// Forwards the gathered keys of the clients that redirect to `target`. If `target` is on this
-    /// thread, also writes its pending invalidations to its socket. Returns whether there are any
-    /// such clients.
-    pub fn flush_redirected(&self, target: u64) -> bool {
+    /// Sends each broadcast client its keys, in one message per prefix.
+    fn send_broadcast(&self, keys: &BroadcastKeys) {
         let clients = self.trackers.clients.borrow();
-        let sources = clients.iter().filter(|(_, tracker)| tracker.mode.redirect == Some(target));
-        let mut has_sources = false;
-        for (client, _) in sources {
-            self.send_gathered(*client);
-            has_sources = true;
+        for (client, keys) in keys {
+            let Some(Tracker { mode, .. }) = clients.get(client) else { continue };
+            // The keys are sorted, so the keys of one prefix are adjacent.
+            let keys: Vec<&[u8]> = keys.iter().map(|key| &**key).collect();
+            for keys in keys.chunk_by(|one, next| mode.prefix_of(one) == mode.prefix_of(next)) {
+                self.invalidate(*client, Some(keys));
+            }
         }
+    }
+
+    /// Waits until these clients have been sent the keys that are being gathered for them now. The
+    /// [`Gatherer`] bounds the wait.
+    pub async fn await_gathered(&self, clients: &[u64]) {
+        let mut pending = self.trackers.gatherer.borrow().pending_for(clients);
+        poll_fn(|context| {
+            pending.retain(|txn| self.trackers.gatherer.borrow().is_pending(*txn));
+            self.poll_pubsub(pending.is_empty(), context)
+        })
+        .await;
+    }
+
+    /// Waits for the gathered keys of the clients that redirect to `target` to be forwarded. If
+    /// `target` is on this thread, also writes its pending invalidations to its socket. Returns
+    /// whether there are any such clients.
+    pub async fn flush_redirected(&self, target: u64) -> bool {
+        let redirects = |(client, tracker): (&u64, &Tracker)| {
+            (tracker.mode.redirect == Some(target)).then_some(*client)
+        };
+        let sources: Vec<u64> =
+            self.trackers.clients.borrow().iter().filter_map(redirects).collect();
+        self.await_gathered(&sources).await;
         self.output_of(target).iter().for_each(|output| output.send_messages());
-        has_sources
+        !sources.is_empty()
     }
 
     /// Invalidates all keys for all tracking clients.
@@ -469,7 +480,7 @@ mod tests {
             key: key.map(Box::from),
             event,
             repeats,
-            is_partial: key.is_none(),
+            txn: None,
         };
         let long = vec![b'k'; 300];
         let events = [
@@ -479,10 +490,13 @@ mod tests {
             event(None, CHANGED, false),
             event(Some(&long), CHANGED, false),
         ];
-        let bytes = encode(&events);
-        let (is_partial, mut rest) = (bytes[0], &bytes[1..]);
-        assert_eq!(is_partial, 1);
-        let read: Vec<_> = std::iter::from_fn(|| take(&mut rest)).collect();
-        assert_eq!(read, [Some(&b""[..]), None, Some(&long)]);
+        let id = TxnId { node: NodeId(2), incarnation: Incarnation(300), sequence: 4, attempt: 5 };
+        for txn in [None, Some((id, TxnStage::Committed))] {
+            let bytes = encode(txn, &events);
+            let mut rest = &bytes[..];
+            assert_eq!(take_txn(&mut rest), txn);
+            let read: Vec<_> = std::iter::from_fn(|| take(&mut rest)).collect();
+            assert_eq!(read, [Some(&b""[..]), None, Some(&long)]);
+        }
     }
 }

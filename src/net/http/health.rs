@@ -28,6 +28,8 @@ pub struct Health {
     /// Whether the node can serve no partition of the most replicated tables, and has been in that
     /// state for longer than an election takes.
     pub lacks_quorum: bool,
+    /// Whether the write-ahead log has waited for the disk for several seconds.
+    pub is_disk_stalled: bool,
     /// The partitions that the node cannot serve now.
     pub unavailable: Vec<UnavailablePartition>,
 }
@@ -56,6 +58,7 @@ const READINESS: &[Check] = &[
     WORKERS,
     ("formed", |health| health.waiting_for.as_ref().map(|_| "waiting for the other nodes")),
     ("quorum", |health| health.lacks_quorum.then_some("no quorum is reachable, see /health")),
+    ("disk", |health| health.is_disk_stalled.then_some("the log is waiting for the disk")),
     ("shutdown", |health| health.is_stopping.then_some("the node is shutting down")),
 ];
 
@@ -65,6 +68,7 @@ impl Health {
         match self {
             Health { is_stopping: true, .. } => "stopping",
             Health { waiting_for: Some(_), .. } => "waiting",
+            Health { is_disk_stalled: true, .. } => "disk_stalled",
             Health { lacks_quorum: true, .. } => "no_quorum",
             Health { unavailable, .. } if !unavailable.is_empty() => "degraded",
             Health { .. } => "ready",

@@ -12,6 +12,7 @@ fn view(own: u16, available: &[u16]) -> SentinelView {
         sentinel_port: Some(7300 + id),
         is_available: available.contains(&id),
         is_full: false,
+        hosts: HostSet::default(),
     };
     let nodes = (1..=3).map(node).collect();
     SentinelView { name: "m".into(), own: NodeId(own), quorum: 2, nodes }
@@ -133,17 +134,22 @@ fn late_subscriber_learns_of_a_failed_node_but_is_not_switched() {
 }
 
 #[test]
-fn restarted_sentinel_switches_a_subscriber_from_its_second_choice() {
-    let (state, client) = (&mut SentinelConnection::default(), &mut ascending_client());
-    let mut out = Vec::new();
-    // The client subscribes before the Sentinel has received all reports.
-    state.publish_changes(&view(3, &[1, 3]), client, &mut Reply::new(&mut out, false));
-    run(state, &view(3, &[1, 3]), client, "subscribe +switch-master");
-    for available in [&[1, 3][..], &[1, 2, 3], &[1, 3]] {
-        assert_eq!(words(&out), "");
-        state.publish_changes(&view(3, available), client, &mut Reply::new(&mut out, false));
+fn subscriber_is_switched_from_its_second_choice_only_if_its_host_has_connected_there() {
+    let client = &mut ascending_client();
+    let switch = "*3 message +switch-master m h2 7002 h1 7001";
+    for (connected, expected) in [(client.address.clone(), switch), ("10.9.9.9:1".into(), "")] {
+        let (state, mut out) = (&mut SentinelConnection::default(), Vec::new());
+        // The client subscribes before a restarted Sentinel has received all reports.
+        state.publish_changes(&view(3, &[1, 3]), client, &mut Reply::new(&mut out, false));
+        run(state, &view(3, &[1, 3]), client, "subscribe +switch-master");
+        for available in [&[1, 3][..], &[1, 2, 3], &[1, 3]] {
+            assert_eq!(words(&out), "");
+            let mut view = view(3, available);
+            view.nodes[1].hosts = HostSet::of(&connected);
+            state.publish_changes(&view, client, &mut Reply::new(&mut out, false));
+        }
+        assert_eq!(words(&out), expected);
     }
-    assert_eq!(words(&out), "*3 message +switch-master m h2 7002 h1 7001");
 }
 
 #[test]

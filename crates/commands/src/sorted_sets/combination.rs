@@ -3,7 +3,7 @@
 
 use super::reply_members;
 use crate::sets::Subtraction;
-use crate::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, double};
+use crate::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, double, unsupported};
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::set::SetRef;
@@ -171,6 +171,7 @@ impl CombineRequest {
                         () if is(b"sum") => Aggregate::Sum,
                         () if is(b"min") => Aggregate::Min,
                         () if is(b"max") => Aggregate::Max,
+                        () if is(b"count") => return Err(unsupported::AGGREGATE_COUNT.into()),
                         () => return Err(SYNTAX.into()),
                     };
                 }

@@ -306,13 +306,30 @@ pub(super) fn xreadgroup(call: &mut Call<'_>) -> CommandResult {
 
 /// Returns the group's pending entries that have been idle for `min_idle` milliseconds and are
 /// still in the stream, longest idle first.
+///
+/// Trimmed entries stay pending, and are usually the longest idle. Each one that is skipped also
+/// advances a scan of the untrimmed pending entries. If that scan ends first, it has the answer.
 pub(crate) fn claimable<'a>(
     log: &'a EntryLog,
     group: GroupRef<'a>,
     min_idle: u64,
     now: Millis,
 ) -> impl Iterator<Item = EntryId> + use<'a> {
-    let due = group.deliveries(Millis(0)).take_while(move |(time, _)| idle(now, *time) >= min_idle);
+    let is_due = move |(time, _): &(Millis, EntryId)| idle(now, *time) >= min_idle;
+    let first = log.first().map_or(EntryId::MAX, |entry| entry.id);
+    let mut by_time = group.deliveries(Millis(0)).take_while(is_due).peekable();
+    let mut by_id = group.pending(first);
+    let mut has_few_untrimmed = false;
+    while !has_few_untrimmed && by_time.next_if(|(_, id)| *id < first).is_some() {
+        has_few_untrimmed = by_id.next().is_none();
+    }
+    let mut few = Vec::new();
+    if has_few_untrimmed {
+        let untrimmed = group.pending(first).map(|entry| (entry.delivery.time, entry.id));
+        few.extend(untrimmed.filter(is_due));
+        few.sort_unstable();
+    }
+    let due = few.into_iter().chain(by_time.take_while(move |_| !has_few_untrimmed));
     due.map(|(_, id)| id).filter(|id| log.get(*id).is_some())
 }
 

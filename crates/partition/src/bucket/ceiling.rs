@@ -13,6 +13,11 @@
 //!
 //! The allocator reuses evicted items long before it can return their pages. Below the alarm,
 //! resident memory that merely stays high is therefore no reason to evict.
+//!
+//! While caches hold keys, the alarm rejects only their own writes at first ([`alarm_scope`]). A
+//! burst of writes to a cache therefore ends before it affects the other tables.
+
+use quorate_base::eviction::AlarmScope;
 
 const CLEAR_PERCENT: u64 = 70;
 const RISE_PERCENT: u64 = 80;
@@ -21,7 +26,10 @@ const RISE_PERCENT: u64 = 80;
 pub const PRESSURE_PERCENT: u64 = 75;
 
 /// The resident share of the available memory at which the node raises the memory alarm.
-pub const ALARM_PERCENT: u64 = 85;
+const ALARM_PERCENT: u64 = 85;
+
+/// The resident share at which the alarm applies to all tables even though caches can still shrink.
+const ALL_TABLES_PERCENT: u64 = 92;
 
 /// The percentage of the ceiling that is lost when the peak grows by 1% of the available memory.
 /// About 30% of the tables remain when the alarm is reached.
@@ -35,6 +43,15 @@ const FALL_PART: u64 = 10;
 
 /// A rising step adds 1/n of the available memory.
 const RISE_PART: u64 = 400;
+
+/// Returns the scope of the memory alarm that a node must raise, if any. All sizes are in bytes,
+/// and `available` is 0 if it is unknown.
+pub fn alarm_scope(resident: u64, available: u64, evictable: usize) -> Option<AlarmScope> {
+    let reaches = |percent| available > 0 && resident >= available / 100 * percent;
+    let spares_others = evictable > 0 && !reaches(ALL_TABLES_PERCENT);
+    let scope = if spares_others { AlarmScope::Caches } else { AlarmScope::AllTables };
+    reaches(ALARM_PERCENT).then_some(scope)
+}
 
 /// The state from which a node's ceiling follows.
 #[derive(Debug, Default)]
@@ -108,5 +125,14 @@ mod tests {
     fn ceiling_falls_for_as_long_as_the_alarm_lasts() {
         assert_eq!(after(&[8_500; 3]), Some(4_050));
         assert!(after(&[8_500; 60]).unwrap() < 20);
+    }
+
+    #[test]
+    fn alarm_spares_other_tables_while_caches_can_shrink() {
+        use AlarmScope::{AllTables, Caches};
+        let scopes = |evictable| [84, 85, 91, 92].map(|used| alarm_scope(used, 100, evictable));
+        assert_eq!(scopes(1), [None, Some(Caches), Some(Caches), Some(AllTables)]);
+        assert_eq!(scopes(0), [None, Some(AllTables), Some(AllTables), Some(AllTables)]);
+        assert_eq!(alarm_scope(99, 0, 0), None);
     }
 }

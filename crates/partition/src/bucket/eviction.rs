@@ -7,7 +7,7 @@
 use super::Bucket;
 use super::memory::{MemoryBudget, MemoryLimits, MemoryUsage, scale};
 use crate::Partition;
-use quorate_base::eviction::{EvictionOrder, EvictionPolicy};
+use quorate_base::eviction::{AlarmScope, EvictionOrder, EvictionPolicy};
 use quorate_base::ids::{NodeId, Now, PartitionId, TABLES, TableIndex};
 use quorate_batch::machine::StateMachine;
 use quorate_cluster::slots::SlotMap;
@@ -289,14 +289,13 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Lets every table grow by `bytes` until the next measurement, regardless of the limits.
-    pub fn allow_growth(&mut self, bytes: usize) {
-        self.budget = MemoryBudget::of(bytes);
-    }
-
-    /// Rejects all operations that need memory, until the budget is next updated.
-    pub fn forbid_growth(&mut self) {
-        TableIndex::stored().for_each(|table| self.budget.exhaust(table));
+    /// Applies a memory alarm: rejects the operations that need memory, until the budget is next
+    /// updated.
+    pub fn forbid_growth(&mut self, scope: AlarmScope) {
+        let caches = self.evictor.tracked.all;
+        let is_affected =
+            |table: &TableIndex| scope == AlarmScope::AllTables || caches.contains(*table);
+        TableIndex::stored().filter(is_affected).for_each(|table| self.budget.raise_alarm(table));
     }
 
     /// Returns whether the last flush left keys to evict, so that another one should follow soon.

@@ -14,6 +14,7 @@ use crate::proposals::{Completion, OpWaiter};
 use crate::replica::Mutation;
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
 use quorate_batch::machine::StateMachine;
+use quorate_batch::refusal::Refusal;
 use quorate_batch::source::KeySource;
 use quorate_batch::{Batch, Op, Replies};
 use quorate_store::key_state::HeldValue;
@@ -212,5 +213,9 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
 
     fn memory_budget(&self, table: TableIndex) -> usize {
         self.bucket.budget.room(table)
+    }
+
+    fn memory_refusal(&self, table: TableIndex) -> Refusal {
+        self.bucket.budget.refusal(table)
     }
 }

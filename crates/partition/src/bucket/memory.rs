@@ -18,7 +18,8 @@
 //! memory and grow to 500 MB. Once they grow too, it evicts until it is back at 300 MB.
 
 use quorate_base::eviction::EvictionPolicy;
-use quorate_base::ids::{STORED_TABLES, TABLES, TableIndex};
+use quorate_base::ids::{STORED_TABLES, TABLES, TableIndex, TableSet};
+use quorate_batch::refusal::Refusal;
 use quorate_store::eviction::CacheRoom;
 use quorate_store::tables::TableUsage;
 
@@ -135,12 +136,14 @@ pub struct MemoryBudget {
     rooms: [usize; STORED_TABLES],
     /// The growth of values that has been admitted, and that the measurement may not include.
     reserved: usize,
+    /// The tables that have no room only because of a memory alarm.
+    alarmed: TableSet,
 }
 
 impl MemoryBudget {
     /// Returns a budget in which every table may grow by `bytes`.
     pub(super) fn of(bytes: usize) -> MemoryBudget {
-        MemoryBudget { rooms: [bytes; STORED_TABLES], reserved: 0 }
+        MemoryBudget { rooms: [bytes; STORED_TABLES], reserved: 0, alarmed: TableSet::default() }
     }
 
     /// Returns whether the table had no room at the last measurement.
@@ -166,6 +169,19 @@ impl MemoryBudget {
     /// Leaves the table no room.
     pub(super) fn exhaust(&mut self, table: TableIndex) {
         self.rooms[table.index()] = 0;
+    }
+
+    /// Leaves the table no room, because of a memory alarm.
+    pub(super) fn raise_alarm(&mut self, table: TableIndex) {
+        if !self.is_full(table) {
+            self.alarmed.insert(table);
+            self.exhaust(table);
+        }
+    }
+
+    /// Returns the reason for rejecting a write that does not fit in the table.
+    pub fn refusal(&self, table: TableIndex) -> Refusal {
+        if self.alarmed.contains(table) { Refusal::MemoryAlarm } else { Refusal::OutOfMemory }
     }
 
     /// Reserves bytes for values that are about to grow.

@@ -23,6 +23,7 @@ const SETRANGE: OpCode = OpCode(19);
 const SETBIT: OpCode = OpCode(29);
 const COPY: OpCode = OpCode(57);
 const LCS: OpCode = OpCode(22);
+const MOVE: OpCode = OpCode(58);
 const WATCH: OpCode = OpCode(400);
 
 fn bucket() -> (Bucket<Redis>, KeyHasher) {
@@ -33,6 +34,17 @@ fn bucket() -> (Bucket<Redis>, KeyHasher) {
         Bucket::new(node, Incarnation(1), Topology::of_leaders([node; 2]), &owned, hasher, 0, 1000),
         hasher,
     )
+}
+
+impl<M: StateMachine> Bucket<M> {
+    /// Sets the node's memory limit to `bytes` above its usage.
+    pub(crate) fn leave_room(&mut self, bytes: usize) {
+        // Another Bucket holds one byte, because a limit of 0 would mean no limit.
+        self.set_other_usage(memory::MemoryUsage { total: 1, ..Default::default() });
+        let node = self.measure_memory().total.saturating_add(1).saturating_add(bytes);
+        self.set_memory_limits(memory::MemoryLimits { node, ..Default::default() });
+        self.measure_memory();
+    }
 }
 
 fn at(ms: u64) -> Now {
@@ -601,7 +613,7 @@ fn batch_of_expensive_commands_stops_early() {
 #[test]
 fn value_growth_accumulates_against_the_memory_budget() {
     let (mut bucket, hasher) = bucket();
-    bucket.allow_growth(5 << 19);
+    bucket.leave_room(5 << 19);
     let set = |bucket: &mut Bucket<Redis>, key: &str| {
         run(bucket, hasher, SETBIT, &[key, "8000000", "1"], 5)
     };
@@ -610,8 +622,43 @@ fn value_growth_accumulates_against_the_memory_budget() {
     assert!(set(&mut bucket, "c").starts_with("-OOM"), "a third megabyte");
     assert_eq!(set(&mut bucket, "a"), ":1\r\n", "it is there");
     assert_eq!(run(&mut bucket, hasher, SET, &["d", "1"], 5), "+OK\r\n");
-    bucket.allow_growth(1 << 20);
+    bucket.leave_room(1 << 20);
     assert_eq!(set(&mut bucket, "c"), ":0\r\n");
+}
+
+#[test]
+fn copies_and_moves_count_towards_the_budget_of_their_destination() {
+    let (mut bucket, hasher) = bucket();
+    for key in ["a", "b", "c"] {
+        run(&mut bucket, hasher, SET, &[key, &"v".repeat(10_000)], 5);
+    }
+    let mut limits = memory::MemoryLimits::default();
+    (limits.tables[0].bytes, limits.tables[1].bytes) = (1, 25_000);
+    bucket.set_memory_limits(limits);
+    bucket.measure_memory();
+    let mut run = |code, args: &[&str]| run(&mut bucket, hasher, code, args, 5);
+    assert!(run(COPY, &["a", "d"]).starts_with("-OOM"), "the source table is full");
+    assert_eq!(run(COPY, &["a", "d", "DB", "1"]), ":1\r\n");
+    assert_eq!(run(MOVE, &["b", "1"]), ":1\r\n");
+    assert!(run(MOVE, &["c", "1"]).starts_with("-OOM"));
+    assert!(run(COPY, &["c", "e", "DB", "1"]).starts_with("-OOM"));
+    assert_eq!(run(MOVE, &["c", "2"]), ":1\r\n");
+}
+
+#[test]
+fn memory_alarm_rejects_writes_only_in_its_scope_and_names_itself() {
+    use quorate_base::eviction::AlarmScope::{AllTables, Caches};
+    for (policy, scope, is_rejected) in [
+        ("allkeys-lru", Caches, true),
+        ("noeviction", Caches, false),
+        ("noeviction", AllTables, true),
+    ] {
+        let (mut bucket, hasher) = cache(policy, 1);
+        bucket.forbid_growth(scope);
+        let reply = run(&mut bucket, hasher, SET, &["a", "1"], 5);
+        let expected = if is_rejected { "-OOM command not allowed during a memory" } else { "+OK" };
+        assert!(reply.starts_with(expected), "{policy}, {scope:?}: {reply}");
+    }
 }
 
 /// Returns a Bucket whose table 0 has a budget of 1 MiB, with `keys` keys of 1 KiB in partition 0.

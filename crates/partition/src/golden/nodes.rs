@@ -542,9 +542,9 @@ impl goldenscript::Runner for Script {
                 let begins = self.node(on)?.bucket.prefer(to, node);
                 self.print(on, if begins { "transferring" } else { "does not lead it" })?;
             }
-            "allow_growth" => {
+            "leave_room" => {
                 let bytes = args.next()?;
-                self.node(on)?.bucket.allow_growth(bytes);
+                self.node(on)?.bucket.leave_room(bytes);
             }
             // `limit BYTES POLICY`: sets the memory budget and eviction policy of table 0.
             "limit" => {

@@ -9,6 +9,7 @@ use quorate_batch::machine::{
     CostLimit, Scope, StateMachine, TxnReplyBytes, constant_replies, too_long,
 };
 use quorate_batch::{Batch, BatchRef, Op, Replies};
+use quorate_store::events::TxnStage;
 use quorate_store::key_state::KeyState;
 use quorate_store::tables::Access;
 use quorate_txn::prepared_part::{LockRequestRef, LockRequests, PackedLockRequests, PrepareHead};
@@ -270,13 +271,19 @@ impl<M: StateMachine> Replica<M> {
         self.finished.finish(txn, decision);
         let Some(intent) = self.take_intent(txn) else { return true };
         if decision == Decision::Abort {
+            if intent.is_announced
+                && !intent.is_applied()
+                && let Some(events) = self.tables.events_mut()
+            {
+                events.conclude(txn, TxnStage::Aborted);
+            }
             return !intent.is_applied();
         }
         self.outcomes.insert(
             txn,
             &Outcome { unconfirmed: intent.queried_by(self.id), since: self.timestamp },
         );
-        self.as_transaction(intent.is_announced, |replica| {
+        self.as_transaction(txn, intent.is_announced, |replica| {
             replica.write(intent.writes, intent.since);
         });
         true
@@ -294,8 +301,8 @@ impl<M: StateMachine> Replica<M> {
             for lock_request in intent.lock_requests.borrow().iter() {
                 match lock_request.key {
                     _ if lock_request.access == Access::Read => {}
-                    Some((table, key)) => events.announce(table, Some(key)),
-                    None => events.announce(TableIndex::default(), None),
+                    Some((table, key)) => events.announce(txn, table, Some(key)),
+                    None => events.announce(txn, TableIndex::default(), None),
                 }
             }
         }
@@ -303,13 +310,18 @@ impl<M: StateMachine> Replica<M> {
 
     /// Calls `apply`, which applies an intent, and marks the resulting key events.
     #[inline]
-    fn as_transaction<T>(&mut self, is_announced: bool, apply: impl FnOnce(&mut Self) -> T) -> T {
+    fn as_transaction<T>(
+        &mut self,
+        txn: TxnId,
+        is_announced: bool,
+        apply: impl FnOnce(&mut Self) -> T,
+    ) -> T {
         let first = self.tables.events_mut().map(|events| events.len());
         let result = apply(self);
         if let Some(first) = first
             && let Some(events) = self.tables.events_mut()
         {
-            events.mark_transaction(first, is_announced);
+            events.mark_transaction(txn, first, is_announced);
         }
         result
     }
@@ -317,7 +329,7 @@ impl<M: StateMachine> Replica<M> {
     /// Applies the writes of an intent that is known to be committed, before its outcome is logged.
     pub(crate) fn apply_early(&mut self, txn: TxnId) {
         if let Some((writes, since, is_announced)) = self.take_writes(txn) {
-            self.as_transaction(is_announced, |replica| replica.write(writes, since));
+            self.as_transaction(txn, is_announced, |replica| replica.write(writes, since));
         }
     }
 
@@ -327,7 +339,7 @@ impl<M: StateMachine> Replica<M> {
         let Some((writes, since, is_announced)) = self.take_writes(txn) else {
             return Replies::default();
         };
-        self.as_transaction(is_announced, |replica| replica.write_and_reply(writes, since))
+        self.as_transaction(txn, is_announced, |replica| replica.write_and_reply(writes, since))
     }
 
     fn write_and_reply(&mut self, writes: Writes, since: Millis) -> Replies {

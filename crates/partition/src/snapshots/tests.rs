@@ -433,10 +433,10 @@ fn mostly_obsolete_log_triggers_a_snapshot() {
     // The minimum interval between snapshots applies unless memory is scarce.
     (0..5).for_each(|_| fill(&mut nodes));
     assert!(!due(&mut nodes));
-    nodes.nodes[0].bucket.allow_growth(0);
+    nodes.nodes[0].bucket.leave_room(0);
     assert!(due(&mut nodes));
     nodes.take_snapshot(0, |_| {});
-    nodes.nodes[0].bucket.allow_growth(usize::MAX);
+    nodes.nodes[0].bucket.leave_room(usize::MAX);
     (0..5).for_each(|_| fill(&mut nodes));
     assert!(!due(&mut nodes));
     nodes.pass(15_000);

@@ -156,7 +156,11 @@ impl goldenscript::Runner for CoordinatorRunner {
                 });
                 self.0.begin_all(arrivals.collect(), now, &mut effects);
             }
-            "full" => handle(&mut self.0, ToCoordinator::OutOfMemory { txn }, &mut effects),
+            "full" => handle(
+                &mut self.0,
+                ToCoordinator::OutOfMemory { txn, is_alarm: false },
+                &mut effects,
+            ),
             "granted" => {
                 let length: usize = args.key("length", 0)?;
                 let timestamp = Millis(args.key("stamp", 0)?);

@@ -10,6 +10,8 @@
 //!
 //! Units are case-insensitive.
 
+use std::fmt;
+
 /// A number of bytes, or a share of a total that is known only later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Size {
@@ -21,7 +23,7 @@ pub enum Size {
 
 impl Size {
     /// Parses a size such as `100mb`, `2Gi` or `80%`. Returns `None` if the text is malformed or
-    /// the size exceeds 64 bits.
+    /// the size exceeds 63 bits.
     pub fn parse(text: &str) -> Option<Size> {
         let number = text.trim_end_matches(|c: char| !c.is_ascii_digit());
         let unit = text[number.len()..].trim_start().to_ascii_lowercase();
@@ -45,7 +47,7 @@ impl Size {
         }
         let digits: u128 = [whole, fraction].concat().parse().ok()?;
         let bytes = digits.checked_mul(factor)? / 10_u128.checked_pow(fraction.len() as u32)?;
-        u64::try_from(bytes).ok().map(Size::Bytes)
+        i64::try_from(bytes).ok().map(|bytes| Size::Bytes(bytes.unsigned_abs()))
     }
 
     /// Returns the size in bytes. A percentage is relative to `total`.
@@ -53,6 +55,16 @@ impl Size {
         match self {
             Size::Bytes(bytes) => bytes,
             Size::Percent(percent) => (u128::from(total) * u128::from(percent) / 100) as u64,
+        }
+    }
+}
+
+/// Formats the size so that [`Size::parse`] reads it back.
+impl fmt::Display for Size {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Size::Bytes(bytes) => write!(f, "{bytes}"),
+            Size::Percent(percent) => write!(f, "{percent}%"),
         }
     }
 }
