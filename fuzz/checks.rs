@@ -14,7 +14,7 @@ use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, Layout, OpHead};
 use quorate_cluster::challenge::{Challenge, ChallengeSide, ClusterSecret};
 use quorate_commands::argv::ArgvBuf;
-use quorate_commands::dump::sealed;
+use quorate_commands::dump::{RdbError, RdbReader, RdbRecord, ValueEnd, ValuePart, sealed};
 use quorate_commands::{Redis, spec};
 use quorate_partition::record::{Entry, Section};
 use quorate_partition::replica::{ApplyResults, Mutation, Replica};
@@ -281,6 +281,33 @@ pub fn payloads(data: &[u8]) {
     // Native payloads (type 0xf0 and above) record details of a string that Redis's format
     // drops.
     assert!(one == other || data[0] >= 0xf0);
+}
+
+/// Reads an RDB file. The result must not depend on the size of the reads, and an error's offset
+/// must lie within the file.
+pub fn files(data: &[u8]) {
+    let read = |capacity: usize, pieces: &mut Vec<Option<Vec<u8>>>| {
+        let mut source = std::io::BufReader::with_capacity(capacity, data);
+        let mut reader = RdbReader::open(&mut source)?;
+        loop {
+            match reader.record()? {
+                RdbRecord::End { .. } => return Ok(reader.offset()),
+                RdbRecord::Key(_) => {}
+                _ => continue,
+            }
+            let mut sink = |part: ValuePart, _| pieces.push(part.into_piece(0));
+            if let ValueEnd::Last(last, _) = reader.value(100, &mut sink)? {
+                pieces.push(last.into_payload(&Tables::new(*HASHER)));
+            }
+        }
+    };
+    let [whole, split] = [data.len() + 1, 3].map(|capacity| {
+        let mut pieces = Vec::new();
+        let end: Result<u64, RdbError> = read(capacity, &mut pieces);
+        assert!(end.as_ref().map_or_else(|error| error.offset, |end| *end) <= data.len() as u64);
+        (end.map_err(|error| error.to_string()), pieces)
+    });
+    assert_eq!(whole, split);
 }
 
 /// Returns the encoded snapshot of a replica.

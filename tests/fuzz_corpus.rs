@@ -94,6 +94,11 @@ fn payloads_corpus_passes() {
 }
 
 #[test]
+fn files_corpus_passes() {
+    run("files", checks::files);
+}
+
+#[test]
 fn rules_corpus_passes() {
     run("rules", checks::rules);
 }

@@ -12,6 +12,9 @@
 //! `RESTORE` accepts only Redis's formats, and rebuilds each value element by element. Backups use
 //! two *native* formats, which preserve encodings and have no size limit ([`backup`]). Only
 //! `RESTORE-NATIVE` accepts the native formats, and only administrators may call it.
+//!
+//! An import reads the same formats from an RDB file ([`read_file`]). It decodes each value in the
+//! admin tool, in parts if the value is large, and sends it in the native formats ([`part`]).
 
 pub mod backup;
 mod build;
@@ -20,12 +23,17 @@ mod crc64;
 mod dumped;
 pub mod export;
 mod file;
+mod foreign;
+mod input;
 mod intset;
 mod legacy;
 mod libraries;
 mod listpack;
 mod lzf;
+mod part;
 mod payload;
+mod read_file;
+mod read_stream;
 #[cfg(test)]
 mod round_trip;
 mod stream;
@@ -43,9 +51,11 @@ use super::spec::{
 use super::{NOT_AN_INTEGER, SYNTAX};
 use build::build;
 use dumped::{Dumped, unpacked_bytes};
+use input::PayloadReader;
 pub use libraries::{read_libraries, write_libraries};
+pub use part::{ValueEnd, ValuePart, decode, decode_parts};
 pub use payload::sealed;
-use payload::{PayloadReader, PayloadWriter};
+use payload::{PayloadWriter, VERSION_WITH_EXPIRY};
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
 use quorate_store::access_stats::AccessStats;
@@ -54,8 +64,9 @@ use quorate_store::large::Large;
 use quorate_store::number::parse_int;
 use quorate_store::packed::Packed;
 use quorate_store::packed::intset::IntSet;
-use quorate_store::tables::{Expires, KeyHasher, Tables};
+use quorate_store::tables::{Dialect, Expires, KeyHasher, Tables};
 use quorate_store::value::{Encoding, Value, ValueBuf};
+pub use read_file::{RdbError, RdbKey, RdbProblem, RdbReader, RdbRecord};
 use std::borrow::Cow;
 pub use target::RdbTarget;
 use write::dump_value;
@@ -92,6 +103,10 @@ const ENCODED: u8 = 0xf0;
 /// number, the collection's progress before this piece (8 bytes), and the piece.
 const PIECE: u8 = 0xf1;
 
+/// The native payload type for one part of a stream from an RDB file. It has the layout of
+/// [`PIECE`], with the number of entries in the earlier parts as the progress.
+const STREAM_PART: u8 = 0xf2;
+
 /// The errors for an invalid payload.
 const BAD_FOOTER: &str = "ERR DUMP payload version or checksum are wrong";
 const BAD_DATA: &str = "ERR Bad data format";
@@ -126,10 +141,20 @@ fn pieces(large: &Large, bytes: usize) -> impl Iterator<Item = Vec<u8>> {
 }
 
 fn piece_payload(encoding: Encoding, progress: u64, piece: &[u8]) -> Vec<u8> {
-    let mut payload = PayloadWriter::new(PIECE, piece.len() + 9);
+    positioned_payload(PIECE, encoding, progress, |bytes| bytes.extend_from_slice(piece))
+}
+
+/// Returns a payload of type [`PIECE`] or [`STREAM_PART`], whose piece `write` appends.
+fn positioned_payload(
+    code: u8,
+    encoding: Encoding,
+    progress: u64,
+    write: impl FnOnce(&mut Vec<u8>),
+) -> Vec<u8> {
+    let mut payload = PayloadWriter::new(code, 0);
     payload.raw(&[encoding.number()]);
     payload.raw(&progress.to_le_bytes());
-    payload.raw(piece);
+    write(payload.bytes_mut());
     payload.finish()
 }
 
@@ -154,16 +179,19 @@ pub(super) fn joined(args: Args<'_>, first: usize) -> (Cow<'_, [u8]>, usize) {
 /// Restores one piece of a large collection. Returns `None` if the payload is not a piece or has an
 /// invalid footer.
 fn restore_piece(call: &mut Call<'_>, payload: &[u8]) -> Option<Result<(), &'static str>> {
-    payload.first().filter(|code| **code == PIECE)?;
+    payload.first().filter(|code| matches!(**code, PIECE | STREAM_PART))?;
     let mut payload = PayloadReader::open(payload).ok()?;
-    payload.byte()?;
+    let code = payload.byte()?;
     let head = payload.byte().and_then(Encoding::from_number).zip(payload.array());
     let Some((encoding, progress)) = head else { return Some(Err(BAD_DATA)) };
     let progress = u64::from_le_bytes(progress);
     if payload.rest().is_empty() {
         return Some(Err(BAD_DATA));
     }
-    let taken = call.tables.take_piece(call.key(), encoding, progress, payload.rest());
+    let taken = match code {
+        PIECE => call.tables.take_piece(call.key(), encoding, progress, payload.rest()),
+        _ => call.tables.merge_stream(call.key(), progress, payload.rest()),
+    };
     Some(taken.map_err(|_| BAD_DATA))
 }
 
@@ -175,16 +203,22 @@ fn deserialise(
     tables: &Tables,
 ) -> Result<ValueBuf, &'static str> {
     let mut payload = PayloadReader::open(payload)?;
+    // Older log entries must fail as they did when the later formats were unknown.
+    let is_old = tables.dialect() <= Dialect::Rdb12;
+    if is_old && payload.version > VERSION_WITH_EXPIRY {
+        return Err(BAD_FOOTER);
+    }
     let value = match payload.byte() {
+        Some(code::HASH_EXPIRING_PRE_GA | code::HASH_EXPIRING_LISTPACK_PRE_GA) if is_old => None,
+        Some(code::STREAM_4 | code::STREAM_5) if is_old => None,
         Some(ENCODED) if formats == Formats::RedisAndNative => payload
             .byte()
             .and_then(Encoding::from_number)
             // Records of eventual tables are restored by V.MERGE.
             .filter(|encoding| !matches!(encoding, Encoding::Siblings | Encoding::Pieces))
-            .filter(|encoding| encoding.check(payload.rest()).is_ok())
-            .map(|encoding| ValueBuf::Encoded(encoding, payload.rest().to_vec()))
-            .filter(|value| value.bytes() <= VALUE_BYTES_MAX)
-            .map(|value| tables.apply_thresholds(value.unpacked(tables.hasher())))
+            .filter(|_| payload.rest().len() <= VALUE_BYTES_MAX)
+            .and_then(|encoding| ValueBuf::read(encoding, payload.rest(), tables.hasher()).ok())
+            .map(|value| tables.apply_thresholds(value))
             .filter(|value| !is_empty_collection(value.borrow())),
         Some(code) => Dumped::read(code, &mut payload).and_then(|value| build(value, tables)),
         None => None,
@@ -209,7 +243,7 @@ fn is_empty_collection(value: Value<'_>) -> bool {
 /// the payload is malformed or exceeds the size limit.
 pub(super) fn expanded_len(args: Args<'_>) -> usize {
     let payload = args.get(2);
-    let mut reader = PayloadReader::new(payload);
+    let Some(mut reader) = PayloadReader::unchecked(payload) else { return 0 };
     let code = reader.byte().filter(|code| *code < ENCODED);
     let unpacked = code.and_then(|code| unpacked_bytes(code, &mut reader));
     let expanded_range = payload.len() + 1..=RESTORED_BYTES_MAX;

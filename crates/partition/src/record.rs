@@ -34,7 +34,7 @@ use quorate_txn::prepared_part::{self, PreparedPart, TXN_BYTES, put_txn, read_tx
 use quorate_txn::protocol::{Decision, LockRequest, Participants, Prepare, Prepared};
 
 /// The format version, stored in an entry's first byte.
-const VERSION: u8 = 5;
+const VERSION: u8 = 6;
 /// The oldest version that can be read. All versions since have the same layout, and differ only in
 /// their [`Dialect`].
 const VERSION_MIN: u8 = 3;
@@ -115,6 +115,7 @@ pub(crate) fn dialect(entry: &[u8]) -> Dialect {
     match entry.first().map(|version| version & !SYNCED) {
         Some(3) => Dialect::Unlimited,
         Some(4) => Dialect::Redis70,
+        Some(5) => Dialect::Rdb12,
         _ => Dialect::Current,
     }
 }

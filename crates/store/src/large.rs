@@ -121,7 +121,7 @@ impl Large {
     ///
     /// # Errors
     /// Fails if `piece` is not valid output of [`Large::piece`], or if the collection is a list or
-    /// stream.
+    /// stream. The collection is then unchanged.
     pub fn merge(&mut self, piece: &[u8], hasher: KeyHasher) -> Result<(), &'static str> {
         let mut part = Large::new(self.encoding(), hasher).ok_or("not a large collection")?;
         part.take(piece)?;

@@ -24,6 +24,7 @@ mod edit;
 mod group;
 mod log;
 mod map;
+mod merge;
 mod piece;
 mod tree;
 

@@ -191,6 +191,8 @@ pub enum Dialect {
     Unlimited,
     /// The options of Redis 7.0. A later option, such as `SET IFEQ`, is a syntax error.
     Redis70,
+    /// Like `Current`, but `RESTORE` rejects the formats that follow RDB version 12.
+    Rdb12,
     /// The dialect of new entries.
     Current,
 }

@@ -365,6 +365,22 @@ impl ValueBuf {
         ValueBuf::Encoded(Encoding::Plain, bytes.into())
     }
 
+    /// Validates `content` as [`Encoding::check`] does, and decodes it.
+    ///
+    /// # Errors
+    /// Returns a description of the defect.
+    pub fn read(
+        encoding: Encoding,
+        content: &[u8],
+        hasher: KeyHasher,
+    ) -> Result<ValueBuf, &'static str> {
+        if encoding.is_large() {
+            return Ok(ValueBuf::Large(Box::new(Large::read_whole(encoding, hasher, content)?)));
+        }
+        encoding.check(content)?;
+        Ok(ValueBuf::Encoded(encoding, content.to_vec()))
+    }
+
     /// Decodes the value if it is a serialised large collection, and otherwise returns it
     /// unchanged.
     ///

@@ -4,8 +4,9 @@ use super::dumped::Dumped;
 use quorate_base::ids::Millis;
 use quorate_store::large::Large;
 use quorate_store::list::ListEnd;
-use quorate_store::tables::{Dialect, Tables};
-use quorate_store::value::ValueBuf;
+use quorate_store::packed::Element;
+use quorate_store::tables::{Dialect, KeyHasher, Tables};
+use quorate_store::value::{Encoding, ValueBuf};
 
 /// Converts a decoded value to its stored form. Returns `None` if it contains a duplicate member or
 /// field.
@@ -23,10 +24,10 @@ pub(super) fn build(value: Dumped, tables: &Tables) -> Option<ValueBuf> {
             tables.make_hash(|hash| fields.pairs().all(|(field, value)| hash.set(field, value)))
         }
         Dumped::ExpiringHash(fields, moments) => tables.make_hash(|hash| {
-            fields.pairs().zip(moments).all(|((field, value), moment)| {
-                let expires = Some(Millis(moment)).filter(|moment| *moment > Millis(0));
-                hash.set_with_expiry(field, value, expires)
-            })
+            fields
+                .pairs()
+                .zip(moments)
+                .all(|((field, value), moment)| hash.set_with_expiry(field, value, expiry(moment)))
         }),
         Dumped::SortedSet(members, scores) => tables.make_sorted_set(|set| {
             let mut scored = members.iter().zip(scores);
@@ -42,4 +43,41 @@ pub(super) fn build(value: Dumped, tables: &Tables) -> Option<ValueBuf> {
         }
     };
     distinct.then_some(value)
+}
+
+/// Converts a decoded collection to its large form, regardless of its size. Returns `None` for a
+/// string, or if the collection contains a duplicate member or field.
+pub(super) fn build_large(value: Dumped) -> Option<Large> {
+    let encoding = match &value {
+        Dumped::String(_) => return None,
+        Dumped::Stream(stream) => return stream.build().map(Large::Stream),
+        Dumped::List(_) => Encoding::List,
+        Dumped::Set(_) => Encoding::Set,
+        Dumped::Hash(_) | Dumped::ExpiringHash(..) => Encoding::Hash,
+        Dumped::SortedSet(..) => Encoding::SortedSet,
+    };
+    let mut large = Large::new(encoding, KeyHasher::unseeded())?;
+    let distinct = match (&mut large, value) {
+        (Large::List(list), Dumped::List(elements)) => {
+            elements.iter().for_each(|element| list.push_back(Element::new(element)));
+            true
+        }
+        (Large::Set(set), Dumped::Set(members)) => members.iter().all(|member| set.insert(member)),
+        (Large::Hash(hash), Dumped::Hash(fields)) => {
+            fields.pairs().all(|(field, value)| hash.insert(field, value, None))
+        }
+        (Large::Hash(hash), Dumped::ExpiringHash(fields, moments)) => {
+            let mut rows = fields.pairs().zip(moments);
+            rows.all(|((field, value), moment)| hash.insert(field, value, expiry(moment)))
+        }
+        (Large::SortedSet(set), Dumped::SortedSet(members, scores)) => {
+            members.iter().zip(scores).all(|(member, score)| set.insert(member, score).is_none())
+        }
+        _ => false,
+    };
+    distinct.then_some(large)
+}
+
+fn expiry(moment: u64) -> Option<Millis> {
+    (moment > 0).then_some(Millis(moment))
 }

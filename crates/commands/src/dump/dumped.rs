@@ -1,15 +1,31 @@
-//! Decodes the value in a payload into its elements.
+//! Decodes a value in one of Redis's formats into its elements.
+//!
+//! `RESTORE` decodes a value whole. An import decodes a large value in *parts* of bounded size,
+//! each of which is a smaller value of the same type.
 
-use super::code;
+use super::input::{PayloadReader, StringHead};
 use super::intset::read_intset;
 use super::legacy::{read_ziplist, read_zipmap};
-use super::listpack::ListpackEntries;
-use super::payload::PayloadReader;
-use super::stream::{DumpedStream, StreamLayout, read_stream};
+use super::listpack::{EntryVisitor, PackedEntry, read_listpack};
+use super::read_stream::{StreamLayout, read_stream};
+use super::stream::DumpedStream;
 use super::strings::Strings;
+use super::{RESTORED_BYTES_MAX, code, foreign};
+use crate::VALUE_BYTES_MAX;
 use quorate_store::fields::EXPIRY_MAX;
 
-/// A value decoded from a payload. Lists, sets, hashes and sorted sets are never empty.
+/// The size in bytes by which one element may make a part exceed its size.
+const ELEMENT_BYTES_MAX: usize = 32 << 20;
+
+/// The maximum size in bytes of a listpack, ziplist, zipmap or intset in a value that is decoded in
+/// parts. Each is held in memory whole.
+const CONTAINER_BYTES_MAX: usize = 64 << 20;
+
+/// The number of bytes that each string adds to the size of a part, besides its content. It bounds
+/// the number of elements that a node inserts in one step.
+pub(super) const STRING_COST: usize = 16;
+
+/// A value, or a part of one.
 ///
 /// Members and fields may contain duplicates, which are detected when the set or hash is built.
 #[derive(Clone, Debug, PartialEq)]
@@ -32,202 +48,389 @@ pub(crate) enum Dumped {
 }
 
 impl Dumped {
-    /// Decodes a value of type `code`. Returns `None` if the value is malformed or does not consume
-    /// the rest of the payload.
+    /// Decodes a whole value of type `code`. Returns `None` if the value is malformed, empty or too
+    /// large, or does not consume the rest of the payload.
     pub(super) fn read(code: u8, payload: &mut PayloadReader<'_>) -> Option<Dumped> {
-        let value = Dumped::read_value(code, payload)?;
-        let holds_some = match &value {
-            Dumped::String(_) | Dumped::Stream(_) => true,
-            Dumped::List(strings) | Dumped::Set(strings) => !strings.is_empty(),
-            Dumped::Hash(strings) => !strings.is_empty() && strings.len() % 2 == 0,
-            Dumped::ExpiringHash(_, moments) => !moments.is_empty(),
-            Dumped::SortedSet(_, scores) => !scores.is_empty(),
-        };
-        (holds_some && payload.rest().is_empty()).then_some(value)
+        let (limits, mut sink) = (DecodeLimits::whole(RESTORED_BYTES_MAX), |_, _| ());
+        let mut decoder = ValueDecoder::new(payload, limits, &mut sink);
+        let value = decoder.read(code)?;
+        let is_valid = decoder.unsupported.is_none() && !value.is_empty_collection();
+        (is_valid && payload.rest().is_empty()).then_some(value)
     }
 
-    fn read_value(code: u8, payload: &mut PayloadReader<'_>) -> Option<Dumped> {
-        let mut strings = Strings::default();
-        let into = &mut strings;
-        Some(match code {
-            code::STRING => {
-                let mut string = Vec::new();
-                payload.append_string(&mut string)?;
-                Dumped::String(string)
+    /// Returns the number of bytes of a string, or of elements, fields or entries of a collection.
+    pub(super) fn len(&self) -> usize {
+        match self {
+            Dumped::String(string) => string.len(),
+            Dumped::List(strings) | Dumped::Set(strings) | Dumped::SortedSet(strings, _) => {
+                strings.len()
             }
-            code::LIST | code::SET | code::HASH => {
-                let each = if code == code::HASH { 2 } else { 1 };
-                for _ in 0..payload.count(each)? * each {
-                    into.append(|bytes| payload.append_string(bytes))?;
-                }
-                match code {
-                    code::LIST => Dumped::List(strings),
-                    code::SET => Dumped::Set(strings),
-                    _ => Dumped::Hash(strings),
-                }
+            Dumped::Hash(strings) | Dumped::ExpiringHash(strings, _) => strings.len() / 2,
+            Dumped::Stream(stream) => stream.entries.len(),
+        }
+    }
+
+    /// Returns whether the value is empty and of a type that must not be stored empty.
+    pub(super) fn is_empty_collection(&self) -> bool {
+        self.len() == 0 && !matches!(self, Dumped::String(_) | Dumped::Stream(_))
+    }
+}
+
+/// The bounds on the memory of a [`ValueDecoder`], in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DecodeLimits {
+    /// The size at which a part is complete.
+    pub part: usize,
+    /// The maximum size of a part of a collection.
+    part_max: usize,
+    /// The maximum size of a listpack or a similar container.
+    container: usize,
+}
+
+impl DecodeLimits {
+    /// Returns the limits for decoding a value of at most `bytes_max` bytes as one part.
+    pub(super) fn whole(bytes_max: usize) -> DecodeLimits {
+        DecodeLimits { part: usize::MAX, part_max: bytes_max, container: usize::MAX }
+    }
+
+    /// Returns the limits for decoding a value in parts of about `bytes` bytes.
+    pub(super) fn parts(bytes: usize) -> DecodeLimits {
+        let part = bytes.clamp(1, ELEMENT_BYTES_MAX);
+        DecodeLimits { part, part_max: part + ELEMENT_BYTES_MAX, container: CONTAINER_BYTES_MAX }
+    }
+}
+
+/// The decoder of one value. Its methods return `None` if the value is malformed.
+pub(super) struct ValueDecoder<'d, 'a> {
+    pub input: &'d mut PayloadReader<'a>,
+    pub limits: DecodeLimits,
+    /// The receiver of every part except the last, and of the input's offset.
+    sink: &'d mut dyn FnMut(Dumped, u64),
+    /// A description of the value, if Quorate cannot store it. The decoder then skips to the end of
+    /// the value, and its result is meaningless.
+    pub unsupported: Option<String>,
+    /// Descriptions of the state that the value loses in Quorate.
+    pub notes: Vec<&'static str>,
+}
+
+impl<'d, 'a> ValueDecoder<'d, 'a> {
+    pub(super) fn new(
+        input: &'d mut PayloadReader<'a>,
+        limits: DecodeLimits,
+        sink: &'d mut dyn FnMut(Dumped, u64),
+    ) -> ValueDecoder<'d, 'a> {
+        ValueDecoder { input, limits, sink, unsupported: None, notes: Vec::new() }
+    }
+
+    /// Decodes a value of type `code`, and returns its last part.
+    pub(super) fn read(&mut self, code: u8) -> Option<Dumped> {
+        let layout = match code {
+            _ if !code::is_known(code, self.input.is_valkey()) => return None,
+            code::STRING => return self.read_string(),
+            code::MODULE | code::ARRAY => {
+                self.unsupported = Some(foreign::skip_value(code, self.input)?);
+                return Some(Dumped::String(Vec::new()));
             }
-            code::LIST_ZIPLIST => {
-                read_ziplist(&payload.string()?, into)?;
-                Dumped::List(strings)
+            code::STREAM => StreamLayout::First,
+            code::STREAM_2 => StreamLayout::Counted,
+            code::STREAM_3 => StreamLayout::Active,
+            code::STREAM_4 => StreamLayout::Idempotent,
+            code::STREAM_5 => StreamLayout::Released,
+            _ => return self.read_collection(code),
+        };
+        read_stream(self, layout).map(|stream| Dumped::Stream(Box::new(stream)))
+    }
+
+    /// Passes a complete part to the sink.
+    pub(super) fn emit(&mut self, part: Dumped) {
+        if self.unsupported.is_none() {
+            (self.sink)(part, self.input.offset());
+        }
+    }
+
+    /// Marks the value as unsupported. The first reason is retained.
+    pub(super) fn reject(&mut self, reason: impl FnOnce() -> String) {
+        self.unsupported.get_or_insert_with(reason);
+    }
+
+    /// Appends a container's entry to `strings`, or an empty string if the entry does not fit.
+    pub(super) fn push_entry(
+        &mut self,
+        entry: PackedEntry<'_>,
+        strings: &mut Strings,
+    ) -> Option<()> {
+        let mut digits = itoa::Buffer::new();
+        let bytes = match entry {
+            PackedEntry::Bytes(bytes) => bytes,
+            PackedEntry::Integer(integer) => digits.format(integer).as_bytes(),
+        };
+        let fits = self.admit(bytes.len(), strings);
+        strings.push(if fits { bytes } else { &[] })
+    }
+
+    /// Reads a string that holds a container. The inner `None` means that it was too large and has
+    /// been skipped.
+    pub(super) fn read_container(&mut self) -> Option<Option<Vec<u8>>> {
+        let head = self.input.string_head()?;
+        if head.len() > self.limits.container {
+            self.reject(|| format!("a value with a packed node of {} bytes", head.len()));
+            return self.input.skip_body(head).map(|()| None);
+        }
+        let mut container = Vec::new();
+        self.input.append_body(head, &mut container)?;
+        Some(Some(container))
+    }
+
+    /// Returns whether a string of `length` bytes fits in `strings`, and rejects the value if not.
+    fn admit(&mut self, length: usize, strings: &Strings) -> bool {
+        let fits = strings.bytes_with(length) <= self.limits.part_max;
+        if !fits {
+            let mib = self.limits.part_max.min(ELEMENT_BYTES_MAX) >> 20;
+            self.reject(|| format!("a value with an element of more than {mib} MiB"));
+        }
+        fits
+    }
+
+    fn read_string(&mut self) -> Option<Dumped> {
+        let head = self.input.string_head()?;
+        if head.len() > VALUE_BYTES_MAX {
+            self.reject(|| format!("a string of more than {} MiB", VALUE_BYTES_MAX >> 20));
+            return self.input.skip_body(head).map(|()| Dumped::String(Vec::new()));
+        }
+        let emit = &mut |chunk, offset| (self.sink)(Dumped::String(chunk), offset);
+        self.input.split_body(head, self.limits.part, emit).map(Dumped::String)
+    }
+
+    fn read_collection(&mut self, code: u8) -> Option<Dumped> {
+        use RowKind::{ExpiringHash, Hash, List, Set, SortedSet};
+        let (kind, container): (RowKind, ContainerReader) = match code {
+            code::LIST => return self.read_rows(List, Self::push_string),
+            code::SET => return self.read_rows(Set, Self::push_string),
+            code::HASH => return self.read_rows(Hash, Self::push_pair),
+            code::SORTED_SET | code::SORTED_SET_2 => return self.read_sorted_set(code),
+            code::VALKEY_HASH_EXPIRING if self.input.is_valkey() => return self.read_valkey_hash(),
+            code::HASH_EXPIRING_PRE_GA => return self.read_expiring_hash(1),
+            code::HASH_EXPIRING => {
+                let earliest = u64::from_le_bytes(self.input.array()?);
+                return self.read_expiring_hash(earliest);
             }
             code::LIST_QUICKLIST => {
-                for _ in 0..payload.count(1)? {
-                    read_ziplist(&payload.string()?, into)?;
-                }
-                Dumped::List(strings)
+                return self.read_rows(List, |this, rows| this.push_container(read_ziplist, rows));
             }
             code::LIST_QUICKLIST_2 => {
-                for _ in 0..payload.count(2)? {
-                    match payload.length()? {
-                        code::PLAIN_NODE => into.append(|bytes| payload.append_string(bytes))?,
-                        code::PACKED_NODE => read_listpack(&payload.string()?, into)?,
-                        _ => return None,
-                    }
-                }
-                Dumped::List(strings)
+                return self.read_rows(List, |this, rows| match this.input.length()? {
+                    code::PLAIN_NODE => this.push_string(rows),
+                    code::PACKED_NODE => this.push_container(read_listpack, rows),
+                    _ => None,
+                });
             }
-            code::SET_INTSET => {
-                read_intset(&payload.string()?, into)?;
-                Dumped::Set(strings)
-            }
-            code::SET_LISTPACK => {
-                read_listpack(&payload.string()?, into)?;
-                Dumped::Set(strings)
-            }
-            code::HASH_ZIPMAP => {
-                read_zipmap(&payload.string()?, into)?;
-                Dumped::Hash(strings)
-            }
-            code::HASH_ZIPLIST => {
-                read_ziplist(&payload.string()?, into)?;
-                Dumped::Hash(strings)
-            }
-            code::HASH_LISTPACK => {
-                read_listpack(&payload.string()?, into)?;
-                Dumped::Hash(strings)
-            }
-            code::HASH_EXPIRING => read_expiring(payload)?,
+            code::LIST_ZIPLIST => (List, read_ziplist),
+            code::SET_INTSET => (Set, read_intset),
+            code::SET_LISTPACK => (Set, read_listpack),
+            code::HASH_ZIPMAP => (Hash, read_zipmap),
+            code::HASH_ZIPLIST => (Hash, read_ziplist),
+            code::HASH_LISTPACK => (Hash, read_listpack),
+            code::HASH_EXPIRING_LISTPACK_PRE_GA => (ExpiringHash, read_listpack),
             code::HASH_EXPIRING_LISTPACK => {
                 // Skip the earliest expiry time, which can be derived from the fields.
-                payload.array::<8>()?;
-                read_listpack(&payload.string()?, into)?;
-                split(&strings, 3, |moment| {
-                    let moment = std::str::from_utf8(moment).ok()?.parse().ok()?;
-                    (moment <= EXPIRY_MAX.0).then_some(moment)
-                })
-                .map(|(fields, moments)| Dumped::ExpiringHash(fields, moments))?
+                self.input.skip(8)?;
+                (ExpiringHash, read_listpack)
             }
-            code::SORTED_SET | code::SORTED_SET_2 => {
-                let mut scores = Vec::new();
-                for _ in 0..payload.count(2)? {
-                    into.append(|bytes| payload.append_string(bytes))?;
-                    scores.push(match code {
-                        code::SORTED_SET => read_text_score(payload)?,
-                        _ => number(f64::from_le_bytes(payload.array()?))?,
-                    });
-                }
-                Dumped::SortedSet(strings, scores)
-            }
-            code::SORTED_SET_ZIPLIST | code::SORTED_SET_LISTPACK => {
-                match code {
-                    code::SORTED_SET_ZIPLIST => read_ziplist(&payload.string()?, into)?,
-                    _ => read_listpack(&payload.string()?, into)?,
-                }
-                let (members, scores) = split(&strings, 2, parse_score)?;
-                Dumped::SortedSet(members, scores)
-            }
-            code::STREAM => stream(payload, StreamLayout::First)?,
-            code::STREAM_2 => stream(payload, StreamLayout::Counted)?,
-            code::STREAM_3 => stream(payload, StreamLayout::Active)?,
+            code::SORTED_SET_ZIPLIST => (SortedSet, read_ziplist),
+            code::SORTED_SET_LISTPACK => (SortedSet, read_listpack),
             _ => return None,
+        };
+        let mut rows = ElementRows::new(kind);
+        self.push_container(container, &mut rows)?;
+        Some(rows.take())
+    }
+
+    /// Reads a count, and calls `read` that many times.
+    fn read_rows(
+        &mut self,
+        kind: RowKind,
+        read: impl Fn(&mut Self, &mut ElementRows) -> Option<()>,
+    ) -> Option<Dumped> {
+        let mut rows = ElementRows::new(kind);
+        for _ in 0..self.input.length()? {
+            read(self, &mut rows)?;
+        }
+        Some(rows.take())
+    }
+
+    fn read_sorted_set(&mut self, code: u8) -> Option<Dumped> {
+        self.read_rows(RowKind::SortedSet, |this, rows| {
+            this.push_string(rows)?;
+            rows.scores.push(match code {
+                code::SORTED_SET => read_text_score(this.input)?,
+                _ => number(f64::from_le_bytes(this.input.array()?))?,
+            });
+            Some(())
         })
+    }
+
+    /// Reads a hash in which each field is preceded by its expiry time. The stored number is 1 for
+    /// the time `earliest`, and 0 for no expiry.
+    fn read_expiring_hash(&mut self, earliest: u64) -> Option<Dumped> {
+        self.read_rows(RowKind::ExpiringHash, |this, rows| {
+            let moment = match this.input.length()? {
+                0 => 0,
+                after => earliest.checked_add(after - 1).filter(|at| *at <= EXPIRY_MAX.0)?,
+            };
+            this.push_pair(rows)?;
+            rows.moments.push(moment);
+            Some(())
+        })
+    }
+
+    /// Reads a hash in which each value is followed by its expiry time, or by -1 for no expiry.
+    fn read_valkey_hash(&mut self) -> Option<Dumped> {
+        self.read_rows(RowKind::ExpiringHash, |this, rows| {
+            this.push_pair(rows)?;
+            rows.moments.push(match i64::from_le_bytes(this.input.array()?) {
+                -1 => 0,
+                // Valkey accepts later times than Redis and Quorate, whose limit is the year 4199.
+                moment => moment.clamp(1, EXPIRY_MAX.0 as i64) as u64,
+            });
+            Some(())
+        })
+    }
+
+    /// Starts a row with the next string.
+    fn push_string(&mut self, rows: &mut ElementRows) -> Option<()> {
+        self.start_row(rows);
+        self.append_string(&mut rows.strings)
+    }
+
+    /// Starts a row with the next two strings.
+    fn push_pair(&mut self, rows: &mut ElementRows) -> Option<()> {
+        self.push_string(rows)?;
+        self.append_string(&mut rows.strings)
+    }
+
+    fn append_string(&mut self, strings: &mut Strings) -> Option<()> {
+        let mut head = self.input.string_head()?;
+        if !self.admit(head.len(), strings) {
+            self.input.skip_body(head)?;
+            head = StringHead::Plain { length: 0 };
+        }
+        strings.append(|bytes| self.input.append_body(head, bytes))
+    }
+
+    /// Reads a container, whose entries form whole rows.
+    fn push_container(&mut self, read: ContainerReader, rows: &mut ElementRows) -> Option<()> {
+        let Some(container) = self.read_container()? else { return Some(()) };
+        let mut column = 0;
+        read(&container, &mut |entry| {
+            match (rows.kind, column) {
+                (RowKind::SortedSet, 1) => rows.scores.push(match entry {
+                    PackedEntry::Integer(score) => score as f64,
+                    PackedEntry::Bytes(text) => parse_score(text)?,
+                }),
+                (RowKind::ExpiringHash, 2) => {
+                    let moment = u64::try_from(entry.integer()?).ok();
+                    rows.moments.push(moment.filter(|moment| *moment <= EXPIRY_MAX.0)?);
+                }
+                (_, 0) => {
+                    self.start_row(rows);
+                    self.push_entry(entry, &mut rows.strings)?;
+                }
+                _ => self.push_entry(entry, &mut rows.strings)?,
+            }
+            column = if column + 1 == rows.kind.columns() { 0 } else { column + 1 };
+            Some(())
+        })?;
+        (column == 0).then_some(())
+    }
+
+    /// Emits the rows if they fill a part. This precedes each row, so the last part is not empty.
+    fn start_row(&mut self, rows: &mut ElementRows) {
+        if rows.strings.cost() >= self.limits.part || self.unsupported.is_some() {
+            self.emit(rows.take());
+        }
+    }
+}
+
+/// A function that passes each entry of a container to a visitor.
+type ContainerReader = fn(&[u8], EntryVisitor<'_>) -> Option<()>;
+
+/// The type of a collection, which determines the columns of its rows.
+#[derive(Clone, Copy)]
+enum RowKind {
+    List,
+    Set,
+    Hash,
+    ExpiringHash,
+    SortedSet,
+}
+
+impl RowKind {
+    fn columns(self) -> usize {
+        match self {
+            RowKind::List | RowKind::Set => 1,
+            RowKind::Hash | RowKind::SortedSet => 2,
+            RowKind::ExpiringHash => 3,
+        }
+    }
+}
+
+/// The elements of the part that is being decoded. A row is one element with its value, score or
+/// expiry time.
+struct ElementRows {
+    kind: RowKind,
+    strings: Strings,
+    scores: Vec<f64>,
+    moments: Vec<u64>,
+}
+
+impl ElementRows {
+    fn new(kind: RowKind) -> ElementRows {
+        ElementRows { kind, strings: Strings::default(), scores: Vec::new(), moments: Vec::new() }
+    }
+
+    /// Removes all rows and returns them as a part.
+    fn take(&mut self) -> Dumped {
+        let ElementRows { kind, strings, scores, moments } =
+            std::mem::replace(self, ElementRows::new(self.kind));
+        match kind {
+            RowKind::List => Dumped::List(strings),
+            RowKind::Set => Dumped::Set(strings),
+            RowKind::Hash => Dumped::Hash(strings),
+            RowKind::ExpiringHash => Dumped::ExpiringHash(strings, moments),
+            RowKind::SortedSet => Dumped::SortedSet(strings, scores),
+        }
     }
 }
 
 /// Returns the total decompressed size in bytes of the strings in a value of type `code`. It reads
 /// only their lengths and decompresses nothing. Returns `None` if the value is malformed.
 pub(super) fn unpacked_bytes(code: u8, payload: &mut PayloadReader<'_>) -> Option<usize> {
-    let groups = match code {
-        code::LIST | code::SET | code::HASH | code::SORTED_SET | code::SORTED_SET_2 => {
-            payload.length()?
-        }
-        code::LIST_QUICKLIST | code::LIST_QUICKLIST_2 => payload.length()?,
-        code::STREAM | code::STREAM_2 | code::STREAM_3 => payload.length()?,
-        code::HASH_EXPIRING => {
-            payload.array::<8>()?;
-            payload.length()?
-        }
-        code::HASH_EXPIRING_LISTPACK => {
-            payload.array::<8>()?;
-            1
-        }
-        _ => 1,
+    if matches!(code, code::HASH_EXPIRING | code::HASH_EXPIRING_LISTPACK) {
+        payload.skip(8)?;
+    }
+    // Each row has this many lengths, then strings, then further bytes.
+    let (lengths, strings, trailing) = match code {
+        code::LIST | code::SET | code::LIST_QUICKLIST | code::SORTED_SET => (0, 1, 0),
+        code::SORTED_SET_2 => (0, 1, 8),
+        code::LIST_QUICKLIST_2 => (1, 1, 0),
+        code::HASH | code::STREAM | code::STREAM_2 | code::STREAM_3 => (0, 2, 0),
+        code::STREAM_4 | code::STREAM_5 => (0, 2, 0),
+        code::VALKEY_HASH_EXPIRING if payload.is_valkey() => (0, 2, 8),
+        code::HASH_EXPIRING | code::HASH_EXPIRING_PRE_GA => (1, 2, 0),
+        _ => return payload.skip_string(),
     };
     let mut bytes = 0usize;
-    for _ in 0..groups {
-        if matches!(code, code::LIST_QUICKLIST_2 | code::HASH_EXPIRING) {
-            payload.length()?;
+    for _ in 0..payload.length()? {
+        payload.skip_lengths(lengths)?;
+        for _ in 0..strings {
+            bytes = bytes.saturating_add(payload.skip_string()?);
         }
-        bytes = bytes.saturating_add(payload.skip_string()?);
-        bytes = bytes.saturating_add(match code {
-            code::HASH | code::HASH_EXPIRING => payload.skip_string()?,
-            code::STREAM | code::STREAM_2 | code::STREAM_3 => payload.skip_string()?,
-            code::SORTED_SET => read_text_score(payload).map(|_| 0)?,
-            code::SORTED_SET_2 => payload.array::<8>().map(|_| 0)?,
-            _ => 0,
-        });
+        payload.skip(trailing)?;
+        if code == code::SORTED_SET {
+            read_text_score(payload)?;
+        }
     }
     Some(bytes)
-}
-
-fn stream(payload: &mut PayloadReader<'_>, layout: StreamLayout) -> Option<Dumped> {
-    read_stream(payload, layout).map(|stream| Dumped::Stream(Box::new(stream)))
-}
-
-fn read_listpack(listpack: &[u8], strings: &mut Strings) -> Option<()> {
-    let mut entries = ListpackEntries::new(listpack)?;
-    while !entries.ended()? {
-        entries.entry()?.append_to(strings)?;
-    }
-    Some(())
-}
-
-/// Reads a hash with field expiry, in which each field is preceded by its expiry time.
-fn read_expiring(payload: &mut PayloadReader<'_>) -> Option<Dumped> {
-    let first = u64::from_le_bytes(payload.array()?);
-    let (mut strings, mut moments) = (Strings::default(), Vec::new());
-    for _ in 0..payload.count(3)? {
-        // The stored number is the offset from the earliest expiry plus 1. Zero means no expiry.
-        let moment = match payload.length()? {
-            0 => 0,
-            after => first.checked_add(after - 1).filter(|moment| *moment <= EXPIRY_MAX.0)?,
-        };
-        moments.push(moment);
-        strings.append(|bytes| payload.append_string(bytes))?;
-        strings.append(|bytes| payload.append_string(bytes))?;
-    }
-    Some(Dumped::ExpiringHash(strings, moments))
-}
-
-/// Removes the last string from each run of `group` strings and parses it with `read`. Returns the
-/// remaining strings and the parsed values.
-fn split<T>(
-    strings: &Strings,
-    group: usize,
-    read: impl Fn(&[u8]) -> Option<T>,
-) -> Option<(Strings, Vec<T>)> {
-    if !strings.len().is_multiple_of(group) {
-        return None;
-    }
-    let (mut retained, mut taken) = (Strings::default(), Vec::new());
-    for (index, string) in strings.iter().enumerate() {
-        if index % group == group - 1 {
-            taken.push(read(string)?);
-        } else {
-            retained.push(string)?;
-        }
-    }
-    Some((retained, taken))
 }
 
 fn number(score: f64) -> Option<f64> {
@@ -245,6 +448,10 @@ fn read_text_score(payload: &mut PayloadReader<'_>) -> Option<f64> {
         0xff => Some(f64::NEG_INFINITY),
         0xfe => Some(f64::INFINITY),
         0xfd => None,
-        length => parse_score(payload.take(length.into())?),
+        length => {
+            let mut text = Vec::new();
+            payload.append_raw(length.into(), &mut text)?;
+            parse_score(&text)
+        }
     }
 }

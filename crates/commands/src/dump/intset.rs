@@ -4,7 +4,7 @@
 //! | width (4) | count (4) | integer | .. | integer |
 //! ```
 
-use super::strings::Strings;
+use super::listpack::{EntryVisitor, PackedEntry};
 use quorate_store::packed::intset::IntSet;
 
 const HEADER_BYTES: usize = 8;
@@ -21,8 +21,8 @@ pub(super) fn write_intset(integers: IntSet<'_>) -> Vec<u8> {
     bytes
 }
 
-/// Appends the members of an intset to `strings`. Returns `None` if the intset is malformed.
-pub(super) fn read_intset(bytes: &[u8], strings: &mut Strings) -> Option<()> {
+/// Passes each member of an intset to `visit`. Returns `None` if the intset is malformed.
+pub(super) fn read_intset(bytes: &[u8], visit: EntryVisitor<'_>) -> Option<()> {
     let (width, rest) = bytes.split_first_chunk()?;
     let (count, integers) = rest.split_first_chunk()?;
     let width = match u32::from_le_bytes(*width) {
@@ -39,7 +39,7 @@ pub(super) fn read_intset(bytes: &[u8], strings: &mut Strings) -> Option<()> {
             return None;
         }
         before = Some(integer);
-        strings.push_integer(integer)?;
+        visit(PackedEntry::Integer(integer))?;
     }
     Some(())
 }

@@ -7,8 +7,7 @@
 //! zipmap    | pairs (1) | length (1, or fe and 4) | key | length | unused (1) | value | unused bytes | .. | ff |
 //! ```
 
-use super::listpack::{PackedEntry, little_endian};
-use super::strings::Strings;
+use super::listpack::{EntryVisitor, PackedEntry, little_endian};
 
 const END: u8 = 0xff;
 /// The marker that precedes a four-byte length.
@@ -20,8 +19,8 @@ const UNCOUNTED: usize = u16::MAX as usize;
 /// The pair count that a zipmap stores if it has 254 pairs or more.
 const UNCOUNTED_PAIRS: u8 = 0xfe;
 
-/// Appends the entries of a ziplist to `strings`. Returns `None` if the ziplist is malformed.
-pub(super) fn read_ziplist(ziplist: &[u8], strings: &mut Strings) -> Option<()> {
+/// Passes each entry of a ziplist to `visit`. Returns `None` if the ziplist is malformed.
+pub(super) fn read_ziplist(ziplist: &[u8], visit: EntryVisitor<'_>) -> Option<()> {
     let (length, rest) = ziplist.split_first_chunk()?;
     let (last, rest) = rest.split_first_chunk()?;
     let (counted, rest) = rest.split_first_chunk()?;
@@ -36,7 +35,7 @@ pub(super) fn read_ziplist(ziplist: &[u8], strings: &mut Strings) -> Option<()> 
         if previous_len != before {
             return None;
         }
-        entry.append_to(strings)?;
+        visit(entry)?;
         before = rest.len() - behind.len();
         start = ziplist.len() - 1 - rest.len();
         rest = behind;
@@ -91,8 +90,8 @@ fn read_entry(bytes: &[u8]) -> Option<(PackedEntry<'_>, &[u8])> {
     Some((PackedEntry::Integer(little_endian(integer)), rest))
 }
 
-/// Appends the keys and values of a zipmap to `strings`. Returns `None` if the zipmap is malformed.
-pub(super) fn read_zipmap(zipmap: &[u8], strings: &mut Strings) -> Option<()> {
+/// Passes each key and value of a zipmap to `visit`. Returns `None` if the zipmap is malformed.
+pub(super) fn read_zipmap(zipmap: &[u8], visit: EntryVisitor<'_>) -> Option<()> {
     let (&counted, rest) = zipmap.split_first()?;
     let (&end, mut rest) = rest.split_last()?;
     let mut pairs = 0;
@@ -102,8 +101,8 @@ pub(super) fn read_zipmap(zipmap: &[u8], strings: &mut Strings) -> Option<()> {
         let (length, behind) = read_length(behind)?;
         let (&unused, behind) = behind.split_first()?;
         let (value, behind) = behind.split_at_checked(length)?;
-        strings.push(key)?;
-        strings.push(value)?;
+        visit(PackedEntry::Bytes(key))?;
+        visit(PackedEntry::Bytes(value))?;
         rest = behind.get(usize::from(unused)..)?;
         pairs += 1;
     }

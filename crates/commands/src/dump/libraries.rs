@@ -1,7 +1,8 @@
 //! The `FUNCTION DUMP` payload of Redis 7.0: an opcode and the source text of each library.
 
 use super::BAD_DATA;
-use super::payload::{PayloadReader, PayloadWriter, VERSION, sealed};
+use super::input::PayloadReader;
+use super::payload::{PayloadWriter, VERSION, sealed};
 
 /// `RDB_OPCODE_FUNCTION2`.
 const LIBRARY: u8 = 0xf5;
@@ -34,10 +35,10 @@ pub fn read_libraries(payload: &[u8], mut bytes_max: usize) -> Result<Vec<Vec<u8
         if code != LIBRARY {
             return Err("ERR given type is not a function");
         }
-        let text = payload.string().ok_or(BAD_DATA)?;
+        let text = payload.string(usize::MAX).ok_or(BAD_DATA)?;
         let bytes = text.len().max(LIBRARY_BYTES_MIN);
         bytes_max = bytes_max.checked_sub(bytes).ok_or("ERR the libraries are too large")?;
-        texts.push(text.into_owned());
+        texts.push(text);
     }
     Ok(texts)
 }

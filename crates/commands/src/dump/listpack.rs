@@ -17,7 +17,6 @@
 //! f1 f2 f3 f4               an integer of two, three, four or eight bytes
 //! ```
 
-use super::strings::Strings;
 use quorate_store::packed::{DIGITS_MAX, Element};
 
 const HEADER_BYTES: usize = 6;
@@ -143,7 +142,7 @@ impl Listpack {
     }
 }
 
-/// Returns the size in bytes of an entry's trailing length. The thresholds match Redis's, which
+/// Returns the size in bytes of an entry's trailing length. The thresholds match those of Redis 7.0, which
 /// from two bytes upwards are one lower than necessary.
 fn back_width(length: usize) -> usize {
     match length {
@@ -169,14 +168,18 @@ impl PackedEntry<'_> {
             PackedEntry::Bytes(bytes) => quorate_store::number::parse_int(bytes),
         }
     }
+}
 
-    /// Appends the entry's value to `strings`.
-    pub(super) fn append_to(self, strings: &mut Strings) -> Option<()> {
-        match self {
-            PackedEntry::Bytes(bytes) => strings.push(bytes),
-            PackedEntry::Integer(integer) => strings.push_integer(integer),
-        }
+/// A receiver of the entries of a container. It returns `None` to reject the container.
+pub(super) type EntryVisitor<'v> = &'v mut dyn FnMut(PackedEntry<'_>) -> Option<()>;
+
+/// Passes each entry of a listpack to `visit`. Returns `None` if the listpack is malformed.
+pub(super) fn read_listpack(listpack: &[u8], visit: EntryVisitor<'_>) -> Option<()> {
+    let mut entries = ListpackEntries::new(listpack)?;
+    while !entries.ended()? {
+        visit(entries.entry()?)?;
     }
+    Some(())
 }
 
 /// Decodes a signed little-endian integer of up to eight bytes.
@@ -235,7 +238,11 @@ impl<'a> ListpackEntries<'a> {
             INTEGER_64 => integer(8)?,
             _ => return None,
         };
-        let (back, rest) = self.rest[length..].split_at_checked(back_width(length))?;
+        // Redis 8.8 and Valkey 9 omit the leading zero that `back_width` includes at a threshold.
+        let is_shorter =
+            matches!(length, 0x3fff | 0x1f_ffff | 0xfff_ffff) && *self.rest.get(length)? != 0;
+        let width = back_width(length) - usize::from(is_shorter);
+        let (back, rest) = self.rest[length..].split_at_checked(width)?;
         let marks = back.iter().enumerate().all(|(at, byte)| (byte >> 7 == 1) == (at > 0));
         let stored_len =
             back.iter().fold(0, |stored_len, byte| stored_len << 7 | usize::from(byte & 0x7f));

@@ -11,7 +11,7 @@
 //! for each three-byte hash, and indexes only the start and the last two positions of a match.
 
 /// The maximum distance of a back-reference in bytes.
-const BACK_MAX: usize = 1 << 13;
+pub(super) const BACK_MAX: usize = 1 << 13;
 /// The maximum length of a back-reference in bytes.
 const RUN_MAX: usize = 264;
 /// The maximum number of literal bytes after one control byte.
@@ -136,39 +136,35 @@ fn match_len(input: &[u8], place: usize, at: usize) -> usize {
     same.take_while(|(one, other)| one == other).count()
 }
 
-/// Decompresses `packed` and appends the result to `out`. Returns `None` if the data is corrupt or
-/// the result is not exactly `length` bytes.
-pub(super) fn decompress(mut packed: &[u8], length: usize, out: &mut Vec<u8>) -> Option<()> {
-    let base = out.len();
-    while let Some((&control, rest)) = packed.split_first() {
-        packed = rest;
-        let control = usize::from(control);
-        if control < LITERALS_MAX {
-            let (literals, rest) = packed.split_at_checked(control + 1)?;
-            out.extend_from_slice(literals);
-            packed = rest;
-        } else {
-            let mut run = control >> 5;
-            if run == 7 {
-                let (&more, rest) = packed.split_first()?;
-                run += usize::from(more);
-                packed = rest;
+/// Expands the complete instructions at the start of `packed`, appends the result to `out`, and
+/// returns the number of bytes used. Returns `None` if a back-reference points before `out[base]`,
+/// where the string begins.
+pub(super) fn decompress(packed: &[u8], base: usize, out: &mut Vec<u8>) -> Option<usize> {
+    let mut rest = packed;
+    loop {
+        let (run, high, low);
+        (run, high, low, rest) = match *rest {
+            [control @ 0..0x20, ref behind @ ..] if behind.len() > control.into() => {
+                let (literals, behind) = behind.split_at(usize::from(control) + 1);
+                out.extend_from_slice(literals);
+                rest = behind;
+                continue;
             }
-            let (&low, rest) = packed.split_first()?;
-            packed = rest;
-            let back = ((control & 31) << 8 | usize::from(low)) + 1;
-            let start = out.len().checked_sub(back).filter(|start| *start >= base)?;
-            // A back-reference may overlap its own output, in which case the available bytes
-            // repeat.
-            let end = out.len() + run + 2;
-            while out.len() < end {
-                let more = (out.len() - start).min(end - out.len());
-                out.extend_from_within(start..start + more);
+            [control @ 0x20..0xe0, low, ref behind @ ..] => {
+                (usize::from(control >> 5) + 2, control, low, behind)
             }
-        }
-        if out.len() - base > length {
-            return None;
+            [control @ 0xe0..=0xff, more, low, ref behind @ ..] => {
+                (usize::from(more) + 9, control, low, behind)
+            }
+            _ => return Some(packed.len() - rest.len()),
+        };
+        let back = (usize::from(high & 31) << 8 | usize::from(low)) + 1;
+        let start = out.len().checked_sub(back).filter(|start| *start >= base)?;
+        // A back-reference may overlap its own output, in which case the available bytes repeat.
+        let end = out.len() + run;
+        while out.len() < end {
+            let more = (out.len() - start).min(end - out.len());
+            out.extend_from_within(start..start + more);
         }
     }
-    (out.len() - base == length).then_some(())
 }

@@ -12,10 +12,9 @@
 //! ```
 
 use super::code;
-use super::listpack::{Listpack, ListpackEntries};
-use super::payload::{PayloadReader, PayloadWriter};
+use super::listpack::Listpack;
+use super::payload::PayloadWriter;
 use super::strings::Strings;
-use crate::streams::NAME_BYTES_MAX;
 use quorate_base::ids::Millis;
 use quorate_store::collection::Thresholds;
 use quorate_store::packed::Element;
@@ -24,11 +23,14 @@ use quorate_store::stream::{
 };
 
 /// The flag of a deleted entry that still occupies space in its block.
-const DELETED: i64 = 1;
+pub(super) const DELETED: i64 = 1;
 /// The flag of an entry that has the same fields as the first entry of its block.
-const SAME_FIELDS: i64 = 2;
+pub(super) const SAME_FIELDS: i64 = 2;
 /// The value of an unknown entries-read counter, and of an active time that is not set.
-const UNKNOWN: u64 = u64::MAX;
+pub(super) const UNKNOWN: u64 = u64::MAX;
+/// The consumer of a pending entry that has no owner. Such an entry is given to a consumer with an
+/// empty name, which is also how Redis reports it.
+pub(super) const UNOWNED: u32 = u32::MAX;
 /// Redis's hard limit on the size of a block in bytes, which applies when no lower limit is
 /// configured.
 const BLOCK_BYTES_MAX: usize = 1 << 30;
@@ -59,7 +61,7 @@ pub(crate) struct DumpedGroup {
     pub last: EntryId,
     /// The number of entries that the group has read, if known.
     pub read: Option<u64>,
-    /// The delivered but unacknowledged entries, sorted by id.
+    /// The delivered but unacknowledged entries.
     pub pending: Vec<DumpedPending>,
     /// The group's consumers, in payload order.
     pub consumers: Vec<DumpedConsumer>,
@@ -70,7 +72,7 @@ pub(crate) struct DumpedGroup {
 pub(crate) struct DumpedPending {
     /// The entry's id.
     pub id: EntryId,
-    /// The owner, as an index into the group's consumers.
+    /// The owner, as an index into the group's consumers, or [`UNOWNED`].
     pub consumer: u32,
     /// The Unix time of the last delivery, in milliseconds.
     pub delivered: u64,
@@ -116,7 +118,10 @@ impl DumpedStream {
                     }
                 }
                 for pending in &group.pending {
-                    let consumer = *numbers.get(pending.consumer as usize)?;
+                    let consumer = match pending.consumer {
+                        UNOWNED => restored.add_consumer(b"", Millis(0)).0,
+                        owner => *numbers.get(owner as usize)?,
+                    };
                     let (time, count) = (Millis(pending.delivered), pending.deliveries);
                     restored.deliver(pending.id, Delivery { consumer, time, count });
                 }
@@ -196,7 +201,7 @@ impl OpenBlock {
 
 /// Returns the number of listpack elements in an entry, excluding the trailing element that stores
 /// this number.
-fn element_count(pairs: usize, same: bool) -> i64 {
+pub(super) fn element_count(pairs: usize, same: bool) -> i64 {
     // The flags, the two id parts and the values, plus the field count and names if they are
     // stored.
     (if same { 3 + pairs } else { 4 + 2 * pairs }) as i64
@@ -253,11 +258,6 @@ fn id_bytes(id: EntryId) -> [u8; 16] {
     (u128::from(id.ms) << 64 | u128::from(id.seq)).to_be_bytes()
 }
 
-fn read_id_bytes(bytes: &[u8]) -> Option<EntryId> {
-    let id = u128::from_be_bytes(*bytes.first_chunk()?);
-    (bytes.len() == 16).then_some(EntryId { ms: (id >> 64) as u64, seq: id as u64 })
-}
-
 fn write_id(payload: &mut PayloadWriter, id: EntryId) {
     payload.length(id.ms);
     payload.length(id.seq);
@@ -284,182 +284,4 @@ fn write_group(payload: &mut PayloadWriter, group: GroupRef<'_>, has_active: boo
         payload.length(consumer.pending_len() as u64);
         consumer.pending(EntryId::MIN).for_each(|pending| payload.raw(&id_bytes(pending.id)));
     }
-}
-
-/// The version of the stream format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum StreamLayout {
-    /// The original format of Redis 5.
-    First,
-    /// The Redis 7.0 format, which adds the entries-added and entries-read counters.
-    Counted,
-    /// The Redis 7.2 format, which adds the time of each consumer's last delivery.
-    Active,
-}
-
-/// Reads a stream from the payload. Returns `None` if it is malformed.
-pub(super) fn read_stream(
-    payload: &mut PayloadReader<'_>,
-    layout: StreamLayout,
-) -> Option<DumpedStream> {
-    let mut stream = DumpedStream::default();
-    for _ in 0..payload.count(2)? {
-        let first = read_id_bytes(&payload.string()?)?;
-        read_block(first, &payload.string()?, &mut stream)?;
-    }
-    let entries = stream.entries.len() as u64;
-    let counted = payload.length()? == entries;
-    stream.last = read_id(payload)?;
-    stream.added = entries;
-    if layout >= StreamLayout::Counted {
-        // Skip the id of the first entry, which can be derived from the entries.
-        read_id(payload)?;
-        stream.max_deleted = read_id(payload)?;
-        stream.added = payload.length()?;
-    }
-    let last = stream.entries.last().map_or(EntryId::MIN, |entry| entry.0);
-    // `max_deleted` may exceed `last`: XSETID can lower the last id after an XDEL.
-    let is_consistent = counted && last <= stream.last;
-    if !is_consistent || stream.added < entries || i64::try_from(stream.added).is_err() {
-        return None;
-    }
-    for _ in 0..payload.count(5)? {
-        let group = read_group(payload, layout, &stream)?;
-        stream.groups.push(group);
-    }
-    Some(stream)
-}
-
-fn read_id(payload: &mut PayloadReader<'_>) -> Option<EntryId> {
-    Some(EntryId { ms: payload.length()?, seq: payload.length()? })
-}
-
-/// Reads a Unix time in milliseconds. Redis lets clients set a time before 1970, which is read as
-/// 0.
-fn read_time(payload: &mut PayloadReader<'_>) -> Option<u64> {
-    Some(u64::try_from(i64::from_le_bytes(payload.array()?)).unwrap_or(0))
-}
-
-fn read_name(payload: &mut PayloadReader<'_>) -> Option<Vec<u8>> {
-    Some(payload.string().filter(|name| name.len() <= NAME_BYTES_MAX)?.into_owned())
-}
-
-fn read_group(
-    payload: &mut PayloadReader<'_>,
-    layout: StreamLayout,
-    stream: &DumpedStream,
-) -> Option<DumpedGroup> {
-    let name = read_name(payload)?;
-    let last = read_id(payload)?;
-    let read = match layout {
-        StreamLayout::First => stream.entries_up_to(last),
-        _ => Some(payload.length()?).filter(|read| *read != UNKNOWN),
-    };
-    if read.is_some_and(|read| i64::try_from(read).is_err()) {
-        return None;
-    }
-    let mut pending = Vec::new();
-    for _ in 0..payload.count(25)? {
-        let id = read_id_bytes(&payload.array::<16>()?)?;
-        let (delivered, deliveries) = (read_time(payload)?, payload.length()?);
-        if pending.last().is_some_and(|before: &DumpedPending| before.id >= id) {
-            return None;
-        }
-        pending.push(DumpedPending { id, consumer: u32::MAX, delivered, deliveries });
-    }
-    let mut consumers = Vec::new();
-    for consumer in 0..payload.count(10)? {
-        let name = read_name(payload)?;
-        let seen = read_time(payload)?;
-        let active = match layout {
-            StreamLayout::Active => u64::try_from(i64::from_le_bytes(payload.array()?)).ok(),
-            _ => Some(seen),
-        };
-        for _ in 0..payload.count(16)? {
-            let id = read_id_bytes(&payload.array::<16>()?)?;
-            let at = pending.binary_search_by_key(&id, |pending| pending.id).ok()?;
-            let owner = &mut pending[at].consumer;
-            if *owner != u32::MAX {
-                return None;
-            }
-            *owner = u32::try_from(consumer).ok()?;
-        }
-        consumers.push(DumpedConsumer { name, seen, active });
-    }
-    let owned = pending.iter().all(|pending| pending.consumer != u32::MAX);
-    owned.then_some(DumpedGroup { name, last, read, pending, consumers })
-}
-
-impl DumpedStream {
-    /// Returns the number of entries added up to and including `id`, assuming that none was
-    /// deleted. This supplies a group's entries-read counter, which Redis 5 payloads lack. As in
-    /// Redis, returns `None` if the count would require a scan or `id` is beyond the last id.
-    fn entries_up_to(&self, id: EntryId) -> Option<u64> {
-        let first = self.entries.first().map_or(EntryId::MIN, |entry| entry.0);
-        match id {
-            _ if self.added == 0 => Some(0),
-            id if id == self.last => Some(self.added),
-            id if id > self.last => None,
-            id if id < first => Some(0),
-            id if id == first => Some(1),
-            _ => None,
-        }
-    }
-}
-
-/// Appends the live entries of a block to `stream`. Returns `None` if the block is malformed.
-fn read_block(first: EntryId, block: &[u8], stream: &mut DumpedStream) -> Option<()> {
-    let mut block = ListpackEntries::new(block)?;
-    let (live, deleted) = (block.integer()?, block.integer()?);
-    let shared = read_number(&mut block)?;
-    // Save the position of the shared field names, which are reread for each entry that omits them.
-    let fields = block.clone();
-    for _ in 0..shared {
-        block.entry()?;
-    }
-    if block.integer()? != 0 {
-        return None;
-    }
-    let (mut entries, mut gone) = (0, 0);
-    while !block.ended()? {
-        let flags = block.integer()?;
-        let id = EntryId {
-            ms: first.ms.wrapping_add(block.integer()? as u64),
-            seq: first.seq.wrapping_add(block.integer()? as u64),
-        };
-        let before = stream.entries.last().map_or(EntryId::MIN, |entry| entry.0);
-        if flags & !(DELETED | SAME_FIELDS) != 0 || id < first {
-            return None;
-        }
-        let same = flags & SAME_FIELDS != 0;
-        let pairs = if same { shared } else { read_number(&mut block)? };
-        // A deleted entry is parsed but not stored.
-        let mut retained = (flags & DELETED == 0).then_some(&mut stream.fields);
-        let mut fields = fields.clone();
-        for _ in 0..pairs {
-            let field = if same { fields.entry()? } else { block.entry()? };
-            let value = block.entry()?;
-            if let Some(strings) = &mut retained {
-                field.append_to(strings)?;
-                value.append_to(strings)?;
-            }
-        }
-        if block.integer()? != element_count(pairs, same) {
-            return None;
-        }
-        if flags & DELETED != 0 {
-            gone += 1;
-            continue;
-        }
-        if id <= before || pairs == 0 {
-            return None;
-        }
-        stream.entries.push((id, stream.fields.len() as u32));
-        entries += 1;
-    }
-    (live == entries && deleted == gone).then_some(())
-}
-
-fn read_number(block: &mut ListpackEntries<'_>) -> Option<usize> {
-    usize::try_from(block.integer()?).ok().filter(|number| *number <= u32::MAX as usize)
 }

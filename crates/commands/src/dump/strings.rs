@@ -1,9 +1,8 @@
 //! A list of byte strings that share one buffer.
 
-use super::RESTORED_BYTES_MAX;
+use super::dumped::STRING_COST;
 
-/// A list of byte strings stored contiguously. The total size, including 4 bytes of overhead per
-/// string, is limited to [`RESTORED_BYTES_MAX`].
+/// A list of byte strings stored contiguously, in at most 4 GiB.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Strings {
     bytes: Vec<u8>,
@@ -16,9 +15,14 @@ impl Strings {
         self.ends.len()
     }
 
-    /// Returns whether the list is empty.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.ends.is_empty()
+    /// Returns the memory that the list would use after a string of `length` bytes is added.
+    pub(super) fn bytes_with(&self, length: usize) -> usize {
+        (self.bytes.len() + size_of::<u32>() * (self.ends.len() + 1)).saturating_add(length)
+    }
+
+    /// Returns the number of bytes that the strings add to the size of a part.
+    pub(super) fn cost(&self) -> usize {
+        self.bytes.len() + STRING_COST * self.ends.len()
     }
 
     /// Returns the string at `index`.
@@ -39,8 +43,7 @@ impl Strings {
         (0..self.ends.len() / 2).map(move |pair| (at(2 * pair), at(2 * pair + 1)))
     }
 
-    /// Copies the raw bytes of `string`, without any encoding, into a new last element of the list.
-    /// Returns `None` if the list then exceeds [`RESTORED_BYTES_MAX`].
+    /// Appends a copy of `string`. Returns `None` if the list is full.
     pub(super) fn push(&mut self, string: &[u8]) -> Option<()> {
         self.append(|bytes| {
             bytes.extend_from_slice(string);
@@ -48,19 +51,11 @@ impl Strings {
         })
     }
 
-    pub(super) fn push_integer(&mut self, integer: i64) -> Option<()> {
-        self.push(itoa::Buffer::new().format(integer).as_bytes())
-    }
-
     /// Appends a string that `write` adds directly to the buffer. Returns `None` if `write` fails
-    /// or the size limit is exceeded.
+    /// or the list is full.
     pub(super) fn append(&mut self, write: impl FnOnce(&mut Vec<u8>) -> Option<()>) -> Option<()> {
         write(&mut self.bytes)?;
-        let taken = self.bytes.len() + size_of::<u32>() * (self.ends.len() + 1);
-        if taken > RESTORED_BYTES_MAX {
-            return None;
-        }
-        self.ends.push(self.bytes.len() as u32);
+        self.ends.push(u32::try_from(self.bytes.len()).ok()?);
         Some(())
     }
 }

@@ -1,9 +1,10 @@
 use super::dumped::{Dumped, unpacked_bytes};
-use super::payload::{PayloadReader, PayloadWriter};
+use super::input::PayloadReader;
+use super::payload::PayloadWriter;
 use super::stream::{DumpedConsumer, DumpedGroup, DumpedPending, DumpedStream};
 use super::strings::Strings;
 use super::write::dump_with;
-use super::{BAD_DATA, BAD_FOOTER, RESTORED_BYTES_MAX, code, write};
+use super::{BAD_DATA, BAD_FOOTER, RESTORED_BYTES_MAX, ValueEnd, ValuePart, code, sealed, write};
 use proptest::prelude::*;
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_store::collection::Thresholds;
@@ -12,8 +13,8 @@ use quorate_store::large::Large;
 use quorate_store::packed::Element;
 use quorate_store::packed::intset::{IntSet, IntSetMut};
 use quorate_store::stream::EntryId;
-use quorate_store::tables::{Access, KeyHasher, KeyRef, Tables};
-use quorate_store::value::{Value, ValueBuf};
+use quorate_store::tables::{Access, Dialect, KeyHasher, KeyRef, Tables};
+use quorate_store::value::{Encoding, Value, ValueBuf};
 
 /// Decodes a payload that has no footer.
 fn read(body: &[u8]) -> Option<Dumped> {
@@ -227,6 +228,57 @@ fn streams_of_all_versions_are_read() {
     let mut old = expected;
     (old.max_deleted, old.added, old.groups[0].read) = (id(0, 0), 3, Some(0));
     assert_eq!(read(sample("6.2 stream")), Some(Dumped::Stream(Box::new(old))));
+}
+
+/// Payloads without footers in the formats that follow Redis 7.4 or preceded its release, each with
+/// its version.
+#[rustfmt::skip]
+const LATER_SAMPLES: [(u16, &[u8]); 5] = [
+    (80, b"\x16\x02\x01f\x01v\x00@\x94R\xa3\x03\x00\x00\x01g\x01w\xff\xff\xff\xff\xff\xff\xff\xff"),
+    (12, b"\x16\x02\x81\x00\x00\x03\xa3R\x94@\x00\x01f\x01v\x00\x01g\x01w"),
+    (12, b"\x17\x1f\x1f\x00\x00\x00\x06\x00\x81f\x02\x81v\x02\xf4\x00@\x94R\xa3\x03\x00\x00\x09\x81g\x02\x81w\x02\x00\x01\xff"),
+    (13, b"\x1a\x00\x00\x01\x01\x00\x00\x00\x00\x01\x01\x01g\x00\x00\x00\x00\x00@d@d\x01\x02p1\x01\x02i1\x01\x01\x01\x00"),
+    (14, b"\x1b\x00\x00\x01\x01\x00\x00\x00\x00\x01\x01\x01g\x00\x00\x00\x00\x00\x00@d@d\x00\x00\x00"),
+];
+
+#[test]
+fn later_formats_are_restored_except_from_older_log_entries() {
+    let hash = Dumped::ExpiringHash(strings(["f", "v", "g", "w"]), vec![FIRST_EXPIRES, 0]);
+    let groups = vec![DumpedGroup { name: b"g".to_vec(), read: Some(0), ..Default::default() }];
+    let stream = DumpedStream { last: id(1, 1), added: 1, groups, ..Default::default() };
+    let mut tables = Tables::new(KeyHasher::new(7));
+    for (version, sample) in LATER_SAMPLES {
+        let payload = sealed(sample.to_vec(), version);
+        let mut reader = PayloadReader::open(&payload).unwrap();
+        let code = reader.byte().unwrap();
+        let is_hash = code < code::STREAM_4;
+        let expected =
+            if is_hash { hash.clone() } else { Dumped::Stream(Box::new(stream.clone())) };
+        assert_eq!(Dumped::read(code, &mut reader), Some(expected), "{code}");
+        let mut reader = PayloadReader::open(&payload).unwrap();
+        assert!(reader.byte().and_then(|code| unpacked_bytes(code, &mut reader)).is_some());
+        assert_eq!(reader.rest().is_empty(), is_hash, "{code}");
+        for dialect in [Dialect::Rdb12, Dialect::Current] {
+            tables.set_dialect(dialect);
+            let restored = super::deserialise(&payload, super::Formats::Redis, &tables);
+            assert_eq!(restored.is_ok(), dialect == Dialect::Current, "{code}");
+        }
+    }
+    for version in [15, 79, 81] {
+        assert!(PayloadReader::open(&sealed(vec![0, 0], version)).is_err(), "{version}");
+    }
+}
+
+#[test]
+fn both_forms_of_a_trailing_length_at_a_threshold_are_read() {
+    let member = vec![b'x'; 0x3fff - 5];
+    for trailer in [&b"\x00\xff\xff"[..], b"\x7f\xff"] {
+        let entry = [b"\xf0", &(member.len() as u32).to_le_bytes()[..], &member, trailer].concat();
+        let bytes = entry.len() as u32 + 7;
+        let head = [&b"\x14\x80"[..], &bytes.to_be_bytes(), &bytes.to_le_bytes(), b"\x01\x00"];
+        let set = read(&[&head.concat()[..], &entry, b"\xff"].concat());
+        assert_eq!(set, Some(Dumped::Set(strings([&member]))));
+    }
 }
 
 /// Returns a payload without its footer.
@@ -557,6 +609,45 @@ proptest! {
         let mut payload = PayloadReader::open(&written).unwrap();
         let code = payload.byte().unwrap();
         prop_assert!(unpacked_bytes(code, &mut payload).is_some());
+    }
+
+    /// The parts of a collection rebuild it, even if each is followed by an earlier one.
+    #[test]
+    fn parts_rebuild_the_value((written, _) in payload(), part_bytes in 1usize..2000) {
+        let Ok(whole) = super::decode(&written) else { return Ok(()) };
+        let mut parts = Vec::new();
+        let end = super::decode_parts(&written, part_bytes, &mut |part| parts.push(part));
+        let Ok(ValueEnd::Last(last, _)) = end else { panic!("{end:?}") };
+        parts.push(last);
+        if let Ok(string) = whole.borrow().string() {
+            let chunks: Vec<&[u8]> = parts.iter().filter_map(ValuePart::string).collect();
+            prop_assert!(chunks.iter().all(|chunk| chunk.len() <= part_bytes));
+            prop_assert_eq!(chunks.concat(), string);
+            return Ok(());
+        }
+        let mut tables = Tables::new(KeyHasher::unseeded());
+        let key = KeyRef { table: TableIndex::default(), hash: 1, name: b"key" };
+        let (mut position, mut pieces) = (0, Vec::new());
+        for part in parts {
+            let length = part.length();
+            pieces.push((position, part.into_piece(position).unwrap()));
+            position += length;
+            for (position, payload) in [&pieces[pieces.len() - 1], &pieces[pieces.len() / 2]] {
+                let piece = &body(payload)[10..];
+                let taken = match Encoding::from_number(payload[1]).unwrap() {
+                    Encoding::Stream => tables.merge_stream(key, *position, piece),
+                    encoding => tables.take_piece(key, encoding, *position, piece),
+                };
+                prop_assert_eq!(taken, Ok(()));
+            }
+        }
+        let rebuilt = tables.get(key.table, key.hash, key.name).unwrap().value();
+        let [rebuilt, whole] = [rebuilt, whole.borrow()].map(|value| {
+            let mut described = Vec::new();
+            value.describe(KeyHasher::unseeded(), &mut described);
+            described
+        });
+        prop_assert_eq!(rebuilt, whole);
     }
 
     /// Decoding a corrupt payload either fails or yields another value, but never panics or hangs.

@@ -11,6 +11,7 @@ use crate::packed::Packed;
 use crate::packed::intset::IntSet;
 use crate::set::{SetMut, SetRef};
 use crate::sorted_set::SortedSetMut;
+use crate::stream::Stream;
 use crate::value::{Encoding, Value};
 
 impl Tables {
@@ -128,6 +129,11 @@ impl Tables {
             self.value_mut(table, hash, name, len.max(end))[start..end].copy_from_slice(piece);
             return Ok(());
         }
+        let is_unordered =
+            |large: &Large| large.encoding() == encoding && large.progress().is_none();
+        if matches!(found, Some(Value::Large(large)) if is_unordered(large)) {
+            return self.merge_in_place(key, piece);
+        }
         // Work on a clone, so that a corrupt piece leaves the stored collection unchanged.
         let mut large = match found {
             None => Large::new(encoding, self.hasher)
@@ -152,6 +158,38 @@ impl Tables {
             Some((items, place)) => items.edit(place, |item| item.set_large(large)),
         }
         self.touch(table, hash);
+        Ok(())
+    }
+
+    /// [Merges](Stream::merge) a serialised stream into the key's stream, which is created if the
+    /// key is absent. `position` is the number of entries in the earlier parts.
+    ///
+    /// # Errors
+    /// Fails if the part is corrupt or out of order, or if the key holds another type.
+    pub fn merge_stream(
+        &mut self,
+        key: KeyRef<'_>,
+        position: u64,
+        piece: &[u8],
+    ) -> Result<(), &'static str> {
+        let mut part = Stream::new();
+        part.take(piece)?;
+        let merged = self.edit_stream(key, |stream| {
+            let is_next = stream.get().map_or(0, Stream::len) as u64 >= position;
+            is_next.then(|| stream.get_or_create().merge(&part)).ok_or("part out of order")
+        });
+        merged.unwrap_or(Err("part belongs to a different value"))
+    }
+
+    /// Adds a piece to the key's large hash, set or sorted set. The elements of a piece are spread
+    /// over the whole collection, so working on a clone would copy most of its blocks.
+    fn merge_in_place(&mut self, key: KeyRef<'_>, piece: &[u8]) -> Result<(), &'static str> {
+        let hasher = self.hasher;
+        let merged = self.live_mut(key.table, key.hash, key.name).and_then(|(items, place)| {
+            items.edit(place, |item| Some(item.large_mut()?.merge(piece, hasher)))
+        });
+        merged.unwrap_or(Err("piece belongs to a different value"))?;
+        self.touch(key.table, key.hash);
         Ok(())
     }
 }
