@@ -62,6 +62,8 @@ mod harness;
 mod holds;
 #[path = "cluster/http.rs"]
 mod http;
+#[path = "cluster/import.rs"]
+mod import;
 #[path = "cluster/info.rs"]
 mod info;
 #[path = "cluster/liveness.rs"]

@@ -88,12 +88,27 @@ fn serve(config: Config, matches: ArgMatches) -> Result<()> {
             config.bind.as_ref().unwrap_or(&node.host)
         ))
     })?;
+    mention_rdb_file(&config.data, node.client);
     let id = node.id;
     let reread = Box::new(move || configure(&matches, Environment::current()));
     run_nodes(config, &[id], Some(reread), |_, took| {
         // Test harnesses for Redis wait for these words, with this capital letter.
         log::info!(target: "node", "Ready to accept connections after {took} ms");
     })
+}
+
+/// Logs how to import a `dump.rdb` in or beside the data directory. Redis would have loaded it, so
+/// its owner may expect to find its keys.
+fn mention_rdb_file(data: &Path, port: u16) {
+    let files = data.ancestors().take(2).map(|dir| dir.join("dump.rdb"));
+    for file in files.filter(|file| file.is_file()) {
+        let file = file.display();
+        log::warn!(
+            target: "node",
+            "{file} is not loaded at startup; to import it once, run: quorate --role admin --port \
+             {port} import {file}"
+        );
+    }
 }
 
 /// Applies the options to the built-in configuration. An option takes precedence over the variable

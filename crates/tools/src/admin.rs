@@ -11,9 +11,12 @@ mod export;
 mod fake;
 mod functions;
 mod image;
+mod import;
+mod load;
 mod manifest;
 pub(crate) mod progress;
 mod replicas;
+mod report;
 mod restore;
 mod retry;
 mod selection;
@@ -23,6 +26,7 @@ mod source;
 mod tables;
 mod users;
 mod verify;
+mod writer;
 
 use super::client::link::Link;
 use super::login::{Login, client_port};
@@ -148,6 +152,8 @@ enum AdminCommand {
         #[arg(long, alias = "patience", default_value_t = 60, value_name = "SECONDS")]
         timeout: u16,
     },
+    /// Load RDB files of Redis or Valkey into the cluster
+    Import(import::Import),
 }
 
 /// Returns the role's command-line definition.
@@ -183,6 +189,9 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
     if let AdminCommand::Recover { node, lost, accept_loss } = &admin.verb {
         return recover(&admin.config, *node, lost, *accept_loss);
     }
+    if let AdminCommand::Import(import) = &admin.verb {
+        return import.run(Cluster::find_or_standalone(admin));
+    }
     // Verify the whole backup before contacting any node.
     let verified = match &admin.verb {
         AdminCommand::VerifyBackup { dir } => return restore::verify(dir)?.report(),
@@ -196,9 +205,10 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         AdminCommand::Status { json, .. } => show::status(&cluster, *json),
         AdminCommand::TransferLeader { partition, node } => transfer(&cluster, *partition, *node),
         AdminCommand::Snapshot => snapshot(&cluster),
-        // Handled earlier, because they contact no node or have their own exit codes.
+        // Handled earlier, because they may contact no node or have their own exit codes.
         AdminCommand::Recover { .. }
         | AdminCommand::VerifyBackup { .. }
+        | AdminCommand::Import(_)
         | AdminCommand::Compare(_) => Ok(()),
         AdminCommand::Backup { dir, skip_tables, timeout } => {
             backup::take(&cluster, dir, skip_tables, seconds(timeout))
@@ -312,6 +322,26 @@ impl Cluster {
                     )
                 }))
             }
+        }
+    }
+
+    /// Finds a cluster, or a standalone server whose client port is `--port`. Such a server has no
+    /// status, so only commands that need none can use it.
+    fn find_or_standalone(admin: &Admin) -> Result<Cluster, String> {
+        let standalone = |client| {
+            let any = Node::with_credentials(admin, &admin.login).ok()?;
+            let node = Node { id: 1, host: admin.host.clone(), client, ..any };
+            let link = Link::new(node.host.clone(), client, node.dialler.clone());
+            let mut link = link.with_timeout(HTTP_TIMEOUT);
+            link.connect().ok()?;
+            let Value::Bulk(info) = call(&mut link, &["INFO", "server"]).ok()? else { return None };
+            // This also rules out a Redis server, which may be the source of the data.
+            let is_alone = String::from_utf8_lossy(&info).contains("quorate_nodes:1\r");
+            is_alone.then(|| Cluster { name: "standalone".into(), nodes: vec![node] })
+        };
+        match admin.port.and_then(standalone) {
+            Some(cluster) => Ok(cluster),
+            None => Cluster::find(admin),
         }
     }
 

@@ -109,6 +109,11 @@ impl Progress {
     }
 }
 
+/// Formats a size, such as "3.00 MiB".
+pub(super) fn human_bytes(bytes: u64) -> String {
+    HumanBytes(bytes).to_string()
+}
+
 /// Erases the bars while `print` writes to the terminal.
 pub(crate) fn suspend<T>(print: impl FnOnce() -> T) -> T {
     match BARS.get().filter(|bars| !bars.is_hidden()) {

@@ -9,12 +9,13 @@ use super::image::{BackupFileSummary, ImageFile, inspect};
 use super::manifest::{Image, Manifest};
 use super::progress::{Progress, Unit};
 use super::replicas::read_replicas;
-use super::retry::{Request, RetryingClient, is_transient};
+use super::retry::{RetryingClient, is_transient};
 use super::tables::{ClusterTables, TablesNeeded};
-use super::{Cluster, functions, settings, show, show_key, unexpected_reply, users};
+use super::writer::Writer;
+use super::{Cluster, functions, settings, show, unexpected_reply, users};
 use crate::output;
 use clap::Args;
-use quorate_base::ids::{TABLES, TableIndex};
+use quorate_base::ids::TABLES;
 use quorate_commands::dump::backup::{Commands, commands};
 use quorate_resp::Value;
 use quorate_store::eventual::context::Context;
@@ -23,21 +24,11 @@ use quorate_store::value::Encoding;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tokio::time::Instant;
-
-/// The maximum number of writes in one pipeline.
-const PIPELINE_WRITES_MAX: usize = 512;
-
-/// The size in bytes at which a pipeline is sent. A single write may be larger.
-const PIPELINE_BYTES_MAX: usize = 1 << 20;
 
 /// The approximate chunk size for large values, in bytes. A lower `limits.value` in the cluster
 /// takes precedence. Chunking is needed because appends can grow a value beyond the limit for one
 /// argument.
-const PIECE_BYTES: usize = 1 << 20;
-
-/// The interval between progress messages.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const PIECE_BYTES: usize = 1 << 20;
 
 /// The policy for keys that already exist in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,7 +148,16 @@ impl Verified<'_> {
         if let Some(functions) = &self.manifest.functions {
             functions::restore(&mut client, functions, piece_bytes)?;
         }
-        let mut writer = Writer::new(client, tables, (done, *keys), piece_bytes);
+        drop(client);
+        let mut writer = ItemWriter {
+            writer: Writer::new(cluster, timeout),
+            tables,
+            piece_bytes,
+            skipped: done,
+            progress: Progress::new("restoring", Unit::Keys, Some(*keys)).resumed_at(done),
+            stopped: None,
+        };
+        writer.writer.pass(done);
         let put = plain.iter().try_for_each(|path| {
             let mut reader = ImageFile::open(path)?;
             while reader.next(&mut |item| writer.put(&item))? {
@@ -172,10 +172,10 @@ impl Verified<'_> {
                 writer.pass(merged.redundant());
                 writer.check()?;
             }
-            writer.flush();
-            writer.check()
+            writer.writer.flush()
         });
-        let done = writer.done;
+        let done = writer.writer.resume_position();
+        drop(writer);
         put.map_err(|reason: String| {
             let dir = self.dir.display();
             format!(
@@ -193,7 +193,7 @@ impl Verified<'_> {
 
 /// Returns the chunk size for large values, in bytes, taking the cluster's argument limit into
 /// account.
-fn piece_bytes(client: &mut RetryingClient<'_>) -> Result<usize, String> {
+pub(super) fn piece_bytes(client: &mut RetryingClient<'_>) -> Result<usize, String> {
     let reply = client.call(&["CONFIG", "GET", "proto-max-bulk-len"])?;
     let Value::Array(reply) = reply else { return Err(unexpected_reply(&reply)) };
     let taken = reply.get(1).and_then(|value| match value {
@@ -238,7 +238,7 @@ fn handle_existing_keys(
     }
 }
 
-fn count_keys(
+pub(super) fn count_keys(
     client: &mut RetryingClient<'_>,
     tables: impl IntoIterator<Item = usize>,
 ) -> Result<u64, String> {
@@ -280,158 +280,48 @@ fn transient_error<'a>(answers: impl Iterator<Item = &'a Value>) -> Result<Strin
     Ok(reason)
 }
 
-/// A writer that pipelines keys to the cluster. All writes in a pipeline go to the same table.
-struct Writer<'a> {
-    client: RetryingClient<'a>,
+/// The conversion of a backup's items to commands. The writer's position is the number of items
+/// from the start of the backup, which a failed restore reports as the value for `--from`.
+struct ItemWriter<'a> {
+    writer: Writer<'a>,
     tables: ClusterTables,
-    table: TableIndex,
-    /// The writes that have not been acknowledged.
-    pending: Vec<Request>,
-    bytes: usize,
     piece_bytes: usize,
     /// The number of items still to skip because an earlier restore wrote them.
     skipped: u64,
-    /// The number of items, from the start of the backup, that are known to be restored. A failed
-    /// restore reports it as the value for `--from`.
-    done: u64,
-    keys: u64,
-    last_report: Instant,
+    progress: Progress,
     /// The error that stopped the writer, if any.
     stopped: Option<String>,
 }
 
-impl Writer<'_> {
-    fn new(
-        client: RetryingClient<'_>,
-        tables: ClusterTables,
-        (done, keys): (u64, u64),
-        piece_bytes: usize,
-    ) -> Writer<'_> {
-        Writer {
-            client,
-            tables,
-            table: TableIndex::default(),
-            pending: Vec::new(),
-            bytes: 0,
-            piece_bytes,
-            skipped: done,
-            done,
-            keys,
-            last_report: Instant::now(),
-            stopped: None,
-        }
-    }
-
+impl ItemWriter<'_> {
     fn check(&mut self) -> Result<(), String> {
         self.stopped.take().map_or(Ok(()), Err)
     }
 
     fn put(&mut self, item: &PagedItem<'_>) {
-        if self.skipped > 0 {
-            self.skipped -= 1;
-            return;
+        if self.skipped == 0 && self.stopped.is_none() {
+            self.stopped = self.write(item).err();
         }
-        if self.table != item.table {
-            self.flush();
-            self.table = item.table;
-        }
-        let is_eventual = self.tables.is_eventual(item.table);
-        let args = match commands(*item, self.piece_bytes, is_eventual) {
-            Commands::One(args) => args,
-            Commands::Sequence(writes) => return self.put_in_pieces(writes),
-        };
-        self.bytes += args.iter().map(Vec::len).sum::<usize>();
-        self.pending.push(args);
-        if self.pending.len() >= PIPELINE_WRITES_MAX || self.bytes >= PIPELINE_BYTES_MAX {
-            self.flush();
-        }
+        self.pass(1);
     }
 
-    /// Counts `items` items that need no write, such as duplicates from other replicas, as
-    /// restored. Flushes the pending writes first, so that `done` stays a valid resume position.
+    /// Moves past `items` items, which have been written or need no write.
     fn pass(&mut self, items: u64) {
         let skipped = items.min(self.skipped);
         self.skipped -= skipped;
-        self.flush();
-        self.count(items - skipped);
-    }
-
-    fn put_in_pieces(&mut self, writes: impl Iterator<Item = Request>) {
-        self.flush();
-        for write in writes {
-            self.pending.push(write);
-            self.execute_pending();
-        }
-        self.count(1);
-    }
-
-    /// Executes the pending writes and counts them as restored.
-    fn flush(&mut self) {
-        let put = self.pending.len() as u64;
-        self.execute_pending();
-        self.count(put);
-    }
-
-    fn execute_pending(&mut self) {
-        while !self.pending.is_empty() && self.stopped.is_none() {
-            self.stopped = self.write().err();
-        }
-        self.pending.clear();
-        self.bytes = 0;
-    }
-
-    /// Counts `put` more items as restored unless the writer has failed, and prints progress.
-    fn count(&mut self, put: u64) {
         if self.stopped.is_none() {
-            self.done += put;
-        }
-        if self.last_report.elapsed() >= PROGRESS_INTERVAL {
-            self.last_report = Instant::now();
-            output::eprint_line(&format!("{} of {} keys restored", self.done, self.keys));
+            self.writer.pass(items - skipped);
+            self.progress.set_position(self.writer.position());
         }
     }
 
-    /// Sends the pending writes once. Writes that were not acknowledged stay pending, and the call
-    /// then backs off. Fails on a permanent error or when the timeout has expired.
-    fn write(&mut self) -> Result<(), String> {
-        let mut requests = Vec::with_capacity(1 + self.pending.len());
-        // Select the table every time, because the connection may be new.
-        requests.push(vec![b"SELECT".to_vec(), self.table.index().to_string().into_bytes()]);
-        requests.append(&mut self.pending);
-        let answered = self.client.call_once(&requests);
-        let mut writes = requests.drain(1..);
-        let answers = match answered {
-            Ok(answers) => answers,
-            Err(lost) => {
-                self.pending = writes.collect();
-                return self.client.back_off(&lost);
+    fn write(&mut self, item: &PagedItem<'_>) -> Result<(), String> {
+        self.writer.select(item.table)?;
+        match commands(*item, self.piece_bytes, self.tables.is_eventual(item.table)) {
+            Commands::One(args) => self.writer.write(&args),
+            Commands::Sequence(mut writes) => {
+                writes.try_for_each(|args| self.writer.write_in_order(&args))
             }
-        };
-        let mut answers = answers.iter();
-        let selected = answers.next();
-        // The first permanent error ends the restore. Include its key in the message.
-        let of_key = |reason: String| {
-            let refused =
-                answers.clone().position(|answer| transient_error([answer].into_iter()).is_err());
-            let key = refused.and_then(|at| writes.as_slice().get(at)?.get(1));
-            key.map_or(reason.clone(), |key| format!("key {:?}: {reason}", show_key(key)))
-        };
-        let reason =
-            transient_error(selected.into_iter().chain(answers.clone())).map_err(of_key)?;
-        let is_selected = matches!(selected, Some(Value::Simple(_)));
-        for answer in answers {
-            let write = writes.next();
-            if !is_selected || !matches!(answer, Value::Simple(_) | Value::Int(_)) {
-                self.pending.extend(write);
-            }
-        }
-        drop(writes);
-        match self.pending.is_empty() {
-            true => {
-                self.client.record_progress();
-                Ok(())
-            }
-            false => self.client.back_off(&reason),
         }
     }
 }
@@ -441,7 +331,7 @@ mod tests {
     use super::*;
     use crate::admin::fake;
     use crate::admin::manifest::image_name;
-    use quorate_base::ids::{Millis, NodeId, ReplicaId};
+    use quorate_base::ids::{Millis, NodeId, ReplicaId, TableIndex};
     use quorate_store::eventual::record::Record;
     use quorate_store::tables::Access;
     use quorate_store::tables::{Expires, KeyHasher, Tables};
@@ -621,12 +511,12 @@ mod tests {
     fn restore_retries_rejected_and_lost_writes() {
         let (dir, expected) = backup();
         let behaviour: WriteBehaviour = |connection, write| match (connection, write) {
-            (0, _) => (false, Some("-LOADING waiting for nodes 2")),
-            (1, 50) => (true, None),
-            (2, _) if write % 5 == 0 => (true, Some("-UNKNOWN the leader was lost")),
-            (3, _) if write % 7 == 0 => (false, Some("-TRYAGAIN the leader has changed")),
-            (4, 0) => (false, None),
-            (5, _) if write % 2 == 0 => (false, Some("-CLUSTERDOWN no leader")),
+            (1, _) => (false, Some("-LOADING waiting for nodes 2")),
+            (2, 50) => (true, None),
+            (3, _) if write % 5 == 0 => (true, Some("-UNKNOWN the leader was lost")),
+            (4, _) if write % 7 == 0 => (false, Some("-TRYAGAIN the leader has changed")),
+            (5, 0) => (false, None),
+            (6, _) if write % 2 == 0 => (false, Some("-CLUSTERDOWN no leader")),
             _ => (true, Some("+OK")),
         };
         let mut keys = Keys::new();

@@ -30,6 +30,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The first words of transient errors.
 const TRANSIENT_ERRORS: [&str; 4] = ["UNKNOWN", "TRYAGAIN", "CLUSTERDOWN", "LOADING"];
 
+const DISCONNECTED: &str = "the connection was lost";
+
 /// A command name and its arguments.
 pub(super) type Request = Vec<Vec<u8>>;
 
@@ -63,6 +65,11 @@ impl RetryingClient<'_> {
             backoff,
             reported: String::new(),
         }
+    }
+
+    /// Makes the client try the node with this index first.
+    pub(super) fn starting_at(self, node: usize) -> Self {
+        Self { next: node, ..self }
     }
 
     /// Sends a command, retrying on connection failures and transient errors. A permanent error
@@ -115,6 +122,24 @@ impl RetryingClient<'_> {
             }
             Err(error) => Err(format!("{}: {error}", link.address())),
         }
+    }
+
+    /// Sends encoded requests on the connection that the previous call used, without waiting for
+    /// their replies. Fails if that connection has been lost.
+    pub(super) fn send_encoded(&mut self, requests: &[u8]) -> Result<(), String> {
+        let link = self.link.as_mut().ok_or(DISCONNECTED)?;
+        link.send_encoded(requests).map_err(|error| format!("{}: {error}", link.address()))
+    }
+
+    /// Waits for the next reply to the requests of [`RetryingClient::send_encoded`].
+    pub(super) fn receive(&mut self) -> Result<Value, String> {
+        let link = self.link.as_mut().ok_or(DISCONNECTED)?;
+        link.receive().map_err(|error| format!("{}: {error}", link.address()))
+    }
+
+    /// Closes the connection, so that the next call uses the next node.
+    pub(super) fn disconnect(&mut self) {
+        self.link = None;
     }
 
     fn connect(&mut self) -> Result<Link, String> {

@@ -120,8 +120,13 @@ impl Link {
     pub(crate) fn send(&mut self, args: &[Vec<u8>]) -> Result<(), LinkError> {
         let mut request = Vec::new();
         encode_request(args, &mut request);
+        self.send_encoded(&request)
+    }
+
+    /// Sends commands that are already encoded.
+    pub(crate) fn send_encoded(&mut self, requests: &[u8]) -> Result<(), LinkError> {
         let Some(stream) = &mut self.stream else { return Err(LinkError::Closed) };
-        let sent = stream.write_all(&request).and_then(|()| stream.flush());
+        let sent = stream.write_all(requests).and_then(|()| stream.flush());
         self.disconnect_on_error(sent)
     }
 

@@ -1,0 +1,369 @@
+//! A writer that pipelines idempotent commands to a cluster, and retries them.
+//!
+//! The writer has one *lane* per node: a connection and its unacknowledged batches. A write goes to
+//! the lane of the node that led its partition at the start, which saves a hop. A lane has up to
+//! two batches in flight, so the nodes work while the caller prepares the next.
+//!
+//! After a lost connection or a transient error, a lane sends its unacknowledged writes again,
+//! through another node. The first attempt may still be executed, even after later writes. Every
+//! command must therefore be harmless when it is repeated at any later time.
+
+use super::retry::{Request, RetryingClient, is_transient};
+use super::{Cluster, show_key, unexpected_reply};
+use quorate_base::ids::TableIndex;
+use quorate_cluster::slots::{SLOTS, SlotRanges};
+use quorate_resp::{Value, encode_request};
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// The number of writes at which a batch is sent.
+const BATCH_WRITES: usize = 2048;
+
+/// The size in bytes at which a batch is sent.
+const BATCH_BYTES: usize = 256 << 10;
+
+/// The size in bytes above which a batch must be acknowledged before the caller continues. It
+/// bounds the memory of the batches in flight.
+const IN_FLIGHT_BYTES_MAX: usize = 2 << 20;
+
+/// The error for a write with `NX`, or without `REPLACE`, whose key exists.
+pub(super) const KEY_EXISTS: &str = "the key already exists";
+
+/// A pipelining writer. It must not be used after an error, except for [`Writer::resume_position`].
+pub(super) struct Writer<'a> {
+    lanes: Vec<Lane<'a>>,
+    partitions: SlotRanges,
+    /// The index of each partition's lane.
+    routes: Vec<usize>,
+    /// The table of all unacknowledged writes.
+    table: TableIndex,
+    /// The number of items of the caller's input that precede the current item.
+    position: u64,
+}
+
+impl<'a> Writer<'a> {
+    /// Creates a writer that fails after `timeout` without progress.
+    pub(super) fn new(cluster: &'a Cluster, timeout: Duration) -> Writer<'a> {
+        let mut statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
+        let count = statuses.find_map(|status| status["partitions"].as_u64()).unwrap_or(1);
+        let count = count.clamp(1, SLOTS.into()) as u16;
+        let reachable = cluster.nodes.iter().position(|node| node.status.is_some()).unwrap_or(0);
+        // The leaders of the first storage class are a good guess for the other classes.
+        let route = |partition| {
+            let leader = cluster.leader(partition);
+            cluster.nodes.iter().position(|node| Some(node.id) == leader).unwrap_or(reachable)
+        };
+        let lane = |node| Lane::new(RetryingClient::new(cluster, timeout).starting_at(node));
+        Writer {
+            lanes: (0..cluster.nodes.len()).map(lane).collect(),
+            partitions: SlotRanges::new(count),
+            routes: (0..count).map(route).collect(),
+            table: TableIndex::default(),
+            position: 0,
+        }
+    }
+
+    /// Sets the table of the following commands.
+    pub(super) fn select(&mut self, table: TableIndex) -> Result<(), String> {
+        if self.table != table {
+            self.flush()?;
+            self.table = table;
+        }
+        Ok(())
+    }
+
+    /// Records that all writes of `items` more items of the caller's input have been queued.
+    pub(super) fn pass(&mut self, items: u64) {
+        self.position += items;
+    }
+
+    /// Returns the number of items that have been passed.
+    pub(super) fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// Returns the number of leading items whose writes have all been acknowledged.
+    pub(super) fn resume_position(&self) -> u64 {
+        let batches = self.lanes.iter().flat_map(|lane| lane.batches.iter().chain([&lane.open]));
+        batches
+            .filter_map(|batch| batch.writes.first())
+            .fold(self.position, |least, write| least.min(write.position))
+    }
+
+    /// Queues a command whose first argument is its only key.
+    ///
+    /// # Errors
+    /// Fails if this or an earlier write was rejected permanently, or has timed out.
+    pub(super) fn write(&mut self, args: &[impl AsRef<[u8]>]) -> Result<(), String> {
+        let (table, position) = (self.table, self.position);
+        let lane = self.lane(args);
+        lane.open.push(args, position);
+        let is_full =
+            lane.open.writes.len() >= BATCH_WRITES || lane.open.bytes.len() >= BATCH_BYTES;
+        if is_full { lane.send(table) } else { Ok(()) }
+    }
+
+    /// Sends a command once all earlier commands for its key have been acknowledged.
+    pub(super) fn write_in_order(&mut self, args: &[impl AsRef<[u8]>]) -> Result<(), String> {
+        let (table, position) = (self.table, self.position);
+        let lane = self.lane(args);
+        lane.settle(table, 0)?;
+        lane.open.push(args, position);
+        lane.send(table)
+    }
+
+    /// Runs a read-only command on `key` after all earlier writes to it, and returns its reply.
+    pub(super) fn query(&mut self, name: &str, key: &[u8]) -> Result<Value, String> {
+        let (table, request) = (self.table, vec![name.into(), key.to_vec()]);
+        self.lane(&request).converse(table, &[&[request]])
+    }
+
+    /// Deletes `key` such that a late delivery cannot delete what is written afterwards.
+    ///
+    /// The deletion is a transaction that watches the key, and is sent only after `WATCH` has been
+    /// acknowledged. Any later write to the key therefore aborts it.
+    pub(super) fn delete(&mut self, key: &[u8]) -> Result<(), String> {
+        let [watch, unlink] = ["WATCH", "UNLINK"].map(|name| vec![name.into(), key.to_vec()]);
+        let table = self.table;
+        let lane = self.lane(&watch);
+        lane.converse(table, &[&[watch], &[vec!["MULTI".into()], unlink, vec!["EXEC".into()]]])
+            .map(drop)
+    }
+
+    /// Waits until all writes have been acknowledged.
+    pub(super) fn flush(&mut self) -> Result<(), String> {
+        let table = self.table;
+        self.lanes.iter_mut().try_for_each(|lane| lane.send(table))?;
+        self.lanes.iter_mut().try_for_each(|lane| lane.settle(table, 0))
+    }
+
+    fn lane(&mut self, args: &[impl AsRef<[u8]>]) -> &mut Lane<'a> {
+        let partition = self.partitions.partition_of_key(args.get(1).map_or(&[], AsRef::as_ref));
+        &mut self.lanes[self.routes[usize::from(partition.0)]]
+    }
+}
+
+/// The reason that an attempt failed.
+enum Failure {
+    Transient(String),
+    Permanent(String),
+}
+
+impl Failure {
+    /// Classifies a reply that is not an acknowledgement.
+    fn of(reply: &Value) -> Failure {
+        match reply {
+            Value::Error(error) if is_transient(error) => Failure::Transient(error.clone()),
+            other => Failure::Permanent(unexpected_reply(other)),
+        }
+    }
+}
+
+/// A connection, and the writes that it has yet to get acknowledged.
+struct Lane<'a> {
+    client: RetryingClient<'a>,
+    /// The table that the connection has selected, or `None` without a connection.
+    selected: Option<TableIndex>,
+    /// The batch that is being filled.
+    open: WriteBatch,
+    /// The complete batches, oldest first. The first `sent` of them await their replies.
+    batches: VecDeque<WriteBatch>,
+    sent: usize,
+}
+
+impl<'a> Lane<'a> {
+    fn new(client: RetryingClient<'a>) -> Lane<'a> {
+        let (open, batches) = (WriteBatch::default(), VecDeque::new());
+        Lane { client, selected: None, open, batches, sent: 0 }
+    }
+
+    /// Sends the open batch, and waits for the earlier ones.
+    fn send(&mut self, table: TableIndex) -> Result<(), String> {
+        self.settle(table, usize::from(self.open.bytes.len() <= IN_FLIGHT_BYTES_MAX))
+    }
+
+    /// Sends the open batch, and waits until at most `left` batches are unacknowledged.
+    fn settle(&mut self, table: TableIndex, left: usize) -> Result<(), String> {
+        if !self.open.writes.is_empty() {
+            self.batches.push_back(std::mem::take(&mut self.open));
+        }
+        self.retry(|lane, is_retry| lane.exchange(table, if is_retry { 0 } else { left }))
+    }
+
+    /// Sends each group of requests after the previous group has succeeded, and returns the last
+    /// reply. A failure or an aborted transaction restarts the sequence on a new connection.
+    fn converse(&mut self, table: TableIndex, groups: &[&[Request]]) -> Result<Value, String> {
+        self.settle(table, 0)?;
+        self.retry(|lane, _| {
+            lane.select(table)?;
+            groups.iter().try_fold(Value::Nil, |_, group| match lane.call(group)? {
+                Value::Nil => Err(Failure::Transient("another client has changed the key".into())),
+                reply => Ok(reply),
+            })
+        })
+    }
+
+    /// Repeats `attempt` until it succeeds, fails permanently or times out.
+    fn retry<T>(
+        &mut self,
+        attempt: impl Fn(&mut Lane<'a>, bool) -> Result<T, Failure>,
+    ) -> Result<T, String> {
+        let mut is_retry = false;
+        loop {
+            let reason = match attempt(self, is_retry) {
+                Ok(result) => return Ok(result),
+                Err(Failure::Permanent(reason)) => return Err(reason),
+                Err(Failure::Transient(reason)) => reason,
+            };
+            if !is_retry {
+                // The time for which the lane was idle does not count towards the timeout.
+                self.client.record_progress();
+            }
+            self.client.disconnect();
+            (self.selected, self.sent, is_retry) = (None, 0, true);
+            self.batches.iter_mut().for_each(|batch| batch.is_retry = true);
+            self.client.back_off(&reason)?;
+        }
+    }
+
+    /// Connects if necessary, and selects `table`. It waits for the reply, because the writes behind
+    /// a rejected `SELECT` would go to the wrong table.
+    fn select(&mut self, table: TableIndex) -> Result<(), Failure> {
+        if self.selected != Some(table) {
+            self.call(&[vec!["SELECT".into(), table.to_string().into()]])?;
+            self.selected = Some(table);
+        }
+        Ok(())
+    }
+
+    /// Sends `requests` once, and returns the last reply unless any reply is an error.
+    fn call(&mut self, requests: &[Request]) -> Result<Value, Failure> {
+        let mut replies = self.client.call_once(requests).map_err(Failure::Transient)?;
+        match replies.iter().find(|reply| reply.is_error()) {
+            Some(error) => Err(Failure::of(error)),
+            None => Ok(replies.pop().unwrap_or(Value::Nil)),
+        }
+    }
+
+    /// Sends the unsent batches, and reads replies until at most `left` batches remain.
+    fn exchange(&mut self, table: TableIndex, left: usize) -> Result<(), Failure> {
+        while self.sent < self.batches.len() {
+            self.select(table)?;
+            self.client.send_encoded(&self.batches[self.sent].bytes).map_err(Failure::Transient)?;
+            self.sent += 1;
+        }
+        // After a rejection, read all replies, so that no abandoned write is still running.
+        let (mut rejection, mut at) = (None, 0);
+        while at < self.sent && (rejection.is_some() || self.sent > left) {
+            match self.batches[at].receive_replies(&mut self.client)? {
+                Some(reason) => (rejection, at) = (Some(reason), at + 1),
+                None => {
+                    self.batches.remove(at);
+                    self.sent -= 1;
+                }
+            }
+        }
+        rejection.map_or(Ok(()), |reason| Err(Failure::Transient(reason)))
+    }
+}
+
+/// Encoded writes that are sent together.
+#[derive(Default)]
+struct WriteBatch {
+    bytes: Vec<u8>,
+    writes: Vec<QueuedWrite>,
+    /// Whether an earlier attempt may have executed the writes.
+    is_retry: bool,
+}
+
+struct QueuedWrite {
+    /// The range of the write in its batch's bytes.
+    bytes: std::ops::Range<usize>,
+    /// The writer's position when the write was queued.
+    position: u64,
+}
+
+impl WriteBatch {
+    fn push(&mut self, args: &[impl AsRef<[u8]>], position: u64) {
+        /// The maximum size in bytes of the framing of an argument or a request.
+        const FRAME_BYTES: usize = 16;
+        let start = self.bytes.len();
+        let bytes: usize = args.iter().map(|arg| arg.as_ref().len() + FRAME_BYTES).sum();
+        self.bytes.reserve(bytes + FRAME_BYTES);
+        encode_request(args, &mut self.bytes);
+        self.writes.push(QueuedWrite { bytes: start..self.bytes.len(), position });
+    }
+
+    /// Reads the replies and removes the acknowledged writes. Returns the last transient error, if
+    /// any write was rejected with one.
+    fn receive_replies(
+        &mut self,
+        client: &mut RetryingClient<'_>,
+    ) -> Result<Option<String>, Failure> {
+        let mut outcome = Ok(None);
+        let (bytes, is_retry, before) = (&self.bytes, self.is_retry, self.writes.len());
+        self.writes.retain(|write| {
+            if outcome.is_err() {
+                return true;
+            }
+            let failure = match client.receive() {
+                Ok(reply) => check_reply(&reply, is_retry),
+                Err(lost) => {
+                    outcome = Err(Failure::Transient(lost));
+                    return true;
+                }
+            };
+            outcome = match failure {
+                Ok(()) => return false,
+                Err(Failure::Transient(reason)) => Ok(Some(reason)),
+                Err(Failure::Permanent(reason)) => {
+                    let key = key_of(&bytes[write.bytes.clone()]);
+                    Err(Failure::Permanent(format!("key {key:?}: {reason}")))
+                }
+            };
+            true
+        });
+        if self.writes.len() < before {
+            client.record_progress();
+            self.compact();
+        }
+        outcome
+    }
+
+    /// Removes the bytes of the writes that have been removed.
+    fn compact(&mut self) {
+        let mut end = 0;
+        for write in &mut self.writes {
+            self.bytes.copy_within(write.bytes.clone(), end);
+            write.bytes = end..end + write.bytes.len();
+            end = write.bytes.end;
+        }
+        self.bytes.truncate(end);
+    }
+}
+
+/// Checks that `reply` acknowledges a write. A retry may find the key that its first attempt wrote.
+fn check_reply(reply: &Value, is_retry: bool) -> Result<(), Failure> {
+    let exists = match reply {
+        Value::Simple(_) | Value::Int(_) => return Ok(()),
+        Value::Nil => true,
+        Value::Error(error) => error.starts_with("BUSYKEY"),
+        _ => false,
+    };
+    match (exists, is_retry) {
+        (true, true) => Ok(()),
+        (true, false) => Err(Failure::Permanent(KEY_EXISTS.into())),
+        (false, _) => Err(Failure::of(reply)),
+    }
+}
+
+/// Returns the key of an encoded write, for an error message.
+fn key_of(request: &[u8]) -> String {
+    match Value::parse(request) {
+        Ok(Some((Value::Array(args), _))) => match args.get(1) {
+            Some(Value::Bulk(key)) => show_key(key),
+            _ => String::new(),
+        },
+        _ => String::new(),
+    }
+}
