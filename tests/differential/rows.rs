@@ -676,7 +676,7 @@ const SORTED_SETS: &[Row] = &[
         "zunion",
         &[
             "2 source source WITHSCORES?",
-            "2 source source WEIGHTS,score,score? AGGREGATE,SUM|MIN|MAX? WITHSCORES",
+            "2 source source WEIGHTS,score,score? AGGREGATE,SUM|MIN|MAX|COUNT? WITHSCORES",
             "! 1|2|3 source source WITHSCORES",
         ],
     ),
@@ -685,7 +685,7 @@ const SORTED_SETS: &[Row] = &[
         "zinter",
         &[
             "2 source source WITHSCORES?",
-            "2 source source WEIGHTS,score,score? AGGREGATE,SUM|MIN|MAX? WITHSCORES",
+            "2 source source WEIGHTS,score,score? AGGREGATE,SUM|MIN|MAX|COUNT? WITHSCORES",
             "! 0|1|x source WITHSCORES",
         ],
     ),
@@ -699,7 +699,7 @@ const SORTED_SETS: &[Row] = &[
         "zunionstore",
         &[
             "zsets 2 source source",
-            "zsets 2 source source WEIGHTS,score,score? AGGREGATE,SUM|MIN|MAX?",
+            "zsets 2 source source WEIGHTS,score,score? AGGREGATE,SUM|MIN|MAX|COUNT?",
             "! zsets 1 source WITHSCORES?",
         ],
     ),
@@ -708,7 +708,7 @@ const SORTED_SETS: &[Row] = &[
         "zinterstore",
         &[
             "zsets 2 source source",
-            "zsets 2 source source WEIGHTS,score,score? AGGREGATE,SUM|MIN|MAX?",
+            "zsets 2 source source WEIGHTS,score,score? AGGREGATE,SUM|MIN|MAX|COUNT?",
             "! zsets 2 source source WEIGHTS score",
         ],
     ),

@@ -49,10 +49,8 @@ const STORES: u32 = WRITE | DENYOOM | SCANS_VALUES;
 const LOG: &str = "O(log(N)), where N is the number of members";
 const PART: &str = "O(log(N)+M), where N is the number of members and M the number in the range";
 const ALL: &str = "O(N*log(N)), where N is the number of members in all sorted sets";
-const OPTIONS: &str =
-    "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]";
-const STORE_OPTIONS: &str =
-    "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX]";
+const OPTIONS: &str = "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX | COUNT] [WITHSCORES]";
+const STORE_OPTIONS: &str = "destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX | COUNT]";
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[

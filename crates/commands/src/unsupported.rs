@@ -80,8 +80,6 @@ macro_rules! lacks {
     };
 }
 
-pub(crate) const AGGREGATE_COUNT: &str =
-    lacks!("AGGREGATE COUNT", "use AGGREGATE SUM on sets, whose members have the score 1");
 pub(crate) const BYPOLYGON: &str = lacks!("BYPOLYGON", "use BYBOX, and filter the result");
 pub(crate) const HSETEX_CONDITION: &str =
     lacks!("NX or XX in HSETEX", "use FNX or FXX, or check EXISTS in a script");

@@ -3,11 +3,12 @@
 
 use super::reply_members;
 use crate::sets::Subtraction;
-use crate::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, double, unsupported};
+use crate::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, double};
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::set::SetRef;
 use quorate_store::sorted_set::SortedSetRef;
+use quorate_store::tables::Dialect;
 use quorate_store::value::{ValueType, WrongType};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -26,13 +27,20 @@ enum Aggregate {
     Sum,
     Min,
     Max,
+    /// The sum of the weights of the inputs that contain the member.
+    Count,
 }
 
 impl Aggregate {
+    /// Returns the contribution of a member with this score in an input with this weight.
+    fn weigh(self, weight: f64, score: f64) -> f64 {
+        if matches!(self, Aggregate::Count) { weight } else { weight * score }
+    }
+
     fn add(self, score: &mut f64, other: f64) {
         match self {
             // Infinities of both signs add up to zero.
-            Aggregate::Sum => *score = not_nan(*score + other),
+            Aggregate::Sum | Aggregate::Count => *score = not_nan(*score + other),
             Aggregate::Min if other < *score => *score = other,
             Aggregate::Max if other > *score => *score = other,
             Aggregate::Min | Aggregate::Max => {}
@@ -142,7 +150,7 @@ impl CombineRequest {
         }
         let (aggregate, with_scores, limit) = (Aggregate::Sum, false, 0);
         let mut combining = CombineRequest { how, parts, aggregate, with_scores, limit };
-        combining.read_options(args, end, outcome)?;
+        combining.read_options(args, end, outcome, call.tables.dialect())?;
         Ok(combining)
     }
 
@@ -151,6 +159,7 @@ impl CombineRequest {
         args: Args<'_>,
         mut at: usize,
         outcome: CombineOutput,
+        dialect: Dialect,
     ) -> CommandResult {
         let weighs = self.how != ZsetOperation::Difference && outcome != CombineOutput::Counted;
         while at < args.len() {
@@ -171,7 +180,7 @@ impl CombineRequest {
                         () if is(b"sum") => Aggregate::Sum,
                         () if is(b"min") => Aggregate::Min,
                         () if is(b"max") => Aggregate::Max,
-                        () if is(b"count") => return Err(unsupported::AGGREGATE_COUNT.into()),
+                        () if is(b"count") && dialect > Dialect::Rdb12 => Aggregate::Count,
                         () => return Err(SYNTAX.into()),
                     };
                 }
@@ -203,7 +212,7 @@ impl CombineRequest {
                 let mut united: BTreeMap<Vec<u8>, f64> = BTreeMap::new();
                 for part in &self.parts {
                     ScoredSource::of(call, part.index)?.for_each(|member, score| {
-                        let score = not_nan(part.weight * score);
+                        let score = not_nan(self.aggregate.weigh(part.weight, score));
                         match united.get_mut(member) {
                             Some(before) => self.aggregate.add(before, score),
                             None => drop(united.insert(member.to_vec(), score)),
@@ -227,7 +236,7 @@ impl CombineRequest {
         let mut members = Vec::new();
         let Some((first, others)) = self.parts.split_first() else { return Ok(members) };
         ScoredSource::of(call, first.index)?.for_each(|member, score| {
-            members.push((member.to_vec(), not_nan(first.weight * score)));
+            members.push((member.to_vec(), not_nan(self.aggregate.weigh(first.weight, score))));
         });
         let mut subtraction = Subtraction::new(members.iter().map(|(member, _)| member));
         for part in others {
@@ -241,7 +250,7 @@ impl CombineRequest {
             }
             members.retain_mut(|(member, score)| match (source.score(member), self.how) {
                 (Some(other), ZsetOperation::Intersection) => {
-                    self.aggregate.add(score, part.weight * other);
+                    self.aggregate.add(score, self.aggregate.weigh(part.weight, other));
                     true
                 }
                 (found, how) => found.is_none() && how == ZsetOperation::Difference,
