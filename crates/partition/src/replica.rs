@@ -328,9 +328,6 @@ impl<M: StateMachine> Replica<M> {
         mode: Mode,
         timestamp: Millis,
     ) -> Expiries {
-        if self.tables.is_held() {
-            return Expiries { is_held: true, ..Expiries::default() };
-        }
         let each = lock_requests.iter().map(|lock_request| match &lock_request.key {
             LockKey::Key(table, key) => self.tables.expiries(*table, key, timestamp),
             // A script may go on to read any key of the partition, and any of them may expire next.
@@ -340,7 +337,8 @@ impl<M: StateMachine> Replica<M> {
             },
             LockKey::Whole => Expiries::default(),
         });
-        each.fold(Expiries::default(), Expiries::merge)
+        let start = Expiries { is_held: self.tables.is_held(), ..Expiries::default() };
+        each.fold(start, Expiries::merge)
     }
 
     /// Returns whether all watched keys still have the versions that their watcher saw. A key that

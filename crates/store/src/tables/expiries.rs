@@ -61,6 +61,9 @@ impl Tables {
     /// Returns when one key may next expire after `now`, and whether the key or one of its fields
     /// may have expired already. Does not count as an access to the key.
     pub fn expiries(&self, table: TableIndex, key: &[u8], now: Millis) -> Expiries {
+        if self.is_held() {
+            return Expiries { is_held: true, ..Expiries::default() };
+        }
         let item = self.table(table).and_then(|items| {
             let place = items.find(self.hasher.hash(key), key)?;
             Some(items.at(place))
