@@ -35,6 +35,8 @@ mod clocks;
 mod commands;
 #[path = "cluster/compare.rs"]
 mod compare;
+#[path = "cluster/copy.rs"]
+mod copy;
 #[path = "cluster/disks.rs"]
 mod disks;
 #[path = "cluster/durability.rs"]

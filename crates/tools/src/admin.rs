@@ -6,6 +6,7 @@
 mod availability;
 mod backup;
 mod compare;
+mod copy;
 mod export;
 #[cfg(test)]
 mod fake;
@@ -154,6 +155,8 @@ enum AdminCommand {
     },
     /// Load RDB files of Redis or Valkey into the cluster
     Import(import::Import),
+    /// Copy a running Redis or Valkey with SCAN and DUMP; exact only if its writers are stopped
+    Copy(copy::CopyArgs),
 }
 
 /// Returns the role's command-line definition.
@@ -192,6 +195,9 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
     if let AdminCommand::Import(import) = &admin.verb {
         return import.run(Cluster::find_or_standalone(admin));
     }
+    if let AdminCommand::Copy(args) = &admin.verb {
+        return copy::run(&Cluster::find_or_standalone(admin)?, args);
+    }
     // Verify the whole backup before contacting any node.
     let verified = match &admin.verb {
         AdminCommand::VerifyBackup { dir } => return restore::verify(dir)?.report(),
@@ -209,6 +215,7 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         AdminCommand::Recover { .. }
         | AdminCommand::VerifyBackup { .. }
         | AdminCommand::Import(_)
+        | AdminCommand::Copy(_)
         | AdminCommand::Compare(_) => Ok(()),
         AdminCommand::Backup { dir, skip_tables, timeout } => {
             backup::take(&cluster, dir, skip_tables, seconds(timeout))
