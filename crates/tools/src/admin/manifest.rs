@@ -1,8 +1,8 @@
 //! The backup manifest. A directory is a complete backup only if it has one.
 //!
 //! The manifest lists every backup file with its size, key count and checksum. It also has a
-//! checksum of its own, so that a missing or altered entry is detected. It contains password hashes,
-//! so only its owner can read it.
+//! checksum of its own, so that a missing or altered entry is detected. It contains password
+//! hashes, so only its owner can read it.
 
 use super::settings::Overrides;
 use quorate_commands::stats::runs;

@@ -300,7 +300,7 @@ impl KeyCheck {
             // The size is unknown, so use the smallest page.
             _ => PAGE_BYTES,
         };
-        // Equal HyperLogLogs may differ in length, and the length of a hash includes expired fields.
+        // Equal HyperLogLogs may differ in length, and a hash's length includes expired fields.
         let may_differ =
             self.kind == "hash" || (self.kind == "string" && theirs.max(ours) <= PAGE_BYTES);
         if !may_differ {
@@ -349,8 +349,8 @@ impl KeyCheck {
         Ok(Some(Step::Probe { side, cursor, elements }))
     }
 
-    /// Returns the step that follows a page of a set or hash. The cluster has no further elements if
-    /// it has all of the source's and the lengths are equal. Otherwise it is scanned too.
+    /// Returns the step that follows a page of a set or hash. The cluster has no further elements
+    /// if it has all of the source's and the lengths are equal. Otherwise it is scanned too.
     fn after_page(&self, side: usize, cursor: Vec<u8>) -> Option<Step> {
         if cursor != b"0" {
             return Some(Step::Scan { side, cursor });
