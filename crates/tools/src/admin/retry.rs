@@ -6,7 +6,7 @@
 use super::Cluster;
 use crate::client::link::Link;
 use crate::output;
-use quorate_resp::Value;
+use quorate_resp::{Value, encode_request};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -104,10 +104,10 @@ impl RetryingClient<'_> {
             Some(link) => link,
             None => self.connect()?,
         };
+        let mut encoded = Vec::new();
+        requests.iter().for_each(|request| encode_request(request, &mut encoded));
         let mut exchange = || {
-            for request in requests {
-                link.send(request)?;
-            }
+            link.send_encoded(&encoded)?;
             requests.iter().map(|_| link.receive()).collect()
         };
         let answers: Result<Vec<Value>, _> = exchange();
