@@ -129,14 +129,15 @@ def follow(bench):
         call(source.port, "SET", marker, 1)
         return wait_until("the follower has caught up", has_arrived, CATCH_UP_TIMEOUT)
 
-    def followed(seed):
-        summary = bench.generate(source, sets, seed)
-        seconds = summary["ops"] / summary["ops_per_second"] + catch_up(f"round:{seed}")
-        return summary["ops"] / seconds
+    def rate(server, seed):
+        summary = bench.generate(server, sets, seed)
+        if not summary["ops"]:
+            raise Failure("no operation completed in a run: increase --seconds")
+        seconds = summary["ops"] / summary["ops_per_second"]
+        return summary["ops"] / (seconds + (catch_up(f"round:{seed}") if server is source else 0))
 
     catch_up("start")
-    rates = bench.interleave(
-        followed, lambda seed: bench.generate(cluster, sets, seed)["ops_per_second"])
+    rates = bench.interleave(partial(rate, source), partial(rate, cluster))
     bench.report.add(str(sets), "throughput", "op/s", *rates, goal=at_least(0.8))
 
 
