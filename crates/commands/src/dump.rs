@@ -141,17 +141,21 @@ fn pieces(large: &Large, bytes: usize) -> impl Iterator<Item = Vec<u8>> {
 }
 
 fn piece_payload(encoding: Encoding, progress: u64, piece: &[u8]) -> Vec<u8> {
-    positioned_payload(PIECE, encoding, progress, |bytes| bytes.extend_from_slice(piece))
+    positioned_payload(PIECE, encoding, progress, piece.len(), |bytes| {
+        bytes.extend_from_slice(piece)
+    })
 }
 
-/// Returns a payload of type [`PIECE`] or [`STREAM_PART`], whose piece `write` appends.
+/// Returns a payload of type [`PIECE`] or [`STREAM_PART`], whose piece of about `capacity` bytes
+/// `write` appends.
 fn positioned_payload(
     code: u8,
     encoding: Encoding,
     progress: u64,
+    capacity: usize,
     write: impl FnOnce(&mut Vec<u8>),
 ) -> Vec<u8> {
-    let mut payload = PayloadWriter::new(code, 0);
+    let mut payload = PayloadWriter::new(code, capacity + 9);
     payload.raw(&[encoding.number()]);
     payload.raw(&progress.to_le_bytes());
     write(payload.bytes_mut());

@@ -1,7 +1,7 @@
 //! Reads the lengths and strings of a payload or an RDB file, as [`payload`](super::payload)
 //! describes them.
 //!
-//! No length in the input causes an allocation. A buffer grows only as its bytes arrive, so a
+//! No length alone causes an allocation. A buffer grows as its bytes arrive, so a
 //! corrupt length ends in a failure at the end of the input.
 
 use super::crc64::{self, crc64};
@@ -22,6 +22,9 @@ pub(super) const VALKEY_VERSION: u16 = 80;
 const BUFFER_BYTES: usize = 64 << 10;
 /// The number of compressed bytes that are expanded in one step. They yield at most 352 KiB.
 const COMPRESSED_STEP_BYTES: usize = 4 << 10;
+
+/// The number of bytes of a string after which space is reserved for up to 64 MiB more.
+const TRUSTED_BYTES: usize = 1 << 20;
 
 /// The header of a string, which precedes its body.
 #[derive(Clone, Copy, Debug)]
@@ -190,7 +193,14 @@ impl<'a> PayloadReader<'a> {
 
     /// Decodes the body of a string and appends it to `out`.
     pub(super) fn append_body(&mut self, head: StringHead, out: &mut Vec<u8>) -> Option<()> {
-        self.read_body(head, out, &mut |_, _| ())
+        let start = out.len();
+        self.read_body(head, out, &mut |out, _| {
+            // Repeated doubling would use twice the memory of a long string.
+            let read = out.len() - start;
+            if read >= TRUSTED_BYTES {
+                out.reserve((head.len() - read).min(RESTORED_BYTES_MAX));
+            }
+        })
     }
 
     /// Decodes the body of a string. Passes its leading chunks of `chunk_bytes` bytes to `emit`

@@ -79,7 +79,7 @@ impl ValuePart {
     pub fn into_piece(self, position: u64) -> Option<Vec<u8>> {
         let large = build_large(self.0)?;
         let code = if matches!(large, Large::Stream(_)) { STREAM_PART } else { PIECE };
-        Some(positioned_payload(code, large.encoding(), position, |bytes| {
+        Some(positioned_payload(code, large.encoding(), position, large.bytes(), |bytes| {
             let mut next = Some(0);
             while let Some(at) = next {
                 next = large.piece(at, usize::MAX, bytes);

@@ -1,8 +1,9 @@
 //! A writer that pipelines idempotent commands to a cluster, and retries them.
 //!
-//! The writer has one *lane* per node: a connection and its unacknowledged batches. A write goes to
-//! the lane of the node that led its partition at the start, which saves a hop. A lane has up to
-//! two batches in flight, so the nodes work while the caller prepares the next.
+//! The writer has one *lane* per partition: a connection and its unacknowledged batches. A lane
+//! starts at the partition's leader, which saves a hop. All writes that a node reads at once then
+//! share one log entry, which halves its CPU time compared with one connection per node. A lane has
+//! up to two batches in flight, so the nodes work while the caller prepares the next.
 //!
 //! After a lost connection or a transient error, a lane sends its unacknowledged writes again,
 //! through another node. The first attempt may still be executed, even after later writes. Every
@@ -15,6 +16,9 @@ use quorate_cluster::slots::{SLOTS, SlotRanges};
 use quorate_resp::{Value, encode_request};
 use std::collections::VecDeque;
 use std::time::Duration;
+
+/// The maximum number of lanes. Beyond it, neighbouring partitions share a lane.
+const LANES_MAX: u16 = 24;
 
 /// The number of writes at which a batch is sent.
 const BATCH_WRITES: usize = 2048;
@@ -32,9 +36,8 @@ pub(super) const KEY_EXISTS: &str = "the key already exists";
 /// A pipelining writer. It must not be used after an error, except for [`Writer::resume_position`].
 pub(super) struct Writer<'a> {
     lanes: Vec<Lane<'a>>,
-    partitions: SlotRanges,
-    /// The index of each partition's lane.
-    routes: Vec<usize>,
+    /// The slots of each lane.
+    slots: SlotRanges,
     /// The table of all unacknowledged writes.
     table: TableIndex,
     /// The number of items of the caller's input that precede the current item.
@@ -46,18 +49,21 @@ impl<'a> Writer<'a> {
     pub(super) fn new(cluster: &'a Cluster, timeout: Duration) -> Writer<'a> {
         let mut statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
         let count = statuses.find_map(|status| status["partitions"].as_u64()).unwrap_or(1);
-        let count = count.clamp(1, SLOTS.into()) as u16;
-        let reachable = cluster.nodes.iter().position(|node| node.status.is_some()).unwrap_or(0);
-        // The leaders of the first storage class are a good guess for the other classes.
-        let route = |partition| {
-            let leader = cluster.leader(partition);
-            cluster.nodes.iter().position(|node| Some(node.id) == leader).unwrap_or(reachable)
+        let partitions = count.clamp(1, SLOTS.into()) as u16;
+        let slots = SlotRanges::new(partitions.min(LANES_MAX));
+        let lane = |lane: u16| {
+            // The leaders of the first storage class are a good guess for the other classes.
+            let partition = u32::from(lane) * u32::from(partitions) / u32::from(slots.partitions());
+            let leader = cluster.leader(partition as u16);
+            let client = RetryingClient::new(cluster, timeout);
+            Lane::new(match cluster.nodes.iter().position(|node| Some(node.id) == leader) {
+                Some(node) => client.starting_at(node),
+                None => client,
+            })
         };
-        let lane = |node| Lane::new(RetryingClient::new(cluster, timeout).starting_at(node));
         Writer {
-            lanes: (0..cluster.nodes.len()).map(lane).collect(),
-            partitions: SlotRanges::new(count),
-            routes: (0..count).map(route).collect(),
+            lanes: (0..slots.partitions()).map(lane).collect(),
+            slots,
             table: TableIndex::default(),
             position: 0,
         }
@@ -138,8 +144,8 @@ impl<'a> Writer<'a> {
     }
 
     fn lane(&mut self, args: &[impl AsRef<[u8]>]) -> &mut Lane<'a> {
-        let partition = self.partitions.partition_of_key(args.get(1).map_or(&[], AsRef::as_ref));
-        &mut self.lanes[self.routes[usize::from(partition.0)]]
+        let lane = self.slots.partition_of_key(args.get(1).map_or(&[], AsRef::as_ref));
+        &mut self.lanes[usize::from(lane.0)]
     }
 }
 
@@ -179,7 +185,12 @@ impl<'a> Lane<'a> {
 
     /// Sends the open batch, and waits for the earlier ones.
     fn send(&mut self, table: TableIndex) -> Result<(), String> {
-        self.settle(table, usize::from(self.open.bytes.len() <= IN_FLIGHT_BYTES_MAX))
+        if self.open.bytes.len() <= IN_FLIGHT_BYTES_MAX {
+            return self.settle(table, 1);
+        }
+        // The allocator would retain the buffers of a huge element, and may be unable to reuse them.
+        quorate_sys::memory::release_free_memory();
+        self.settle(table, 0)
     }
 
     /// Sends the open batch, and waits until at most `left` batches are unacknowledged.
