@@ -236,7 +236,9 @@ fn incomplete_exports_fail_visibly() {
     assert!(err.contains("hash fields in 1 key (\"session\" in table 0)"), "{err}");
     assert!(err.contains("concurrent values in 1 key (\"cart\" in table 1)"), "{err}");
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
-    assert_eq!(finish_sync(begin_sync(port)), None);
+    run_all(&mut client, &["REPLCONF capa eof rdb-only 1"]);
+    assert!(client.call("SYNC").starts_with("-ERR an RDB file cannot represent concurrent values"));
+    run_all(&mut client, &["RESET", "SELECT 1"]);
     cluster.wait_log(1, &["export to client", "\"cart\" in table 1"]);
     export(&cluster, &dir, &["--target", "valkey-9", "--skip-tables", "1"]);
     assert!(fs::read(&file).unwrap().starts_with(b"VALKEY080"));

@@ -39,7 +39,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 /// The options of a connection's `SYNC`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SyncOptions {
-    /// Whether the client accepts a file that ends with a marker, instead of starting with its size.
+    /// Whether the client accepts an end marker in place of the file's size.
     accepts_marker: bool,
     /// Whether the client expects no commands after the file.
     is_rdb_only: bool,

@@ -124,7 +124,7 @@ pub struct NodeStats {
 }
 
 impl NodeStats {
-    /// Returns the reply to `LASTSAVE`, in Unix seconds. As in Redis, it is initially the start time.
+    /// Returns the reply to `LASTSAVE`, in Unix seconds. As in Redis, it begins as the start time.
     pub fn last_save(&self) -> u64 {
         self.saved_at.max(self.started_at).0 / 1000
     }

@@ -17,6 +17,7 @@ use quorate_commands::plan::{self, Plan};
 use quorate_commands::reply::Reply;
 use quorate_commands::spec;
 use quorate_resp::{Value, backup_images};
+use std::fmt::Display;
 use std::io;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -49,38 +50,35 @@ impl Session {
         Ok(())
     }
 
-    /// Sends the cluster's data as an RDB file, and ends the Session. If the export cannot start,
-    /// appends an error reply instead.
+    /// Sends the cluster's data as an RDB file, and ends the Session. If the export fails before
+    /// its first byte, appends an error reply instead.
     pub(super) async fn send_rdb(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
         let mut random = [0; 20];
         aws_lc_rs::rand::fill(&mut random).map_err(|_| io::Error::other("no random numbers"))?;
         let marker: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
         // The backup's name has 16 digits.
         let name = &marker[..16];
-        let sent = match self.begin_export(name).await? {
-            Ok(source) => Ok(self.stream_rdb(source, &marker).await),
+        let before = self.output.sent();
+        let outcome = match self.begin_export(name).await? {
+            Ok(source) => self.stream_rdb(source, &marker).await,
             Err(refused) => Err(refused),
         };
         if !self.state.client.sync.omits_keys {
             // If this fails, the partitions drop their images once they are idle.
             self.call_cluster(["CLUSTER", "RELEASE", name].into_iter().collect()).await?;
         }
-        let (id, address) = (self.state.client.id, self.state.client.address.clone());
-        match sent {
-            Err(refused) => {
-                Reply::new(out, false).error(&refused);
-                Ok(())
-            }
-            Ok(Err(error)) => {
-                log::warn!(target: "backup", "export to client {id} at {address} failed: {error}");
-                Err(error)
-            }
-            Ok(Ok(())) => {
-                log::info!(target: "backup", "exported an RDB file to client {id} at {address}");
-                self.write_part(marker.as_bytes()).await?;
-                Err(io::Error::other("the RDB file is complete"))
-            }
+        let (id, address) = (self.state.client.id, &self.state.client.address);
+        let Err(error) = outcome else {
+            log::info!(target: "backup", "exported an RDB file to client {id} at {address}");
+            self.write_part(marker.as_bytes()).await?;
+            return Err(io::Error::other("the RDB file is complete"));
+        };
+        log::warn!(target: "backup", "export to client {id} at {address} failed: {error}");
+        if self.output.sent() > before {
+            return Err(io::Error::other(error));
         }
+        Reply::new(out, false).error(&error);
+        Ok(())
     }
 
     /// Starts the backup, and reads the function libraries as of the same moment.
@@ -109,19 +107,29 @@ impl Session {
     }
 
     /// Writes the reply to `SYNC`, except for the final marker.
-    async fn stream_rdb(&mut self, source: ExportSource, marker: &str) -> io::Result<()> {
-        self.write_part(format!("$EOF:{marker}\r\n").as_bytes()).await?;
+    async fn stream_rdb(&mut self, source: ExportSource, marker: &str) -> Result<(), Refused> {
+        fn refused(error: impl Display) -> Refused {
+            format!("ERR {error}")
+        }
         let exporter = Exporter::spawn(source, self.worker.limits().backup);
-        let mut chunk = Vec::new();
+        // The header waits for the first part, so that an early failure gets an error reply.
+        let (mut header, mut chunk) = (Some(format!("$EOF:{marker}\r\n")), Vec::new());
         loop {
             let mono = (self.worker.setup.clock)().mono;
             let step = exporter.send(Advance { chunk: std::mem::take(&mut chunk), mono }).await;
-            match step.map_err(|_| stopping())?.map_err(io::Error::other)? {
-                ExportStep::Read(request) => match self.call_cluster(request).await? {
-                    Value::Bulk(bytes) => chunk = bytes,
-                    other => return Err(io::Error::other(error_text(other))),
-                },
-                ExportStep::Write(bytes) => self.write_part(&bytes).await?,
+            match step.map_err(refused)?.map_err(refused)? {
+                ExportStep::Read(request) => {
+                    chunk = match self.call_cluster(request).await.map_err(refused)? {
+                        Value::Bulk(chunk) => chunk,
+                        other => return Err(error_text(other)),
+                    };
+                }
+                ExportStep::Write(bytes) => {
+                    if let Some(header) = header.take() {
+                        self.write_part(header.as_bytes()).await.map_err(refused)?;
+                    }
+                    self.write_part(&bytes).await.map_err(refused)?;
+                }
                 ExportStep::Done => return Ok(()),
             }
         }

@@ -160,7 +160,7 @@ impl Export {
             })?;
         }
         if self.stale > 0 {
-            // Time the interval from the end of a refresh, so that slow refreshes leave time for work.
+            // The interval starts after a refresh, so that slow refreshes leave time for work.
             self.refreshed = None;
         } else if mono.saturating_sub(*self.refreshed.get_or_insert(mono)) >= REFRESH_MS {
             (self.stale, self.refreshed) = (self.images.len(), None);

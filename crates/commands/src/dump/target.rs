@@ -15,9 +15,9 @@ pub enum RdbTarget {
     Valkey8,
     /// Valkey's RDB version 80, which has its own format for field expiry. Redis does not load it.
     Valkey9,
-    /// The header of Redis 7.0, with a later format of Redis for each value that needs one. A server
-    /// loads the file unless it meets a type that it does not know. This suits a client that cannot
-    /// state its version.
+    /// The header of Redis 7.0, with a later format of Redis for each value that needs one. A
+    /// server loads the file unless it meets a type that it does not know. This suits a client that
+    /// cannot state its version.
     Lossless,
 }
 

@@ -1,4 +1,4 @@
-//! Tests of the export against in-memory partitions. Process tests load its files into real servers.
+//! Tests of the export against in-memory partitions.
 
 use super::*;
 use crate::dump::crc64::crc64;
