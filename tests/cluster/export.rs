@@ -1,7 +1,10 @@
 //! Tests of `admin export`, `redis-cli --rdb` and `SAVE`. The ignored tests load the files into
 //! real servers.
 
-use crate::harness::{Client, Cluster, StopOnDrop, TIMEOUT, dial, eventually, expect, read_to_end};
+use crate::harness::{
+    Client, Cluster, Process, Protocol, StopOnDrop, TIMEOUT, dial, eventually, expect, free_port,
+    read_to_end, run,
+};
 use crate::operations::{admin, admin_ok};
 use crate::sources::{EXPIRY, OTHER_DATABASE, REDIS_7, REDIS_8, Source, VALKEY, fill};
 use std::collections::BTreeMap;
@@ -150,6 +153,30 @@ fn real_servers_load_every_type_and_encoding() {
 }
 
 #[test]
+#[ignore = "needs Redis and Valkey: run ./test.sh redis"]
+fn files_of_real_servers_survive_import_and_export() {
+    let (cluster, dir) = (Cluster::start(), TempDir::new().unwrap());
+    let import = |file: &Path| {
+        run_all(&mut cluster.connect(1), &["FLUSHALL", "FUNCTION FLUSH"]);
+        admin_ok(&cluster, &["import", file.to_str().unwrap()]);
+    };
+    // Neither of the newer servers can load the other's files.
+    let moves = [
+        (REDIS_7, "redis-7.0", REDIS_7),
+        (REDIS_8, "valkey-9", VALKEY),
+        (VALKEY, "redis-7.4", REDIS_8),
+    ];
+    for (from, target, to) in moves {
+        let source = Source::start(from);
+        source.fill();
+        import(&source.save());
+        // The second pass checks that an export can be imported.
+        import(&export(&cluster, &dir, &["--target", target]));
+        assert_holds_samples(to, &export(&cluster, &dir, &["--target", target]), from != REDIS_7);
+    }
+}
+
+#[test]
 #[ignore = "needs redis-server and redis-cli: run ./test.sh redis"]
 fn export_is_one_moment_of_strong_tables_and_merges_eventual_replicas() {
     let (cluster, dir) = (Cluster::start_with(TABLES), TempDir::new().unwrap());
@@ -275,6 +302,19 @@ fn incomplete_exports_fail_visibly() {
     assert!(client.call("SYNC").starts_with("-TRYAGAIN another backup"));
     cluster.kill(2);
     assert_eq!(finish_sync(stalled), None);
+}
+
+#[test]
+fn standalone_server_is_exported_through_its_client_port() {
+    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let (port_text, file) = (port.to_string(), dir.path().join("export.rdb"));
+    let args = ["server", "--port", &port_text, "--dir", dir.path().to_str().unwrap()];
+    let _server = Process::start(&args, &dir.path().join("log"));
+    eventually("the server accepts a write", TIMEOUT, || {
+        Client::connect(port, Protocol::Resp2).ok()?.query(&["SET", "key", "value"]).ok()
+    });
+    let (code, out, err) = run(&["admin", "--port", &port_text, "export", file.to_str().unwrap()]);
+    assert!(code == Some(0) && out.starts_with("exported 1 keys"), "{out}{err}");
 }
 
 #[test]

@@ -204,7 +204,10 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         AdminCommand::Restore { dir, .. } => Some(restore::verify(dir)?),
         _ => None,
     };
-    let cluster = Cluster::find(admin)?;
+    let cluster = match &admin.verb {
+        AdminCommand::Export(_) => Cluster::find_or_standalone(admin)?,
+        _ => Cluster::find(admin)?,
+    };
     let seconds = |timeout: &u16| Duration::from_secs((*timeout).into());
     match &admin.verb {
         AdminCommand::Status { verify: true, .. } => verify::compare(cluster),
