@@ -24,6 +24,15 @@ const TABLES: &str = "tables:
   - { index: 4, replicas: 1, durability: none }
 ";
 
+/// Starts three nodes with [`TABLES`]. Each storage class and each eventual replica multiplies the
+/// number of partitions, so there are only three to begin with.
+fn start_with_tables() -> Cluster {
+    let mut cluster = Cluster::new(3);
+    cluster.write("cluster.yaml", &(cluster.yaml(cluster.name(), 3) + TABLES));
+    cluster.start_all();
+    cluster
+}
+
 /// Runs `admin export` with `options`, and returns the new file in `dir`.
 #[track_caller]
 fn export(cluster: &Cluster, dir: &TempDir, options: &[&str]) -> PathBuf {
@@ -179,7 +188,7 @@ fn files_of_real_servers_survive_import_and_export() {
 #[test]
 #[ignore = "needs redis-server and redis-cli: run ./test.sh redis"]
 fn export_is_one_moment_of_strong_tables_and_merges_eventual_replicas() {
-    let (cluster, dir) = (Cluster::start_with(TABLES), TempDir::new().unwrap());
+    let (cluster, dir) = (start_with_tables(), TempDir::new().unwrap());
     let (mut client, fetched) = (cluster.connect(1), dir.path().join("fetched.rdb"));
     let accounts: Vec<String> = (0..40).map(|n| format!("account{n}")).collect();
     client.mset_all(&accounts, "0").unwrap();
@@ -241,7 +250,7 @@ fn export_is_one_moment_of_strong_tables_and_merges_eventual_replicas() {
 
 #[test]
 fn incomplete_exports_fail_visibly() {
-    let (mut cluster, dir) = (Cluster::start_with(TABLES), TempDir::new().unwrap());
+    let (mut cluster, dir) = (start_with_tables(), TempDir::new().unwrap());
     let (mut client, port) = (cluster.connect(1), cluster.ports(1).client);
     let file = dir.path().join("export.rdb");
     let refusal = |cluster: &Cluster, options: &[&str]| {
