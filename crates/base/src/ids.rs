@@ -45,6 +45,18 @@ impl TableIndex {
         (usize::from(index) < TABLES).then_some(TableIndex(index))
     }
 
+    /// Like [`TableIndex::new`], but also returns the catalog, whose keys a transaction may lock.
+    #[inline]
+    pub fn new_stored(index: u8) -> Option<TableIndex> {
+        (usize::from(index) < STORED_TABLES).then_some(TableIndex(index))
+    }
+
+    /// Deserialises a client table or the catalog. The derived implementation rejects the catalog.
+    pub fn deserialize_stored<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        TableIndex::new_stored(u8::deserialize(from)?)
+            .ok_or_else(|| serde::de::Error::custom("invalid table: must be 0 to 16"))
+    }
+
     /// Returns the index as a `usize`, for arrays of length [`TABLES`].
     #[inline]
     pub fn index(self) -> usize {

@@ -14,7 +14,7 @@
 //! `quorate_store::tables::KeyHasher`). The keys of one partition have similar slots, so such a
 //! hash table would be unbalanced.
 
-use quorate_base::ids::{PartitionId, Slot, TABLES, TableIndex, TableSet};
+use quorate_base::ids::{PartitionId, STORED_TABLES, Slot, TABLES, TableIndex, TableSet};
 use std::ops::RangeInclusive;
 
 /// The number of slots.
@@ -136,14 +136,15 @@ impl SlotRanges {
 pub struct SlotMap {
     slot_ranges: SlotRanges,
     /// For each table, the first partition id that requests use: that of its storage class, or a
-    /// virtual id for an eventual table.
-    first: [u16; TABLES],
+    /// virtual id for an eventual table. The catalog's entry, which places checkpoints, equals
+    /// that of table 0.
+    first: [u16; STORED_TABLES],
     /// For each table, the first partition that stores it. It differs from `first` only for an
     /// eventual table, where it is the first partition of the table's first replica.
     first_stored: [u16; TABLES],
     classes: u16,
     /// For each eventual table, its number of replicas. It is 0 for a strong table.
-    eventual_replicas: [u8; TABLES],
+    eventual_replicas: [u8; STORED_TABLES],
 }
 
 impl SlotMap {
@@ -158,7 +159,9 @@ impl SlotMap {
             first[table.index()] = class * slot_ranges.partitions;
             classes = classes.max(class + 1);
         }
-        SlotMap { slot_ranges, first, first_stored: first, classes, eventual_replicas: [0; TABLES] }
+        let (first_stored, eventual_replicas) = (first, [0; STORED_TABLES]);
+        let first = std::array::from_fn(|table| first[table % TABLES]);
+        SlotMap { slot_ranges, first, first_stored, classes, eventual_replicas }
     }
 
     /// Marks some tables as eventual. For such a table, `describe` returns its number of replicas,
@@ -170,8 +173,9 @@ impl SlotMap {
         describe: impl Fn(TableIndex) -> Option<(u8, u16)>,
     ) -> SlotMap {
         self.classes = classes as u16;
-        for table in TableIndex::all() {
-            if let Some((replicas, first)) = describe(table) {
+        for table in TableIndex::stored() {
+            let like = if table == TableIndex::CATALOG { TableIndex::default() } else { table };
+            if let Some((replicas, first)) = describe(like) {
                 self.first[table.index()] = first;
                 self.eventual_replicas[table.index()] = replicas;
             }

@@ -6,6 +6,7 @@
 //! statistics, because a client that follows `MOVED` expects the map to agree at once.
 
 use super::argv::{Argv, ArgvBuf};
+use super::checkpoint;
 use super::client::{Client, SessionAction};
 use super::holds;
 use super::node_query::{NodeQuery, NodeReplyFormat, StatsFn, WorkerRequest};
@@ -13,7 +14,7 @@ use super::rename::table_index;
 use super::reply::Reply;
 use super::spec::{
     ADMIN, CONNECTION, CommandGroup, DANGEROUS, Doc, FAST, LOADING, Merge, NO_KEYS, NO_MULTI,
-    NOSCRIPT, READONLY, Run, STALE, Spec, Split, TableScope, WRITE, data,
+    NOSCRIPT, READONLY, Run, STALE, Spec, Split, TableScope, WRITE, data, data_with_keys,
 };
 use super::stats::{NodeInfo, NodeStats, PartitionInfo};
 use super::{Call, NOT_AN_INTEGER, SYNTAX};
@@ -48,6 +49,8 @@ const LIST_HOLDS: Split =
 
 #[rustfmt::skip]
 const CLUSTER: &[Spec] = &[
+    Spec { name: "checkpoint", arity: -3, flags: WRITE | ADMIN | NOSCRIPT, keys: NO_KEYS, run: data_with_keys(checkpoint::CODE.0, checkpoint::run, Split::Gather, checkpoint::visit_keys),
+        doc: Doc { complexity: "O(1)", ..doc("7.0.0", "Returns or conditionally replaces a position of admin follow. Makes a transaction roll back on any error.", "number [expected new]") } },
     Spec { name: "countkeysinslot", arity: 3, flags: READONLY | STALE, keys: NO_KEYS, run: data(91, count_keys, Split::Slot),
         doc: doc("3.0.0", "Counts the selected table's keys in a slot.", "slot") },
     Spec { name: "getkeysinslot", arity: 4, flags: READONLY | STALE, keys: NO_KEYS, run: data(92, get_keys, Split::Slot),

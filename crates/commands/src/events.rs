@@ -6,6 +6,7 @@
 //! events depend on their arguments or differ between keys.
 
 use super::Call;
+use super::checkpoint;
 use super::spec::{self, CODES, Data, READONLY, Spec};
 use super::strings::{self, msetex};
 use quorate_base::ids::TableIndex;
@@ -173,6 +174,9 @@ pub(super) fn run_with_events(
 ) {
     if spec.flags & spec::SCRIPTING != 0 {
         // A script effect records its events when it runs the command that it wraps.
+        return run(call);
+    }
+    if data.code == checkpoint::CODE {
         return run(call);
     }
     if spec.access() == Access::Read {

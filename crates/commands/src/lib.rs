@@ -60,6 +60,7 @@ mod bits;
 pub mod blocked;
 mod blocking;
 pub mod catalog;
+pub mod checkpoint;
 pub mod client;
 mod cluster;
 pub mod cluster_mode;

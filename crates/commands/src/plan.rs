@@ -12,6 +12,7 @@ use super::Redis;
 use super::acl::AclCommand;
 use super::argv::Argv;
 use super::blocking;
+use super::checkpoint;
 use super::cluster;
 use super::eventual;
 use super::pubsub::PubSubCall;
@@ -238,6 +239,11 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
         }
         Split::Streams => return streams(spec, data, argv, place),
         Split::Single | Split::Quorum | Split::PerKey(_) | Split::Gather => {}
+    }
+    if data.code == checkpoint::CODE
+        && !place.slot_map.share_partitions(place.table, TableIndex::CATALOG)
+    {
+        return Plan::Rejected("ERR checkpoints are stored with table 0: SELECT 0 first".into());
     }
     if data.visit_keys.is_some() {
         return gather(spec, data, argv, place);

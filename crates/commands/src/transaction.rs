@@ -20,12 +20,14 @@
 //! - Connection, node and scan commands run in order after the commit. Their replies keep their
 //!   positions in the `EXEC` reply.
 //!
-//! - A command that fails puts an error at its position. The other commands still commit.
+//! - A command that fails puts an error at its position. The other commands still commit,
+//!   unless the transaction contains a [`checkpoint`].
 //!
 //! The transaction also includes the watched keys. Their partitions compare versions once all locks
 //! are held.
 
 use super::argv::{Argv, ArgvBuf};
+use super::checkpoint;
 use super::client::Client;
 use super::eventual;
 use super::keys::EXISTS;
@@ -35,7 +37,7 @@ use super::reply::Reply;
 use super::server::flushes;
 use super::spec::{
     ALLOW_BUSY, CommandGroup, Control, Data, Doc, FAST, KEYS, LOADING, Merge, NO_KEYS, NOSCRIPT,
-    Run, SKIP_SLOWLOG, STALE, Spec, Split, TableScope,
+    Run, SKIP_SLOWLOG, STALE, Spec, Split, TableScope, full_name,
 };
 use super::stats::NodeStats;
 use super::tracking::visit_keys_read;
@@ -304,7 +306,13 @@ impl Queue {
     /// Returns whether the transaction is not aborted and calls a script. The session runs such a
     /// transaction through the script engine, and must not pass it to [`Queue::plan`].
     pub fn calls_scripts(&self) -> bool {
-        !self.is_aborted && self.commands.iter().any(|(spec, _)| spec.callee().is_some())
+        let calls = self.commands.iter().any(|(spec, _)| spec.callee().is_some());
+        calls && !self.is_aborted && !self.has_checkpoint()
+    }
+
+    fn has_checkpoint(&self) -> bool {
+        let mut operations = self.commands.iter().filter_map(|(spec, _)| spec.data());
+        operations.any(|data| data.code == checkpoint::CODE)
     }
 
     /// Returns the queued commands in order.
@@ -364,11 +372,18 @@ impl Queue {
         // Connection commands run after the commit, but affect the commands queued after them:
         // `SELECT` changes the table. Simulate them on a copy of the client.
         let mut client = client.clone();
-        let mut draft = ExecBuilder::default();
+        let is_all_or_nothing = self.has_checkpoint();
+        let mut draft = ExecBuilder { is_all_or_nothing, ..ExecBuilder::default() };
         for (spec, argv_buf) in self.commands {
             let place = RoutingContext { table: client.table, resp3: client.resp3, ..*place };
             client.dry_run(spec, argv_buf.argv(), stats);
-            draft.add(spec, argv_buf, &place);
+            let step = draft.draft(spec, argv_buf, &place);
+            if is_all_or_nothing && let Some(reason) = step.obstacle_to_rollback() {
+                return Exec::Rejected(format!(
+                    "EXECABORT Transaction discarded because of: {reason}"
+                ));
+            }
+            draft.steps.push(step);
         }
         draft.finish(watching, place.slot_map)
     }
@@ -385,6 +400,8 @@ struct ExecBuilder {
     steps: Vec<DraftStep>,
     writes: bool,
     gathers: bool,
+    /// Whether a failed command rolls back the transaction.
+    is_all_or_nothing: bool,
     /// A copy of the operations on whole partitions, which the partitions run even in a
     /// read-modify-write.
     whole: BTreeMap<PartitionId, Batch>,
@@ -444,16 +461,30 @@ enum DraftStep {
     },
 }
 
+impl DraftStep {
+    /// Returns the reason why the step cannot be part of an all-or-nothing transaction: it has
+    /// already failed, or it would run outside the commit.
+    fn obstacle_to_rollback(&self) -> Option<String> {
+        match self {
+            DraftStep::Data(..) => None,
+            DraftStep::Ready(reply) => {
+                Some(String::from_utf8_lossy(reply.strip_prefix(b"-")?).trim_end().to_owned())
+            }
+            DraftStep::Deferred(spec, args) if spec.name == "select" => {
+                table_index(args.argv().get(1)).err().map(String::from)
+            }
+            DraftStep::Deferred(spec, _) | DraftStep::KeyCount { late: (spec, _), .. } => Some(
+                format!("ERR '{}' cannot be combined with CLUSTER CHECKPOINT", full_name(spec)),
+            ),
+        }
+    }
+}
+
 /// The split strategy that identifies `DBSIZE`.
 const COUNTS: Split =
     Split::AllPartitions { over: TableScope::Table, merge: Merge::Sum, locked: false };
 
 impl ExecBuilder {
-    fn add(&mut self, spec: &'static Spec, argv_buf: ArgvBuf, place: &RoutingContext<'_>) {
-        let step = self.draft(spec, argv_buf, place);
-        self.steps.push(step);
-    }
-
     fn draft(
         &mut self,
         spec: &'static Spec,
@@ -499,7 +530,8 @@ impl ExecBuilder {
                 .entry(partition)
                 .or_default()
                 .push(LockRequest { key: lock_key, access: spec.access() });
-            if spec.access() == Access::Write {
+            // An all-or-nothing transaction has no `DBSIZE` to correct.
+            if spec.access() == Access::Write && !self.is_all_or_nothing {
                 touched.touch(exists(table, key, place), key);
             }
         });
@@ -685,7 +717,8 @@ impl ExecBuilder {
         };
         let evaluated = if self.gathers { self.unsplit } else { Batch::new() };
         let parts = self.parts.into_iter().collect();
-        let work = TxnRequest { mode, parts, coordinator_ops: evaluated, is_all_or_nothing: false };
+        let is_all_or_nothing = self.is_all_or_nothing;
+        let work = TxnRequest { mode, parts, coordinator_ops: evaluated, is_all_or_nothing };
         Exec::Run(work, ExecReplyPlan { steps })
     }
 }
@@ -694,6 +727,9 @@ impl ExecBuilder {
 /// partitions. After a `SWAPDB`, the name may refer to a key of any of those tables.
 fn in_all_tables(lock_request: &LockRequest, slot_map: &SlotMap) -> Vec<LockRequest> {
     let LockKey::Key(own, key) = &lock_request.key else { return Vec::new() };
+    if *own == TableIndex::CATALOG {
+        return vec![lock_request.clone()];
+    }
     let tables = TableIndex::all().filter(|table| slot_map.share_partitions(*own, *table));
     let lock_request =
         |table| LockRequest { key: LockKey::Key(table, key.clone()), access: Access::Write };

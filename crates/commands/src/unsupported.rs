@@ -22,7 +22,12 @@ pub(crate) const UNSUPPORTED: &[(&str, &str)] = &[
         "writes are logged continuously; use CLUSTER SNAPSHOT to compact the log, or \
          `quorate --role admin backup` for a copy",
     ),
-    ("REPLICAOF, SLAVEOF, CLUSTER REPLICATE", "set `replicas` in cluster.yaml"),
+    (
+        "REPLICAOF, SLAVEOF",
+        "replicate from Redis with `quorate --role admin follow redis://HOST:PORT`; between \
+         Quorate nodes, set `replicas` in cluster.yaml",
+    ),
+    ("CLUSTER REPLICATE", "set `replicas` in cluster.yaml"),
     ("PSYNC", NO_REPLICATION),
     ("CLIENT IMPORT-SOURCE", "copy data with SCAN, DUMP and RESTORE"),
     ("FAILOVER, CLUSTER FAILOVER", "failover is automatic; use CLUSTER TRANSFER to move a leader"),

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyState {
     /// The table.
+    #[serde(deserialize_with = "TableIndex::deserialize_stored")]
     pub table: TableIndex,
     /// The key.
     #[serde(with = "serde_bytes")]

@@ -239,7 +239,7 @@ impl<'a> LockRequestRef<'a> {
         let access = if access == 0 { Access::Read } else { Access::Write };
         let key = match table {
             WHOLE => None,
-            table => Some((TableIndex::new(table)?, key)),
+            table => Some((TableIndex::new_stored(table)?, key)),
         };
         Some((LockRequestRef { access, key }, rest))
     }

@@ -37,7 +37,10 @@ pub enum LockKey {
     /// Every key of every table of the partition.
     Whole,
     /// One key of one table.
-    Key(TableIndex, #[serde(with = "serde_bytes")] Vec<u8>),
+    Key(
+        #[serde(deserialize_with = "TableIndex::deserialize_stored")] TableIndex,
+        #[serde(with = "serde_bytes")] Vec<u8>,
+    ),
 }
 
 /// The part of a transaction that runs on one partition.
@@ -99,8 +102,7 @@ pub struct TxnRequest {
     /// The operations that the Coordinator itself evaluates in [`Mode::ReadModifyWrite`] and
     /// [`Mode::Conditional`]. Empty in other modes.
     pub coordinator_ops: Batch,
-    /// In [`Mode::Write`], whether the operations are pieces of one command: if any of them fails,
-    /// none takes effect.
+    /// Whether no operation takes effect if any of them fails, as for the pieces of one command.
     pub is_all_or_nothing: bool,
 }
 

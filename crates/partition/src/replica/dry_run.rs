@@ -100,7 +100,9 @@ impl<M: StateMachine> Replica<M> {
             self.tables.begin(timestamp, Access::Read);
             self.scratch.begin(timestamp, Access::Write);
             // If tables may be swapped, the same key of any other table may end up in this one.
-            for from in TableIndex::all().filter(|from| whole || *from == table) {
+            for from in TableIndex::stored()
+                .filter(|from| *from == table || whole && *from != TableIndex::CATALOG)
+            {
                 self.scratch.install(self.tables.key_state(from, key));
             }
         });
