@@ -56,6 +56,8 @@ mod failover;
 mod failpoints;
 #[path = "cluster/faults.rs"]
 mod faults;
+#[path = "cluster/follow.rs"]
+mod follow;
 #[path = "cluster/formation.rs"]
 mod formation;
 #[path = "cluster/harness.rs"]

@@ -10,6 +10,7 @@ mod copy;
 mod export;
 #[cfg(test)]
 mod fake;
+mod follow;
 mod functions;
 mod image;
 mod import;
@@ -116,6 +117,10 @@ enum AdminCommand {
     },
     /// Write one moment of the whole cluster as an RDB file for Redis or Valkey
     Export(export::ExportArgs),
+    /// Copy a live Redis or Valkey server, and apply its writes until the cut-over
+    Follow(follow::FollowOptions),
+    /// Pause writes at a followed server, wait for lag zero, and stop the follower
+    Cutover(follow::cutover::CutoverOptions),
     /// Force a stopped node to continue alone in partitions that have permanently lost their quorum
     Recover {
         /// ID of the surviving node; it must be stopped, with its data directory on this machine
@@ -214,6 +219,8 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         AdminCommand::Status { json, .. } => show::status(&cluster, *json),
         AdminCommand::TransferLeader { partition, node } => transfer(&cluster, *partition, *node),
         AdminCommand::Snapshot => snapshot(&cluster),
+        AdminCommand::Follow(options) => follow::run(cluster, options),
+        AdminCommand::Cutover(options) => follow::cutover::run(&cluster, options),
         // Handled earlier, because they may contact no node or have their own exit codes.
         AdminCommand::Recover { .. }
         | AdminCommand::VerifyBackup { .. }
@@ -249,6 +256,8 @@ struct Node {
     /// The complete `authorization` header line for `/status` requests, or an empty string if there
     /// is no token or password.
     authorization: String,
+    /// Requests that must succeed on each new connection of a retrying client before it is used.
+    greeting: Vec<retry::Request>,
     status: Option<Json>,
     /// The error message, if the node is reachable but rejected the status request.
     refusal: Option<String>,

@@ -151,6 +151,12 @@ impl RetryingClient<'_> {
                 (self.timeout / IO_TIMEOUT_DIVISOR).clamp(IO_TIMEOUT_MIN, IO_TIMEOUT_MAX),
             );
         link.connect().map_err(|error| error.to_string())?;
+        for request in &node.greeting {
+            let reply = link.send(request).and_then(|()| link.receive());
+            if let Value::Error(error) = reply.map_err(|error| error.to_string())? {
+                return Err(error);
+            }
+        }
         Ok(link)
     }
 

@@ -1,0 +1,319 @@
+//! `admin follow`: replicates a live Redis or Valkey server into the cluster.
+//!
+//! The follower attaches to each shard of the source as a replica. It has no state of its own: the
+//! position in each shard's stream is a *checkpoint* in the cluster.
+//!
+//! ```text
+//!          PSYNC                                      MULTI
+//! source ---------> spool ---> snapshot: loader       CLUSTER CHECKPOINT shard old new
+//!        <---------  on   ---> stream:   batches ---> writes...                        --> cluster
+//!        ACK offset disk                              EXEC
+//! ```
+//!
+//! Each write of the source is applied exactly once, because:
+//!
+//! 1. A batch commits together with the checkpoint that follows it.
+//! 2. The commit requires the checkpoint that precedes it. A resent or delayed transaction, or that
+//!    of a replaced follower, therefore changes nothing.
+//! 3. A failed command rolls back its batch, so a restart meets the same command again.
+//!
+//! Expiry and eviction are suspended in the cluster until the [`cutover`]. As on a Redis replica,
+//! keys disappear when the source's deletions arrive.
+
+mod checkpoint;
+pub(super) mod cutover;
+mod fence;
+mod lag;
+mod psync;
+mod shard;
+mod spool;
+mod stream;
+mod target;
+mod topology;
+
+use super::progress::{Progress, Unit};
+use super::source::SourceOptions;
+use super::{Cluster, show};
+use crate::client::link::Link;
+use crate::output;
+use checkpoint::{Checkpoint, Phase};
+use clap::Args;
+use lag::Lag;
+use quorate_base::ids::TABLES;
+use quorate_resp::Value;
+use shard::ShardFollower;
+use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::time::Duration;
+use stream::Commands;
+use target::{HOLD, Swap, Target, strong_classes};
+use tokio::time::Instant;
+use topology::{Head, REQUEST_TIMEOUT, Topology};
+
+/// The interval between samples of the source's offset, and so the resolution of the lag.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The interval between checks of the checkpoints' owner and of a Redis Cluster's slots.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The number of attempts to replace checkpoints that a running follower keeps advancing.
+const SWAP_ATTEMPTS: usize = 20;
+
+const TAKEN_OVER: &str = "another follower has taken over";
+
+const SLOTS_MOVED: &str = "slots are moving or have moved between the source's shards: finish the \
+                           resharding, and start again with `follow --force`";
+
+#[derive(Debug, Args)]
+pub(super) struct FollowOptions {
+    #[command(flatten)]
+    source: SourceOptions,
+    /// Delete the cluster's keys and functions, and start the migration again
+    #[arg(long)]
+    force: bool,
+    /// Directory for the data that has been received but not applied; by default, the system's
+    /// temporary directory
+    #[arg(long, value_name = "DIR")]
+    spool_dir: Option<PathBuf>,
+    /// Stop reading from the source while this many MiB are spooled
+    #[arg(long, default_value_t = 16_384, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
+    spool_limit: u32,
+    /// Give up after this many seconds without the source or the cluster
+    #[arg(long, default_value_t = 600, value_name = "SECONDS")]
+    timeout: u16,
+}
+
+/// The reason that a shard's follower cannot continue on its connection.
+#[derive(Debug, PartialEq, Eq)]
+enum Stop {
+    /// The source is unavailable, and the follower reconnects.
+    Disconnected(String),
+    /// The checkpoint in the cluster is not the expected one.
+    Superseded,
+    /// The cluster has rolled back a transaction.
+    Rejected(String),
+    /// The operator must act.
+    Fatal(String),
+}
+
+impl Stop {
+    fn reason(self) -> String {
+        match self {
+            Stop::Disconnected(reason) | Stop::Rejected(reason) | Stop::Fatal(reason) => reason,
+            Stop::Superseded => "another process has changed the checkpoint".into(),
+        }
+    }
+}
+
+impl From<String> for Stop {
+    fn from(reason: String) -> Stop {
+        Stop::Fatal(reason)
+    }
+}
+
+/// The settings and counters that the threads of a follower share.
+struct Shared {
+    cluster: Cluster,
+    timeout: Duration,
+    spool_dir: PathBuf,
+    /// The limit of each shard's spool.
+    spool_bytes: u64,
+    /// Each shard's committed offset, or 0 until its snapshot is loaded.
+    committed: Vec<AtomicU64>,
+    /// Whether each shard is connected and past its snapshot.
+    is_streaming: Vec<AtomicBool>,
+    /// The bytes of all streams that this process has applied.
+    applied: AtomicU64,
+}
+
+/// Follows the source until the cut-over.
+pub(super) fn run(cluster: Cluster, options: &FollowOptions) -> Result<(), String> {
+    let topology = Topology::discover(&options.source)?;
+    let timeout = Duration::from_secs(options.timeout.into());
+    let (shards, spool_dir) = (topology.shards.len(), options.spool_dir.clone());
+    let spool_dir = spool_dir.unwrap_or_else(std::env::temp_dir);
+    spool::spool(spool_dir.clone(), 1).0.write(b"probe")?;
+    for class in strong_classes(&cluster).filter(|class| class["durability"] == "none") {
+        output::eprint_line(&format!(
+            "warning: tables {} lose keys when a node restarts, and the follower cannot notice",
+            class["tables"]
+        ));
+    }
+    let checkpoints = take_over(&mut Target::new(&cluster, timeout), &topology, options.force)?;
+    fence::close_loads(&cluster, None);
+    let owner = checkpoints[0].owner;
+    let shared = Arc::new(Shared {
+        cluster,
+        timeout,
+        spool_dir,
+        spool_bytes: (u64::from(options.spool_limit) << 20) / shards as u64,
+        committed: (0..shards).map(|_| AtomicU64::new(0)).collect(),
+        is_streaming: (0..shards).map(|_| AtomicBool::new(false)).collect(),
+        applied: AtomicU64::new(0),
+    });
+    // The threads are not joined: after one shard's error, the process exits. That is as safe as a
+    // crash.
+    let (finish, finished) = mpsc::sync_channel(shards);
+    for (index, checkpoint) in checkpoints.into_iter().enumerate() {
+        let (shared, topology, finish) = (shared.clone(), topology.clone(), finish.clone());
+        let follow = move || {
+            let _ = finish.send(ShardFollower::new(&shared, index, topology, checkpoint).run());
+        };
+        std::thread::Builder::new().spawn(follow).map_err(|error| error.to_string())?;
+    }
+    drop(finish);
+    supervise(&shared, owner, topology, &finished).map_err(|reason| {
+        format!(
+            "{reason}\nExpiry stays suspended in the cluster, so that `follow` can resume. To \
+             abandon the migration, run CLUSTER UNHOLD {HOLD}."
+        )
+    })?;
+    show("the cut-over has ended the migration")
+}
+
+/// Makes this process the owner of all checkpoints, which stops any earlier follower. Returns the
+/// new checkpoints.
+fn take_over(
+    target: &mut Target<'_>,
+    topology: &Topology,
+    force: bool,
+) -> Result<Vec<Checkpoint>, String> {
+    let owner = RandomState::new().hash_one(std::process::id());
+    let mut flush = Commands::default();
+    if force {
+        flush.push(&["FLUSHALL"]);
+    }
+    for _ in 0..SWAP_ATTEMPTS {
+        let stored = target.checkpoints(topology.shards.len())?;
+        if !force && stored[0].is_none() {
+            check_empty(target)?;
+        }
+        let claim = |old: &Option<_>| match force {
+            // An earlier load can write until it is fenced, so each shard is cleared once more.
+            true => {
+                Ok(Checkpoint { phase: Phase::Loading, ..Checkpoint::new(owner, topology.layout) })
+            }
+            false => claim(old.as_ref(), owner, topology.layout),
+        };
+        let claimed = stored.iter().map(claim).collect::<Result<Vec<_>, _>>()?;
+        let is_resuming = claimed.iter().any(|one| one.phase == Phase::Streaming);
+        if is_resuming {
+            target.check_hold()?;
+        }
+        let swaps = stored.iter().zip(&claimed).enumerate();
+        let swaps = swaps.map(|(shard, (old, new))| Swap { shard, old: old.as_ref(), new });
+        match target.commit(&swaps.collect::<Vec<_>>(), &flush) {
+            Err(Stop::Superseded) => continue,
+            committed => committed.map_err(Stop::reason)?,
+        }
+        if force {
+            target.call(0, &["FUNCTION", "FLUSH"])?;
+        }
+        if !is_resuming {
+            target.set_hold("HOLD")?;
+        }
+        return Ok(claimed);
+    }
+    Err("another follower is running: stop it first".into())
+}
+
+/// Returns the checkpoint with which `owner` continues from `stored`.
+fn claim(stored: Option<&Checkpoint>, owner: u64, layout: u32) -> Result<Checkpoint, String> {
+    match stored {
+        None => Ok(Checkpoint::new(owner, layout)),
+        Some(Checkpoint { phase: Phase::Done, .. }) => {
+            Err("the cluster has been cut over, and may \
+             have newer data than the source: pass --force to delete its keys and start again"
+                .into())
+        }
+        Some(stored) if stored.layout != layout => Err(SLOTS_MOVED.into()),
+        Some(stored) => Ok(Checkpoint { owner, sequence: 0, ..stored.clone() }),
+    }
+}
+
+fn check_empty(target: &mut Target<'_>) -> Result<(), String> {
+    for table in 0..TABLES as u64 {
+        if let Value::Int(keys @ 1..) = target.call(table, &["DBSIZE"])? {
+            return Err(format!(
+                "the cluster is not empty (table {table} has {keys} keys): pass --force to delete \
+                 all its keys first"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Reports the lag until a shard's follower finishes, and returns that follower's result. One
+/// transaction cuts over all shards, so the first result is that of the migration.
+fn supervise(
+    shared: &Shared,
+    owner: u64,
+    mut topology: Topology,
+    finished: &Receiver<Result<(), String>>,
+) -> Result<(), String> {
+    let mut shards: Vec<(Option<Link>, Lag)> = Vec::new();
+    shards.resize_with(topology.shards.len(), Default::default);
+    let (begun, mut refreshed_at, mut progress) = (Instant::now(), Instant::now(), None);
+    loop {
+        match finished.recv_timeout(SAMPLE_INTERVAL) {
+            Ok(result) => return result,
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return Err("the follower has crashed".into()),
+        }
+        if refreshed_at.elapsed() >= CHECK_INTERVAL {
+            // A load that has been fenced would retry until its timeout.
+            if shared.is_streaming.iter().any(|is| !is.load(Ordering::Relaxed))
+                && let Ok(Some(stored)) = Target::new(&shared.cluster, Duration::ZERO).checkpoint(0)
+                && stored.owner != owner
+            {
+                return Err(TAKEN_OVER.into());
+            }
+            if let Err(Stop::Fatal(reason)) = topology.refresh() {
+                return Err(reason);
+            }
+            refreshed_at = Instant::now();
+        }
+        let (mut bytes, mut age, mut unknown) = (0, Duration::ZERO, None);
+        for (index, (link, lag)) in shards.iter_mut().enumerate() {
+            let source = &topology.shards[index].primary;
+            link.take_if(|link| link.address() != source.to_string());
+            *link = link.take().or_else(|| source.link(REQUEST_TIMEOUT).ok());
+            let Some(head) = link.as_mut().and_then(|link| Head::read(link).ok()) else {
+                (*link, unknown) = (None, Some(format!("lag unknown, {source} is unreachable")));
+                continue;
+            };
+            let committed = shared.committed[index].load(Ordering::Relaxed);
+            let (own_bytes, own_age) = lag.sample(begun.elapsed(), head.offset, committed);
+            (bytes, age) = (bytes + own_bytes, age.max(own_age));
+            if !shared.is_streaming[index].load(Ordering::Relaxed) {
+                unknown = Some(format!("lag unknown, {source} is not streaming"));
+            }
+        }
+        if unknown.is_some() && progress.is_none() {
+            continue;
+        }
+        let progress =
+            progress.get_or_insert_with(|| Progress::new("following", Unit::Bytes, None));
+        let lag = format!("lag {bytes} bytes, {:.1} s", age.as_secs_f64());
+        progress.set_detail(&unknown.unwrap_or(lag));
+        progress.set_position(shared.applied.load(Ordering::Relaxed));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unfinished_migration_of_the_same_shards_is_resumed() {
+        let stored = Checkpoint { phase: Phase::Streaming, ..Checkpoint::new(1, 7).next() };
+        let expected = Checkpoint { phase: Phase::Streaming, ..Checkpoint::new(2, 7) };
+        assert_eq!(claim(Some(&stored), 2, 7), Ok(expected));
+        assert_eq!(claim(Some(&stored), 2, 8), Err(SLOTS_MOVED.into()));
+        let done = Checkpoint { phase: Phase::Done, ..stored };
+        assert!(claim(Some(&done), 2, 7).unwrap_err().contains("has been cut over"));
+    }
+}

@@ -1,0 +1,248 @@
+//! The follower's requests to the cluster: checkpoints, the transactions that replace them, and
+//! the hold that suspends expiry.
+
+use super::Stop;
+use super::checkpoint::Checkpoint;
+use super::stream::Commands;
+use crate::admin::retry::{Request, RetryingClient, is_transient};
+use crate::admin::{Cluster, unexpected_reply};
+use quorate_commands::checkpoint::STALE;
+use quorate_resp::Value;
+use serde_json::Value as Json;
+use std::time::Duration;
+
+/// The name under which expiry and eviction are suspended.
+pub(super) const HOLD: &str = "follow";
+
+/// The replacement of one shard's checkpoint.
+pub(super) struct Swap<'a> {
+    pub(super) shard: usize,
+    pub(super) old: Option<&'a Checkpoint>,
+    pub(super) new: &'a Checkpoint,
+}
+
+/// A connection to the cluster. Each method retries until the timeout, on any node.
+pub(super) struct Target<'a> {
+    cluster: &'a Cluster,
+    client: RetryingClient<'a>,
+}
+
+/// The result of one attempt to commit.
+#[derive(Debug, PartialEq, Eq)]
+enum Outcome {
+    Committed,
+    /// The transaction may or may not have been committed.
+    Retry(String),
+    /// A checkpoint did not have the expected value.
+    Stale,
+    /// The transaction was rolled back, because of the command at this index if there is one.
+    Rejected(Option<usize>, String),
+}
+
+impl<'a> Target<'a> {
+    pub(super) fn new(cluster: &'a Cluster, timeout: Duration) -> Target<'a> {
+        Target { cluster, client: RetryingClient::new(cluster, timeout) }
+    }
+
+    /// Sends an idempotent command to a table, and returns its reply. An error reply is an error.
+    pub(super) fn call(&mut self, table: u64, args: &[impl AsRef<[u8]>]) -> Result<Value, String> {
+        let requests = [select(table), args.iter().map(|arg| arg.as_ref().to_vec()).collect()];
+        self.client.record_progress();
+        loop {
+            let reason = match self.client.call_once(&requests) {
+                Err(lost) => lost,
+                Ok(mut replies) => match first_error(&replies) {
+                    Some((_, error)) if is_transient(error) => error.to_owned(),
+                    Some((_, error)) => return Err(error.to_owned()),
+                    None => return Ok(replies.pop().unwrap_or(Value::Nil)),
+                },
+            };
+            self.client.back_off(&reason)?;
+        }
+    }
+
+    /// Sends commands once. Returns the first error reply, or the reason that replies are missing.
+    pub(super) fn send_once(&mut self, commands: &Commands) -> Result<(), String> {
+        let replies = self.exchange(commands)?;
+        first_error(&replies).map_or(Ok(()), |(_, error)| Err(error.to_owned()))
+    }
+
+    /// Returns a shard's checkpoint, or `None` if it has never been written.
+    pub(super) fn checkpoint(&mut self, shard: usize) -> Result<Option<Checkpoint>, String> {
+        match self.call(0, &["CLUSTER", "CHECKPOINT", &shard.to_string()])? {
+            Value::Bulk(text) if text.is_empty() => Ok(None),
+            Value::Bulk(text) => {
+                let text = String::from_utf8_lossy(&text);
+                Checkpoint::parse(&text).map(Some).ok_or_else(|| {
+                    format!("checkpoint {shard} is unreadable ({text:?}): set it to \"\"")
+                })
+            }
+            other => Err(unexpected_reply(&other)),
+        }
+    }
+
+    /// Returns the checkpoints of the first `shards` shards.
+    pub(super) fn checkpoints(&mut self, shards: usize) -> Result<Vec<Option<Checkpoint>>, String> {
+        (0..shards).map(|shard| self.checkpoint(shard)).collect()
+    }
+
+    /// Replaces checkpoints and applies `writes`, atomically and once.
+    pub(super) fn commit(&mut self, swaps: &[Swap<'_>], writes: &Commands) -> Result<(), Stop> {
+        let mut queue = Commands::default();
+        for Swap { shard, old, new } in swaps {
+            let old = old.map(Checkpoint::to_string).unwrap_or_default();
+            queue.push(&["CLUSTER", "CHECKPOINT", &shard.to_string(), &old, &new.to_string()]);
+        }
+        queue.bytes.extend_from_slice(&writes.bytes);
+        queue.count += writes.count;
+        queue.push(&["EXEC"]);
+        self.client.record_progress();
+        loop {
+            match self.attempt(&queue) {
+                Outcome::Committed => return Ok(()),
+                Outcome::Retry(reason) => self.client.back_off(&reason)?,
+                Outcome::Stale => {
+                    // An earlier attempt, whose reply was lost, may have replaced the checkpoint.
+                    let Some(Swap { shard, new, .. }) = swaps.first() else { return Ok(()) };
+                    let is_ours = self.checkpoint(*shard)?.as_ref() == Some(*new);
+                    return if is_ours { Ok(()) } else { Err(Stop::Superseded) };
+                }
+                Outcome::Rejected(index, error) => {
+                    let command = index.and_then(|index| queue.describe(index));
+                    let command = command.unwrap_or_else(|| "the transaction".into());
+                    return Err(Stop::Rejected(format!("the cluster rejects {command}: {error}")));
+                }
+            }
+        }
+    }
+
+    fn attempt(&mut self, queue: &Commands) -> Outcome {
+        // Wait for the reply to `MULTI`. If it were rejected, pipelined writes would run unguarded.
+        let replies = match self.client.call_once(&[select(0), vec!["MULTI".into()]]) {
+            Ok(replies) => match first_error(&replies) {
+                Some((_, error)) => return failure(None, error),
+                None => self.exchange(queue),
+            },
+            lost => lost,
+        };
+        replies.map_or_else(Outcome::Retry, |replies| outcome(&replies))
+    }
+
+    /// Sends commands once on the current connection, and returns their replies. After an error,
+    /// the next request goes to another node.
+    fn exchange(&mut self, commands: &Commands) -> Result<Vec<Value>, String> {
+        let replies: Result<Vec<Value>, String> = self
+            .client
+            .send_encoded(&commands.bytes)
+            .and_then(|()| (0..commands.count).map(|_| self.client.receive()).collect());
+        if !replies.as_ref().is_ok_and(|replies| first_error(replies).is_none()) {
+            self.client.disconnect();
+        }
+        replies
+    }
+
+    /// Suspends or resumes expiry and eviction in all strong tables. `verb` is `HOLD` or `UNHOLD`.
+    pub(super) fn set_hold(&mut self, verb: &str) -> Result<(), String> {
+        let mut tables = first_tables(self.cluster);
+        tables.try_for_each(|table| self.call(table, &["CLUSTER", verb, HOLD]).map(drop))
+    }
+
+    /// Fails if an operator has removed the hold, because keys may have expired since.
+    pub(super) fn check_hold(&mut self) -> Result<(), String> {
+        for table in first_tables(self.cluster) {
+            let holds = self.call(table, &["CLUSTER", "HOLDS"])?;
+            if !matches!(holds, Value::Array(names) if names.contains(&Value::Bulk(HOLD.into()))) {
+                return Err(format!(
+                    "the hold '{HOLD}' was removed from table {table}, so keys may have expired: \
+                     start again with `follow --force`"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the storage classes of strong tables, as `/status` describes them.
+pub(super) fn strong_classes(cluster: &Cluster) -> impl Iterator<Item = &Json> {
+    let status = cluster.nodes.iter().find_map(|node| node.status.as_ref());
+    let classes = status.and_then(|status| status["tables"].as_array());
+    classes.into_iter().flatten().filter(|class| class["mode"] == "strong")
+}
+
+/// Returns one table of each strong storage class. A hold covers a whole class.
+fn first_tables(cluster: &Cluster) -> impl Iterator<Item = u64> {
+    strong_classes(cluster).filter_map(|class| class["tables"][0].as_u64())
+}
+
+fn select(table: u64) -> Request {
+    vec!["SELECT".into(), table.to_string().into()]
+}
+
+/// Interprets the replies to the queued commands and to `EXEC`.
+fn outcome(replies: &[Value]) -> Outcome {
+    match (first_error(replies), replies.last()) {
+        (Some((at, error)), _) => failure((at + 1 < replies.len()).then_some(at), error),
+        (None, Some(Value::Array(results))) => {
+            first_error(results).map_or(Outcome::Committed, |(at, error)| failure(Some(at), error))
+        }
+        (None, _) => Outcome::Rejected(None, "unexpected reply to EXEC".into()),
+    }
+}
+
+fn failure(index: Option<usize>, error: &str) -> Outcome {
+    match error {
+        STALE => Outcome::Stale,
+        _ if is_transient(error) => Outcome::Retry(error.into()),
+        _ => Outcome::Rejected(index, error.into()),
+    }
+}
+
+fn first_error(replies: &[Value]) -> Option<(usize, &str)> {
+    replies.iter().enumerate().find_map(|(at, reply)| match reply {
+        Value::Error(error) => Some((at, error.as_str())),
+        _ => None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::fake;
+
+    /// Commits `INCR a` against a node that sends `execs` in turn as its replies to `EXEC`, and
+    /// reports `stored` as the checkpoint. An empty reply closes the connection.
+    fn commit(execs: &[&str], stored: &Checkpoint) -> Result<(), Stop> {
+        let (mut execs, stored) = (execs.iter(), stored.to_string());
+        let mut answer = |_, args: &[Vec<u8>]| {
+            let reply = match (&args[0][..], args.len()) {
+                (b"EXEC", _) => execs.next().unwrap().to_string(),
+                (b"CLUSTER", 3) => format!("${}\r\n{stored}\r\n", stored.len()),
+                _ => "+OK\r\n".into(),
+            };
+            (!reply.is_empty()).then(|| reply.into_bytes())
+        };
+        fake::cluster(&mut answer, |cluster| {
+            let mut writes = Commands::default();
+            writes.push(&["INCR", "a"]);
+            let swap = Swap { shard: 0, old: None, new: &Checkpoint::new(1, 0) };
+            Target::new(cluster, Duration::from_secs(60)).commit(&[swap], &writes)
+        })
+    }
+
+    #[test]
+    fn unknown_outcome_is_resolved_by_the_checkpoint() {
+        let (ours, theirs) = (Checkpoint::new(1, 0), Checkpoint::new(2, 0));
+        let stale = format!("*2\r\n-{STALE}\r\n-WRONGTYPE of the second run\r\n");
+        assert_eq!(commit(&["", "-UNKNOWN\r\n", &stale], &ours), Ok(()));
+        assert_eq!(commit(&["", &stale], &theirs), Err(Stop::Superseded));
+        assert_eq!(commit(&["-TRYAGAIN\r\n", "*2\r\n+OK\r\n:1\r\n"], &theirs), Ok(()));
+    }
+
+    #[test]
+    fn rejection_names_the_command() {
+        let rejected = |text: &str| Err(Stop::Rejected(format!("the cluster rejects {text}")));
+        let any = Checkpoint::new(1, 0);
+        assert_eq!(commit(&["*2\r\n+OK\r\n-ERR no\r\n"], &any), rejected("INCR \"a\": ERR no"));
+        assert_eq!(commit(&["-EXECABORT\r\n"], &any), rejected("the transaction: EXECABORT"));
+    }
+}

@@ -1,0 +1,88 @@
+//! The shards of the source. A server without cluster mode is its own only shard.
+
+use super::checkpoint::layout;
+use super::{SLOTS_MOVED, Stop};
+use crate::admin::call;
+use crate::admin::source::{Shard, Source, SourceOptions, info};
+use crate::client::link::Link;
+use quorate_resp::Value;
+use std::time::Duration;
+
+/// The timeout for a request to the source, other than `PSYNC`.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The shards, ordered by their first slot. A shard's index is the number of its checkpoint.
+#[derive(Clone)]
+pub(super) struct Topology {
+    seed: Source,
+    pub(super) shards: Vec<Shard>,
+    /// The digest of the shards' slots, which must not change during a migration.
+    pub(super) layout: u32,
+}
+
+impl Topology {
+    pub(super) fn discover(options: &SourceOptions) -> Result<Topology, String> {
+        let seed = options.source()?;
+        if let Some(database @ 1..) = seed.database {
+            return Err(format!("all databases are followed: remove /{database} from the URL"));
+        }
+        let shards = seed.shards()?;
+        let mut topology = Topology { seed, layout: layout(&shards), shards };
+        topology.check_slots()?;
+        Ok(topology)
+    }
+
+    pub(super) fn is_sharded(&self) -> bool {
+        self.shards.len() > 1
+    }
+
+    /// Finds the current primaries, which change in a failover.
+    pub(super) fn refresh(&mut self) -> Result<(), Stop> {
+        if !self.is_sharded() {
+            return Ok(());
+        }
+        let primaries = self.shards.iter().map(|shard| &shard.primary);
+        let shards = primaries.chain([&self.seed]).find_map(|node| node.shards().ok());
+        let shards = shards
+            .ok_or_else(|| Stop::Disconnected("no node reports a primary for all slots".into()))?;
+        if layout(&shards) != self.layout {
+            return Err(Stop::Fatal(SLOTS_MOVED.into()));
+        }
+        self.shards = shards;
+        Ok(())
+    }
+
+    /// Fails if a slot has moved or is moving. Each shard's stream is applied independently, so the
+    /// old shard's deletion of a moved key could follow the new shard's write.
+    pub(super) fn check_slots(&mut self) -> Result<(), String> {
+        self.refresh().map_err(Stop::reason)?;
+        for Shard { primary, .. } in self.shards.iter().filter(|_| self.is_sharded()) {
+            // A node lists its own importing and migrating slots in brackets.
+            let nodes = call(&mut primary.link(REQUEST_TIMEOUT)?, &["CLUSTER", "NODES"])?;
+            if matches!(nodes, Value::Bulk(text) if text.windows(2).any(|pair| pair == b" [")) {
+                return Err(SLOTS_MOVED.into());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The end of a server's replication stream.
+pub(super) struct Head {
+    /// The replication ID. Redis reports it from version 4.
+    pub(super) history: Option<String>,
+    pub(super) offset: u64,
+    pub(super) is_primary: bool,
+}
+
+impl Head {
+    pub(super) fn read(link: &mut Link) -> Result<Head, String> {
+        let mut fields = info(link, "replication")?;
+        let offset = fields.get("master_repl_offset").and_then(|offset| offset.parse().ok());
+        Ok(Head {
+            offset: offset.ok_or_else(|| format!("{}: INFO has no offset", link.address()))?,
+            history: fields.remove("master_replid"),
+            is_primary: fields.get("role").is_some_and(|role| role == "master"),
+        })
+    }
+}
