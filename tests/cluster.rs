@@ -84,6 +84,8 @@ mod payloads;
 mod peers;
 #[path = "cluster/pipelines.rs"]
 mod pipelines;
+#[path = "cluster/propagation.rs"]
+mod propagation;
 #[path = "cluster/pubsub.rs"]
 mod pubsub;
 #[path = "cluster/reboots.rs"]

@@ -9,14 +9,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// A running `admin follow`, with a log of its own.
-struct Follower {
-    process: Process,
+pub struct Follower {
+    pub process: Process,
     log: PathBuf,
     _dir: tempfile::TempDir,
 }
 
 impl Follower {
-    fn start(cluster: &Cluster, url: &str, options: &[&str]) -> Follower {
+    pub fn start(cluster: &Cluster, url: &str, options: &[&str]) -> Follower {
         let config = cluster.write("follow.txt", "").with_file_name("cluster.yaml");
         let dir = tempfile::TempDir::new().unwrap();
         let (config, log) = (config.to_string_lossy(), dir.path().join("log"));
@@ -44,7 +44,7 @@ impl Follower {
 
     /// Waits until the follower has committed everything that the source has now.
     #[track_caller]
-    fn catch_up(&mut self, source: &Source) {
+    pub fn catch_up(&mut self, source: &Source) {
         let mut client = source.connect();
         let goal = number(&client.call("INFO replication"), "master_repl_offset:");
         self.until("the follower catches up", |_| {

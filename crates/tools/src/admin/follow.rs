@@ -25,6 +25,7 @@ pub(super) mod cutover;
 mod fence;
 mod lag;
 mod psync;
+mod rewrite;
 mod shard;
 mod spool;
 mod stream;

@@ -6,6 +6,7 @@
 //! the position after a batch is a valid place to resume.
 
 use super::checkpoint::Position;
+use super::rewrite::rewrite;
 use crate::admin::retry::Request;
 use crate::admin::show_key;
 use quorate_base::ids::TABLES;
@@ -75,7 +76,8 @@ enum Step {
     Select(u64),
     /// A heartbeat or a request for an acknowledgement. It only advances the offset.
     Control,
-    Write,
+    /// A write, with its replacement if the cluster does not accept the original.
+    Write(Option<Request>),
     /// `FLUSHALL` or `FLUSHDB` on one shard of a Redis Cluster, with the databases that it empties.
     ClearShard(Range<u64>),
     Publish,
@@ -154,13 +156,13 @@ fn read_unit(
             Step::Multi => is_open = true,
             Step::Exec => is_open = false,
             Step::Select(selected) => database = selected,
-            Step::Write if database >= TABLES as u64 => {
+            Step::Write(_) if database >= TABLES as u64 => {
                 return Err(format!(
                     "{} writes to database {database}, but there are only {TABLES} tables",
                     describe(argv)
                 ));
             }
-            Step::ClearShard(_) if unit.iter().any(|(step, _)| matches!(step, Step::Write)) => {
+            Step::ClearShard(_) if unit.iter().any(|(step, _)| matches!(step, Step::Write(_))) => {
                 return Err("a transaction writes and then flushes one shard, which cannot be \
                             applied in order: start again with --force"
                     .into());
@@ -178,7 +180,7 @@ fn read_unit(
 fn classify(argv: Argv<'_>, database: u64, is_shard: bool) -> Result<Step, String> {
     let is = |name: &str| argv.name().eq_ignore_ascii_case(name.as_bytes());
     Ok(match () {
-        () if is("set") => Step::Write,
+        () if is("set") => Step::Write(None),
         () if is("multi") => Step::Multi,
         () if is("exec") => Step::Exec,
         () if is("ping") || is("replconf") => Step::Control,
@@ -197,7 +199,7 @@ fn classify(argv: Argv<'_>, database: u64, is_shard: bool) -> Result<Step, Strin
                 .into());
         }
         () if is_shard && is("restore-asking") => return Err(super::SLOTS_MOVED.into()),
-        () => Step::Write,
+        () => Step::Write(rewrite(argv)),
     })
 }
 
@@ -234,7 +236,12 @@ impl Builder {
         match step {
             Step::Multi | Step::Exec | Step::Control => {}
             Step::Select(database) => self.batch.end.database = database,
-            Step::Write => self.add_write(request),
+            Step::Write(None) => self.add_write(request),
+            Step::Write(Some(replacement)) => {
+                let mut request = Vec::new();
+                encode_request(&replacement, &mut request);
+                self.add_write(&request);
+            }
             Step::Publish => self.batch.messages.push_encoded(request),
             Step::Catalog(request) => self.batch.catalog.push(request),
             Step::ClearShard(tables) => self.batch.cleared.extend(tables),
