@@ -49,7 +49,7 @@ clients() {
 
 frameworks() {
     step "frameworks, with and without node failures"
-    require node npm ruby sidekiq go haproxy
+    require node npm ruby sidekiq go haproxy redis-server
     python_tests frameworks
 }
 

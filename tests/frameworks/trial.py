@@ -71,12 +71,12 @@ class Program:
         self.node = node
         self.log = trial.directory / f"{self.name}.log"
         self.command = [runtime(app)[0], *["run"] * app.endswith(".go"), APPS / app, role]
-        self.environment = os.environ | GO | trial.environment | {
+        self.environment = os.environ | GO | {
             "APP_PORTS": json.dumps(trial.cluster.client_ports),
             "APP_NODE": str(node),
             "APP_JOURNAL": str(trial.journal(app).path),
             "APP_KILLS": json.dumps(trial.kills),
-        }
+        } | trial.environment
         self.start()
 
     def start(self):

@@ -32,7 +32,9 @@ function worker() {
   // Each kill may stall the same job. By default a job fails when it stalls for the second time.
   const stalls = { lockDuration: LEASE * 1000, stalledInterval: 1000, maxStalledCount: 10 };
   const waits = { runRetryDelay: 200, drainDelay: 1 };
-  new Worker("jobs", run, { connection, ...stalls, ...waits }).on("error", noteError);
+  const jobs = new Worker("jobs", run, { connection, ...stalls, ...waits }).on("error", noteError);
+  // A graceful shutdown finishes the current job, so that it does not run again elsewhere.
+  process.on("SIGTERM", () => jobs.close().then(() => process.exit(0)));
 }
 
 main({ producer, worker });
