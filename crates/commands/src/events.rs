@@ -388,6 +388,7 @@ mod tests {
             "flushall",
             "hold",
             "unhold",
+            "checkpoint",
             "flushdb",
             "getex",
             "lmove",
