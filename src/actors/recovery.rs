@@ -188,8 +188,12 @@ pub fn force_new_cluster(
     boot: &str,
     clock: Millis,
 ) -> Result<Vec<ForcedReplica>> {
-    let RecoveredState { mut directory, mut log, snapshots, latest, groups, .. } =
+    let RecoveredState { mut directory, mut log, snapshots, latest, mut groups, .. } =
         open(config, node, boot, clock)?;
+    // Opening leaves the entries on disk. The forced changes must follow them, not replace them.
+    for (id, group) in &mut groups {
+        group.entries = log.read_entries(*id, group.covered + 1, u64::MAX, usize::MAX)?;
+    }
     let all = plan_forced_replicas(config, node, lost, &directory, (&snapshots, &latest), groups)?;
     let mut records = Records::default();
     for ForcedReplica { id, recovery } in &all {
