@@ -178,7 +178,15 @@ impl<M: StateMachine> Partition<M> {
     /// offers that snapshot to followers.
     pub fn recovered_from(&mut self, meta: SnapshotMeta, bytes: u64) {
         self.snapshots.bytes = bytes;
-        if let Some(pipeline) = &mut self.pipeline {
+        self.offer_snapshot(meta);
+    }
+
+    /// Offers a snapshot to followers, unless the membership has changed since it was taken. A new
+    /// member would reject such a snapshot on every attempt.
+    fn offer_snapshot(&mut self, meta: SnapshotMeta) {
+        if let Some(pipeline) = &mut self.pipeline
+            && meta.members == *pipeline.group().members()
+        {
             let token = token(&meta);
             pipeline.group_mut().offer_snapshot(meta, token);
         }
@@ -292,14 +300,8 @@ impl<M: StateMachine> Partition<M> {
         (self.snapshots.bytes, self.snapshots.completed_at) = (bytes, mono);
         self.snapshots.since = self.snapshots.since.saturating_sub(since);
         let index = meta.index;
-        let group = self.pipeline.as_mut()?.group_mut();
-        group.compact(index, bytes);
-        // A snapshot with an outdated membership can compact the log, but must not be sent to
-        // followers.
-        if meta.members == *group.members() {
-            let token = token(&meta);
-            group.offer_snapshot(meta, token);
-        }
+        self.pipeline.as_mut()?.group_mut().compact(index, bytes);
+        self.offer_snapshot(meta);
         Some(index)
     }
 

@@ -263,6 +263,9 @@ fn snapshot_with_outdated_membership_is_not_offered() {
         nodes.run_until_idle();
     });
     assert_ne!(before.members, nodes.members(0));
+    // A restart loads the same snapshot, and replays the membership change before it offers it.
+    let partition = nodes.nodes[0].bucket.partition_mut(PARTITION).expect("it is placed there");
+    partition.recovered_from(before, 1);
 
     // A follower that needs a snapshot receives a new one.
     nodes.cut_off = vec![2];
