@@ -342,6 +342,26 @@ fn redis_cluster_is_followed_shard_by_shard() {
 }
 
 #[test]
+#[ignore = "needs Redis and Valkey: run ./test.sh redis"]
+fn abandoned_migration_leaves_the_cluster_to_its_clients() {
+    let (cluster, source) = (Cluster::start(), Source::start(REDIS_7));
+    let (url, mut client, mut writer) = (source.url(), cluster.connect(1), source.connect());
+    writer.call("ACL SETUSER default -psync");
+    Follower::start(&cluster, &url, &[]).fails_with("refuses PSYNC");
+    assert_eq!(client.call("CLUSTER HOLDS"), "[]");
+    client.call("SET precious 1");
+    Follower::start(&cluster, &url, &[]).fails_with("is not empty");
+
+    // This attempt is abandoned when its checkpoint already permits the deletion of all keys.
+    Follower::start(&cluster, &url, &["--force"]).fails_with("CLUSTER UNHOLD follow");
+    client.call("CLUSTER UNHOLD follow");
+    client.call("SET precious 2");
+    writer.call("ACL SETUSER default +psync");
+    Follower::start(&cluster, &url, &[]).fails_with("was removed");
+    assert_eq!(client.call("GET precious"), "\"2\"");
+}
+
+#[test]
 fn transaction_with_a_checkpoint_is_all_or_nothing() {
     let mut cluster = Cluster::start();
     let exec = |client: &mut Client, swap: &str, commands: &str| {

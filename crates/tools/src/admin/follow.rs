@@ -167,9 +167,13 @@ pub(super) fn run(cluster: Cluster, options: &FollowOptions) -> Result<(), Strin
     }
     drop(finish);
     supervise(&shared, owner, topology, &finished).map_err(|reason| {
+        let stored = Target::new(&shared.cluster, Duration::ZERO).checkpoints(shards);
+        if stored.is_ok_and(|stored| !has_loaded(&stored)) {
+            return reason;
+        }
         format!(
             "{reason}\nExpiry stays suspended in the cluster, so that `follow` can resume. To \
-             abandon the migration, run CLUSTER UNHOLD {HOLD}."
+             abandon the migration, run CLUSTER UNHOLD {HOLD} in one table of each storage class."
         )
     })?;
     show("the cut-over has ended the migration")
@@ -189,7 +193,7 @@ fn take_over(
     }
     for _ in 0..SWAP_ATTEMPTS {
         let stored = target.checkpoints(topology.shards.len())?;
-        if !force && stored[0].is_none() {
+        if !force && !has_loaded(&stored) {
             check_empty(target)?;
         }
         let claim = |old: &Option<_>| match force {
@@ -200,8 +204,8 @@ fn take_over(
             false => claim(old.as_ref(), owner, topology.layout),
         };
         let claimed = stored.iter().map(claim).collect::<Result<Vec<_>, _>>()?;
-        let is_resuming = claimed.iter().any(|one| one.phase == Phase::Streaming);
-        if is_resuming {
+        // Without its hold, the migration was abandoned, and the keys may be the cluster's own.
+        if !force && has_loaded(&stored) {
             target.check_hold()?;
         }
         let swaps = stored.iter().zip(&claimed).enumerate();
@@ -211,14 +215,17 @@ fn take_over(
             committed => committed.map_err(Stop::reason)?,
         }
         if force {
-            target.call(0, &["FUNCTION", "FLUSH"])?;
-        }
-        if !is_resuming {
             target.set_hold("HOLD")?;
+            target.call(0, &["FUNCTION", "FLUSH"])?;
         }
         return Ok(claimed);
     }
     Err("another follower is running: stop it first".into())
+}
+
+/// Returns whether a follower has begun to load a snapshot, and has therefore placed the hold.
+fn has_loaded(checkpoints: &[Option<Checkpoint>]) -> bool {
+    checkpoints.iter().flatten().any(|one| one.phase != Phase::Empty)
 }
 
 /// Returns the checkpoint with which `owner` continues from `stored`.

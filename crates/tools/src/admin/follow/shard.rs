@@ -134,6 +134,12 @@ impl<'a> ShardFollower<'a> {
             );
         }
         let has_keys = self.checkpoint.phase != Phase::Empty;
+        if !has_keys {
+            // The hold waits for the source's consent, so a refused `PSYNC` leaves none behind.
+            // The commit stops a follower that was replaced during the wait.
+            self.commit(self.checkpoint.next(), &Commands::default())?;
+            self.target.set_hold("HOLD")?;
+        }
         let loading = Checkpoint { phase: Phase::Loading, history, ..self.checkpoint.next() };
         self.commit(loading, &Commands::default())?;
         if has_keys {
