@@ -362,6 +362,25 @@ fn abandoned_migration_leaves_the_cluster_to_its_clients() {
 }
 
 #[test]
+#[ignore = "needs Redis and Valkey: run ./test.sh redis"]
+fn source_that_sentinel_would_fail_over_is_not_paused() {
+    let (cluster, source) = (Cluster::start(), Source::start(REDIS_7));
+    let url = source.url();
+    let mut follower = Follower::start(&cluster, &url, &[]);
+    follower.wait_log("streaming from", 1);
+    // Every Sentinel keeps this subscription.
+    let mut sentinel = source.connect();
+    sentinel.send(&["SUBSCRIBE", "__sentinel__:hello"]);
+    assert!(sentinel.next(TIMEOUT).is_some());
+    let (code, _, err) = admin(&cluster, &["cutover", &url]);
+    assert!(code == Some(1) && err.contains("down-after-milliseconds 1200000"), "{err}");
+    assert_eq!(source.connect().call("SET unpaused 1"), "OK");
+    let (code, _, err) = admin(&cluster, &["cutover", &url, "--ignore-sentinel"]);
+    assert_eq!(code, Some(0), "{err}");
+    assert_eq!(cluster.connect(1).call("GET unpaused"), "\"1\"");
+}
+
+#[test]
 fn transaction_with_a_checkpoint_is_all_or_nothing() {
     let mut cluster = Cluster::start();
     let exec = |client: &mut Client, swap: &str, commands: &str| {

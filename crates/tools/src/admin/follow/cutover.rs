@@ -43,6 +43,10 @@ pub(in crate::admin) struct CutoverOptions {
     /// Do not pause the source, because its writers have been stopped; required before Redis 6.2
     #[arg(long, conflicts_with = "pause")]
     no_pause: bool,
+    /// Pause a source that Sentinel monitors; first raise its down-after-milliseconds above the
+    /// pause
+    #[arg(long, conflicts_with = "no_pause")]
+    ignore_sentinel: bool,
     /// Give up if the follower has not caught up after this many seconds
     #[arg(long, default_value_t = 60, value_name = "SECONDS")]
     timeout: u16,
@@ -65,6 +69,9 @@ pub(in crate::admin) fn run(cluster: &Cluster, options: &CutoverOptions) -> Resu
     if cutover.target.checkpoint(0)?.is_some_and(|one| one.phase == Phase::Done) {
         // An earlier run may have died before its last step.
         cutover.target.set_hold("UNHOLD")?;
+    }
+    if !options.no_pause && !options.ignore_sentinel {
+        cutover.links.iter_mut().try_for_each(|link| check_no_sentinel(link, options.pause))?;
     }
     cutover.approach(timeout)?;
     if options.no_pause {
@@ -194,6 +201,27 @@ impl Cutover<'_> {
                 output::eprint_line(&format!("{reason}; run CLIENT UNPAUSE at {source}"));
             }
         }
+    }
+}
+
+/// Fails if a Sentinel monitors the server. The pause blocks the Sentinel's `PUBLISH`, and the
+/// `PING`s behind it, so the Sentinel would promote a replica that accepts writes again.
+fn check_no_sentinel(link: &mut Link, pause_seconds: u32) -> Result<(), String> {
+    let reply = call(link, &["PUBSUB", "NUMSUB", "__sentinel__:hello"])?;
+    let source = link.address();
+    match &reply {
+        Value::Array(counts) if counts.last() == Some(&Value::Int(0)) => Ok(()),
+        Value::Array(_) => Err(format!(
+            "Sentinel monitors {source}, and would replace it with a writable replica during the \
+             pause: run `SENTINEL SET name down-after-milliseconds {}` on every Sentinel, and pass \
+             --ignore-sentinel",
+            u64::from(pause_seconds) * 2_000
+        )),
+        other => Err(format!(
+            "cannot check whether Sentinel monitors {source} ({}): grant +pubsub|numsub, or pass \
+             --ignore-sentinel if none does",
+            unexpected_reply(other)
+        )),
     }
 }
 
