@@ -1,6 +1,6 @@
 //! Tests of `admin follow` and `admin cutover` against real servers, and of `CLUSTER CHECKPOINT`.
 
-use crate::harness::{Client, Cluster, Process, StopOnDrop, TIMEOUT, eventually};
+use crate::harness::{Client, Cluster, Process, StopOnDrop, TIMEOUT, eventually, free_port};
 use crate::operations::admin;
 use crate::sources::{LIBRARY, REDIS_7, REDIS_8, Source, VALKEY, fill_cluster};
 use std::collections::BTreeMap;
@@ -378,6 +378,38 @@ fn source_that_sentinel_would_fail_over_is_not_paused() {
     let (code, _, err) = admin(&cluster, &["cutover", &url, "--ignore-sentinel"]);
     assert_eq!(code, Some(0), "{err}");
     assert_eq!(cluster.connect(1).call("GET unpaused"), "\"1\"");
+}
+
+#[test]
+#[ignore = "needs Redis and Valkey: run ./test.sh redis"]
+fn keys_that_move_to_a_node_without_slots_are_not_overlooked() {
+    let (cluster, buses) = (Cluster::start(), [(); 2].map(|()| free_port().to_string()));
+    let [old, new] = buses.each_ref().map(|bus| {
+        Source::start_with(REDIS_7, &["--cluster-enabled", "yes", "--cluster-port", bus])
+    });
+    let (url, mut nodes) = (old.url(), [old.connect(), new.connect()]);
+    nodes[0].call("CLUSTER ADDSLOTSRANGE 0 16383");
+    nodes[0].call(&format!("CLUSTER MEET 127.0.0.1 {} {}", new.port, buses[1]));
+    let [from, to] = nodes.each_mut().map(|node| node.call("CLUSTER MYID").replace('"', ""));
+    eventually("the Redis Cluster forms", TIMEOUT, || {
+        let is_ready = |node: &mut Client| {
+            node.call("CLUSTER INFO").contains("state:ok")
+                && node.call("CLUSTER NODES").contains(&to)
+        };
+        nodes.iter_mut().all(is_ready).then_some(())
+    });
+    assert_eq!(nodes[0].call("SET b 1"), "OK");
+    let mut follower = Follower::start(&cluster, &url, &[]);
+    follower.wait_log("streaming from", 1);
+    assert_eq!(nodes[1].call(&format!("CLUSTER SETSLOT 3300 IMPORTING {from}")), "OK");
+    assert_eq!(nodes[0].call(&format!("CLUSTER SETSLOT 3300 MIGRATING {to}")), "OK");
+    assert_eq!(nodes[0].call(&format!("MIGRATE 127.0.0.1 {} b 0 60000", new.port)), "OK");
+    for command in ["cutover", "compare", "copy"] {
+        let (code, out, err) = admin(&cluster, &[command, &url]);
+        assert!(code != Some(0) && err.contains("slots are moving"), "{command}: {out}{err}");
+    }
+    assert_eq!(nodes[0].call(&format!("CLUSTER SETSLOT 3300 NODE {to}")), "OK");
+    follower.fails_with("slots are moving");
 }
 
 #[test]

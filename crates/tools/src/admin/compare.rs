@@ -73,7 +73,7 @@ pub(super) struct CompareOptions {
 /// Runs the comparison, prints the differences, and returns the exit code.
 pub(super) fn run(cluster: &Cluster, options: &CompareOptions) -> Result<ExitCode, String> {
     let source = options.source.source()?;
-    let (server, shards) = (source.server()?, source.shards()?);
+    let (server, shards) = (source.server()?, source.settled_shards()?);
     let primaries: Vec<Cluster> = shards.iter().map(|shard| shard.primary.as_cluster()).collect();
     let timeout = Duration::from_secs(options.timeout.into());
     let mut comparison = Comparison {

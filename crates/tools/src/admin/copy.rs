@@ -45,7 +45,7 @@ pub(super) fn run(cluster: &Cluster, args: &CopyArgs) -> Result<(), String> {
     let (source, selection) = (args.source.source()?, &args.selection);
     let timeout = Duration::from_secs(args.timeout.into());
     let has_version_7 = source.server()?.version >= [7, 0, 0];
-    let shards = source.shards()?;
+    let shards = source.settled_shards()?;
     let mut client = RetryingClient::new(cluster, timeout);
     let mut databases = Vec::new();
     for Shard { primary, .. } in &shards {
@@ -88,7 +88,7 @@ pub(super) fn run(cluster: &Cluster, args: &CopyArgs) -> Result<(), String> {
         format!("{reason}; the copy is incomplete: repeat it with --replace")
     })?;
     drop(progress);
-    if !has_same_slots(&shards, &source.shards()?) {
+    if !has_same_slots(&shards, &source.settled_shards()?) {
         return Err("the source's slots moved during the copy, so keys may be missing: repeat it \
                     with --replace"
             .into());

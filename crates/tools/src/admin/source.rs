@@ -153,6 +153,27 @@ impl Source {
         shards.map_err(|reason| format!("{self}: CLUSTER SLOTS: {reason}"))
     }
 
+    /// Returns the shards like [`Source::shards`], but fails while a slot is moving. Some of its
+    /// keys may be on a new node, which is not listed until it owns a slot.
+    pub(super) fn settled_shards(&self) -> Result<Vec<Shard>, String> {
+        let (shards, is_cluster) = (self.shards()?, self.server()?.is_cluster);
+        for Shard { primary, .. } in shards.iter().filter(|_| is_cluster) {
+            if primary.has_moving_slots()? {
+                return Err(format!("slots are moving at {primary}: finish the resharding first"));
+            }
+        }
+        Ok(shards)
+    }
+
+    /// Returns whether a node of a Redis Cluster is importing or migrating a slot.
+    pub(super) fn has_moving_slots(&self) -> Result<bool, String> {
+        // A node lists such slots in brackets.
+        match call(&mut self.link(DESCRIBE_TIMEOUT)?, &["CLUSTER", "NODES"])? {
+            Value::Bulk(text) => Ok(text.windows(2).any(|pair| pair == b" [")),
+            other => Err(format!("{self}: CLUSTER NODES: {}", unexpected_reply(&other))),
+        }
+    }
+
     fn parse_shards(&self, reply: &Value) -> Result<Vec<Shard>, String> {
         let Value::Array(rows) = reply else { return Err(unexpected_reply(reply)) };
         let ranges: Option<Vec<_>> = rows.iter().map(|row| self.parse_range(row)).collect();

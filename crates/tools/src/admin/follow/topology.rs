@@ -2,10 +2,8 @@
 
 use super::checkpoint::layout;
 use super::{SLOTS_MOVED, Stop};
-use crate::admin::call;
 use crate::admin::source::{Shard, Source, SourceOptions, info};
 use crate::client::link::Link;
-use quorate_resp::Value;
 use std::time::Duration;
 
 /// The timeout for a request to the source, other than `PSYNC`.
@@ -15,6 +13,8 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 pub(super) struct Topology {
     seed: Source,
+    /// Whether the source is a Redis Cluster. One that has a single shard can be resharded too.
+    is_cluster: bool,
     pub(super) shards: Vec<Shard>,
     /// The digest of the shards' slots, which must not change during a migration.
     pub(super) layout: u32,
@@ -26,8 +26,8 @@ impl Topology {
         if let Some(database @ 1..) = seed.database {
             return Err(format!("all databases are followed: remove /{database} from the URL"));
         }
-        let shards = seed.shards()?;
-        let mut topology = Topology { seed, layout: layout(&shards), shards };
+        let (shards, is_cluster) = (seed.shards()?, seed.server()?.is_cluster);
+        let mut topology = Topology { seed, is_cluster, layout: layout(&shards), shards };
         topology.check_slots()?;
         Ok(topology)
     }
@@ -38,7 +38,7 @@ impl Topology {
 
     /// Finds the current primaries, which change in a failover.
     pub(super) fn refresh(&mut self) -> Result<(), Stop> {
-        if !self.is_sharded() {
+        if !self.is_cluster {
             return Ok(());
         }
         let primaries = self.shards.iter().map(|shard| &shard.primary);
@@ -56,10 +56,8 @@ impl Topology {
     /// old shard's deletion of a moved key could follow the new shard's write.
     pub(super) fn check_slots(&mut self) -> Result<(), String> {
         self.refresh().map_err(Stop::reason)?;
-        for Shard { primary, .. } in self.shards.iter().filter(|_| self.is_sharded()) {
-            // A node lists its own importing and migrating slots in brackets.
-            let nodes = call(&mut primary.link(REQUEST_TIMEOUT)?, &["CLUSTER", "NODES"])?;
-            if matches!(nodes, Value::Bulk(text) if text.windows(2).any(|pair| pair == b" [")) {
+        for Shard { primary, .. } in self.shards.iter().filter(|_| self.is_cluster) {
+            if primary.has_moving_slots()? {
                 return Err(SLOTS_MOVED.into());
             }
         }
