@@ -413,6 +413,30 @@ fn keys_that_move_to_a_node_without_slots_are_not_overlooked() {
 }
 
 #[test]
+#[ignore = "needs Redis and Valkey: run ./test.sh redis"]
+fn oversized_value_stops_the_follower_until_the_limit_is_raised() {
+    let (cluster, source) = (Cluster::start(), Source::start(REDIS_7));
+    let (url, mut client, mut writer) = (source.url(), cluster.connect(1), source.connect());
+    let mut set_limit = |limit: &str| {
+        assert_eq!(client.call(&format!("CONFIG SET proto-max-bulk-len {limit}")), "OK");
+        eventually("all nodes have the limit", TIMEOUT, || {
+            let has =
+                |id| cluster.connect(id).call("CONFIG GET proto-max-bulk-len").contains(limit);
+            cluster.ids().all(has).then_some(())
+        });
+    };
+    set_limit("1048576");
+    let mut follower = Follower::start(&cluster, &url, &[]);
+    follower.wait_log("streaming from", 1);
+    writer.pipeline(&["SET small 1".into(), format!("SET large {}", "x".repeat(1_100_000))]);
+    follower.fails_with("rejects SET \"large\": an argument is longer than 1048576 bytes");
+    assert_eq!(cluster.connect(1).call("KEYS *"), "[\"small\"]");
+    set_limit("2097152");
+    Follower::start(&cluster, &url, &[]).catch_up(&source);
+    assert_eq!(client.call("STRLEN large"), "1100000");
+}
+
+#[test]
 fn transaction_with_a_checkpoint_is_all_or_nothing() {
     let mut cluster = Cluster::start();
     let exec = |client: &mut Client, swap: &str, commands: &str| {

@@ -40,6 +40,13 @@ impl Commands {
         self.count += 1;
     }
 
+    /// Returns the index of the first request that satisfies `is_wanted`.
+    pub(super) fn position(&self, is_wanted: impl Fn(Argv<'_>) -> bool) -> Option<usize> {
+        let (mut parser, limits) = (RequestParser::new(), limits());
+        (0..self.count)
+            .find(|_| parser.next(&self.bytes, &limits).ok().flatten().is_some_and(&is_wanted))
+    }
+
     /// Returns the name and first argument of the request at `index`, for an error message.
     pub(super) fn describe(&self, index: usize) -> Option<String> {
         let (mut parser, limits) = (RequestParser::new(), limits());

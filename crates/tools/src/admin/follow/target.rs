@@ -7,7 +7,7 @@ use super::stream::Commands;
 use crate::admin::retry::{Request, RetryingClient, is_transient};
 use crate::admin::{Cluster, unexpected_reply};
 use quorate_commands::checkpoint::STALE;
-use quorate_resp::Value;
+use quorate_resp::{Limits, Value};
 use serde_json::Value as Json;
 use std::time::Duration;
 
@@ -123,9 +123,38 @@ impl<'a> Target<'a> {
                 Some((_, error)) => return failure(None, error),
                 None => self.exchange(queue),
             },
-            lost => lost,
+            Err(lost) => return Outcome::Retry(lost),
         };
-        replies.map_or_else(Outcome::Retry, |replies| outcome(&replies))
+        replies.map_or_else(|lost| self.explain_loss(queue, lost), |replies| outcome(&replies))
+    }
+
+    /// Interprets the loss of the connection that carried `queue`. A node closes the connection
+    /// after a request that exceeds its limits, so a retry would fail in the same way.
+    fn explain_loss(&mut self, queue: &Commands, lost: String) -> Outcome {
+        if let Some(limit) = self.argument_bytes_max()
+            && let Some(at) = queue.position(|argv| argv.from(0).any(|arg| arg.len() > limit))
+        {
+            let error = format!("an argument is longer than {limit} bytes: raise limits.value");
+            return Outcome::Rejected(Some(at), error);
+        }
+        // A node does not report this limit, so the default is only a hint.
+        let limit = Limits::default().argv;
+        match queue.position(|argv| argv.len() > limit).and_then(|at| queue.describe(at)) {
+            Some(command) => Outcome::Retry(format!(
+                "{lost}; {command} has more than {limit} arguments: check limits.arguments"
+            )),
+            None => Outcome::Retry(lost),
+        }
+    }
+
+    /// Returns `limits.value`, or `None` if the next node does not report it.
+    fn argument_bytes_max(&mut self) -> Option<usize> {
+        let request = ["CONFIG", "GET", "proto-max-bulk-len"].map(Vec::from).to_vec();
+        let Value::Array(setting) = self.client.call_once(&[request]).ok()?.pop()? else {
+            return None;
+        };
+        let Value::Bulk(bytes) = setting.last()? else { return None };
+        std::str::from_utf8(bytes).ok()?.parse().ok()
     }
 
     /// Sends commands once on the current connection, and returns their replies. After an error,
