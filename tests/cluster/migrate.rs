@@ -67,15 +67,17 @@ fn migrate_loses_no_racing_write_and_blocks_no_client() {
     assert_eq!(mover.next(TIMEOUT).unwrap(), "OK");
     assert_eq!(writer.call("EXISTS key"), "0");
 
-    // So is a deletion.
+    // A key that vanishes may have been moved by another MIGRATE, so the target keeps its copy.
     assert_eq!(writer.call("SET key old"), "OK");
-    let mut target = Target::accept(&mut mover, "key");
-    target.request();
-    assert_eq!(writer.call("DEL key"), "1");
-    target.reply("+OK");
-    assert_eq!(target.request(), "DEL key");
-    target.reply(":1");
+    let mut targets = [&mut mover, &mut writer].map(|client| Target::accept(client, "key"));
+    for target in &mut targets {
+        target.request();
+    }
+    targets[0].reply("+OK");
     assert_eq!(mover.next(TIMEOUT).unwrap(), "OK");
+    targets[1].reply("+OK");
+    assert_eq!(targets[1].stream.read(&mut [0]).unwrap(), 0, "nothing more is sent");
+    assert!(writer.next(TIMEOUT).unwrap().contains("deleted or moved by another client"));
 
     // A key that keeps changing stays here.
     assert_eq!(writer.call("INCR hot"), "1");

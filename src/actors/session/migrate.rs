@@ -6,9 +6,11 @@
 //! 2. Send `RESTORE` to the target.
 //! 3. Delete the key, unless it has changed since step 1.
 //!
-//! A changed key starts again, and replaces the outdated copy on the target. If the change was a
-//! deletion, the copy is deleted too. A write that races with the move thus either reaches the
-//! target or stays here.
+//! A changed key starts again, and replaces the outdated copy on the target. A write that races
+//! with the move thus either reaches the target or stays here.
+//!
+//! Nothing is ever deleted on the target. A key that has vanished here may have been moved by
+//! another `MIGRATE`, and the target then has the only copy.
 
 use super::fan_out::{await_replies, send};
 use super::persistence::{error_text, parse_reply};
@@ -84,18 +86,23 @@ async fn run(source: &Source<'_>, migration: &Migration) -> Result<&'static str,
         let reason = "it requires totally ordered writes";
         return Err(format!("ERR MIGRATE is not supported on eventual tables: {reason}"));
     }
-    // Each key, with the number of times that the target has accepted it.
-    let mut queue: VecDeque<(&[u8], u32)> =
-        migration.keys.iter().map(|key| (&key[..], 0)).collect();
+    let mono = || (source.worker.setup.clock)().mono;
+    let mut queue: VecDeque<_> =
+        migration.keys.iter().map(|key| (&key[..], Copies::default())).collect();
     let (mut connection, mut failure) = (None, None);
     while !queue.is_empty() {
         let keys: Vec<_> = queue.drain(..queue.len().min(KEYS_MAX)).collect();
         let reads = keys.iter().map(|(key, _)| source.read(key, !migration.is_copy));
-        let mut sent = Vec::new();
+        let (mut sent, read_at) = (Vec::new(), mono());
         for ((key, copies), read) in keys.iter().copied().zip(join_all(reads).await) {
             let (watch, dump) = match read {
-                Ok((_, None)) if copies == 0 => continue,
-                Ok(read) => read,
+                Ok((watch, Some(dump))) => (watch, dump),
+                Ok((_, None)) => {
+                    if copies.live_until > mono() {
+                        failure.get_or_insert(vanished(key));
+                    }
+                    continue;
+                }
                 Err(error) => {
                     failure.get_or_insert(error);
                     continue;
@@ -105,17 +112,18 @@ async fn run(source: &Source<'_>, migration: &Migration) -> Result<&'static str,
                 Some(target) => target,
                 None => connection.insert(Target::connect(migration).await?),
             };
-            match &dump {
-                Some(dump) => target.restore(key, dump, migration.replaces || copies > 0).await?,
-                None => target.send(&[b"DEL", key]).await?,
-            }
-            sent.push((key, copies + 1, watch, dump.is_some() && !migration.is_copy));
+            target.restore(key, &dump, migration.replaces || copies.count > 0).await?;
+            let live_until = match dump.ttl {
+                0 => u64::MAX,
+                ttl => read_at.saturating_add(ttl.unsigned_abs()),
+            };
+            sent.push((key, Copies { count: copies.count + 1, live_until }, watch));
         }
         let Some(target) = &mut connection else { continue };
         let mut restored = Vec::new();
-        for (key, copies, watch, is_to_delete) in sent {
+        for (key, copies, watch) in sent {
             match target.receive().await? {
-                Ok(()) if is_to_delete => restored.push((key, copies, watch)),
+                Ok(()) if !migration.is_copy => restored.push((key, copies, watch)),
                 Ok(()) => {}
                 Err(error) => drop(failure.get_or_insert(error)),
             }
@@ -124,7 +132,7 @@ async fn run(source: &Source<'_>, migration: &Migration) -> Result<&'static str,
         for ((key, copies, _), deleted) in restored.iter().zip(join_all(deletions).await) {
             match deleted {
                 Ok(true) => {}
-                Ok(false) if *copies < ATTEMPTS_MAX => queue.push_back((key, *copies)),
+                Ok(false) if copies.count < ATTEMPTS_MAX => queue.push_back((key, *copies)),
                 Ok(false) => drop(failure.get_or_insert(keeps_changing(key))),
                 Err(error) => drop(failure.get_or_insert(error)),
             }
@@ -133,12 +141,28 @@ async fn run(source: &Source<'_>, migration: &Migration) -> Result<&'static str,
     failure.map_or(Ok(if connection.is_some() { "OK" } else { "NOKEY" }), Err)
 }
 
+fn vanished(key: &[u8]) -> Refused {
+    format!(
+        "ERR key \"{}\" was deleted or moved by another client while it was being sent: check the \
+         copy on the target, which may be outdated",
+        key[..key.len().min(100)].escape_ascii()
+    )
+}
+
 fn keeps_changing(key: &[u8]) -> Refused {
     format!(
         "TRYAGAIN key \"{}\" changed during {ATTEMPTS_MAX} attempts: it remains here, and the \
          target has an older copy; stop its writers, and retry with REPLACE",
         key[..key.len().min(100)].escape_ascii()
     )
+}
+
+/// The copies of one key that have been sent to the target.
+#[derive(Clone, Copy, Default)]
+struct Copies {
+    count: u32,
+    /// The monotonic time in ms from which the last copy may have expired. It is 0 without a copy.
+    live_until: u64,
 }
 
 /// This cluster, as seen by the client that sent the `MIGRATE`.
@@ -297,7 +321,7 @@ impl Target {
         // A timeout or an error leaves the line incomplete.
         let _ = timeout(self.timeout, limited.read_until(b'\n', &mut line)).await;
         match line.strip_suffix(b"\r\n") {
-            Some(b"+OK" | b":0" | b":1") => Ok(Ok(())),
+            Some(b"+OK") => Ok(Ok(())),
             Some([b'-', error @ ..]) => {
                 let error = String::from_utf8_lossy(error);
                 Ok(Err(format!("ERR Target instance replied with error: {error}")))
