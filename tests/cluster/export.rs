@@ -2,8 +2,8 @@
 //! real servers.
 
 use crate::harness::{
-    Client, Cluster, Process, Protocol, StopOnDrop, TIMEOUT, dial, eventually, expect, free_port,
-    read_to_end, run,
+    Client, Clock, Cluster, Process, Protocol, StopOnDrop, TIMEOUT, dial, eventually, expect,
+    free_port, read_to_end, run,
 };
 use crate::operations::{admin, admin_ok};
 use crate::sources::{EXPIRY, OTHER_DATABASE, REDIS_7, REDIS_8, Source, VALKEY, fill};
@@ -311,6 +311,19 @@ fn incomplete_exports_fail_visibly() {
     assert!(client.call("SYNC").starts_with("-TRYAGAIN another backup"));
     cluster.kill(2);
     assert_eq!(finish_sync(stalled), None);
+}
+
+#[test]
+fn wall_clocks_that_are_ahead_do_not_remove_live_keys() {
+    let Some(cluster) = Cluster::start_with_clocks([0; 3]) else { return };
+    let dir = TempDir::new().unwrap();
+    run_all(&mut cluster.connect(1), &["SET session 1 EX 3600"]);
+    for id in cluster.ids() {
+        cluster.set_clock(id, Clock { wall: 86_400_000, ..Clock::default() });
+    }
+    let has_key = |file: &[u8]| file.windows(7).any(|bytes| bytes == b"session");
+    assert!(has_key(&fs::read(export(&cluster, &dir, &[])).unwrap()));
+    assert!(has_key(&finish_sync(begin_sync(cluster.ports(1).client)).unwrap()));
 }
 
 #[test]

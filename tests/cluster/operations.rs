@@ -346,7 +346,7 @@ fn begin_backup(client: &mut Client, name: &str) -> Result<Vec<String>, String> 
     };
     let token = |copy: Value| match copy {
         Value::Array(copy) => match &copy[..] {
-            [Value::BulkString(token), Value::Int(_), Value::Int(_)] => {
+            [Value::BulkString(token), Value::Int(_), Value::Int(_), Value::Int(_)] => {
                 String::from_utf8_lossy(token).into_owned()
             }
             other => panic!("{other:?}"),

@@ -179,10 +179,12 @@ fn begin_backup(call: &mut Call<'_>) {
     match call.tables.begin_partial_backup(name, skipped) {
         Some(begun) => {
             call.reply.array(1);
-            call.reply.array(3);
+            call.reply.array(4);
             call.reply.bulk(format!("{:016x}", begun.token).as_bytes());
             call.reply.int(begun.items as i64);
             call.reply.int(call.partition.0.into());
+            let now = call.expiry_time();
+            call.reply.int(now.0.cast_signed());
         }
         None => call.reply.error(&format!(
             "TRYAGAIN another backup is in progress in partition {}",

@@ -83,18 +83,18 @@ impl Session {
 
     /// Starts the backup, and reads the function libraries as of the same moment.
     async fn begin_export(&mut self, name: &str) -> io::Result<Result<ExportSource, Refused>> {
-        let now = (self.worker.setup.clock)().wall;
+        let created = (self.worker.setup.clock)().wall;
         let libraries = match self.dump_libraries().await {
             Ok(libraries) => libraries,
             Err(refused) => return Ok(Err(refused)),
         };
         if self.state.client.sync.omits_keys {
-            return Ok(Ok(ExportSource { images: Vec::new(), libraries, now }));
+            return Ok(Ok(ExportSource { images: Vec::new(), libraries, created }));
         }
         let reply = self.call_cluster(["CLUSTER", "BACKUP", name].into_iter().collect()).await?;
         let Some(images) = backup_images(&reply) else { return Ok(Err(error_text(reply))) };
         Ok(self.dump_libraries().await.and_then(|after| match after == libraries {
-            true => Ok(ExportSource { images, libraries, now }),
+            true => Ok(ExportSource { images, libraries, created }),
             false => Err("TRYAGAIN the functions changed while the export was starting".into()),
         }))
     }

@@ -46,6 +46,9 @@ pub struct ImageHandle {
     pub token: Vec<u8>,
     /// The number of keys in the image.
     pub keys: u64,
+    /// The partition's time when the image began. Keys that had expired by then are omitted. A wall
+    /// clock would not do: if it is ahead, live keys would be omitted.
+    pub now_ms: u64,
 }
 
 impl ImageHandle {
@@ -65,8 +68,8 @@ pub struct ExportSource {
     pub images: Vec<ImageHandle>,
     /// The reply to `FUNCTION DUMP`, or empty.
     pub libraries: Vec<u8>,
-    /// The cluster's time at the start of the backup. Keys that have expired by then are omitted.
-    pub now: Millis,
+    /// The creation time for the file's metadata.
+    pub created: Millis,
 }
 
 /// The driver's next action.
@@ -126,7 +129,7 @@ impl Export {
     pub fn new(source: ExportSource, target: RdbTarget) -> Export {
         let unread = |handle| UnreadImage { handle, position: 0, group: None };
         Export {
-            writer: RdbWriter::new(target, source.now, &source.libraries),
+            writer: RdbWriter::new(target, source.created, &source.libraries),
             images: source.images.into_iter().map(unread).collect(),
             stream: ImageStream::default(),
             replicas: MergedReplicas::default(),
@@ -227,6 +230,7 @@ impl Export {
         }
         self.images[0].position += chunk.len() as u64;
         self.held_bytes += chunk.len();
+        self.writer.set_time(Millis(self.images[0].handle.now_ms));
         self.stream.push(chunk);
         let mut is_valid = true;
         self.stream.decode(usize::MAX, &mut |item| {

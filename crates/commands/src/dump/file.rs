@@ -54,7 +54,7 @@ pub struct Loss {
 pub(super) struct RdbWriter {
     out: PayloadWriter,
     target: RdbTarget,
-    /// The time of the export. Keys and fields that have expired by then are omitted.
+    /// The time of the current partition. Keys and fields that have expired by then are omitted.
     now: Millis,
     selected: Option<TableIndex>,
     /// The checksum of the bytes that have been taken.
@@ -65,10 +65,10 @@ pub(super) struct RdbWriter {
 
 impl RdbWriter {
     /// Starts a file. `libraries` is a `FUNCTION DUMP` payload, or empty.
-    pub(super) fn new(target: RdbTarget, now: Millis, libraries: &[u8]) -> RdbWriter {
+    pub(super) fn new(target: RdbTarget, created: Millis, libraries: &[u8]) -> RdbWriter {
         let mut out = PayloadWriter::default();
         out.raw(target.header());
-        let seconds = (now.0 / 1000).to_string();
+        let seconds = (created.0 / 1000).to_string();
         for (name, value) in [("quorate-ver", env!("CARGO_PKG_VERSION")), ("ctime", &seconds)] {
             out.raw(&[METADATA]);
             out.string(name.as_bytes());
@@ -76,7 +76,13 @@ impl RdbWriter {
         }
         // Apart from its footer, the payload consists of the same records as the file.
         out.raw(&libraries[..libraries.len().saturating_sub(FOOTER_BYTES)]);
-        RdbWriter { out, target, now, selected: None, crc: 0, keys: 0, losses: BTreeMap::new() }
+        let (now, losses) = (Millis(0), BTreeMap::new());
+        RdbWriter { out, target, now, selected: None, crc: 0, keys: 0, losses }
+    }
+
+    /// Sets the time up to which the following keys and fields have expired.
+    pub(super) fn set_time(&mut self, now: Millis) {
+        self.now = now;
     }
 
     /// Appends a key of a strong table, unless it has expired.

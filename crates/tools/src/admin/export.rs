@@ -10,12 +10,11 @@ use super::{Cluster, show, unexpected_reply};
 use crate::output;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use quorate_base::ids::{Millis, TABLES};
+use quorate_base::ids::TABLES;
 use quorate_commands::dump::RdbTarget;
 use quorate_commands::dump::export::{Export, ExportSource, ExportStep};
 use quorate_resp::Value;
-use quorate_store::number::parse_int;
-use quorate_sys::clock::clocks;
+use quorate_sys::clock::{clocks, wall_clock};
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -84,7 +83,7 @@ fn convert(
     let libraries = BASE64_STANDARD.decode(functions.unwrap_or_default());
     let libraries = libraries.map_err(|error| format!("functions: {error}"))?;
     let keys = images.iter().map(|image| image.keys).sum();
-    let source = ExportSource { images, libraries, now: cluster_time(client)? };
+    let source = ExportSource { images, libraries, created: wall_clock() };
     let (mut export, mut chunk) = (Export::new(source, args.target), Vec::new());
     let progress = Progress::new("exporting", Unit::Keys, Some(keys));
     loop {
@@ -105,20 +104,6 @@ fn convert(
         }
         progress.set_position(export.keys_read());
     }
-}
-
-/// Returns the cluster's time. This machine's clock might be ahead, and would then omit live keys.
-fn cluster_time(client: &mut RetryingClient<'_>) -> Result<Millis, String> {
-    let reply = client.call(&["TIME"])?;
-    if let Value::Array(parts) = &reply
-        && let [Value::Bulk(seconds), Value::Bulk(micros)] = &parts[..]
-        && let (Some(seconds @ 0..), Some(micros @ 0..)) = (parse_int(seconds), parse_int(micros))
-    {
-        return Ok(Millis(
-            seconds.saturating_mul(1000).unsigned_abs() + micros.unsigned_abs() / 1000,
-        ));
-    }
-    Err(unexpected_reply(&reply))
 }
 
 impl ExportArgs {

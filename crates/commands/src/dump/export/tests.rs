@@ -27,9 +27,10 @@ fn noise(length: usize) -> Vec<u8> {
 fn begin(partitions: &mut [Tables]) -> Export {
     let images = (0..).zip(partitions).map(|(partition, tables)| {
         let begun = tables.begin_backup(1).unwrap();
-        ImageHandle { partition, token: begun.token.to_string().into_bytes(), keys: begun.items }
+        let token = begun.token.to_string().into_bytes();
+        ImageHandle { partition, token, keys: begun.items, now_ms: NOW.0 }
     });
-    let source = ExportSource { images: images.collect(), libraries: Vec::new(), now: NOW };
+    let source = ExportSource { images: images.collect(), libraries: Vec::new(), created: NOW };
     Export::new(source, RdbTarget::Redis70)
 }
 
@@ -120,6 +121,7 @@ fn field_expiry_is_a_loss_only_if_it_is_still_to_come() {
         let (hash, table) = (Large::Hash(fields), TableIndex::default());
         let value = Value::Large(&hash);
         let mut writer = RdbWriter::new(target, NOW, &[]);
+        writer.set_time(NOW);
         writer.take();
         writer.put(PagedItem { table, key: b"h", value, expires: None, last_access: 0 });
         (writer.take().escape_ascii().to_string(), writer.losses().count())
