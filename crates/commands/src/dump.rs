@@ -30,6 +30,7 @@ mod legacy;
 mod libraries;
 mod listpack;
 mod lzf;
+mod opcode;
 mod part;
 mod payload;
 mod read_file;

@@ -8,11 +8,11 @@
 //!
 //! A table may be selected any number of times, so keys can be written in any order.
 
-use super::crc64;
 use super::payload::{FOOTER_BYTES, PayloadWriter};
 use super::stream::needs_active_time;
 use super::target::RdbTarget;
 use super::write::{needs_field_expiry, write_hash, write_set, write_string, write_value};
+use super::{crc64, opcode};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_store::collection::Thresholds;
 use quorate_store::eventual::crdt::MergedValue;
@@ -22,11 +22,6 @@ use quorate_store::pages::PagedItem;
 use quorate_store::value::Value;
 use std::collections::BTreeMap;
 use std::fmt;
-
-const METADATA: u8 = 0xfa;
-const EXPIRY_MS: u8 = 0xfc;
-const SELECT_TABLE: u8 = 0xfe;
-const END: u8 = 0xff;
 
 /// The number of example keys in a [`Loss`], and the number of bytes shown of each.
 const EXAMPLES_MAX: usize = 10;
@@ -70,7 +65,7 @@ impl RdbWriter {
         out.raw(target.header());
         let seconds = (created.0 / 1000).to_string();
         for (name, value) in [("quorate-ver", env!("CARGO_PKG_VERSION")), ("ctime", &seconds)] {
-            out.raw(&[METADATA]);
+            out.raw(&[opcode::AUX]);
             out.string(name.as_bytes());
             out.string(value.as_bytes());
         }
@@ -153,7 +148,7 @@ impl RdbWriter {
 
     /// Takes the last part of the file.
     pub(super) fn finish(&mut self) -> Vec<u8> {
-        self.out.raw(&[END]);
+        self.out.raw(&[opcode::END]);
         let mut bytes = self.take();
         bytes.extend_from_slice(&self.crc.to_le_bytes());
         bytes
@@ -170,11 +165,11 @@ impl RdbWriter {
 
     fn write_key(&mut self, item: PagedItem<'_>, value: impl FnOnce(&mut PayloadWriter) -> u8) {
         if self.selected.replace(item.table) != Some(item.table) {
-            self.out.raw(&[SELECT_TABLE]);
+            self.out.raw(&[opcode::SELECT]);
             self.out.length(item.table.index() as u64);
         }
         if let Some(at) = item.expires {
-            self.out.raw(&[EXPIRY_MS]);
+            self.out.raw(&[opcode::EXPIRY_MILLISECONDS]);
             self.out.raw(&at.min(Millis::LATEST).0.to_le_bytes());
         }
         self.out.typed(|out| {

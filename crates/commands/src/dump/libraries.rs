@@ -2,10 +2,8 @@
 
 use super::BAD_DATA;
 use super::input::PayloadReader;
+use super::opcode::LIBRARY;
 use super::payload::{PayloadWriter, VERSION, sealed};
-
-/// `RDB_OPCODE_FUNCTION2`.
-const LIBRARY: u8 = 0xf5;
 
 /// The minimum size in bytes that a library counts towards the size limit. A valid library has at
 /// least a name and one function.

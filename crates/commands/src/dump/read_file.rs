@@ -13,31 +13,12 @@
 use super::dumped::DecodeLimits;
 use super::foreign::{read_module_name, skip_module_fields};
 use super::input::{PayloadReader, REDIS_VERSION_MAX, VALKEY_VERSION};
+use super::opcode;
 use super::part::{ValueEnd, ValuePart, read_parts};
 use quorate_base::ids::Millis;
 use quorate_cluster::slots::{SLOTS, slot_of};
 use std::fmt;
 use std::io::{self, BufRead};
-
-/// The lowest byte that is an opcode, and not a type, in some version.
-const OPCODE_MIN: u8 = 0xf0;
-/// Valkey's list of slots that the server was importing.
-const SLOT_IMPORT: u8 = 0xf3;
-/// Redis's metadata that modules have attached to the next key.
-const KEY_METADATA: u8 = 0xf3;
-const SLOT_SIZES: u8 = 0xf4;
-const LIBRARY: u8 = 0xf5;
-/// A function in the format of the release candidates of Redis 7.0.
-const FUNCTION_PRE_GA: u8 = 0xf6;
-const MODULE_AUX: u8 = 0xf7;
-const IDLE_TIME: u8 = 0xf8;
-const FREQUENCY: u8 = 0xf9;
-const AUX: u8 = 0xfa;
-const DATABASE_SIZES: u8 = 0xfb;
-const EXPIRY_MILLISECONDS: u8 = 0xfc;
-const EXPIRY_SECONDS: u8 = 0xfd;
-const SELECT: u8 = 0xfe;
-const END: u8 = 0xff;
 
 /// The first version whose files end with a checksum.
 const VERSION_WITH_CHECKSUM: u16 = 5;
@@ -148,41 +129,41 @@ impl<'a> RdbReader<'a> {
             let input = &mut self.input;
             let offset = input.offset();
             match input.byte()? {
-                SELECT => self.db = input.length()?,
-                EXPIRY_MILLISECONDS => expires = Some(i64::from_le_bytes(input.array()?)),
-                EXPIRY_SECONDS => {
+                opcode::SELECT => self.db = input.length()?,
+                opcode::EXPIRY_MILLISECONDS => expires = Some(i64::from_le_bytes(input.array()?)),
+                opcode::EXPIRY_SECONDS => {
                     expires = Some(i64::from(i32::from_le_bytes(input.array()?)) * 1000)
                 }
-                IDLE_TIME => input.skip_lengths(1)?,
-                FREQUENCY => input.skip(1)?,
-                DATABASE_SIZES => input.skip_lengths(2)?,
-                SLOT_SIZES => input.skip_lengths(3)?,
-                SLOT_IMPORT if input.is_valkey() => self.read_slot_import()?,
-                KEY_METADATA => {
+                opcode::IDLE_TIME => input.skip_lengths(1)?,
+                opcode::FREQUENCY => input.skip(1)?,
+                opcode::DATABASE_SIZES => input.skip_lengths(2)?,
+                opcode::SLOT_SIZES => input.skip_lengths(3)?,
+                opcode::SLOT_IMPORT if input.is_valkey() => self.read_slot_import()?,
+                opcode::KEY_METADATA => {
                     for _ in 0..input.length()? {
                         input.skip(4)?;
                         skip_module_fields(input)?;
                     }
                     has_metadata = true;
                 }
-                AUX => {
+                opcode::AUX => {
                     break RdbRecord::Aux(
                         input.string(TEXT_BYTES_MAX)?,
                         input.string(TEXT_BYTES_MAX)?,
                     );
                 }
-                LIBRARY => break RdbRecord::Library(input.string(TEXT_BYTES_MAX)?),
-                FUNCTION_PRE_GA => break RdbRecord::Unsupported(skip_old_function(input)?),
-                MODULE_AUX => {
+                opcode::LIBRARY => break RdbRecord::Library(input.string(TEXT_BYTES_MAX)?),
+                opcode::FUNCTION_PRE_GA => break RdbRecord::Unsupported(skip_old_function(input)?),
+                opcode::MODULE_AUX => {
                     let name = read_module_name(input)?;
                     skip_module_fields(input)?;
                     break RdbRecord::Note(format!(
                         "the global data of module type {name} is dropped"
                     ));
                 }
-                END => return self.read_checksum(),
-                opcode @ OPCODE_MIN.. => {
-                    return Some(Err(RdbError { offset, problem: RdbProblem::Opcode(opcode) }));
+                opcode::END => return self.read_checksum(),
+                unknown @ opcode::MIN.. => {
+                    return Some(Err(RdbError { offset, problem: RdbProblem::Opcode(unknown) }));
                 }
                 code => {
                     let name = input.string(TEXT_BYTES_MAX)?;

@@ -10,14 +10,13 @@ use super::progress::{Progress, Unit};
 use super::restore::count_keys;
 use super::retry::RetryingClient;
 use super::selection::Selection;
-use super::source::{Shard, Source, SourceOptions, info};
+use super::source::{Shard, Source, SourceOptions, info, parse_time};
 use super::{Cluster, call, show, show_key, unexpected_reply};
 use crate::client::link::Link;
 use crate::output;
 use clap::Args;
 use quorate_base::ids::Millis;
 use quorate_resp::Value;
-use quorate_store::number::parse_int;
 use std::time::Duration;
 
 /// The `COUNT` of each `SCAN`. The source buffers the payloads of about this many keys.
@@ -225,7 +224,7 @@ fn parse_dump(mut replies: Vec<Value>) -> Result<Option<Dumped>, String> {
         [Value::Nil, ..] | [Value::Bulk(_), Value::Int(-2), ..] => return Ok(None),
         [_, Value::Int(-1), ..] => Some(None),
         [_, Value::Int(at)] => Some(Some(*at)),
-        [_, Value::Int(ttl), time] => unix_ms(time).map(|now| Some(now.saturating_add(*ttl))),
+        [_, Value::Int(ttl), time] => parse_time(time).map(|now| Some(now.saturating_add(*ttl))),
         _ => None,
     };
     match (replies.first_mut(), expires) {
@@ -237,12 +236,6 @@ fn parse_dump(mut replies: Vec<Value>) -> Result<Option<Dumped>, String> {
             Err(unexpected_reply(error.unwrap_or(&Value::Nil)))
         }
     }
-}
-
-/// Converts the reply to `TIME` into milliseconds.
-fn unix_ms(time: &Value) -> Option<i64> {
-    let [Value::Bulk(seconds), Value::Bulk(micros)] = elements(time)? else { return None };
-    parse_int(seconds)?.checked_mul(1000)?.checked_add(parse_int(micros)? / 1000)
 }
 
 #[cfg(test)]

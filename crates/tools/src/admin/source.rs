@@ -15,6 +15,7 @@ use crate::login::Login;
 use clap::Args;
 use quorate_config::Secret;
 use quorate_resp::Value;
+use quorate_store::number::parse_int;
 use quorate_transport::dial::{Channel, Dialler};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -269,6 +270,13 @@ pub(super) fn info(link: &mut Link, section: &str) -> Result<BTreeMap<String, St
         Err(lost) => Err(lost),
     };
     Ok(parse_info(&text.map_err(|reason| format!("{}: INFO: {reason}", link.address()))?))
+}
+
+/// Converts a reply to `TIME` to Unix milliseconds.
+pub(super) fn parse_time(reply: &Value) -> Option<i64> {
+    let Value::Array(parts) = reply else { return None };
+    let [Value::Bulk(seconds), Value::Bulk(micros)] = &parts[..] else { return None };
+    parse_int(seconds)?.checked_mul(1000)?.checked_add(parse_int(micros)? / 1000)
 }
 
 /// Returns the fields of a reply to `INFO`, by name.

@@ -21,7 +21,7 @@ const RECORDS: &[&[u8]] = &[
 
 /// Returns a file with a checksum.
 fn file(header: &str, records: &[&[u8]]) -> Vec<u8> {
-    let mut bytes = [header.as_bytes(), &records.concat(), &[END]].concat();
+    let mut bytes = [header.as_bytes(), &records.concat(), &[opcode::END]].concat();
     bytes.extend(crc64(&bytes).to_le_bytes());
     bytes
 }

@@ -2,7 +2,7 @@
 
 use super::key::property;
 use crate::admin::retry::{Request, RetryingClient, is_transient};
-use crate::admin::source::parse_info;
+use crate::admin::source::{parse_info, parse_time};
 use crate::admin::{Cluster, unexpected_reply};
 use quorate_resp::Value;
 use std::collections::BTreeMap;
@@ -69,14 +69,8 @@ impl Reader<'_> {
         requests.push(request(&[b"TIME"]));
         let mut replies = self.read(database, requests)?;
         let time = replies.pop().unwrap_or(Value::Nil);
-        let number = |text: &[u8]| str::from_utf8(text).ok()?.parse::<i64>().ok();
-        if let Value::Array(parts) = &time
-            && let [Value::Bulk(seconds), Value::Bulk(micros)] = &parts[..]
-            && let Some((seconds, micros)) = number(seconds).zip(number(micros))
-        {
-            return Ok((replies, seconds.saturating_mul(1_000).saturating_add(micros / 1_000)));
-        }
-        Err(self.failed("TIME", &[time]))
+        let now = parse_time(&time).ok_or_else(|| self.failed("TIME", &[time]))?;
+        Ok((replies, now))
     }
 
     /// Returns the next page of a database's keys and advances `cursor`. Both are `None` at the
