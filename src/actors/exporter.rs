@@ -29,7 +29,7 @@ impl Exporter {
     /// Starts the thread, which ends when the address is dropped. `memory` is `limits.backup`.
     pub(super) fn spawn(source: ExportSource, memory: usize) -> Addr<Exporter> {
         SyncArbiter::start(1, move || Exporter {
-            export: Export::new(source.clone(), RdbTarget::Lossless),
+            export: Export::new(source.clone(), RdbTarget::Unstated),
             held_bytes_max: memory / HELD_SHARE,
         })
     }
@@ -45,7 +45,7 @@ impl Handler<Advance> for Exporter {
     fn handle(&mut self, advance: Advance, _: &mut SyncContext<Self>) -> Self::Result {
         let step = self.export.step(&advance.chunk, advance.mono)?;
         // The client has no way to accept a loss.
-        if let Some(loss) = self.export.losses().next() {
+        if let Some(loss) = self.export.losses().find(|loss| loss.needs_consent()) {
             return Err(format!("an RDB file {loss}, or run admin export --accept-loss"));
         }
         if self.export.held_bytes() > self.held_bytes_max {
@@ -54,6 +54,11 @@ impl Handler<Advance> for Exporter {
                  limits.backup",
                 self.held_bytes_max
             ));
+        }
+        if matches!(step, ExportStep::Done) {
+            for loss in self.export.losses() {
+                log::warn!(target: "backup", "the exported RDB file {loss}");
+            }
         }
         Ok(step)
     }

@@ -123,7 +123,7 @@ fn real_servers_load_every_type_and_encoding() {
     let (mut client, fetched) = (cluster.connect(1), dir.path().join("fetched.rdb"));
     fill(&mut client, false);
     // The sample consumer `idle` has never been active, which Redis 7.0 cannot record.
-    let file = export(&cluster, &dir, &["--accept-loss"]);
+    let file = export(&cluster, &dir, &[]);
     for program in [REDIS_7, REDIS_8, VALKEY] {
         assert_holds_samples(program, &file, false);
     }
@@ -134,7 +134,9 @@ fn real_servers_load_every_type_and_encoding() {
         assert!(consumers.contains("\"inactive\" -1"), "{consumers}");
     }
     assert!(fetch(cluster.ports(2).client, "--rdb", &fetched));
-    assert_holds_samples(VALKEY, &fetched, false);
+    for program in [REDIS_7, VALKEY] {
+        assert_holds_samples(program, &fetched, false);
+    }
 
     run_all(&mut client, &["FLUSHALL", "FUNCTION FLUSH"]);
     fill(&mut client, true);
@@ -259,6 +261,15 @@ fn incomplete_exports_fail_visibly() {
         assert_eq!(code, Some(1), "{err}");
         err
     };
+
+    // Harmless metadata gets only a note.
+    run_all(
+        &mut client,
+        &["XGROUP CREATE jobs all 0 MKSTREAM", "XGROUP CREATECONSUMER jobs all a"],
+    );
+    let (code, _, err) = admin(&cluster, &["export", file.to_str().unwrap()]);
+    assert!(code == Some(0) && err.contains("note: redis-7.0 cannot represent the times"), "{err}");
+    fs::remove_file(&file).unwrap();
 
     // Data is not lost without consent, and no file remains.
     run_all(

@@ -189,6 +189,13 @@ impl RdbWriter {
     }
 }
 
+impl Loss {
+    /// Returns whether the omission changes an application's data, and so needs the user's consent.
+    pub fn needs_consent(&self) -> bool {
+        matches!(self.kind, LossKind::FieldExpiry | LossKind::Siblings)
+    }
+}
+
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (data, outcome) = match self.kind {
@@ -198,8 +205,7 @@ impl fmt::Display for Loss {
             ),
             LossKind::ActiveTime => (
                 "the times at which stream consumers last received an entry",
-                "XINFO CONSUMERS would show their last request instead; redis-7.2, valkey-8 and \
-                 later targets keep the times",
+                "this only affects the field `inactive` of XINFO CONSUMERS",
             ),
             LossKind::Siblings => (
                 "concurrent values",

@@ -15,9 +15,11 @@ pub enum RdbTarget {
     Valkey8,
     /// Valkey's RDB version 80, which has its own format for field expiry. Redis does not load it.
     Valkey9,
-    /// The header of Redis 7.0, with a later format of Redis for each value that needs one. A
-    /// server loads the file unless it meets a type that it does not know. This suits a client that
-    /// cannot state its version.
+    /// The format of Redis 7.0, except that a hash with expiring fields has that of Redis 7.4. An
+    /// older server refuses only a file with such a hash. This suits a client that cannot state its
+    /// version.
+    Unstated,
+    /// The oldest format of Redis that represents a value completely, for `DUMP`.
     Lossless,
 }
 
@@ -39,6 +41,7 @@ impl RdbTarget {
             RdbTarget::Redis74 => "redis-7.4",
             RdbTarget::Valkey8 => "valkey-8",
             RdbTarget::Valkey9 => "valkey-9",
+            RdbTarget::Unstated => "unstated",
             RdbTarget::Lossless => "lossless",
         }
     }
@@ -46,7 +49,7 @@ impl RdbTarget {
     /// Returns the magic word and version with which a file starts.
     pub(super) fn header(self) -> &'static [u8; 9] {
         match self {
-            RdbTarget::Redis70 | RdbTarget::Lossless => b"REDIS0010",
+            RdbTarget::Redis70 | RdbTarget::Unstated | RdbTarget::Lossless => b"REDIS0010",
             RdbTarget::Redis72 | RdbTarget::Valkey8 => b"REDIS0011",
             RdbTarget::Redis74 => b"REDIS0012",
             RdbTarget::Valkey9 => b"VALKEY080",
@@ -54,11 +57,11 @@ impl RdbTarget {
     }
 
     pub(super) fn has_active_time(self) -> bool {
-        self != RdbTarget::Redis70
+        !matches!(self, RdbTarget::Redis70 | RdbTarget::Unstated)
     }
 
     pub(super) fn has_field_expiry(self) -> bool {
-        matches!(self, RdbTarget::Redis74 | RdbTarget::Valkey9 | RdbTarget::Lossless)
+        !matches!(self, RdbTarget::Redis70 | RdbTarget::Redis72 | RdbTarget::Valkey8)
     }
 }
 

@@ -12,7 +12,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use quorate_base::ids::TABLES;
 use quorate_commands::dump::RdbTarget;
-use quorate_commands::dump::export::{Export, ExportSource, ExportStep};
+use quorate_commands::dump::export::{Export, ExportSource, ExportStep, Loss};
 use quorate_resp::Value;
 use quorate_sys::clock::{clocks, wall_clock};
 use std::fs::File;
@@ -61,8 +61,11 @@ pub(super) fn run(cluster: &Cluster, args: &ExportArgs) -> Result<(), String> {
     let (export, file) = read_moment(cluster, &mut client, &args.skip_tables, |client, moment| {
         convert(client, moment, args)
     })?;
-    export.losses().for_each(|loss| output::eprint_line(&format!("{target} {loss}")));
-    if export.losses().next().is_some() && !args.accept_loss {
+    for loss in export.losses() {
+        let label = if loss.needs_consent() { "data loss" } else { "note" };
+        output::eprint_line(&format!("{label}: {target} {loss}"));
+    }
+    if export.losses().any(Loss::needs_consent) && !args.accept_loss {
         return Err(format!(
             "{path} was not written, because data would be lost: follow the advice above, or add \
              --accept-loss"
