@@ -147,6 +147,26 @@ fn real_servers_load_every_type_and_encoding() {
     let lossy = Source::load(REDIS_7, &export(&cluster, &dir, &["--accept-loss"]));
     assert_eq!(lossy.connect().call("HLEN hash:expiring-hashtable"), "1500");
 
+    // Servers disagree about the listpack entries of these sizes.
+    run_all(&mut client, &["FLUSHALL", "CONFIG SET hash-max-listpack-value 20000"]);
+    run_all(&mut client, &["CONFIG SET zset-max-listpack-value 20000"]);
+    let (short, long) = ("x".repeat(16_378), "y".repeat(2_097_146));
+    let mut assert_moves = |write: &[&str], read: &str, moves: &[(&str, &'static str)]| {
+        client.query(write).unwrap();
+        for (target, program) in moves {
+            let loaded = Source::load(program, &export(&cluster, &dir, &["--target", target]));
+            assert!(loaded.connect().call(read) == client.call(read), "{program}: {read}");
+        }
+    };
+    let all = [REDIS_7, REDIS_8, VALKEY].map(|program| ("redis-7.0", program));
+    assert_moves(&["HSET", "h", "f", &short], "HGETALL h", &all);
+    assert_moves(&["ZADD", "z", "1", &short, "2", "b"], "ZRANGE z 0 -1 WITHSCORES", &all);
+    assert_moves(&["RPUSH", "l", "1", &short, &long, "b"], "LRANGE l 0 -1", &all);
+    let own = [("redis-7.0", REDIS_7), ("redis-8.8", REDIS_8), ("valkey-9.1", VALKEY)];
+    assert_moves(&["XADD", "s", "1-1", &short, &long], "XRANGE s - +", &own);
+    let (_, _, err) = admin(&cluster, &["export", "--force", fetched.to_str().unwrap()]);
+    assert!(err.contains("(\"s\" in table 0): Redis 8.8, Valkey 9.1 and later crash"), "{err}");
+
     assert!(fetch(cluster.ports(1).client, "--functions-rdb", &fetched));
     let functions = Source::load(REDIS_7, &fetched);
     assert_eq!(functions.connect().call("FCALL sample_echo 0 x"), "\"x\"");

@@ -9,7 +9,7 @@
 //! A table may be selected any number of times, so keys can be written in any order.
 
 use super::payload::{FOOTER_BYTES, PayloadWriter};
-use super::stream::needs_active_time;
+use super::stream::{has_disputed_entry, needs_active_time};
 use super::target::RdbTarget;
 use super::write::{needs_field_expiry, write_hash, write_set, write_string, write_value};
 use super::{crc64, opcode};
@@ -33,6 +33,8 @@ enum LossKind {
     FieldExpiry,
     ActiveTime,
     Siblings,
+    /// A stream entry in a form that Redis 8.8 and Valkey 9.1 cannot read.
+    Portability,
 }
 
 /// The keys from which an export has omitted one kind of data. It is displayed as a sentence that
@@ -93,10 +95,13 @@ impl RdbWriter {
             {
                 self.record_loss(LossKind::FieldExpiry, item);
             }
-            Value::Large(Large::Stream(stream))
-                if !target.has_active_time() && needs_active_time(stream) =>
-            {
-                self.record_loss(LossKind::ActiveTime, item);
+            Value::Large(Large::Stream(stream)) => {
+                if !target.has_active_time() && needs_active_time(stream) {
+                    self.record_loss(LossKind::ActiveTime, item);
+                }
+                if !target.has_short_lengths() && has_disputed_entry(stream) {
+                    self.record_loss(LossKind::Portability, item);
+                }
             }
             _ => {}
         }
@@ -206,6 +211,11 @@ impl fmt::Display for Loss {
             LossKind::ActiveTime => (
                 "the times at which stream consumers last received an entry",
                 "this only affects the field `inactive` of XINFO CONSUMERS",
+            ),
+            LossKind::Portability => (
+                "stream fields of 16,378, 2,097,146 or 268,435,450 bytes portably",
+                "Redis 8.8, Valkey 9.1 and later crash on this file; for them, export with \
+                 --target redis-8.8 or valkey-9.1",
             ),
             LossKind::Siblings => (
                 "concurrent values",

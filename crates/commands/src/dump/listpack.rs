@@ -16,6 +16,9 @@
 //! f0                        a string with a four-byte length
 //! f1 f2 f3 f4               an integer of two, three, four or eight bytes
 //! ```
+//!
+//! Servers disagree about the size of the trailing length for three entry sizes, and crash on the
+//! other form. Writers avoid such entries where they can: see [`is_disputed`].
 
 use quorate_store::packed::{DIGITS_MAX, Element};
 
@@ -34,20 +37,37 @@ const INTEGER_24: u8 = 0xf2;
 const INTEGER_32: u8 = 0xf3;
 const INTEGER_64: u8 = 0xf4;
 
+/// The entry sizes whose trailing length has a leading zero byte up to Redis 8.6 and Valkey 9.0,
+/// but not since Redis 8.8 and Valkey 9.1 (redis/redis#15151, valkey-io/valkey#3601).
+const DISPUTED_SIZES: [usize; 3] = [0x3fff, 0x1f_ffff, 0xfff_ffff];
+/// The size in bytes of the header of a `STRING_32` entry.
+const STRING_32_HEADER_BYTES: usize = 5;
+
+/// Returns whether no listpack with a string of `bytes` bytes is valid for all servers.
+pub(super) fn is_disputed(bytes: usize) -> bool {
+    DISPUTED_SIZES.contains(&(bytes + STRING_32_HEADER_BYTES))
+}
+
 /// A listpack builder.
 #[derive(Debug)]
 pub(super) struct Listpack {
     bytes: Vec<u8>,
     entries: usize,
+    has_short_lengths: bool,
 }
 
 impl Default for Listpack {
     fn default() -> Listpack {
-        Listpack { bytes: vec![0; HEADER_BYTES], entries: 0 }
+        Listpack::new(false)
     }
 }
 
 impl Listpack {
+    /// Starts a listpack. With `has_short_lengths`, disputed entries get the form of Redis 8.8.
+    pub(super) fn new(has_short_lengths: bool) -> Listpack {
+        Listpack { bytes: vec![0; HEADER_BYTES], entries: 0, has_short_lengths }
+    }
+
     /// Returns the number of entries.
     pub(super) fn len(&self) -> usize {
         self.entries
@@ -123,7 +143,8 @@ impl Listpack {
     /// per byte, most significant first. Every byte except the first has its high bit set.
     fn end_entry(&mut self, start: usize) {
         let length = self.bytes.len() - start;
-        let width = back_width(length);
+        let is_shorter = self.has_short_lengths && DISPUTED_SIZES.contains(&length);
+        let width = back_width(length) - usize::from(is_shorter);
         for at in (0..width).rev() {
             let more = if at + 1 == width { 0 } else { 0x80 };
             self.bytes.push((length >> (7 * at)) as u8 & 0x7f | more);
@@ -142,8 +163,8 @@ impl Listpack {
     }
 }
 
-/// Returns the size in bytes of an entry's trailing length. The thresholds match those of Redis 7.0, which
-/// from two bytes upwards are one lower than necessary.
+/// Returns the size in bytes of an entry's trailing length. The thresholds match those of Redis
+/// 7.0, which from two bytes upwards are one lower than necessary.
 fn back_width(length: usize) -> usize {
     match length {
         0..0x80 => 1,
@@ -231,16 +252,17 @@ impl<'a> ListpackEntries<'a> {
             STRING_12..STRING_32 => {
                 string(2, usize::from(head & 0xf) << 8 | usize::from(*behind.first()?))?
             }
-            STRING_32 => string(5, u32::from_le_bytes(*behind.first_chunk()?) as usize)?,
+            STRING_32 => {
+                string(STRING_32_HEADER_BYTES, u32::from_le_bytes(*behind.first_chunk()?) as usize)?
+            }
             INTEGER_16 => integer(2)?,
             INTEGER_24 => integer(3)?,
             INTEGER_32 => integer(4)?,
             INTEGER_64 => integer(8)?,
             _ => return None,
         };
-        // Redis 8.8 and Valkey 9 omit the leading zero that `back_width` includes at a threshold.
-        let is_shorter =
-            matches!(length, 0x3fff | 0x1f_ffff | 0xfff_ffff) && *self.rest.get(length)? != 0;
+        // Redis 8.8 and Valkey 9.1 omit the leading zero that `back_width` includes at a threshold.
+        let is_shorter = DISPUTED_SIZES.contains(&length) && *self.rest.get(length)? != 0;
         let width = back_width(length) - usize::from(is_shorter);
         let (back, rest) = self.rest[length..].split_at_checked(width)?;
         let marks = back.iter().enumerate().all(|(at, byte)| (byte >> 7 == 1) == (at > 0));

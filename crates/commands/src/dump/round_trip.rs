@@ -475,7 +475,7 @@ fn names_of_groups_and_consumers_are_limited() {
     let mut stream = quorate_store::stream::Stream::new();
     stream.create_group(long.as_bytes(), Default::default(), None);
     let payload = super::write::dump_with(|out| {
-        super::stream::write_stream(out, &stream, Default::default(), false)
+        super::stream::write_stream(out, &stream, Default::default(), super::RdbTarget::Redis70)
     });
     assert!(Redis::has_failed(&partition.run(&[&b"restore"[..], b"y", b"0", &payload])));
 }

@@ -12,9 +12,10 @@
 //! ```
 
 use super::code;
-use super::listpack::Listpack;
+use super::listpack::{Listpack, is_disputed};
 use super::payload::PayloadWriter;
 use super::strings::Strings;
+use super::target::RdbTarget;
 use quorate_base::ids::Millis;
 use quorate_store::collection::Thresholds;
 use quorate_store::packed::Element;
@@ -137,6 +138,7 @@ impl DumpedStream {
 struct BlocksWriter {
     /// `stream-node-max-bytes` and `stream-node-max-entries`; 0 is no limit.
     limits: (usize, usize),
+    has_short_lengths: bool,
     blocks: Vec<(EntryId, Vec<u8>)>,
     open: Option<OpenBlock>,
 }
@@ -153,8 +155,8 @@ struct OpenBlock {
 }
 
 impl OpenBlock {
-    fn new(id: EntryId, fields: EntryFields<'_>) -> OpenBlock {
-        let mut body = Listpack::default();
+    fn new(id: EntryId, fields: EntryFields<'_>, has_short_lengths: bool) -> OpenBlock {
+        let mut body = Listpack::new(has_short_lengths);
         body.push_integer(0);
         body.push_integer(fields.count_left() as i64);
         let fields: Vec<Vec<u8>> = fields.map(|(field, _)| field.to_vec()).collect();
@@ -213,7 +215,7 @@ impl BlocksWriter {
         if self.open.as_ref().is_some_and(|block| !block.fits(bytes, self.limits)) {
             self.blocks.extend(self.open.take().map(OpenBlock::finish));
         }
-        let fresh = || OpenBlock::new(entry.id, entry.fields.clone());
+        let fresh = || OpenBlock::new(entry.id, entry.fields.clone(), self.has_short_lengths);
         self.open.get_or_insert_with(fresh).push(entry.clone());
     }
 }
@@ -225,16 +227,24 @@ pub(super) fn needs_active_time(stream: &Stream) -> bool {
     consumers.any(|consumer| consumer.active() != Some(consumer.seen()))
 }
 
-/// Appends a stream, with the active times of its consumers if `has_active` is set. Returns its
-/// type code.
+/// Returns whether the stream has a field name or value whose encoding depends on the server.
+/// Unlike the other types, a stream has no format without listpacks.
+pub(super) fn has_disputed_entry(stream: &Stream) -> bool {
+    let mut fields = stream.log().range(EntryId::MIN, EntryId::MAX).flat_map(|entry| entry.fields);
+    fields.any(|(name, value)| is_disputed(name.len()) || is_disputed(value.len()))
+}
+
+/// Appends a stream in the format of `target`. Returns its type code.
 pub(super) fn write_stream(
     out: &mut PayloadWriter,
     stream: &Stream,
     thresholds: Thresholds,
-    has_active: bool,
+    target: RdbTarget,
 ) -> u8 {
+    let has_active = target.has_active_time() && needs_active_time(stream);
+    let has_short_lengths = target.has_short_lengths();
     let limits = (thresholds.stream_block_bytes, thresholds.stream_block_entries);
-    let mut writer = BlocksWriter { limits, blocks: Vec::new(), open: None };
+    let mut writer = BlocksWriter { limits, has_short_lengths, blocks: Vec::new(), open: None };
     let log = stream.log();
     log.range(EntryId::MIN, EntryId::MAX).for_each(|entry| writer.push(entry));
     writer.blocks.extend(writer.open.take().map(OpenBlock::finish));

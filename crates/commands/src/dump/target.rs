@@ -11,10 +11,14 @@ pub enum RdbTarget {
     Redis72,
     /// RDB version 12, which adds field expiry. Valkey does not load it.
     Redis74,
+    /// The format of Redis 7.4, with the changed listpacks of Redis 8.8.
+    Redis88,
     /// The same format as Redis 7.2.
     Valkey8,
     /// Valkey's RDB version 80, which has its own format for field expiry. Redis does not load it.
     Valkey9,
+    /// The format of Valkey 9.0, with the changed listpacks of Valkey 9.1.
+    Valkey91,
     /// The format of Redis 7.0, except that a hash with expiring fields has that of Redis 7.4. An
     /// older server refuses only a file with such a hash. This suits a client that cannot state its
     /// version.
@@ -25,12 +29,14 @@ pub enum RdbTarget {
 
 impl RdbTarget {
     /// The targets that a user can choose.
-    pub const CHOICES: [RdbTarget; 5] = [
+    pub const CHOICES: [RdbTarget; 7] = [
         RdbTarget::Redis70,
         RdbTarget::Redis72,
         RdbTarget::Redis74,
+        RdbTarget::Redis88,
         RdbTarget::Valkey8,
         RdbTarget::Valkey9,
+        RdbTarget::Valkey91,
     ];
 
     /// Returns the name on the command line.
@@ -39,8 +45,10 @@ impl RdbTarget {
             RdbTarget::Redis70 => "redis-7.0",
             RdbTarget::Redis72 => "redis-7.2",
             RdbTarget::Redis74 => "redis-7.4",
+            RdbTarget::Redis88 => "redis-8.8",
             RdbTarget::Valkey8 => "valkey-8",
             RdbTarget::Valkey9 => "valkey-9",
+            RdbTarget::Valkey91 => "valkey-9.1",
             RdbTarget::Unstated => "unstated",
             RdbTarget::Lossless => "lossless",
         }
@@ -51,9 +59,18 @@ impl RdbTarget {
         match self {
             RdbTarget::Redis70 | RdbTarget::Unstated | RdbTarget::Lossless => b"REDIS0010",
             RdbTarget::Redis72 | RdbTarget::Valkey8 => b"REDIS0011",
-            RdbTarget::Redis74 => b"REDIS0012",
-            RdbTarget::Valkey9 => b"VALKEY080",
+            RdbTarget::Redis74 | RdbTarget::Redis88 => b"REDIS0012",
+            RdbTarget::Valkey9 | RdbTarget::Valkey91 => b"VALKEY080",
         }
+    }
+
+    /// Returns whether listpacks have the shorter of the two forms of a trailing length.
+    pub(super) fn has_short_lengths(self) -> bool {
+        matches!(self, RdbTarget::Redis88 | RdbTarget::Valkey91)
+    }
+
+    pub(super) fn is_valkey(self) -> bool {
+        matches!(self, RdbTarget::Valkey8 | RdbTarget::Valkey9 | RdbTarget::Valkey91)
     }
 
     pub(super) fn has_active_time(self) -> bool {

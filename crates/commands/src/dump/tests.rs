@@ -478,7 +478,7 @@ fn empty_collections_are_rejected() {
         dump_with(|out| write::write_small_hash(out, elements(&empty))),
         dump_with(|out| write::write_list(out, elements(&empty), -2)),
         dump_integers([]),
-        dump_with(|out| write::write_sorted_set(out, 0, [].into_iter())),
+        dump_with(|out| write::write_sorted_set(out, 0, std::iter::empty::<(&[u8], f64)>())),
         dump_with(|out| write::write_small_sorted_set(out, [].into_iter())),
         dump_with(|out| write::write_small_hash(out, [Element::new(b"lone")].into_iter())),
     ];

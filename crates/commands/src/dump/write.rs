@@ -6,9 +6,9 @@
 
 use super::code;
 use super::intset::write_intset;
-use super::listpack::Listpack;
+use super::listpack::{Listpack, is_disputed};
 use super::payload::{PayloadWriter, VERSION, VERSION_WITH_ACTIVE_TIME, VERSION_WITH_EXPIRY};
-use super::stream::{needs_active_time, write_stream};
+use super::stream::write_stream;
 use super::target::RdbTarget;
 use crate::double;
 use quorate_base::ids::Millis;
@@ -47,14 +47,23 @@ pub(super) fn write_value(
     match value {
         Value::Encoded(encoding, content) => {
             let packed = Packed::new(content);
+            let texts = || packed.iter().map(Element::text);
             match encoding {
+                Encoding::PackedHash if any_disputed(packed.iter()) => {
+                    write_hash(out, packed.len() / 2, texts())
+                }
+                Encoding::PackedList if any_disputed(packed.iter()) => {
+                    write_plain_list(out, packed.len(), packed.iter())
+                }
+                Encoding::PackedSortedSet if any_disputed(packed.iter()) => {
+                    let members = packed.scores().map(|(member, score)| (member.text(), score));
+                    write_sorted_set(out, packed.len() / 2, members.rev())
+                }
                 Encoding::PackedHash => write_small_hash(out, packed.iter()),
                 Encoding::PackedList => write_list(out, packed.iter(), thresholds.list_size),
                 Encoding::IntSet => write_integers(out, IntSet::new(content)),
                 // Redis 7.0 has no compact format for sets with non-integer members.
-                Encoding::PackedSet => {
-                    write_set(out, packed.len(), packed.iter().map(Element::text))
-                }
+                Encoding::PackedSet => write_set(out, packed.len(), texts()),
                 Encoding::PackedSortedSet => write_small_sorted_set(out, packed.scores()),
                 _ => write_string(out, content),
             }
@@ -64,11 +73,14 @@ pub(super) fn write_value(
                 (fields.live(now), || fields.iter().filter(|field| !field.is_expired(now)));
             if !target.has_field_expiry() || !needs_field_expiry(fields, now) {
                 write_hash(out, len, live().flat_map(|field| [field.name, field.value]))
-            } else if target == RdbTarget::Valkey9 {
+            } else if target.is_valkey() {
                 write_valkey_hash(out, len, live())
             } else {
                 write_expiring_hash(out, len, live)
             }
+        }
+        Value::Large(Large::List(list)) if any_disputed(list.range(0..list.len())) => {
+            write_plain_list(out, list.len(), list.range(0..list.len()))
         }
         Value::Large(Large::List(list)) => {
             write_list(out, list.range(0..list.len()), thresholds.list_size)
@@ -78,11 +90,13 @@ pub(super) fn write_value(
             let last_first = members.iter().rev().map(|entry| (entry.member, entry.score));
             write_sorted_set(out, members.len(), last_first)
         }
-        Value::Large(Large::Stream(stream)) => {
-            let has_active = target.has_active_time() && needs_active_time(stream);
-            write_stream(out, stream, thresholds, has_active)
-        }
+        Value::Large(Large::Stream(stream)) => write_stream(out, stream, thresholds, target),
     }
+}
+
+/// Returns whether some servers would reject a listpack of these elements.
+fn any_disputed<'a>(mut elements: impl Iterator<Item = Element<'a>>) -> bool {
+    elements.any(|element| is_disputed(element.byte_len()))
 }
 
 /// Returns whether a field will expire after `now`.
@@ -139,6 +153,17 @@ pub(super) fn write_list<'a>(
     code::LIST_QUICKLIST_2
 }
 
+/// Appends a list of `len` elements without listpacks.
+fn write_plain_list<'a>(
+    out: &mut PayloadWriter,
+    len: usize,
+    elements: impl Iterator<Item = Element<'a>>,
+) -> u8 {
+    out.length(len as u64);
+    elements.for_each(|element| out.string(&element.text()));
+    code::LIST
+}
+
 /// Appends a set of integers as an intset.
 pub(super) fn write_integers(out: &mut PayloadWriter, integers: IntSet<'_>) -> u8 {
     out.string(&write_intset(integers));
@@ -157,13 +182,13 @@ pub(super) fn write_set(
 }
 
 /// Appends a hash of `len` fields, given its alternating fields and values.
-pub(super) fn write_hash<'a>(
+pub(super) fn write_hash(
     out: &mut PayloadWriter,
     len: usize,
-    strings: impl Iterator<Item = &'a [u8]>,
+    strings: impl Iterator<Item: Deref<Target = [u8]>>,
 ) -> u8 {
     out.length(len as u64);
-    strings.for_each(|string| out.string(string));
+    strings.for_each(|string| out.string(&string));
     code::HASH
 }
 
@@ -196,14 +221,14 @@ pub(super) fn write_small_sorted_set<'a>(
 }
 
 /// Appends a large sorted set, given its members in descending order.
-pub(super) fn write_sorted_set<'a>(
+pub(super) fn write_sorted_set(
     out: &mut PayloadWriter,
     len: usize,
-    members: impl Iterator<Item = (&'a [u8], f64)>,
+    members: impl Iterator<Item = (impl Deref<Target = [u8]>, f64)>,
 ) -> u8 {
     out.length(len as u64);
     for (member, score) in members {
-        out.string(member);
+        out.string(&member);
         out.raw(&score.to_le_bytes());
     }
     code::SORTED_SET_2

@@ -26,7 +26,7 @@ use tempfile::NamedTempFile;
 pub(super) struct ExportArgs {
     /// RDB file to create
     file: PathBuf,
-    /// Oldest server that must load the file; redis-7.0 suits all later versions and Valkey
+    /// Oldest server that must load the file; Valkey also loads redis-7.0
     #[arg(long, value_name = "SERVER", default_value = "redis-7.0", value_parser = target_parser())]
     target: RdbTarget,
     /// Write the file even if the target cannot represent some data, such as field expiry
