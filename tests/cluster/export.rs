@@ -282,12 +282,15 @@ fn incomplete_exports_fail_visibly() {
         err
     };
 
-    // Harmless metadata gets only a note.
+    // Harmless metadata and suspect libraries get only a note.
     run_all(
         &mut client,
         &["XGROUP CREATE jobs all 0 MKSTREAM", "XGROUP CREATECONSUMER jobs all a"],
     );
+    let library = "#!lua name=lib\nserver.register_function('f', function() end)";
+    client.query(&["FUNCTION", "LOAD", library]).unwrap();
     let (code, _, err) = admin(&cluster, &["export", file.to_str().unwrap()]);
+    assert!(err.contains("Lua API in 1 library (\"#!lua name=lib\")"), "{err}");
     assert!(code == Some(0) && err.contains("note: redis-7.0 cannot represent the times"), "{err}");
     fs::remove_file(&file).unwrap();
 

@@ -8,6 +8,7 @@
 //!
 //! A table may be selected any number of times, so keys can be written in any order.
 
+use super::libraries::read_libraries;
 use super::payload::{FOOTER_BYTES, PayloadWriter};
 use super::stream::{has_disputed_entry, needs_active_time};
 use super::target::RdbTarget;
@@ -35,10 +36,12 @@ enum LossKind {
     Siblings,
     /// A stream entry in a form that Redis 8.8 and Valkey 9.1 cannot read.
     Portability,
+    /// A function library that uses Valkey's name for the API.
+    ValkeyApi,
 }
 
-/// The keys from which an export has omitted one kind of data. It is displayed as a sentence that
-/// names the first keys and the remedy.
+/// The keys or libraries that have one kind of data that the target cannot represent. It is
+/// displayed as a sentence that names the first of them and the remedy.
 #[derive(Clone, Debug)]
 pub struct Loss {
     kind: LossKind,
@@ -74,7 +77,14 @@ impl RdbWriter {
         // Apart from its footer, the payload consists of the same records as the file.
         out.raw(&libraries[..libraries.len().saturating_sub(FOOTER_BYTES)]);
         let (now, losses) = (Millis(0), BTreeMap::new());
-        RdbWriter { out, target, now, selected: None, crc: 0, keys: 0, losses }
+        let mut writer = RdbWriter { out, target, now, selected: None, crc: 0, keys: 0, losses };
+        for source in read_libraries(libraries, usize::MAX).unwrap_or_default() {
+            if !target.is_valkey() && uses_valkey_api(&source) {
+                let shebang = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
+                writer.record(LossKind::ValkeyApi, || quote(shebang));
+            }
+        }
+        writer
     }
 
     /// Sets the time up to which the following keys and fields have expired.
@@ -185,13 +195,26 @@ impl RdbWriter {
     }
 
     fn record_loss(&mut self, kind: LossKind, item: PagedItem<'_>) {
+        self.record(kind, || format!("{} in table {}", quote(item.key), item.table));
+    }
+
+    fn record(&mut self, kind: LossKind, example: impl FnOnce() -> String) {
         let loss = self.losses.entry(kind).or_insert(Loss { kind, keys: 0, examples: Vec::new() });
         loss.keys += 1;
         if loss.examples.len() < EXAMPLES_MAX {
-            let key = item.key[..item.key.len().min(EXAMPLE_BYTES_MAX)].escape_ascii();
-            loss.examples.push(format!("\"{key}\" in table {}", item.table));
+            loss.examples.push(example());
         }
     }
+}
+
+fn quote(name: &[u8]) -> String {
+    format!("\"{}\"", name[..name.len().min(EXAMPLE_BYTES_MAX)].escape_ascii())
+}
+
+/// Returns whether Lua source appears to call the API through `server`. A comment can also match.
+fn uses_valkey_api(source: &[u8]) -> bool {
+    let calls = ["server.register_function", "server.call", "server.pcall"];
+    calls.iter().any(|call| memchr::memmem::find(source, call.as_bytes()).is_some())
 }
 
 impl Loss {
@@ -217,14 +240,23 @@ impl fmt::Display for Loss {
                 "Redis 8.8, Valkey 9.1 and later crash on this file; for them, export with \
                  --target redis-8.8 or valkey-9.1",
             ),
+            LossKind::ValkeyApi => (
+                "Valkey's name `server` for the Lua API",
+                "Redis fails to load or run such code; change the name to `redis`",
+            ),
             LossKind::Siblings => (
                 "concurrent values",
                 "only the latest would remain; resolve them with V.GET and V.SET",
             ),
         };
         let (keys, examples) = (self.keys, self.examples.join(", "));
-        let plural = if keys == 1 { "" } else { "s" };
+        let noun = match (self.kind, keys) {
+            (LossKind::ValkeyApi, 1) => "library",
+            (LossKind::ValkeyApi, _) => "libraries",
+            (_, 1) => "key",
+            _ => "keys",
+        };
         let more = if keys > self.examples.len() as u64 { ", ..." } else { "" };
-        write!(f, "cannot represent {data} in {keys} key{plural} ({examples}{more}): {outcome}")
+        write!(f, "cannot represent {data} in {keys} {noun} ({examples}{more}): {outcome}")
     }
 }
