@@ -4,9 +4,11 @@
 //! is still retried.
 
 use super::Cluster;
-use crate::client::link::Link;
+use crate::client::link::{Link, LinkError};
 use crate::output;
 use quorate_resp::{Value, encode_request};
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -49,6 +51,8 @@ pub(super) struct RetryingClient<'a> {
     /// The most recently printed reason for retrying, kept so that the same reason is not printed
     /// twice in a row.
     reported: String,
+    /// The IDs of the nodes that neither answered pipelined requests nor closed the connection.
+    silent: BTreeSet<u16>,
 }
 
 impl RetryingClient<'_> {
@@ -64,6 +68,7 @@ impl RetryingClient<'_> {
             last_progress,
             backoff,
             reported: String::new(),
+            silent: BTreeSet::new(),
         }
     }
 
@@ -127,14 +132,33 @@ impl RetryingClient<'_> {
     /// Sends encoded requests on the connection that the previous call used, without waiting for
     /// their replies. Fails if that connection has been lost.
     pub(super) fn send_encoded(&mut self, requests: &[u8]) -> Result<(), String> {
-        let link = self.link.as_mut().ok_or(DISCONNECTED)?;
-        link.send_encoded(requests).map_err(|error| format!("{}: {error}", link.address()))
+        self.use_link(|link| link.send_encoded(requests))
     }
 
     /// Waits for the next reply to the requests of [`RetryingClient::send_encoded`].
     pub(super) fn receive(&mut self) -> Result<Value, String> {
+        self.use_link(Link::receive)
+    }
+
+    /// Returns the IDs of the nodes that may still execute requests of
+    /// [`RetryingClient::send_encoded`], because the client stopped waiting for their replies.
+    pub(super) fn silent_nodes(&self) -> &BTreeSet<u16> {
+        &self.silent
+    }
+
+    /// Runs `io` on the current connection, and records a node that has stopped responding.
+    fn use_link<T>(
+        &mut self,
+        io: impl FnOnce(&mut Link) -> Result<T, LinkError>,
+    ) -> Result<T, String> {
         let link = self.link.as_mut().ok_or(DISCONNECTED)?;
-        link.receive().map_err(|error| format!("{}: {error}", link.address()))
+        io(link).map_err(|error| {
+            if matches!(&error, LinkError::Broken(cause) if cause.kind() != ErrorKind::UnexpectedEof) {
+                let nodes = &self.cluster.nodes;
+                self.silent.insert(nodes[(self.next - 1) % nodes.len()].id);
+            }
+            format!("{}: {error}", link.address())
+        })
     }
 
     /// Closes the connection, so that the next call uses the next node.

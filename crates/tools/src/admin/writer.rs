@@ -8,13 +8,17 @@
 //! After a lost connection or a transient error, a lane sends its unacknowledged writes again,
 //! through another node. The first attempt may still be executed, even after later writes. Every
 //! command must therefore be harmless when it is repeated at any later time.
+//!
+//! A late write can still undo a change that another client has made since. The writer cannot revoke
+//! the writes that a stalled node holds, so it names such nodes in a warning when it is dropped.
 
 use super::retry::{Request, RetryingClient, is_transient};
 use super::{Cluster, show_key, unexpected_reply};
+use crate::output;
 use quorate_base::ids::TableIndex;
 use quorate_cluster::slots::{SLOTS, SlotRanges};
 use quorate_resp::{Value, encode_request};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// The maximum number of lanes. Beyond it, neighbouring partitions share a lane.
@@ -146,6 +150,19 @@ impl<'a> Writer<'a> {
     fn lane(&mut self, args: &[impl AsRef<[u8]>]) -> &mut Lane<'a> {
         let lane = self.slots.partition_of_key(args.get(1).map_or(&[], AsRef::as_ref));
         &mut self.lanes[usize::from(lane.0)]
+    }
+}
+
+impl Drop for Writer<'_> {
+    fn drop(&mut self) {
+        let silent: BTreeSet<_> =
+            self.lanes.iter().flat_map(|lane| lane.client.silent_nodes()).collect();
+        for node in silent {
+            output::eprint_line(&format!(
+                "warning: node {node} stopped responding to writes that it may still execute, which \
+                 would undo later changes: stop or restart that node before clients write"
+            ));
+        }
     }
 }
 
@@ -376,5 +393,40 @@ fn key_of(request: &[u8]) -> String {
             _ => String::new(),
         },
         _ => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::fake;
+    use std::sync::mpsc;
+
+    #[test]
+    fn node_that_holds_a_write_is_silent_unless_it_closes_the_connection() {
+        for (stalls, timeout) in [(false, Duration::from_secs(60)), (true, Duration::from_secs(9))]
+        {
+            let ((resume, resumed), mut is_first) = (mpsc::channel::<()>(), true);
+            let mut answer = move |_, args: &[Vec<u8>]| {
+                if args[0] == b"SET" && std::mem::take(&mut is_first) {
+                    if stalls {
+                        let _ = resumed.recv();
+                    }
+                    return None;
+                }
+                Some(b"+OK\r\n".to_vec())
+            };
+            let silent = fake::cluster(&mut answer, |cluster| {
+                let mut writer = Writer::new(cluster, timeout);
+                writer.write(&["SET", "k", "v"]).unwrap();
+                let lane = &mut writer.lanes[0];
+                lane.send(TableIndex::default()).unwrap();
+                let lost = lane.exchange(TableIndex::default(), 0);
+                assert!(matches!(lost, Err(Failure::Transient(_))));
+                drop(resume);
+                lane.client.silent_nodes().contains(&1)
+            });
+            assert_eq!(silent, stalls);
+        }
     }
 }
