@@ -232,6 +232,12 @@ fn selection_expiry_lag_and_failures() {
     run(&mut ours, "SET late 1");
     assert_eq!(waiting.wait().code(), Some(0));
 
+    // Missing keys are reported, although one of them expires at the source every 100 ms.
+    run(&mut theirs, &many(3_000, |n| format!("SET e{n} v PX {};", 100 * (n + 1))));
+    let (code, out, _) = admin(&cluster, &["compare", &url, "--recheck", "2"]);
+    assert!(code == Some(1) && out.contains(r#""e2999": type: string in Redis"#), "{out:.300}");
+    run(&mut theirs, "FLUSHALL; SET late 1");
+
     // A failure has its own exit code, and no message contains the password.
     run(&mut theirs, "CONFIG SET requirepass sesame; ACL SETUSER few on >pw ~* +@all -getrange");
     let with_login = |login: &str| url.replace("//", &format!("//{login}@"));

@@ -56,7 +56,7 @@ pub(super) struct CompareOptions {
     source: SourceOptions,
     #[command(flatten)]
     selection: Selection,
-    /// Recheck the differing keys until none has become equal for this long
+    /// Recheck the differing keys for this long, in case a follower lags
     #[arg(long, default_value_t = 5, value_name = "SECONDS")]
     recheck: u16,
     /// Accept expiry times that differ by this much; by default 0, or 1000 before Redis 7
@@ -337,23 +337,22 @@ impl Comparison<'_> {
         Ok(outcomes.map(|(check, [a, b])| check.advance([&theirs[a], &ours[b]], now)).collect())
     }
 
-    /// Rechecks the suspects until none has become equal for `--recheck`, and reports the rest.
+    /// Rechecks the suspects for `--recheck`, and reports those that still differ.
+    ///
+    /// Keys that become equal must not extend the time: keys that the cluster lacks would otherwise
+    /// go unreported for as long as they keep expiring at the source.
     fn report_suspects(&mut self) -> Result<(), String> {
-        let quiet = Duration::from_secs(self.options.recheck.into());
-        let (mut last_progress, mut delay) = (Instant::now(), RECHECK_DELAY_MIN);
+        let period = Duration::from_secs(self.options.recheck.into());
+        let (start, mut delay) = (Instant::now(), RECHECK_DELAY_MIN);
         let total = self.suspect_count();
-        if total > 0 && !quiet.is_zero() {
+        if total > 0 && !period.is_zero() {
             output::eprint_line(&format!("rechecking {total} keys that differ"));
         }
         let progress = Progress::new("became equal", Unit::Keys, Some(total));
-        while self.suspect_count() > 0 && last_progress.elapsed() < quiet {
+        while self.suspect_count() > 0 && start.elapsed() < period {
             std::thread::sleep(delay);
             delay = (delay * 2).min(RECHECK_DELAY_MAX);
-            let before = self.suspect_count();
             self.recheck()?;
-            if self.suspect_count() < before {
-                last_progress = Instant::now();
-            }
             progress.set_position(total - self.suspect_count());
         }
         drop(progress);
