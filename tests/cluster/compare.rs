@@ -194,6 +194,10 @@ fn selection_expiry_lag_and_failures() {
     let mut cluster = Cluster::start_in_memory_with(tables);
     let (mut theirs, mut ours, url) = (source.connect(), cluster.connect(1), source.url());
 
+    let (code, err) =
+        compare(&cluster, &format!("redis://127.0.0.1:{}", cluster.ports(2).client), &[]);
+    assert!(code == 2 && err.contains("leads to a Quorate node"), "{code}: {err}");
+
     // The key filter and the database map apply to both sides.
     run(&mut theirs, "SET app:1 a; SET tmp:1 a; SELECT 20; SET app:2 b; SELECT 0");
     run(&mut ours, "SET app:1 a; SET tmp:2 a; SELECT 3; SET app:2 b; SELECT 0");

@@ -136,6 +136,10 @@ struct Comparison<'a> {
 
 impl Comparison<'_> {
     fn run(&mut self, only: Option<u64>) -> Result<(), String> {
+        // After a cut-over, the old address may lead to the cluster, which always equals itself.
+        if self.sources[0].info("server")?.contains_key("quorate_version") {
+            return Err("the URL leads to a Quorate node: name the Redis or Valkey server".into());
+        }
         let run_ids = self.run_ids()?;
         for source in &mut self.sources {
             let has_expiry_times = source.has_command("PEXPIRETIME")?;
