@@ -292,6 +292,9 @@ fn standalone_server_explains_how_to_import_the_file_in_its_directory() {
     let (code, out, err) = run(&hint.lines().next().unwrap().split(' ').collect::<Vec<_>>());
     assert_eq!(code, Some(0), "{out}{err}");
     assert_eq!(Client::connect(port, Protocol::Resp2).unwrap().call("GET greeting"), "\"hello\"");
+    // A comparison finds the server too, and only then rejects the URL.
+    let (code, _, err) = run(&["admin", "--port", &port_text, "compare", "memcached://x"]);
+    assert!(code == Some(2) && err.contains("invalid URL"), "{err}");
 }
 
 #[test]

@@ -182,7 +182,8 @@ pub fn run(matches: &ArgMatches, recover: Recover) -> ExitCode {
     };
     let (outcome, failure) = match &admin.verb {
         AdminCommand::Compare(options) => {
-            let outcome = Cluster::find(&admin).and_then(|cluster| compare::run(&cluster, options));
+            let outcome = Cluster::find_or_standalone(&admin)
+                .and_then(|cluster| compare::run(&cluster, options));
             (outcome, ExitCode::from(compare::FAILED))
         }
         _ => (serve(&admin, recover).map(|()| ExitCode::SUCCESS), ExitCode::FAILURE),
