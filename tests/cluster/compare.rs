@@ -206,6 +206,11 @@ fn selection_expiry_lag_and_failures() {
     assert_equal(&cluster, &url, &["--exclude", "tmp:*", "--db", "0,20", "--map-db", "20:3"]);
     assert_equal(&cluster, &format!("{url}/0"), &["--match", "app:*"]);
 
+    // The keys that an import skips for their name or database are skipped here too.
+    run(&mut theirs, &format!("SET app:{} v", "k".repeat(70_000)));
+    let options = ["--match", "app:*", "--db", "0,20", "--skip-unsupported"];
+    assert!(assert_equal(&cluster, &url, &options).contains("except 2 that cannot be stored"));
+
     // An eventual table lacks some of the commands that read a strong table.
     for client in [&mut theirs, &mut ours] {
         run(client, "FLUSHALL; SELECT 2; SET s v; SADD set a b; HSET hash f v; SELECT 0");

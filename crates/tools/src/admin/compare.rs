@@ -91,7 +91,7 @@ pub(super) fn run(cluster: &Cluster, options: &CompareOptions) -> Result<ExitCod
     let Tally { keys, skipped, differences, .. } = comparison.tally;
     let skipped = match skipped {
         0 => String::new(),
-        keys => format!(", except {keys} of unsupported types"),
+        keys => format!(", except {keys} that cannot be stored"),
     };
     let result = match differences {
         0 => "no differences".to_owned(),
@@ -186,6 +186,10 @@ impl Comparison<'_> {
                     let exists = self.sources[0].has_database(database)?;
                     databases.entry(table).or_default().extend(exists.then_some(database));
                     total += keys.unwrap_or(&0);
+                }
+                (Err(_), Some(keys)) if self.options.selection.skip_unsupported => {
+                    self.tally.keys += keys;
+                    self.tally.skipped += keys;
                 }
                 (Err(_), Some(keys)) => {
                     let found = [format!("{keys} keys"), "no table (see --map-db)".into()];

@@ -47,6 +47,9 @@ const AUX_BYTES_MAX: usize = 1 << 10;
 /// The number of bytes of a file between two reports of progress.
 const PROGRESS_BYTES: u64 = 64 << 10;
 
+/// The beginning of the error for a key that exceeds `limits.key`.
+pub(super) const KEY_TOO_LONG: &str = "ERR key is longer";
+
 const DUPLICATES: &str = "the value is corrupt: it repeats a member, a field or a name";
 
 /// The policy for a key that exists in the cluster.
@@ -447,7 +450,7 @@ impl<'a> Loader<'a> {
                     target.key_bytes = key.len();
                     true
                 }
-                Value::Error(error) if error.starts_with("ERR key is longer") => false,
+                Value::Error(error) if error.starts_with(KEY_TOO_LONG) => false,
                 // Any other error is reported when the key is written.
                 _ => true,
             },

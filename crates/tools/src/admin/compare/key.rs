@@ -13,6 +13,7 @@
 //! Sets and hashes have no common order, so one side is scanned and each element is looked up on
 //! the other. A key or field whose expiry time has passed on the source's clock counts as absent.
 
+use crate::admin::load::KEY_TOO_LONG;
 use crate::admin::retry::Request;
 use quorate_commands::is_same_hyperloglog;
 use quorate_resp::Value;
@@ -63,7 +64,7 @@ pub(super) struct Difference {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Stop {
     Differs(Difference),
-    /// Only the source has the key, and Quorate lacks its type.
+    /// Only the source has the key, and Quorate lacks its type or rejects its name.
     Unsupported(Difference),
     /// A side sent an error or an unexpected reply.
     Failed(String),
@@ -222,6 +223,12 @@ impl KeyCheck {
     pub(super) fn advance(&mut self, replies: Replies<'_>, now: i64) -> Result<bool, Stop> {
         if self.expires.is_some_and(|expires| expires <= now) {
             return Ok(false);
+        }
+        if let [Value::Error(error), ..] = replies[CLUSTER]
+            && error.starts_with(KEY_TOO_LONG)
+        {
+            let found = [format!("{} bytes", self.key.len()), "over limits.key".into()];
+            return Err(Stop::Unsupported(Difference { subject: "name".into(), found }));
         }
         check_errors(replies)?;
         let next = match std::mem::replace(&mut self.step, Step::Type) {
@@ -762,6 +769,12 @@ mod tests {
         let run = |lengths| run(RULES, &[r#"["set", -1], ["set", -1]"#, lengths]);
         assert_eq!(run(r#"["-WRONGTYPE"], [1, 100]"#), "reply: WRONGTYPE / a value");
         assert_eq!(run(r#"["-NOPERM"], [1, 100]"#), "failed: NOPERM");
+    }
+
+    #[test]
+    fn key_that_is_too_long_for_the_cluster_is_a_difference() {
+        let round = r#"["set", -1], ["-ERR key is longer than 0 bytes", "-ERR key is longer"]"#;
+        assert_eq!(run(RULES, &[round]), "name: 1 bytes / over limits.key");
     }
 
     #[test]
