@@ -30,9 +30,10 @@ const BATCH_WRITES: usize = 2048;
 /// The size in bytes at which a batch is sent.
 const BATCH_BYTES: usize = 256 << 10;
 
-/// The size in bytes above which a batch must be acknowledged before the caller continues. It
-/// bounds the memory of the batches in flight.
-const IN_FLIGHT_BYTES_MAX: usize = 2 << 20;
+/// The maximum size in bytes of the batch that a lane leaves in flight while the caller continues,
+/// and of those of all lanes together. A larger batch must be acknowledged first.
+const LANE_BYTES_MAX: usize = 2 << 20;
+const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 
 /// The error for a write with `NX`, or without `REPLACE`, whose key exists.
 pub(super) const KEY_EXISTS: &str = "the key already exists";
@@ -60,10 +61,12 @@ impl<'a> Writer<'a> {
             let partition = u32::from(lane) * u32::from(partitions) / u32::from(slots.partitions());
             let leader = cluster.leader(partition as u16);
             let client = RetryingClient::new(cluster, timeout);
-            Lane::new(match cluster.nodes.iter().position(|node| Some(node.id) == leader) {
+            let client = match cluster.nodes.iter().position(|node| Some(node.id) == leader) {
                 Some(node) => client.starting_at(node),
                 None => client,
-            })
+            };
+            let share = IN_FLIGHT_BYTES_MAX / usize::from(slots.partitions());
+            Lane::new(client, share.min(LANE_BYTES_MAX))
         };
         Writer {
             lanes: (0..slots.partitions()).map(lane).collect(),
@@ -192,17 +195,19 @@ struct Lane<'a> {
     /// The complete batches, oldest first. The first `sent` of them await their replies.
     batches: VecDeque<WriteBatch>,
     sent: usize,
+    /// The size in bytes of the largest batch that may stay in flight.
+    bytes_max: usize,
 }
 
 impl<'a> Lane<'a> {
-    fn new(client: RetryingClient<'a>) -> Lane<'a> {
+    fn new(client: RetryingClient<'a>, bytes_max: usize) -> Lane<'a> {
         let (open, batches) = (WriteBatch::default(), VecDeque::new());
-        Lane { client, selected: None, open, batches, sent: 0 }
+        Lane { client, selected: None, open, batches, sent: 0, bytes_max }
     }
 
     /// Sends the open batch, and waits for the earlier ones.
     fn send(&mut self, table: TableIndex) -> Result<(), String> {
-        if self.open.bytes.len() <= IN_FLIGHT_BYTES_MAX {
+        if self.open.bytes.len() <= self.bytes_max {
             return self.settle(table, 1);
         }
         // The allocator would retain the buffers of a huge element, and may be unable to reuse them.
@@ -399,8 +404,22 @@ fn key_of(request: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::fake;
+    use crate::admin::{Node, fake};
     use std::sync::mpsc;
+
+    #[test]
+    fn bytes_in_flight_do_not_grow_with_the_number_of_partitions() {
+        for partitions in [1, 6, 24, 1_000] {
+            let status = Some(serde_json::json!({ "partitions": partitions }));
+            let nodes = vec![Node { status, ..Node::default() }];
+            let cluster = Cluster { name: "c".into(), nodes };
+            let writer = Writer::new(&cluster, Duration::ZERO);
+            let bytes: usize = writer.lanes.iter().map(|lane| lane.bytes_max).sum();
+            assert!(bytes <= IN_FLIGHT_BYTES_MAX, "{partitions}: {bytes}");
+            // Batches of small writes must stay pipelined.
+            assert!(writer.lanes.iter().all(|lane| lane.bytes_max >= 2 * BATCH_BYTES));
+        }
+    }
 
     #[test]
     fn node_that_holds_a_write_is_silent_unless_it_closes_the_connection() {
