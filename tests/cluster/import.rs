@@ -192,6 +192,8 @@ fn import_checks_files_and_tables_before_it_writes() {
         let args = [&skip[..], &[broken.to_str().unwrap()]].concat();
         assert_contains(&import_fails(&cluster, &args), &["broken.rdb", error]);
     }
+    let twice = Rdb::new().raw(&[2]).text("s").length(2).text("a").text("a").save(dir, "twice.rdb");
+    assert_contains(&import_fails(&cluster, &[&twice]), &["repeats a member", "before byte 33"]);
     let eventual = import_fails(&cluster, &[&file, "--map-db", "0:9"]);
     assert_contains(&eventual, &["\"queue\"", "eventual"]);
     assert_eq!(client.call("DBSIZE"), "0");

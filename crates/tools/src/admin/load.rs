@@ -259,6 +259,10 @@ impl<'a> Loader<'a> {
                 progress(offset);
                 sink(part);
             })
+        })
+        .map_err(|problem| match problem.ends_with(DUPLICATES) {
+            true => format!("{problem} before byte {}", reader.offset()),
+            false => problem,
         })?;
         self.pass(1);
         Ok(())
