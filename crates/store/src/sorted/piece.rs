@@ -46,9 +46,7 @@ pub(super) fn get<'a>(piece: &mut &'a [u8]) -> Option<ScoredMember<'a>> {
             return None;
         }
     }
-    // A set stores -0 as 0.
-    let is_minus_zero = score == 0.0 && score.is_sign_negative();
-    if score.is_nan() || is_minus_zero || len > VALUE_BYTES_MAX {
+    if score.is_nan() || len > VALUE_BYTES_MAX {
         return None;
     }
     let (member, rest) = rest.split_at_checked(len)?;

@@ -358,7 +358,13 @@ proptest! {
         if taken.take(&piece).is_ok() {
             let mut again = Vec::new();
             taken.piece(0, usize::MAX, &mut again);
-            prop_assert_eq!(again, piece);
+            // Only the sign of a zero score may change, and `==` ignores that sign.
+            prop_assert_eq!(again.len(), piece.len());
+            let (mut again, mut piece) = (&again[..], &piece[..]);
+            while let Some(entry) = piece::get(&mut piece) {
+                let copy = piece::get(&mut again).map(|copy| (copy.member, copy.score));
+                prop_assert_eq!(copy, Some((entry.member, entry.score)));
+            }
         }
         taken.check();
     }
@@ -450,7 +456,9 @@ fn minus_zero_is_stored_as_zero() {
     assert_eq!(bits(set.score(b"m")), bits(Some(0.0)));
     assert_eq!(bits(set.insert(b"m", 0.0)), bits(Some(0.0)));
     assert_eq!(bits(set.score(b"m")), bits(Some(0.0)));
-    set.insert(b"a", 0.0);
+    // Snapshots and backups of earlier builds contain -0.
+    assert_eq!(set.take(&[&(-0.0_f64).to_le_bytes()[..], b"\x01a"].concat()), Ok(()));
+    assert_eq!(bits(set.score(b"a")), bits(Some(0.0)));
     set.insert(b"z", 0.0);
     let order: Vec<_> = set.iter().map(|entry| entry.member).collect();
     assert_eq!(order, [b"a", b"m", b"z"]);
@@ -543,7 +551,6 @@ fn invalid_pieces_are_rejected() {
     assert_eq!(take(&piece(1.0, b"\x01a")), Ok(()));
     for damaged in [
         piece(f64::NAN, b"\x01a"),
-        piece(-0.0, b"\x01a"),
         piece(1.0, b""),
         piece(1.0, b"\x02a"),
         piece(1.0, b"\x81\x00a"),
