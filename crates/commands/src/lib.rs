@@ -275,16 +275,7 @@ impl StateMachine for Redis {
     #[inline]
     fn cost(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
         match spec::by_code(op.head.code) {
-            Some((spec, _)) if spec.flags & spec::SCANS_VALUES != 0 => match spec.name {
-                // `LCS` compares each byte of one value with each byte of the other.
-                "lcs" => (values() / 2).saturating_pow(2),
-                "restore" => dump::expanded_len(op.args),
-                "hscan" | "sscan" | "zscan" => {
-                    let patterns = op.args.iter().skip(2).map(quorate_store::glob::steps_per_byte);
-                    patterns.max().unwrap_or(0).saturating_mul(values())
-                }
-                _ => values(),
-            },
+            Some((spec, _)) if spec.flags & spec::SCANS_VALUES != 0 => scan_cost(spec, op, values),
             _ => 0,
         }
     }
@@ -437,6 +428,22 @@ fn max_growth_bytes(spec: &Spec, args: Args<'_>) -> usize {
     };
     // A command with an invalid offset changes nothing.
     bytes.unwrap_or(0)
+}
+
+/// Returns the cost of a command that scans its values. It is not inlined, so that the check for
+/// all other commands is.
+#[inline(never)]
+fn scan_cost(spec: &spec::Spec, op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
+    match spec.name {
+        // `LCS` compares each byte of one value with each byte of the other.
+        "lcs" => (values() / 2).saturating_pow(2),
+        "restore" => dump::expanded_len(op.args),
+        "hscan" | "sscan" | "zscan" => {
+            let patterns = op.args.iter().skip(2).map(quorate_store::glob::steps_per_byte);
+            patterns.max().unwrap_or(0).saturating_mul(values())
+        }
+        _ => values(),
+    }
 }
 
 /// Returns the client-facing error message for a `Refusal`. A message that starts with `UNKNOWN`
