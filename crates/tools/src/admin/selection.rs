@@ -46,11 +46,6 @@ impl Selection {
         (self.patterns.is_empty() || self.patterns.iter().any(matches))
             && !self.exclude.iter().any(matches)
     }
-
-    /// Returns whether any pattern is set.
-    pub(super) fn filters_keys(&self) -> bool {
-        !self.patterns.is_empty() || !self.exclude.is_empty()
-    }
 }
 
 fn parse_mapping(text: &str) -> Result<(u64, TableIndex), String> {
