@@ -100,9 +100,9 @@ struct IdentityFile {
 }
 
 /// The format version that this build writes.
-const FORMAT: &str = "6";
+const FORMAT: &str = "7";
 /// The older formats that are readable. Such a directory becomes [`FORMAT`] when the node starts.
-const UPGRADABLE_FORMAT: [&str; 2] = ["4", "5"];
+const UPGRADABLE_FORMAT: [&str; 3] = ["4", "5", "6"];
 /// Unsupported older formats, which encoded values or transactions differently.
 const UNSUPPORTED_FORMATS: [&str; 3] = ["1", "2", "3"];
 const IDENTITY: &str = "identity";

@@ -52,7 +52,7 @@ fn state_survives_power_loss() {
     let (fields, _) = text.split_once("crc: ").expect("a checksum");
     assert_eq!(
         fields,
-        "# Whose data this directory holds. Kept by the node; do not edit.\nformat: 6\n\
+        "# Whose data this directory holds. Kept by the node; do not edit.\nformat: 7\n\
          cluster: shop\nnode: 2\nlayout.partitions: 12\nlayout.nodes: 1 2 3\nlife: 6\npast: 5\n\
          replica: 1700000000\nready: yes\nformed: yes\n\
          boot: boot-2\nstopped: cleanly\n"
@@ -204,13 +204,13 @@ fn a_damaged_identity_is_refused() {
         let error = open(&disk).err().expect("refused");
         assert!(matches!(error, Error::Corrupt(_)), "{length} bytes: {error}");
     }
-    let newer = String::from_utf8(whole).expect("text").replace("format: 6", "format: 7");
+    let newer = String::from_utf8(whole).expect("text").replace("format: 7", "format: 8");
     let (fields, _) = newer.split_once("crc: ").expect("a checksum");
     let crc = crc32fast::hash(fields.as_bytes());
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
-    let expected = format!("{DIR}/identity has unknown format 7; upgrade Quorate");
+    let expected = format!("{DIR}/identity has unknown format 8; upgrade Quorate");
     assert_eq!(refusal(open(&disk)), expected);
-    let fields = fields.replace("format: 7", "format: 3");
+    let fields = fields.replace("format: 8", "format: 3");
     let crc = crc32fast::hash(fields.as_bytes());
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
     assert!(refusal(open(&disk)).contains("has unsupported format 3"));
@@ -413,10 +413,11 @@ crc: aa61775b
 ";
 
 #[test]
-fn identity_file_of_an_earlier_build_is_read_and_rewritten_unchanged() {
+fn identity_file_of_an_earlier_build_is_read_and_upgraded() {
     assert!(has_valid_checksum(EARLIER_IDENTITY));
     let record = IdentityFile::parse(EARLIER_IDENTITY).expect("an upgrade reads the file");
-    assert_eq!(record.text(), EARLIER_IDENTITY, "a rollback needs the same bytes");
+    let (fields, _) = EARLIER_IDENTITY.split_once("crc: ").expect("a checksum");
+    assert!(record.text().starts_with(&fields.replace("format: 6", "format: 7")));
     assert!(IdentityFile::parse(&EARLIER_IDENTITY.replace("Whose", "Other")).is_some());
     assert!(IdentityFile::parse(&format!("{EARLIER_IDENTITY}unknown: 1\n")).is_none());
 }
