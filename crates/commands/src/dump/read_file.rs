@@ -35,7 +35,7 @@ pub enum RdbRecord {
     Aux(Vec<u8>, Vec<u8>),
     /// The source of a function library.
     Library(Vec<u8>),
-    /// A description of a function that Quorate cannot load.
+    /// A description of a function that Quorate cannot load, or of a key too long to read.
     Unsupported(String),
     /// A description of data that the reader has skipped, and that is not part of any value.
     Note(String),
@@ -63,7 +63,7 @@ pub struct RdbKey {
 pub struct RdbReader<'a> {
     input: PayloadReader<'a>,
     db: u64,
-    /// The type of the value that follows, if the last record was a key.
+    /// The type of the value that follows, if it has not been read.
     unread: Option<u8>,
     /// Whether the server was importing each slot. It is empty if no slot was being imported.
     importing: Vec<bool>,
@@ -166,8 +166,17 @@ impl<'a> RdbReader<'a> {
                     return Some(Err(RdbError { offset, problem: RdbProblem::Opcode(unknown) }));
                 }
                 code => {
-                    let name = input.string(TEXT_BYTES_MAX)?;
+                    let (head, mut name) = (input.string_head()?, Vec::new());
                     self.unread = Some(code);
+                    if head.len() > TEXT_BYTES_MAX {
+                        input.skip_body(head)?;
+                        break RdbRecord::Unsupported(format!(
+                            "a key name of {} bytes in database {}",
+                            head.len(),
+                            self.db
+                        ));
+                    }
+                    input.append_body(head, &mut name)?;
                     self.is_importing =
                         !self.importing.is_empty() && self.importing[usize::from(slot_of(&name).0)];
                     // Redis reads -1 as no expiry.

@@ -152,8 +152,16 @@ impl StreamDecoder<'_, '_, '_> {
         }
         // The entries of a skipped block have not been counted.
         let is_counted = entries == self.entries || self.decoder.unsupported.is_some();
-        let is_added = (self.entries..=i64::MAX as u64).contains(&part.added);
-        (is_counted && is_added && latest <= part.last).then_some(())
+        let (added, is_ordered) = (part.added, latest <= part.last);
+        self.check_counter("entries-added", added);
+        (is_counted && added >= self.entries && is_ordered).then_some(())
+    }
+
+    /// Marks the stream as unsupported if a counter has overflowed, which Redis allows.
+    fn check_counter(&mut self, name: &str, count: u64) {
+        if i64::try_from(count).is_err() {
+            self.decoder.reject(|| format!("a stream whose {name} counter is 2^63 or more"));
+        }
     }
 
     fn read_group(&mut self) -> Option<()> {
@@ -164,9 +172,7 @@ impl StreamDecoder<'_, '_, '_> {
             StreamLayout::First => self.entries_up_to(last),
             _ => Some(self.decoder.input.length()?).filter(|read| *read != UNKNOWN),
         };
-        if read.is_some_and(|read| i64::try_from(read).is_err()) {
-            return None;
-        }
+        self.check_counter("entries-read", read.unwrap_or(0));
         self.part.groups.push(DumpedGroup { name, last, read, ..DumpedGroup::default() });
         self.is_split = false;
         let (pending, mut before) = (self.decoder.input.length()?, None);

@@ -166,3 +166,21 @@ fn oversized_element_is_skipped_to_the_end_of_its_value() {
     let end = crate::dump::decode_parts(&sealed(list.concat(), 9), 1000, &mut drop);
     assert!(matches!(end, Ok(ValueEnd::Unsupported(text)) if text.contains("32 MiB")));
 }
+
+#[test]
+fn oversized_key_and_overflowed_counters_are_unsupported_and_skipped() {
+    const OVERFLOWED: &[u8] = b"\x81\x80\0\0\0\0\0\0\0";
+    const EMPTY_STREAM: &[u8] = b"\x13\x01s\0\0\0\0\0\0\0\0";
+    let name = vec![b'k'; TEXT_BYTES_MAX + 1];
+    let key = [b"\0\x80", &(name.len() as u32).to_be_bytes()[..], &name, b"\x01v"].concat();
+    let added = [EMPTY_STREAM, OVERFLOWED, b"\0"].concat();
+    let group = [EMPTY_STREAM, b"\0\x01\x01g\0\0", OVERFLOWED, b"\0\0"].concat();
+    let bytes = file("REDIS0010", &[&key, &added, &group]);
+    let expected = [
+        "a key name of 16777217 bytes in database 0",
+        "0 s None false: a stream whose entries-added counter is 2^63 or more",
+        "0 s None false: a stream whose entries-read counter is 2^63 or more",
+        "end true",
+    ];
+    assert_eq!(read(&mut &bytes[..]).unwrap(), expected);
+}
