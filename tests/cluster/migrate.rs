@@ -7,6 +7,9 @@ use quorate_resp::Value;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
+/// The length of a string whose listpack entry depends on the server's version.
+const DISPUTED_BYTES: usize = 16_378;
+
 /// The target's side of a `MIGRATE`.
 struct Target {
     stream: TcpStream,
@@ -22,6 +25,8 @@ impl Target {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         expect(&mut stream, "*2\r\n$6\r\nSELECT\r\n$1\r\n3\r\n");
         stream.write_all(b"+OK\r\n").unwrap();
+        expect(&mut stream, "*2\r\n$4\r\nINFO\r\n$6\r\nserver\r\n");
+        stream.write_all(b"-NOPERM\r\n").unwrap();
         Target { stream }
     }
 
@@ -97,6 +102,18 @@ fn migrate_loses_no_racing_write_and_blocks_no_client() {
         target.reply(reply);
         assert!(mover.next(TIMEOUT).unwrap().contains(error), "{reply}");
     }
+    // Without the target's version, a stream that could crash it is not sent.
+    writer.call(&format!("XADD disputed 1-1 field {}", "x".repeat(DISPUTED_BYTES)));
+    let mut target = Target::accept(&mut mover, "disputed");
+    assert_eq!(target.stream.read(&mut [0]).unwrap(), 0, "nothing is sent");
+    assert!(mover.next(TIMEOUT).unwrap().contains("depends on the target's version"));
+    assert_eq!(writer.call("XLEN disputed"), "1");
+    writer.call("XADD plain 1-1 field value");
+    let mut target = Target::accept(&mut mover, "plain");
+    target.request();
+    target.reply("+OK");
+    assert_eq!(mover.next(TIMEOUT).unwrap(), "OK");
+
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     for port in [silent.local_addr().unwrap().port(), free_port()] {
         assert!(mover.call(&format!("MIGRATE 127.0.0.1 {port} hot 0 50")).starts_with("-IOERR"));
@@ -127,6 +144,10 @@ fn migrate_moves_every_type_to_real_servers() {
     let cluster = Cluster::start();
     let mut client = cluster.connect(1);
     fill(&mut client, false);
+    client.call(&format!("XADD disputed 1-1 field {}", "x".repeat(DISPUTED_BYTES)));
+    client.call("XADD disputed 2-1 field last");
+    let reads = ["XRANGE disputed - +", "XREVRANGE disputed + -", "XRANGE stream:groups - +"];
+    let expected = reads.map(|read| client.call(read));
     let keys: Vec<String> = redis::from_redis_value(client.query(&["KEYS", "*"]).unwrap()).unwrap();
     for program in PROGRAMS.into_iter().rev() {
         let target = Source::start_with(program, &["--requirepass", "secret"]);
@@ -141,17 +162,24 @@ fn migrate_moves_every_type_to_real_servers() {
         let mut other = target.connect();
         other.pipeline(&["AUTH secret".into(), "SELECT 2".into()]);
         if program == REDIS_7 {
-            // Redis 7.0 rejects a stream with a consumer that has never been active.
-            assert!(migrate(&["AUTH", "secret"]).contains("payload version"));
-            assert_eq!(client.call("KEYS *"), "[\"stream:groups\"]");
-            assert_eq!(other.call("DBSIZE"), (keys.len() - 1).to_string());
+            assert_eq!(migrate(&["AUTH", "secret"]), "OK");
+            assert_eq!(client.call("DBSIZE"), "0");
         } else {
             assert_eq!(migrate(&["COPY", "AUTH", "secret"]), "OK");
             assert!(migrate(&["AUTH", "secret"]).contains("BUSYKEY"));
             assert_eq!(migrate(&["COPY", "REPLACE", "AUTH2", "default", "secret"]), "OK");
-            assert_eq!(other.call("DBSIZE"), keys.len().to_string());
         }
+        assert_eq!(other.call("DBSIZE"), keys.len().to_string());
+        assert!(reads.map(|read| other.call(read)) == expected, "{program}");
         assert_eq!(other.call("LLEN list:quicklist"), "3000");
         assert!(other.call("TTL string:expiring").parse::<i64>().unwrap() > 0);
+
+        // Field expiry is never dropped: a server without it rejects the hash, which stays here.
+        client.call("HSET fields a 1 b 2");
+        client.call("HPEXPIREAT fields 4000000000000 FIELDS 1 a");
+        let reply = client.call(&format!("MIGRATE 127.0.0.1 {port} fields 2 20000 AUTH secret"));
+        assert_eq!(reply == "OK", program != REDIS_7, "{program}: {reply}");
+        let owner = if program == REDIS_7 { &mut client } else { &mut other };
+        assert_eq!(owner.call("HPEXPIRETIME fields FIELDS 2 a b"), "[4000000000000 -1]");
     }
 }

@@ -19,6 +19,7 @@
 pub mod backup;
 mod build;
 mod code;
+mod convert;
 mod crc64;
 mod dumped;
 pub mod export;
@@ -51,6 +52,7 @@ use super::spec::{
 };
 use super::{NOT_AN_INTEGER, SYNTAX};
 use build::build;
+pub use convert::convert;
 use dumped::{Dumped, unpacked_bytes};
 use input::PayloadReader;
 pub use libraries::{read_libraries, write_libraries};

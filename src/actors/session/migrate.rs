@@ -3,7 +3,7 @@
 //! Redis blocks all clients during a `MIGRATE`. Here each key is moved optimistically instead:
 //!
 //! 1. Watch the key, then read its value and its time to live.
-//! 2. Send `RESTORE` to the target.
+//! 2. Send `RESTORE` to the target, in the format of the target's version.
 //! 3. Delete the key, unless it has changed since step 1.
 //!
 //! A changed key starts again, and replaces the outdated copy on the target. A write that races
@@ -23,12 +23,14 @@ use futures::future::join_all;
 use quorate_batch::Batch;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::client::Client;
+use quorate_commands::dump::{RdbTarget, convert};
 use quorate_commands::migrate::Migration;
 use quorate_commands::plan::{self, Plan};
 use quorate_commands::reply::Reply;
 use quorate_commands::spec;
 use quorate_commands::transaction::{Counts, Exec, Queue, WatchedKeys, read_versions};
 use quorate_resp::{Value, encode_request};
+use quorate_store::number::parse_int;
 use quorate_txn::protocol::TxnResult;
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -51,6 +53,11 @@ const WRITE_BYTES: usize = 64 << 10;
 
 /// The maximum length in bytes of a reply from the target.
 const REPLY_BYTES_MAX: u64 = 4096;
+
+/// The maximum length in bytes of the target's reply to `INFO server`.
+const INFO_BYTES_MAX: i64 = 64 << 10;
+
+const UNREADABLE: &str = "IOERR error or timeout reading to target instance";
 
 const STOPPING: &str = "UNKNOWN the node stopped during the command";
 
@@ -112,6 +119,13 @@ async fn run(source: &Source<'_>, migration: &Migration) -> Result<&'static str,
                 Some(target) => target,
                 None => connection.insert(Target::connect(migration).await?),
             };
+            let dump = match convert(dump.payload, target.format) {
+                Ok(payload) => Dump { payload, ..dump },
+                Err(reason) => {
+                    failure.get_or_insert(unsendable(key, &reason));
+                    continue;
+                }
+            };
             target.restore(key, &dump, migration.replaces || copies.count > 0).await?;
             let live_until = match dump.ttl {
                 0 => u64::MAX,
@@ -139,6 +153,10 @@ async fn run(source: &Source<'_>, migration: &Migration) -> Result<&'static str,
         }
     }
     failure.map_or(Ok(if connection.is_some() { "OK" } else { "NOKEY" }), Err)
+}
+
+fn unsendable(key: &[u8], reason: &str) -> Refused {
+    format!("ERR key \"{}\" remains here: {reason}", key[..key.len().min(100)].escape_ascii())
 }
 
 fn vanished(key: &[u8]) -> Refused {
@@ -276,6 +294,8 @@ impl Source<'_> {
 struct Target {
     stream: BufReader<TcpStream>,
     timeout: Duration,
+    /// The format that the target reads, if it reveals its version.
+    format: Option<RdbTarget>,
 }
 
 impl Target {
@@ -285,7 +305,7 @@ impl Target {
         let Ok(Ok(stream)) = timeout(limit, dial(&migration.host, migration.port)).await else {
             return Err("IOERR error or timeout connecting to the client".into());
         };
-        let mut target = Target { stream: BufReader::new(stream), timeout: limit };
+        let mut target = Target { stream: BufReader::new(stream), timeout: limit, format: None };
         if !migration.login.is_empty() {
             let mut auth = vec![&b"AUTH"[..]];
             auth.extend(migration.login.iter().map(Vec::as_slice));
@@ -294,7 +314,24 @@ impl Target {
         }
         target.send(&[b"SELECT", migration.database.to_string().as_bytes()]).await?;
         target.receive().await??;
+        target.format = target.read_format().await?;
         Ok(target)
+    }
+
+    /// Asks for the target's version. Returns `None` if the target does not reveal it.
+    async fn read_format(&mut self) -> Result<Option<RdbTarget>, Refused> {
+        self.send(&[b"INFO", b"server"]).await?;
+        let length = match &self.read_line().await?[..] {
+            [b'-', ..] => return Ok(None),
+            [b'$', digits @ ..] => parse_int(digits),
+            _ => None,
+        };
+        let Some(length @ 0..=INFO_BYTES_MAX) = length else { return Err(UNREADABLE.into()) };
+        let mut info = vec![0; length as usize + "\r\n".len()];
+        match timeout(self.timeout, self.stream.read_exact(&mut info)).await {
+            Ok(Ok(_)) => Ok(RdbTarget::of_server(&String::from_utf8_lossy(&info))),
+            _ => Err(UNREADABLE.into()),
+        }
     }
 
     async fn restore(&mut self, key: &[u8], dump: &Dump, replaces: bool) -> Result<(), Refused> {
@@ -317,16 +354,21 @@ impl Target {
 
     /// Reads one reply. The inner error is the target's, after which the connection remains usable.
     async fn receive(&mut self) -> Result<Result<(), Refused>, Refused> {
-        let (mut line, mut limited) = (Vec::new(), (&mut self.stream).take(REPLY_BYTES_MAX));
-        // A timeout or an error leaves the line incomplete.
-        let _ = timeout(self.timeout, limited.read_until(b'\n', &mut line)).await;
-        match line.strip_suffix(b"\r\n") {
-            Some(b"+OK") => Ok(Ok(())),
-            Some([b'-', error @ ..]) => {
+        match &self.read_line().await?[..] {
+            b"+OK" => Ok(Ok(())),
+            [b'-', error @ ..] => {
                 let error = String::from_utf8_lossy(error);
                 Ok(Err(format!("ERR Target instance replied with error: {error}")))
             }
-            _ => Err("IOERR error or timeout reading to target instance".into()),
+            _ => Err(UNREADABLE.into()),
         }
+    }
+
+    /// Reads one line, and returns it without its terminator.
+    async fn read_line(&mut self) -> Result<Vec<u8>, Refused> {
+        let (mut line, mut limited) = (Vec::new(), (&mut self.stream).take(REPLY_BYTES_MAX));
+        // A timeout or an error leaves the line incomplete.
+        let _ = timeout(self.timeout, limited.read_until(b'\n', &mut line)).await;
+        Ok(line.strip_suffix(b"\r\n").ok_or(UNREADABLE)?.to_vec())
     }
 }

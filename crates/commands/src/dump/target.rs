@@ -39,6 +39,27 @@ impl RdbTarget {
         RdbTarget::Valkey91,
     ];
 
+    /// Returns the format of the server that has replied `info` to `INFO server`. Returns `None` if
+    /// the reply has no version, or one of a development build whose listpacks are unknown.
+    pub fn of_server(info: &str) -> Option<RdbTarget> {
+        let field = |name| info.lines().find_map(|line| line.strip_prefix(name));
+        // Valkey also reports a fixed `redis_version`, for old clients.
+        let valkey = field("valkey_version:");
+        let mut parts = valkey.or(field("redis_version:"))?.split('.');
+        let mut number = || parts.next()?.parse::<u8>().ok();
+        match (valkey.is_some(), number()?, number()?, number()?) {
+            // The unstable branch is 255.255.255. Release candidates are numbered from 240.
+            (_, 255, ..) | (false, 8, 7, _) | (true, 9, 0, 240..) => None,
+            (true, ..9, ..) => Some(RdbTarget::Valkey8),
+            (true, 9, 0, _) => Some(RdbTarget::Valkey9),
+            (true, ..) => Some(RdbTarget::Valkey91),
+            (false, ..7, ..) | (false, 7, ..2, _) => Some(RdbTarget::Redis70),
+            (false, 7, ..4, _) => Some(RdbTarget::Redis72),
+            (false, 7, ..) | (false, 8, ..7, _) => Some(RdbTarget::Redis74),
+            (false, ..) => Some(RdbTarget::Redis88),
+        }
+    }
+
     /// Returns the name on the command line.
     pub fn name(self) -> &'static str {
         match self {
@@ -85,5 +106,29 @@ impl RdbTarget {
 impl fmt::Display for RdbTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_follows_from_the_version_unless_that_is_ambiguous() {
+        for (version, valkey, expected) in [
+            ("7.0.15", "", Some(RdbTarget::Redis70)),
+            ("7.2.4", "", Some(RdbTarget::Redis72)),
+            ("8.6.2", "", Some(RdbTarget::Redis74)),
+            ("8.7.240", "", None),
+            ("8.10.0", "", Some(RdbTarget::Redis88)),
+            ("255.255.255", "", None),
+            ("hidden", "", None),
+            ("7.2.4", "valkey_version:8.1.0", Some(RdbTarget::Valkey8)),
+            ("7.2.4", "valkey_version:9.0.3", Some(RdbTarget::Valkey9)),
+            ("7.2.4", "valkey_version:10.0.0", Some(RdbTarget::Valkey91)),
+        ] {
+            let info = format!("# Server\r\nredis_version:{version}\r\n{valkey}\r\n");
+            assert_eq!(RdbTarget::of_server(&info), expected, "{info}");
+        }
     }
 }

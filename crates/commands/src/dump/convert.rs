@@ -1,0 +1,53 @@
+//! Converts a `DUMP` payload for the server that `MIGRATE` sends it to.
+
+use super::code;
+use super::input::VALKEY_VERSION;
+use super::part::decode;
+use super::payload::PayloadWriter;
+use super::stream::has_disputed_entry;
+use super::target::RdbTarget;
+use super::write::{dump_with, write_value};
+use quorate_base::ids::Millis;
+use quorate_store::collection::Thresholds;
+use quorate_store::large::Large;
+use quorate_store::value::Value;
+
+/// Returns a payload of this server's `DUMP` in a format that is safe to send to `target`, which is
+/// `None` if its version is unknown.
+///
+/// Only consumers' active times are ever omitted. A hash keeps its field expiry, so a server
+/// without that feature rejects the payload.
+///
+/// # Errors
+/// Fails if the value could crash an unknown target.
+pub fn convert(payload: Vec<u8>, target: Option<RdbTarget>) -> Result<Vec<u8>, String> {
+    let may_differ = match (payload.first().copied(), target) {
+        (Some(code::STREAM_3), Some(target)) if !target.has_active_time() => true,
+        (Some(code::STREAM_2 | code::STREAM_3), _) => {
+            target.is_none_or(RdbTarget::has_short_lengths)
+        }
+        (Some(code::HASH_EXPIRING), Some(target)) => {
+            target.is_valkey() && target.has_field_expiry()
+        }
+        _ => false,
+    };
+    if !may_differ {
+        return Ok(payload);
+    }
+    let value = decode(&payload).map_err(|error| error.to_string())?;
+    // At time 0 no field has expired. The target removes those that have by its own clock.
+    let frame = (Thresholds::default(), Millis(0));
+    let write = |out: &mut PayloadWriter, target| write_value(out, value.borrow(), frame, target);
+    match (value.borrow(), target) {
+        (Value::Large(Large::Stream(stream)), None) if has_disputed_entry(stream) => {
+            Err("its encoding depends on the target's version, which INFO does not reveal".into())
+        }
+        (_, None) => Ok(payload),
+        (Value::Large(Large::Stream(_)), Some(target)) => Ok(dump_with(|out| write(out, target))),
+        (_, Some(target)) => {
+            let mut hash = PayloadWriter::default();
+            hash.typed(|out| write(out, target));
+            Ok(hash.finish_as(VALKEY_VERSION))
+        }
+    }
+}
