@@ -351,14 +351,43 @@ fn abandoned_migration_leaves_the_cluster_to_its_clients() {
     assert_eq!(client.call("CLUSTER HOLDS"), "[]");
     client.call("SET precious 1");
     Follower::start(&cluster, &url, &[]).fails_with("is not empty");
+    Follower::start(&cluster, &url, &["--force"]).fails_with("nothing was deleted");
+    assert_eq!(client.call("GET precious"), "\"1\"");
+    assert_eq!(client.call("CLUSTER HOLDS"), "[]");
 
     // This attempt is abandoned when its checkpoint already permits the deletion of all keys.
-    Follower::start(&cluster, &url, &["--force"]).fails_with("CLUSTER UNHOLD follow");
+    writer.call("ACL SETUSER default +psync");
+    writer.call("CONFIG SET repl-diskless-sync-delay 1000");
+    let mut follower = Follower::start(&cluster, &url, &["--force"]);
+    follower.until("it awaits a snapshot", |_| writer.call("INFO").contains("wait_bgsave"));
+    writer.call("ACL SETUSER default -psync");
+    writer.call("CLIENT KILL TYPE replica");
+    follower.fails_with("CLUSTER UNHOLD follow");
     client.call("CLUSTER UNHOLD follow");
     client.call("SET precious 2");
     writer.call("ACL SETUSER default +psync");
     Follower::start(&cluster, &url, &[]).fails_with("was removed");
     assert_eq!(client.call("GET precious"), "\"2\"");
+}
+
+#[test]
+#[ignore = "needs Redis and Valkey: run ./test.sh redis"]
+fn failed_repetition_of_a_cut_over_leaves_the_source_paused() {
+    // A heartbeat after the cut-over would stop the repetition before it pauses the source.
+    let source = Source::start_with(REDIS_7, &["--repl-ping-replica-period", "3600"]);
+    let (cluster, url, mut control) = (Cluster::start(), source.url(), source.connect());
+    let mut follower = Follower::start(&cluster, &url, &[]);
+    follower.wait_log("streaming from", 1);
+    let (code, _, err) = admin(&cluster, &["cutover", &url]);
+    assert_eq!(code, Some(0), "{err}");
+    assert_eq!(control.call("ACL SETUSER default -client|pause"), "OK");
+    let (code, _, err) = admin(&cluster, &["cutover", &url]);
+    assert!(code == Some(1) && err.contains("must stay with the cluster"), "{err}");
+    let mut straggler = source.connect();
+    straggler.send(&["SET", "late", "1"]);
+    eventually("the write is blocked", TIMEOUT, || {
+        control.call("INFO clients").contains("blocked_clients:1").then_some(())
+    });
 }
 
 #[test]

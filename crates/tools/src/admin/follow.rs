@@ -143,6 +143,12 @@ pub(super) fn run(cluster: Cluster, options: &FollowOptions) -> Result<(), Strin
             class["tables"]
         ));
     }
+    if options.force {
+        for source in topology.shards.iter().map(|shard| &shard.primary) {
+            psync::probe(&mut source.channel(psync::SOURCE_TIMEOUT)?)
+                .map_err(|stop| format!("{source}: {}; nothing was deleted", stop.reason()))?;
+        }
+    }
     let checkpoints = take_over(&mut Target::new(&cluster, timeout), &topology, options.force)?;
     fence::close_loads(&cluster, None);
     let owner = checkpoints[0].owner;

@@ -9,6 +9,9 @@
 //! | 5. Resume expiry, and report. | The cut-over is complete. |
 //!
 //! Clients switch only after the report, so no step loses a write. The command can be repeated.
+//!
+//! It never ends a pause. An earlier or concurrent run may have told the clients to switch, and a
+//! source has only one pause, whose end would release their blocked writes.
 
 use super::checkpoint::{Checkpoint, Phase};
 use super::stream::Commands;
@@ -18,7 +21,6 @@ use super::{SLOTS_MOVED, SWAP_ATTEMPTS, Stop};
 use crate::admin::source::SourceOptions;
 use crate::admin::{Cluster, call, show, unexpected_reply};
 use crate::client::link::Link;
-use crate::output;
 use clap::Args;
 use quorate_resp::Value;
 use std::time::Duration;
@@ -66,7 +68,8 @@ pub(in crate::admin) fn run(cluster: &Cluster, options: &CutoverOptions) -> Resu
     let links = topology.shards.iter().map(|shard| shard.primary.link(REQUEST_TIMEOUT));
     let links = links.collect::<Result<_, _>>()?;
     let mut cutover = Cutover { target: Target::new(cluster, timeout), topology, links };
-    if cutover.target.checkpoint(0)?.is_some_and(|one| one.phase == Phase::Done) {
+    let is_repeated = cutover.target.checkpoint(0)?.is_some_and(|one| one.phase == Phase::Done);
+    if is_repeated {
         // An earlier run may have died before its last step.
         cutover.target.set_hold("UNHOLD")?;
     }
@@ -79,13 +82,23 @@ pub(in crate::admin) fn run(cluster: &Cluster, options: &CutoverOptions) -> Resu
         return show("clients can switch: the cluster has all writes that the source has accepted");
     }
     let (paused_at, pause) = (Instant::now(), Duration::from_secs(options.pause.into()));
-    let finished = cutover.finish_paused(pause).and_then(|()| match paused_at.elapsed() < pause {
-        true => Ok(()),
-        false => Err("the pause ran out during the cut-over: run `cutover` again".into()),
-    });
-    if let Err(reason) = finished {
-        cutover.unpause();
-        return Err(format!("{reason}; clients must stay with the source"));
+    let clients = match is_repeated {
+        true => "clients that switched after an earlier run must stay with the cluster",
+        false => "do not switch the clients",
+    };
+    cutover.dry_run().map_err(|reason| {
+        format!("{reason}; {clients}. This run's pause ends within {} s", TRIAL_PAUSE.as_secs())
+    })?;
+    // `finish` reads the offsets again, so it does not matter if the first pause has run out.
+    cutover.pause(pause).and_then(|()| cutover.finish(TRIAL_PAUSE)).map_err(|reason| {
+        format!(
+            "{reason}; {clients}. The source may stay paused for {} s: run `cutover` again or, if \
+             no client has switched, run CLIENT UNPAUSE on each of its primaries",
+            options.pause
+        )
+    })?;
+    if paused_at.elapsed() >= pause {
+        return Err(format!("the pause ran out during the cut-over; {clients}: run it again"));
     }
     show(&format!(
         "clients can switch: the cluster has all writes, {} ms after the source was paused\n\
@@ -110,12 +123,15 @@ impl Cutover<'_> {
         }
     }
 
-    fn finish_paused(&mut self, pause: Duration) -> Result<(), String> {
+    /// Makes the checks of `finish` in a short pause, so that a failure rarely leaves a long one.
+    fn dry_run(&mut self) -> Result<(), String> {
         self.pause(TRIAL_PAUSE)?;
-        self.catch_up(TRIAL_PAUSE)?;
-        // `finish` reads the offsets again, so it does not matter if the first pause has run out.
-        self.pause(pause)?;
-        self.finish(TRIAL_PAUSE)
+        let stored = self.catch_up(TRIAL_PAUSE)?;
+        self.check_primaries()?;
+        match stored.iter().all(|one| one.phase == Phase::Done) {
+            true => Ok(()),
+            false => self.target.check_hold(),
+        }
     }
 
     /// Waits for lag zero, stops the follower, and resumes expiry.
@@ -190,17 +206,6 @@ impl Cutover<'_> {
                 unexpected_reply(&other)
             )),
         })
-    }
-
-    fn unpause(&mut self) {
-        for link in &mut self.links {
-            // Reconnect, because a timeout closes the connection.
-            let connected = link.connect().map_err(|error| error.to_string());
-            if let Err(reason) = connected.and_then(|()| call(link, &["CLIENT", "UNPAUSE"])) {
-                let source = link.address();
-                output::eprint_line(&format!("{reason}; run CLIENT UNPAUSE at {source}"));
-            }
-        }
     }
 }
 

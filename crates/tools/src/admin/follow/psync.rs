@@ -92,13 +92,32 @@ pub(super) fn handshake(
             Ok(Resync::Full { history: id.into(), offset, end })
         }
         [code, ..] if TRANSIENT_ERRORS.contains(&code) => Err(Stop::Disconnected(line)),
-        _ if line.starts_with('-') => Err(Stop::Fatal(format!(
-            "the source refuses PSYNC ({}): grant its user +psync +replconf, or copy the data with \
-             `quorate --role admin copy URL`",
-            line[1..].trim_end()
-        ))),
+        _ if line.starts_with('-') => Err(refusal(&line)),
         _ => Err(invalid(&line)),
     }
+}
+
+/// Fails if the source refuses `PSYNC`. The connection must not be used afterwards.
+///
+/// A source checks its permissions and state before it parses the offset. An invalid offset thus
+/// tests them without starting a snapshot, except before Redis 7, where the sync begins anyway.
+pub(super) fn probe(channel: &mut (impl Read + Write)) -> Result<(), Stop> {
+    send(channel, &["PSYNC", "?", "probe"])?;
+    match read_line(channel)? {
+        line if !line.starts_with('-') || line.contains("not an integer") => Ok(()),
+        line if TRANSIENT_ERRORS.iter().any(|code| line.starts_with(code)) => {
+            Err(Stop::Disconnected(line))
+        }
+        line => Err(refusal(&line)),
+    }
+}
+
+fn refusal(line: &str) -> Stop {
+    Stop::Fatal(format!(
+        "the source refuses PSYNC ({}): grant its user +psync +replconf, or copy the data with \
+         `quorate --role admin copy URL`",
+        line.trim_start_matches('-').trim_end()
+    ))
 }
 
 /// Copies the source's bytes to the spool until the connection fails or the spool is abandoned.
