@@ -63,10 +63,14 @@ fn nothing_expires_or_is_evicted_until_the_hold_is_removed() {
     assert_eq!(client.pipeline(&["SET a 1 PXAT 5".into(), "EXISTS a".into()]), ["OK", "0"]);
 
     // Node 1 recovers the hold from its snapshots, and the others from their logs.
-    client.call("CLUSTER SNAPSHOT");
     eventually("node 1 has taken its snapshots", TIMEOUT, || {
         let status = cluster.status(1)?;
-        status["replicas"].as_array()?.iter().all(|one| one["since_snapshot"] == 0).then_some(())
+        let is_done = status["replicas"].as_array()?.iter().all(|one| one["since_snapshot"] == 0);
+        if !is_done {
+            // A follower may apply an entry after its snapshot, and then needs another.
+            client.call("CLUSTER SNAPSHOT");
+        }
+        is_done.then_some(())
     });
     cluster.ids().for_each(|id| cluster.kill(id));
     cluster.start_all();

@@ -390,24 +390,24 @@ fn slowlog_covers_all_worker_threads() {
     let cluster = Cluster::start_with(TWO_THREADS);
     let mut all: Vec<Client> = (0..4).map(|_| cluster.connect(1)).collect();
     assert_eq!(
-        all[0].call("CONFIG SET slowlog-log-slower-than 20000 latency-monitor-threshold 20"),
+        all[0].call("CONFIG SET slowlog-log-slower-than 400000 latency-monitor-threshold 400"),
         "OK"
     );
     // The change waits for the disks, so it may be in the log itself.
     assert_eq!(all[0].call("SLOWLOG RESET"), "OK");
     all[1].call("CLIENT SETNAME sleeper");
     for client in &mut all[1..3] {
-        assert_eq!(client.call("DEBUG SLEEP 0.05"), "OK");
+        assert_eq!(client.call("DEBUG SLEEP 0.5"), "OK");
     }
     assert_eq!(all[0].call("SLOWLOG LEN"), "2");
     let entries = all[3].call("SLOWLOG GET -1");
-    assert_eq!(entries.matches(r#"["DEBUG" "SLEEP" "0.05"]"#).count(), 2, "{entries}");
+    assert_eq!(entries.matches(r#"["DEBUG" "SLEEP" "0.5"]"#).count(), 2, "{entries}");
     assert!(entries.contains(r#""sleeper""#), "{entries}");
     assert_eq!(all[0].call("SLOWLOG GET 1").matches("DEBUG").count(), 1);
     let latest = all[0].call("LATENCY LATEST");
     let words: Vec<&str> = latest.trim_matches(['[', ']']).split(' ').collect();
     assert_eq!(words[0], r#""command""#, "{latest}");
-    assert!(words[2].parse::<u64>().unwrap() >= 50, "{latest}");
+    assert!(words[2].parse::<u64>().unwrap() >= 500, "{latest}");
     assert!(all[0].call("LATENCY HISTORY command").len() > 4);
     assert!(all[0].call("LATENCY DOCTOR").contains("command: "));
     assert!(all[0].call("LATENCY GRAPH command").contains("ms"));
