@@ -281,6 +281,86 @@ fn import_survives_the_loss_of_a_node_and_can_be_repeated_after_a_kill() {
 }
 
 #[test]
+fn writes_that_a_paused_node_holds_cannot_undo_changes_made_after_the_import() {
+    const KEYS: usize = 30_000;
+    let (mut cluster, dir) = (Cluster::new(3), TempDir::new().unwrap());
+    // With few partitions, each connection carries several batches.
+    cluster.write("cluster.yaml", &cluster.yaml(cluster.name(), 3));
+    cluster.start_all();
+    let keys: Vec<String> = (0..KEYS).map(|key| format!("key{key}")).collect();
+    let mut rdb = Rdb::new();
+    keys.iter().fold(&mut rdb, |rdb, key| rdb.string(key, "old"));
+    let (file, log) = (rdb.save(dir.path(), "dump.rdb"), dir.path().join("log"));
+    let config = cluster.write("unused", "").with_file_name("cluster.yaml");
+    let config = config.to_str().unwrap();
+    let import = ["admin", "--config", config, "import", &file, "--replace", "--timeout", "30"];
+    let (mut client, mut process) = (cluster.connect(1), Process::start(&import, &log));
+    eventually("the import has started", TIMEOUT, || {
+        client.call("DBSIZE").parse::<usize>().ok().filter(|keys| *keys > KEYS / 6)
+    });
+    // Let the nodes finish their batches, so that the next ones wait in node 3's socket.
+    process.signal("STOP");
+    let mut before = String::new();
+    eventually("the nodes are idle", TIMEOUT, || {
+        let keys = client.call("DBSIZE");
+        (std::mem::replace(&mut before, keys.clone()) == keys).then_some(())
+    });
+    cluster.pause(3);
+    process.signal("CONT");
+    let status = eventually("the import ends", 8 * TIMEOUT, || process.exit_status());
+    assert!(status.success(), "{}", fs::read_to_string(&log).unwrap());
+    assert_eq!(client.call("DBSIZE"), KEYS.to_string());
+
+    assert_eq!(client.call("FLUSHALL"), "OK");
+    let overwritten: Vec<&String> = keys.iter().step_by(2).collect();
+    overwritten.chunks(1_000).for_each(|keys| client.mset_all(keys, "new").unwrap());
+    cluster.resume(3);
+    cluster.wait_ready(3);
+    let mut resumed = cluster.connect(3);
+    eventually("node 3 has finished the import's connections", TIMEOUT, || {
+        resumed.call("INFO clients").contains("connected_clients:1\\r").then_some(())
+    });
+    cluster.wait_for_leaders(1);
+    let values = keys
+        .chunks(1_000)
+        .flat_map(|keys| eventually("the keys are readable", TIMEOUT, || client.mget(keys).ok()));
+    let expected = [Some("new".to_owned()), None].into_iter().cycle();
+    assert_eq!(values.zip(expected).filter(|(value, expected)| value != expected).count(), 0);
+}
+
+#[test]
+fn fence_only_rises_and_survives_a_flush_and_a_restart() {
+    let mut cluster = Cluster::start();
+    let mut client = cluster.connect(1);
+    for (line, reply) in [
+        ("FENCED 1 SET k v", "REVOKED"),
+        ("CLUSTER FENCE 0", "invalid epoch"),
+        ("CLUSTER FENCE 5", "OK"),
+        ("CLUSTER FENCE 4", "OK"),
+        ("FLUSHALL", "OK"),
+        ("FENCED 4 SET k v", "REVOKED"),
+        ("FENCED 5 SET k v GET", "FENCED expects"),
+        ("FENCED 5 RENAME k v", "FENCED expects"),
+        ("FENCED 5 SETRANGE k 1", "FENCED expects"),
+        ("CONFIG SET notify-keyspace-events KA", "OK"),
+        ("FENCED 5 SET k v", "OK"),
+        ("FENCED-ADD 4 new v", "REVOKED"),
+        ("FENCED-ADD 5 new v", "OK"),
+        ("FENCED-ADD 5 new w", "nil"),
+        ("FENCED 6 SETRANGE k 1 w", "2"),
+        ("CLUSTER FENCE 7", "OK"),
+        ("FENCED 6 PEXPIREAT k 1", "REVOKED"),
+    ] {
+        assert_contains(&client.call(line), &[reply]);
+    }
+    cluster.ids().for_each(|id| cluster.kill(id));
+    cluster.start_all();
+    let mut client = cluster.connect(1);
+    assert_contains(&client.call("FENCED 6 SET k late"), &["REVOKED"]);
+    assert_eq!(client.call("FENCED 7 SETRANGE k 2 x"), "3");
+}
+
+#[test]
 fn standalone_server_explains_how_to_import_the_file_in_its_directory() {
     let (dir, port) = (TempDir::new().unwrap(), free_port());
     Rdb::new().string("greeting", "hello").save(dir.path(), "dump.rdb");
@@ -294,6 +374,10 @@ fn standalone_server_explains_how_to_import_the_file_in_its_directory() {
     let (code, out, err) = run(&hint.lines().next().unwrap().split(' ').collect::<Vec<_>>());
     assert_eq!(code, Some(0), "{out}{err}");
     assert_eq!(Client::connect(port, Protocol::Resp2).unwrap().call("GET greeting"), "\"hello\"");
+    assert_contains(
+        &Client::connect(port, Protocol::Resp2).unwrap().call("CLUSTER FENCES"),
+        &["[2"],
+    );
     // A comparison finds the server too, and only then rejects the URL.
     let (code, _, err) = run(&["admin", "--port", &port_text, "compare", "memcached://x"]);
     assert!(code == Some(2) && err.contains("invalid URL"), "{err}");

@@ -8,6 +8,7 @@
 use super::argv::{Argv, ArgvBuf};
 use super::checkpoint;
 use super::client::{Client, SessionAction};
+use super::fence;
 use super::holds;
 use super::node_query::{NodeQuery, NodeReplyFormat, StatsFn, WorkerRequest};
 use super::rename::table_index;
@@ -41,9 +42,11 @@ pub(super) const COMMANDS: &[Spec] = &[
 /// `@dangerous` ACL categories.
 const BACKUP: u32 = READONLY | ADMIN | DANGEROUS | NO_MULTI;
 
-const HOLD: u32 = ADMIN | NOSCRIPT | NO_MULTI;
-const CHANGE_HOLDS: Split =
+const MIGRATION: u32 = ADMIN | NOSCRIPT | NO_MULTI;
+const CHANGE_CLASS: Split =
     Split::AllPartitions { over: TableScope::Table, merge: Merge::Status, locked: true };
+const LIST_FENCES: Split =
+    Split::AllPartitions { over: TableScope::Table, merge: Merge::Array, locked: false };
 const LIST_HOLDS: Split =
     Split::AllPartitions { over: TableScope::Table, merge: Merge::Status, locked: false };
 
@@ -61,12 +64,16 @@ const CLUSTER: &[Spec] = &[
         doc: doc("7.0.0", "Returns the chunk of a partition's backup at a position, or an empty chunk at the end.", "partition token position") },
     Spec { name: "release", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(95, release_backup, Split::AllPartitions { merge: Merge::Status, locked: false, over: TableScope::AllButSkipped }),
         doc: doc("7.0.0", "Releases the snapshots held by the named backup.", "name [SKIP table [table ...]]") },
-    Spec { name: "hold", arity: 3, flags: WRITE | HOLD, keys: NO_KEYS, run: data(97, holds::hold, CHANGE_HOLDS),
+    Spec { name: "hold", arity: 3, flags: WRITE | MIGRATION, keys: NO_KEYS, run: data(97, holds::hold, CHANGE_CLASS),
         doc: doc("7.0.0", "Suspends expiry and eviction in the selected table's storage class, until the named hold is removed.", "name") },
-    Spec { name: "unhold", arity: -2, flags: WRITE | HOLD, keys: NO_KEYS, run: data(98, holds::unhold, CHANGE_HOLDS),
+    Spec { name: "unhold", arity: -2, flags: WRITE | MIGRATION, keys: NO_KEYS, run: data(98, holds::unhold, CHANGE_CLASS),
         doc: doc("7.0.0", "Removes one hold, or all, from the selected table's storage class.", "[name]") },
-    Spec { name: "holds", arity: 2, flags: READONLY | HOLD, keys: NO_KEYS, run: data(99, holds::list, LIST_HOLDS),
+    Spec { name: "holds", arity: 2, flags: READONLY | MIGRATION, keys: NO_KEYS, run: data(99, holds::list, LIST_HOLDS),
         doc: doc("7.0.0", "Lists the holds on the selected table's storage class.", "") },
+    Spec { name: "fence", arity: 3, flags: WRITE | MIGRATION, keys: NO_KEYS, run: data(492, fence::raise, CHANGE_CLASS),
+        doc: doc("7.0.0", "Makes the selected table's storage class reject FENCED writes of all lower epochs.", "epoch") },
+    Spec { name: "fences", arity: 2, flags: READONLY | MIGRATION, keys: NO_KEYS, run: data(493, fence::list, LIST_FENCES),
+        doc: doc("7.0.0", "Returns the lowest epoch that each partition of the selected table accepts, or 0 for none.", "") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "Lists the subcommands.", "") },
     Spec { name: "info", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _, _, _| collect(info)),

@@ -30,6 +30,7 @@ const EVENT_NAMES: &[(&str, &str)] = &[
     ("msetex", "set"),
     ("getset", "set"),
     ("v.set", "set"),
+    ("fenced-add", "set"),
     ("restore-native", "restore"),
     ("getdel", "del"),
     ("delex", "del"),
@@ -176,7 +177,8 @@ pub(super) fn run_with_events(
         // A script effect records its events when it runs the command that it wraps.
         return run(call);
     }
-    if data.code == checkpoint::CODE {
+    if matches!(data.code, checkpoint::CODE | super::fence::CODE) {
+        // A checkpoint has no events, and `FENCED` records those of the command that it wraps.
         return run(call);
     }
     if spec.access() == Access::Read {
@@ -388,6 +390,8 @@ mod tests {
             "flushall",
             "hold",
             "unhold",
+            "fence",
+            "fenced",
             "checkpoint",
             "flushdb",
             "getex",

@@ -49,7 +49,7 @@
 //! | Scripts | [`scripts`], [`workspace`], [`effects`], [`ttl`], [`catalog`] |
 //! | Notifications | [`pubsub`], [`tracking`], `events` |
 //! | Eventually consistent tables | [`eventual`] |
-//! | Connection and server | [`connection`], [`acl`], [`settings`], [`latency`], [`histogram`], [`node_query`], [`sentinel`], `server`, `cluster`, `holds` |
+//! | Connection and server | [`connection`], [`acl`], [`settings`], [`latency`], [`histogram`], [`node_query`], [`sentinel`], `server`, `cluster`, `holds`, [`fence`] |
 
 #![forbid(unsafe_code)]
 
@@ -71,6 +71,7 @@ pub mod dump;
 pub mod effects;
 mod events;
 pub mod eventual;
+pub mod fence;
 mod float;
 mod geo;
 pub mod stats;
@@ -287,6 +288,9 @@ impl StateMachine for Redis {
             Some((spec, _)) if matches!(spec.name, "setbit" | "bitfield") => {
                 bits::required_len(op.args)
             }
+            Some(_) if op.head.code == fence::CODE => {
+                fence::setrange_args(op.args).map_or(0, strings::required_len)
+            }
             Some((spec, _)) if spec.name == "restore" => dump::expanded_len(op.args),
             Some((spec, _)) if spec.doc.group == CommandGroup::HyperLogLog => {
                 hyperloglog::DENSE_BYTES
@@ -421,6 +425,7 @@ fn max_growth_bytes(spec: &Spec, args: Args<'_>) -> usize {
     let offset = || usize::try_from(parse_int(args.get(1))?).ok();
     let bytes = match spec.name {
         "setrange" => offset().map(|at| at.saturating_add(args.get(2).len())),
+        "fenced" => fence::setrange_args(args).map(strings::required_len),
         "setbit" => offset().map(|at| at / 8 + 1),
         "restore" => Some(dump::expanded_len(args)),
         "pfadd" | "pfdebug" | "pfmerge" => Some(hyperloglog::DENSE_BYTES),

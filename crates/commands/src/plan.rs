@@ -163,7 +163,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
     let has_keys = spec.keys.first > 0 || data.visit_keys.is_some();
     let swaps = matches!(data.split, Split::AllPartitions { over: TableScope::Two, .. });
     let eventual = |table| place.slot_map.is_eventual(table);
-    if is_eventual && matches!(spec.name, "flushdb" | "hold" | "unhold")
+    if is_eventual && matches!(spec.name, "flushdb" | "hold" | "unhold" | "fence" | "fences")
         || swaps && rename::swapped(argv).is_some_and(|(one, two)| eventual(one) || eventual(two))
     {
         return Plan::Rejected(format!(

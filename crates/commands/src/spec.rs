@@ -17,9 +17,9 @@ use super::reply::Reply;
 use super::scripts::{Callee, ScriptCommand};
 use super::stats::NodeStats;
 use super::{
-    admin, bits, blocking, catalog, cluster, connection, dump, effects, eventual, geo, hashes,
-    hyperloglog, keys, latency, lcs, lists, migrate, object, persistence, pubsub, rename, scan,
-    scripts, server, sets, sort, sorted_sets, streams, strings, transaction, waits,
+    admin, bits, blocking, catalog, cluster, connection, dump, effects, eventual, fence, geo,
+    hashes, hyperloglog, keys, latency, lcs, lists, migrate, object, persistence, pubsub, rename,
+    scan, scripts, server, sets, sort, sorted_sets, streams, strings, transaction, waits,
 };
 use quorate_base::ids::TableIndex;
 use quorate_batch::machine::{Answered, Scope};
@@ -29,7 +29,7 @@ use quorate_store::tables::Access;
 use std::ops::Range;
 
 /// The specs of all client commands, one slice per module.
-const GROUPS: [&[Spec]; 29] = [
+const GROUPS: [&[Spec]; 30] = [
     connection::COMMANDS,
     server::COMMANDS,
     admin::COMMANDS,
@@ -40,6 +40,7 @@ const GROUPS: [&[Spec]; 29] = [
     rename::COMMANDS,
     object::COMMANDS,
     dump::COMMANDS,
+    fence::COMMANDS,
     migrate::COMMANDS,
     persistence::COMMANDS,
     sort::COMMANDS,

@@ -26,7 +26,7 @@ const fn doc(
 }
 
 /// The opcode of `SET`.
-const SET: u16 = 16;
+pub(super) const SET: u16 = 16;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[

@@ -10,6 +10,7 @@ mod copy;
 mod export;
 #[cfg(test)]
 mod fake;
+mod fence;
 mod follow;
 mod functions;
 mod image;
@@ -345,8 +346,8 @@ impl Cluster {
         }
     }
 
-    /// Finds a cluster, or a standalone server whose client port is `--port`. Such a server has no
-    /// status, so only commands that need none can use it.
+    /// Finds a cluster, or a standalone server whose client port is `--port`. The status of such a
+    /// server describes only its tables, so only commands that need no more can use it.
     fn find_or_standalone(admin: &Admin) -> Result<Cluster, String> {
         let standalone = |client| {
             let any = Node::with_credentials(admin, &admin.login).ok()?;
@@ -357,7 +358,8 @@ impl Cluster {
             let Value::Bulk(info) = call(&mut link, &["INFO", "server"]).ok()? else { return None };
             // This also rules out a Redis server, which may be the source of the data.
             let is_alone = String::from_utf8_lossy(&info).contains("quorate_nodes:1\r");
-            is_alone.then(|| Cluster { name: "standalone".into(), nodes: vec![node] })
+            let status = Some(is_alone.then(|| tables::probe(&mut link))?.ok()?);
+            Some(Cluster { name: "standalone".into(), nodes: vec![Node { status, ..node }] })
         };
         match admin.port.and_then(standalone) {
             Some(cluster) => Ok(cluster),

@@ -22,7 +22,6 @@
 
 mod checkpoint;
 pub(super) mod cutover;
-mod fence;
 mod lag;
 mod psync;
 mod rewrite;
@@ -50,6 +49,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 use stream::Commands;
+pub(super) use target::first_tables;
 use target::{HOLD, Swap, Target, strong_classes};
 use tokio::time::Instant;
 use topology::{Head, REQUEST_TIMEOUT, Topology};
@@ -150,7 +150,6 @@ pub(super) fn run(cluster: Cluster, options: &FollowOptions) -> Result<(), Strin
         }
     }
     let checkpoints = take_over(&mut Target::new(&cluster, timeout), &topology, options.force)?;
-    fence::close_loads(&cluster, None);
     let owner = checkpoints[0].owner;
     let shared = Arc::new(Shared {
         cluster,
@@ -220,6 +219,7 @@ fn take_over(
             Err(Stop::Superseded) => continue,
             committed => committed.map_err(Stop::reason)?,
         }
+        target.revoke_loads()?;
         if force {
             target.set_hold("HOLD")?;
             target.call(0, &["FUNCTION", "FLUSH"])?;

@@ -55,7 +55,7 @@ const DUPLICATES: &str = "the value is corrupt: it repeats a member, a field or 
 /// The policy for a key that exists in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OnExisting {
-    /// The load fails. A write that is delivered late cannot overwrite a newer value.
+    /// The load fails.
     Fail,
     /// The key is overwritten.
     Replace,
@@ -140,6 +140,9 @@ impl<'a> Loader<'a> {
             Some(target) => piece_bytes(&mut target.client)?,
             None => PIECE_BYTES,
         };
+        if let (Purpose::Write(_), Some(target)) = (purpose, &mut target) {
+            target.writer.fence()?;
+        }
         Ok(Loader {
             selection,
             purpose,
@@ -193,6 +196,8 @@ impl<'a> Loader<'a> {
                     }
                 }
                 RdbRecord::Library(source) => {
+                    // No fence revokes a library, so repeat the greeting, which may stop the load.
+                    self.target.iter_mut().for_each(|target| target.client.reconnect());
                     let header = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
                     let name = format!("library {:?}", show_key(header));
                     let is_loaded =
@@ -238,9 +243,9 @@ impl<'a> Loader<'a> {
         self.load_key(&key, &mut |sink| decode_parts(payload, bytes, sink))
     }
 
-    /// Waits until all writes have been acknowledged.
+    /// Waits until all writes have been acknowledged, and revokes their abandoned attempts.
     pub(super) fn flush(&mut self) -> Result<(), String> {
-        self.writer().map_or(Ok(()), Writer::flush)
+        self.writer().map_or(Ok(()), Writer::fence)
     }
 
     fn load_next_key(

@@ -139,6 +139,8 @@ impl Verified<'_> {
             }
         }
         let mut client = RetryingClient::new(cluster, timeout);
+        let mut writer = Writer::new(cluster, timeout);
+        writer.fence()?;
         handle_existing_keys(&mut client, held, &self.manifest.skipped_tables)?;
         settings::restore(&mut client, &self.manifest.settings, parts.settings)?;
         if let Some(users) = &self.manifest.users {
@@ -150,7 +152,7 @@ impl Verified<'_> {
         }
         drop(client);
         let mut writer = ItemWriter {
-            writer: Writer::new(cluster, timeout),
+            writer,
             tables,
             piece_bytes,
             skipped: done,
@@ -172,7 +174,7 @@ impl Verified<'_> {
                 writer.pass(merged.redundant());
                 writer.check()?;
             }
-            writer.writer.flush()
+            writer.writer.fence()
         });
         let done = writer.writer.resume_position();
         drop(writer);
@@ -230,11 +232,22 @@ fn handle_existing_keys(
             "the cluster holds {keys} keys: use --force to delete them before \
                      restoring"
         )),
-        ExistingKeys::Delete if keys > 0 => match client.call(&["FLUSHALL"])? {
-            Value::Simple(_) => Ok(()),
-            other => Err(unexpected_reply(&other)),
-        },
+        ExistingKeys::Delete if keys > 0 => flush_all(client),
         _ => Ok(()),
+    }
+}
+
+/// Deletes all keys. No fence revokes `FLUSHALL`, so it is not repeated if a node may still hold
+/// it.
+fn flush_all(client: &mut RetryingClient<'_>) -> Result<(), String> {
+    loop {
+        let replies = client.call_once(&[vec!["FLUSHALL".into()]]).map_err(|lost| {
+            format!("{lost}; that node may still run FLUSHALL: restart it, and repeat the restore")
+        })?;
+        match transient_error(replies.iter())? {
+            reason if reason.is_empty() => return Ok(()),
+            reason => client.back_off(&reason)?,
+        }
     }
 }
 

@@ -7,8 +7,6 @@ use super::Cluster;
 use crate::client::link::{Link, LinkError};
 use crate::output;
 use quorate_resp::{Value, encode_request};
-use std::collections::BTreeSet;
-use std::io::ErrorKind;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -51,8 +49,6 @@ pub(super) struct RetryingClient<'a> {
     /// The most recently printed reason for retrying, kept so that the same reason is not printed
     /// twice in a row.
     reported: String,
-    /// The IDs of the nodes that neither answered pipelined requests nor closed the connection.
-    silent: BTreeSet<u16>,
 }
 
 impl RetryingClient<'_> {
@@ -68,7 +64,6 @@ impl RetryingClient<'_> {
             last_progress,
             backoff,
             reported: String::new(),
-            silent: BTreeSet::new(),
         }
     }
 
@@ -94,6 +89,28 @@ impl RetryingClient<'_> {
                 }
                 Ok(None) => "no response".to_owned(),
                 Err(reason) => reason,
+            };
+            self.back_off(&reason)?;
+        }
+    }
+
+    /// Like [`RetryingClient::call`], but selects `table` first, and fails on any permanent error.
+    pub(super) fn call_in(
+        &mut self,
+        table: u64,
+        args: &[impl AsRef<[u8]>],
+    ) -> Result<Value, String> {
+        let select = vec!["SELECT".into(), table.to_string().into()];
+        let requests = [select, args.iter().map(|arg| arg.as_ref().to_vec()).collect()];
+        self.record_progress();
+        loop {
+            let reason = match self.call_once(&requests) {
+                Err(lost) => lost,
+                Ok(mut replies) => match replies.iter().find(|reply| reply.is_error()) {
+                    Some(Value::Error(error)) if is_transient(error) => error.clone(),
+                    Some(Value::Error(error)) => return Err(error.clone()),
+                    _ => return Ok(replies.pop().unwrap_or(Value::Nil)),
+                },
             };
             self.back_off(&reason)?;
         }
@@ -140,25 +157,18 @@ impl RetryingClient<'_> {
         self.use_link(Link::receive)
     }
 
-    /// Returns the IDs of the nodes that may still execute requests of
-    /// [`RetryingClient::send_encoded`], because the client stopped waiting for their replies.
-    pub(super) fn silent_nodes(&self) -> &BTreeSet<u16> {
-        &self.silent
-    }
-
-    /// Runs `io` on the current connection, and records a node that has stopped responding.
+    /// Runs `io` on the current connection.
     fn use_link<T>(
         &mut self,
         io: impl FnOnce(&mut Link) -> Result<T, LinkError>,
     ) -> Result<T, String> {
         let link = self.link.as_mut().ok_or(DISCONNECTED)?;
-        io(link).map_err(|error| {
-            if matches!(&error, LinkError::Broken(cause) if cause.kind() != ErrorKind::UnexpectedEof) {
-                let nodes = &self.cluster.nodes;
-                self.silent.insert(nodes[(self.next - 1) % nodes.len()].id);
-            }
-            format!("{}: {error}", link.address())
-        })
+        io(link).map_err(|error| format!("{}: {error}", link.address()))
+    }
+
+    /// Closes the connection, so that the next call connects to the same node again.
+    pub(super) fn reconnect(&mut self) {
+        self.next -= usize::from(self.link.take().is_some());
     }
 
     /// Closes the connection, so that the next call uses the next node.

@@ -3,12 +3,13 @@
 //! Plain strings can be restored into any table. Siblings, CRDT state, and values that only strong
 //! tables support each need a table of the original kind.
 
-use super::Cluster;
+use super::{Cluster, call};
+use crate::client::link::Link;
 use quorate_base::ids::{TABLES, TableIndex};
 use quorate_commands::eventual::VALUES_BYTES_MAX;
 use quorate_store::pages::PagedItem;
 use quorate_store::value::{Encoding, Value};
-use serde_json::Value as Json;
+use serde_json::{Value as Json, json};
 
 /// The kind of a table, which determines how it stores a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,6 +83,23 @@ impl TablesNeeded {
     }
 }
 
+/// Returns the `tables` part of a status, for a server without an HTTP port. Each table appears as
+/// a storage class of its own.
+pub(super) fn probe(link: &mut Link) -> Result<Json, String> {
+    let mut classes = Vec::new();
+    for table in 0..TABLES {
+        if call(link, &["SELECT", &table.to_string()])?.is_error() {
+            continue;
+        }
+        let mode = match call(link, &["CLUSTER", "FENCES"])? {
+            quorate_resp::Value::Error(error) if error.contains("on eventual tables") => "eventual",
+            _ => "strong",
+        };
+        classes.push(json!({ "mode": mode, "tables": [table] }));
+    }
+    Ok(json!({ "tables": classes }))
+}
+
 /// The kind of each table in a cluster, or `None` if no node has reported it.
 #[derive(Debug)]
 pub(super) struct ClusterTables([Option<TableKind>; TABLES]);
@@ -113,6 +131,11 @@ impl ClusterTables {
 
     fn kind(&self, table: TableIndex) -> Option<TableKind> {
         *self.0.get(table.index())?
+    }
+
+    /// Returns whether `table` is known to be strong.
+    pub(super) fn is_strong(&self, table: TableIndex) -> bool {
+        self.kind(table) == Some(TableKind::Strong)
     }
 
     /// Returns whether `table` is known to be eventual. Such a table accepts strings, but not in

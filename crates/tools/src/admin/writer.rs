@@ -9,16 +9,21 @@
 //! through another node. The first attempt may still be executed, even after later writes. Every
 //! command must therefore be harmless when it is repeated at any later time.
 //!
-//! A late write can still undo a change that another client has made since. The writer cannot revoke
-//! the writes that a stalled node holds, so it names such nodes in a warning when it is dropped.
+//! A late write must not undo a change that a client makes after the load. Each write to a strong
+//! table therefore carries an epoch, which [`Writer::fence`] ends. Eventual tables have no log
+//! order in which to check an epoch, so the writer only warns about attempts that it has abandoned
+//! there.
 
 use super::retry::{Request, RetryingClient, is_transient};
-use super::{Cluster, show_key, unexpected_reply};
+use super::tables::ClusterTables;
+use super::{Cluster, fence, show_key, unexpected_reply};
 use crate::output;
 use quorate_base::ids::TableIndex;
 use quorate_cluster::slots::{SLOTS, SlotRanges};
-use quorate_resp::{Value, encode_request};
-use std::collections::{BTreeSet, VecDeque};
+use quorate_commands::fence::REVOKED;
+use quorate_commands::reply::Reply;
+use quorate_resp::Value;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 /// The maximum number of lanes. Beyond it, neighbouring partitions share a lane.
@@ -41,6 +46,9 @@ pub(super) const KEY_EXISTS: &str = "the key already exists";
 /// A pipelining writer. It must not be used after an error, except for [`Writer::resume_position`].
 pub(super) struct Writer<'a> {
     lanes: Vec<Lane<'a>>,
+    tables: ClusterTables,
+    /// Whether a write to an eventual table has been queued.
+    has_unfenced: bool,
     /// The slots of each lane.
     slots: SlotRanges,
     /// The table of all unacknowledged writes.
@@ -50,7 +58,8 @@ pub(super) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// Creates a writer that fails after `timeout` without progress.
+    /// Creates a writer that fails after `timeout` without progress. Call [`Writer::fence`] before
+    /// the first write and after the last.
     pub(super) fn new(cluster: &'a Cluster, timeout: Duration) -> Writer<'a> {
         let mut statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
         let count = statuses.find_map(|status| status["partitions"].as_u64()).unwrap_or(1);
@@ -66,10 +75,12 @@ impl<'a> Writer<'a> {
                 None => client,
             };
             let share = IN_FLIGHT_BYTES_MAX / usize::from(slots.partitions());
-            Lane::new(client, share.min(LANE_BYTES_MAX))
+            Lane::new(cluster, client, share.min(LANE_BYTES_MAX))
         };
         Writer {
             lanes: (0..slots.partitions()).map(lane).collect(),
+            tables: ClusterTables::of(cluster),
+            has_unfenced: false,
             slots,
             table: TableIndex::default(),
             position: 0,
@@ -108,9 +119,9 @@ impl<'a> Writer<'a> {
     /// # Errors
     /// Fails if this or an earlier write was rejected permanently, or has timed out.
     pub(super) fn write(&mut self, args: &[impl AsRef<[u8]>]) -> Result<(), String> {
-        let (table, position) = (self.table, self.position);
+        let (table, position, is_fenced) = (self.table, self.position, self.is_fenced());
         let lane = self.lane(args);
-        lane.open.push(args, position);
+        lane.push(args, position, is_fenced);
         let is_full =
             lane.open.writes.len() >= BATCH_WRITES || lane.open.bytes.len() >= BATCH_BYTES;
         if is_full { lane.send(table) } else { Ok(()) }
@@ -118,10 +129,10 @@ impl<'a> Writer<'a> {
 
     /// Sends a command once all earlier commands for its key have been acknowledged.
     pub(super) fn write_in_order(&mut self, args: &[impl AsRef<[u8]>]) -> Result<(), String> {
-        let (table, position) = (self.table, self.position);
+        let (table, position, is_fenced) = (self.table, self.position, self.is_fenced());
         let lane = self.lane(args);
         lane.settle(table, 0)?;
-        lane.open.push(args, position);
+        lane.push(args, position, is_fenced);
         lane.send(table)
     }
 
@@ -143,8 +154,26 @@ impl<'a> Writer<'a> {
             .map(drop)
     }
 
+    /// Waits until all writes have been acknowledged. Then revokes all attempts that this or any
+    /// other writer has abandoned in strong tables.
+    pub(super) fn fence(&mut self) -> Result<(), String> {
+        self.flush()?;
+        let first = &mut self.lanes[0];
+        first.selected = None;
+        let epoch = fence::end_epoch(first.cluster, &mut first.client)?;
+        self.lanes.iter_mut().for_each(|lane| lane.set_epoch(epoch));
+        Ok(())
+    }
+
+    /// Returns whether the next write must carry an epoch, and records it if not.
+    fn is_fenced(&mut self) -> bool {
+        let is_fenced = self.tables.is_strong(self.table);
+        self.has_unfenced |= !is_fenced;
+        is_fenced
+    }
+
     /// Waits until all writes have been acknowledged.
-    pub(super) fn flush(&mut self) -> Result<(), String> {
+    fn flush(&mut self) -> Result<(), String> {
         let table = self.table;
         self.lanes.iter_mut().try_for_each(|lane| lane.send(table))?;
         self.lanes.iter_mut().try_for_each(|lane| lane.settle(table, 0))
@@ -158,13 +187,11 @@ impl<'a> Writer<'a> {
 
 impl Drop for Writer<'_> {
     fn drop(&mut self) {
-        let silent: BTreeSet<_> =
-            self.lanes.iter().flat_map(|lane| lane.client.silent_nodes()).collect();
-        for node in silent {
-            output::eprint_line(&format!(
-                "warning: node {node} stopped responding to writes that it may still execute, which \
-                 would undo later changes: stop or restart that node before clients write"
-            ));
+        if self.has_unfenced && self.lanes.iter().any(|lane| lane.has_abandoned) {
+            output::eprint_line(
+                "warning: a node may still execute writes to eventual tables, which would undo later \
+                 changes: restart any node that was unresponsive before clients write",
+            );
         }
     }
 }
@@ -179,7 +206,9 @@ impl Failure {
     /// Classifies a reply that is not an acknowledgement.
     fn of(reply: &Value) -> Failure {
         match reply {
-            Value::Error(error) if is_transient(error) => Failure::Transient(error.clone()),
+            Value::Error(error) if is_transient(error) || error == REVOKED => {
+                Failure::Transient(error.clone())
+            }
             other => Failure::Permanent(unexpected_reply(other)),
         }
     }
@@ -187,6 +216,7 @@ impl Failure {
 
 /// A connection, and the writes that it has yet to get acknowledged.
 struct Lane<'a> {
+    cluster: &'a Cluster,
     client: RetryingClient<'a>,
     /// The table that the connection has selected, or `None` without a connection.
     selected: Option<TableIndex>,
@@ -197,12 +227,39 @@ struct Lane<'a> {
     sent: usize,
     /// The size in bytes of the largest batch that may stay in flight.
     bytes_max: usize,
+    /// The encoded epoch, which is the first argument of all fenced writes in the batches.
+    stamp: Vec<u8>,
+    /// Whether the lane has ever left a connection with unacknowledged writes.
+    has_abandoned: bool,
 }
 
 impl<'a> Lane<'a> {
-    fn new(client: RetryingClient<'a>, bytes_max: usize) -> Lane<'a> {
-        let (open, batches) = (WriteBatch::default(), VecDeque::new());
-        Lane { client, selected: None, open, batches, sent: 0, bytes_max }
+    fn new(cluster: &'a Cluster, client: RetryingClient<'a>, bytes_max: usize) -> Lane<'a> {
+        Lane {
+            cluster,
+            client,
+            selected: None,
+            open: WriteBatch::default(),
+            batches: VecDeque::new(),
+            sent: 0,
+            bytes_max,
+            stamp: Vec::new(),
+            has_abandoned: false,
+        }
+    }
+
+    fn push(&mut self, args: &[impl AsRef<[u8]>], position: u64, is_fenced: bool) {
+        self.open.push(if is_fenced { &self.stamp } else { &[] }, args, position);
+    }
+
+    /// Sets the epoch of all queued and future writes. The queued writes must be fenced ones.
+    fn set_epoch(&mut self, epoch: i64) {
+        let mut stamp = Vec::new();
+        Reply::new(&mut stamp, false).bulk(epoch.to_string().as_bytes());
+        for batch in self.batches.iter_mut().chain([&mut self.open]) {
+            batch.replace_stamp(self.stamp.len(), &stamp);
+        }
+        self.stamp = stamp;
     }
 
     /// Sends the open batch, and waits for the earlier ones.
@@ -252,10 +309,18 @@ impl<'a> Lane<'a> {
                 // The time for which the lane was idle does not count towards the timeout.
                 self.client.record_progress();
             }
-            self.client.disconnect();
+            let had_sent = self.sent > 0;
             (self.selected, self.sent, is_retry) = (None, 0, true);
             self.batches.iter_mut().for_each(|batch| batch.is_retry = true);
-            self.client.back_off(&reason)?;
+            if reason == REVOKED {
+                // Another load has ended the epoch. The node is healthy, and has sent all replies.
+                let epoch = fence::join_epoch(self.cluster, &mut self.client)?;
+                self.set_epoch(epoch);
+            } else {
+                self.has_abandoned |= had_sent;
+                self.client.disconnect();
+                self.client.back_off(&reason)?;
+            }
         }
     }
 
@@ -317,14 +382,39 @@ struct QueuedWrite {
 }
 
 impl WriteBatch {
-    fn push(&mut self, args: &[impl AsRef<[u8]>], position: u64) {
+    /// Adds a write. It is fenced unless `stamp`, the encoded epoch, is empty.
+    fn push(&mut self, stamp: &[u8], args: &[impl AsRef<[u8]>], position: u64) {
         /// The maximum size in bytes of the framing of an argument or a request.
         const FRAME_BYTES: usize = 16;
         let start = self.bytes.len();
         let bytes: usize = args.iter().map(|arg| arg.as_ref().len() + FRAME_BYTES).sum();
-        self.bytes.reserve(bytes + FRAME_BYTES);
-        encode_request(args, &mut self.bytes);
+        self.bytes.reserve(bytes + stamp.len() + 2 * FRAME_BYTES);
+        let mut request = Reply::new(&mut self.bytes, false);
+        let (name, args) = match args {
+            _ if stamp.is_empty() => (None, args),
+            [set, _, _, nx] if set.as_ref() == b"SET" && nx.as_ref() == b"NX" => {
+                (Some("FENCED-ADD"), &args[1..3])
+            }
+            _ => (Some("FENCED"), args),
+        };
+        request.array(args.len() + name.map_or(0, |_| 2));
+        name.iter().for_each(|name| request.bulk(name.as_bytes()));
+        request.raw(stamp);
+        args.iter().for_each(|arg| request.bulk(arg.as_ref()));
         self.writes.push(QueuedWrite { bytes: start..self.bytes.len(), position });
+    }
+
+    /// Replaces the stamp of each write, which is `old_bytes` long and follows the command's name.
+    fn replace_stamp(&mut self, old_bytes: usize, stamp: &[u8]) {
+        let old = std::mem::take(&mut self.bytes);
+        for write in &mut self.writes {
+            let (request, start) = (&old[write.bytes.clone()], self.bytes.len());
+            let at = request.split_inclusive(|byte| *byte == b'\n').take(3).map(<[u8]>::len).sum();
+            for part in [&request[..at], stamp, &request[at + old_bytes..]] {
+                self.bytes.extend_from_slice(part);
+            }
+            write.bytes = start..self.bytes.len();
+        }
     }
 
     /// Reads the replies and removes the acknowledged writes. Returns the last transient error, if
@@ -393,8 +483,10 @@ fn check_reply(reply: &Value, is_retry: bool) -> Result<(), Failure> {
 /// Returns the key of an encoded write, for an error message.
 fn key_of(request: &[u8]) -> String {
     match Value::parse(request) {
-        Ok(Some((Value::Array(args), _))) => match args.get(1) {
-            Some(Value::Bulk(key)) => show_key(key),
+        Ok(Some((Value::Array(args), _))) => match &args[..] {
+            [Value::Bulk(name), _, _, Value::Bulk(key), ..] if name == b"FENCED" => show_key(key),
+            [Value::Bulk(name), _, Value::Bulk(key), _] if name == b"FENCED-ADD" => show_key(key),
+            [_, Value::Bulk(key), ..] => show_key(key),
             _ => String::new(),
         },
         _ => String::new(),
@@ -405,7 +497,6 @@ fn key_of(request: &[u8]) -> String {
 mod tests {
     use super::*;
     use crate::admin::{Node, fake};
-    use std::sync::mpsc;
 
     #[test]
     fn bytes_in_flight_do_not_grow_with_the_number_of_partitions() {
@@ -422,30 +513,39 @@ mod tests {
     }
 
     #[test]
-    fn node_that_holds_a_write_is_silent_unless_it_closes_the_connection() {
-        for (stalls, timeout) in [(false, Duration::from_secs(60)), (true, Duration::from_secs(9))]
-        {
-            let ((resume, resumed), mut is_first) = (mpsc::channel::<()>(), true);
-            let mut answer = move |_, args: &[Vec<u8>]| {
-                if args[0] == b"SET" && std::mem::take(&mut is_first) {
-                    if stalls {
-                        let _ = resumed.recv();
-                    }
-                    return None;
+    fn writer_joins_the_epoch_that_another_load_has_begun() {
+        let (mut fence, mut applied) = (8, Vec::new());
+        let mut answer = |_, args: &[Vec<u8>]| {
+            let line = String::from_utf8(args.join(&b' ')).unwrap();
+            let reply = match line.split(' ').collect::<Vec<_>>()[..] {
+                ["CLUSTER", "FENCES"] => format!("*2\r\n:0\r\n:{fence}"),
+                ["CLUSTER", "FENCE", epoch] => {
+                    fence = epoch.parse().unwrap();
+                    "+OK".into()
                 }
-                Some(b"+OK\r\n".to_vec())
+                ["FENCED", epoch, ..] if epoch.parse::<u64>().unwrap() < fence => {
+                    format!("-{REVOKED}")
+                }
+                ["FENCED", ..] => {
+                    // Another load finishes after the first write.
+                    fence = 10;
+                    applied.push(line.clone());
+                    "+OK".into()
+                }
+                _ => "+OK".into(),
             };
-            let silent = fake::cluster(&mut answer, |cluster| {
-                let mut writer = Writer::new(cluster, timeout);
-                writer.write(&["SET", "k", "v"]).unwrap();
-                let lane = &mut writer.lanes[0];
-                lane.send(TableIndex::default()).unwrap();
-                let lost = lane.exchange(TableIndex::default(), 0);
-                assert!(matches!(lost, Err(Failure::Transient(_))));
-                drop(resume);
-                lane.client.silent_nodes().contains(&1)
-            });
-            assert_eq!(silent, stalls);
-        }
+            Some(format!("{reply}\r\n").into_bytes())
+        };
+        let written = fake::cluster(&mut answer, |cluster| {
+            let status = serde_json::json!({ "tables": [{ "mode": "strong", "tables": [0] }] });
+            let nodes = vec![Node { status: Some(status), ..cluster.nodes[0].clone() }];
+            let cluster = Cluster { name: "c".into(), nodes };
+            let mut writer = Writer::new(&cluster, Duration::from_secs(60));
+            writer.fence()?;
+            ["a", "b", "c"].iter().try_for_each(|key| writer.write(&["SET", key, "v"]))?;
+            writer.fence()
+        });
+        assert_eq!((written, fence), (Ok(()), 11));
+        assert_eq!(applied, ["FENCED 9 SET a v", "FENCED 10 SET b v", "FENCED 10 SET c v"]);
     }
 }

@@ -6,11 +6,11 @@ use super::spool::{SpoolReader, spool};
 use super::stream::{BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, Batch, Commands, next_batch};
 use super::target::{Swap, Target};
 use super::topology::Topology;
-use super::{Shared, Stop, TAKEN_OVER, fence};
+use super::{Shared, Stop, TAKEN_OVER};
 use crate::admin::load::{Loader, OnExisting};
 use crate::admin::progress::{Progress, Unit};
 use crate::admin::selection::Selection;
-use crate::admin::unexpected_reply;
+use crate::admin::{Cluster, Node, unexpected_reply};
 use crate::output;
 use quorate_base::ids::TABLES;
 use quorate_cluster::slots::slot_of;
@@ -143,12 +143,11 @@ impl<'a> ShardFollower<'a> {
         let loading = Checkpoint { phase: Phase::Loading, history, ..self.checkpoint.next() };
         self.commit(loading, &Commands::default())?;
         if has_keys {
-            fence::close_loads(&self.shared.cluster, Some(self.index));
+            self.target.revoke_loads()?;
             self.clear()?;
         }
         let mut input = BufReader::with_capacity(SNAPSHOT_BUFFER_BYTES, reader);
         let position = Position { offset, database: self.load(&mut input, end)? };
-        fence::close_loads(&self.shared.cluster, Some(self.index));
         let next = Checkpoint { phase: Phase::Streaming, position, ..self.checkpoint.next() };
         self.commit(next, &Commands::default())?;
         Ok(input.buffer().to_vec())
@@ -161,7 +160,7 @@ impl<'a> ShardFollower<'a> {
         end: SnapshotEnd,
     ) -> Result<u64, Stop> {
         let (source, selection) = (&self.topology.shards[self.index].primary, Selection::default());
-        let cluster = fence::guarded(&self.shared.cluster, self.index, &self.checkpoint);
+        let cluster = self.guarded_cluster();
         let mut loader = Loader::new(&cluster, &selection, OnExisting::Fail, self.shared.timeout)?;
         let (length, mark) = match end {
             SnapshotEnd::Length(length) => (Some(length), Vec::new()),
@@ -177,6 +176,16 @@ impl<'a> ShardFollower<'a> {
         }
         output::eprint_line(&format!("{source}: loaded {} keys", loader.report().keys()));
         Ok(fields.get("repl-stream-db").and_then(|number| number.parse().ok()).unwrap_or(0))
+    }
+
+    /// Returns a view of the cluster that admits new connections only while the checkpoint is
+    /// current. A load therefore cannot join a new epoch once its follower has been replaced.
+    fn guarded_cluster(&self) -> Cluster {
+        let (shard, value) = (self.index.to_string(), self.checkpoint.to_string());
+        let check = ["CLUSTER", "CHECKPOINT", &shard, &value, &value].map(Vec::from).to_vec();
+        let guard = |node: &Node| Node { greeting: vec![check.clone()], ..node.clone() };
+        let Cluster { name, nodes } = &self.shared.cluster;
+        Cluster { name: name.clone(), nodes: nodes.iter().map(guard).collect() }
     }
 
     /// Deletes the shard's data from the cluster.

@@ -46,19 +46,7 @@ impl<'a> Target<'a> {
 
     /// Sends an idempotent command to a table, and returns its reply. An error reply is an error.
     pub(super) fn call(&mut self, table: u64, args: &[impl AsRef<[u8]>]) -> Result<Value, String> {
-        let requests = [select(table), args.iter().map(|arg| arg.as_ref().to_vec()).collect()];
-        self.client.record_progress();
-        loop {
-            let reason = match self.client.call_once(&requests) {
-                Err(lost) => lost,
-                Ok(mut replies) => match first_error(&replies) {
-                    Some((_, error)) if is_transient(error) => error.to_owned(),
-                    Some((_, error)) => return Err(error.to_owned()),
-                    None => return Ok(replies.pop().unwrap_or(Value::Nil)),
-                },
-            };
-            self.client.back_off(&reason)?;
-        }
+        self.client.call_in(table, args)
     }
 
     /// Sends commands once. Returns the first error reply, or the reason that replies are missing.
@@ -170,6 +158,12 @@ impl<'a> Target<'a> {
         replies
     }
 
+    /// Revokes the writes that snapshot loads have sent so far. The load of another shard repeats
+    /// them, but that of a replaced follower cannot.
+    pub(super) fn revoke_loads(&mut self) -> Result<(), String> {
+        crate::admin::fence::end_epoch(self.cluster, &mut self.client).map(drop)
+    }
+
     /// Suspends or resumes expiry and eviction in all strong tables. `verb` is `HOLD` or `UNHOLD`.
     pub(super) fn set_hold(&mut self, verb: &str) -> Result<(), String> {
         let mut tables = first_tables(self.cluster);
@@ -199,7 +193,7 @@ pub(super) fn strong_classes(cluster: &Cluster) -> impl Iterator<Item = &Json> {
 }
 
 /// Returns one table of each strong storage class. A hold covers a whole class.
-fn first_tables(cluster: &Cluster) -> impl Iterator<Item = u64> {
+pub(in crate::admin) fn first_tables(cluster: &Cluster) -> impl Iterator<Item = u64> {
     strong_classes(cluster).filter_map(|class| class["tables"][0].as_u64())
 }
 

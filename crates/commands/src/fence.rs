@@ -1,0 +1,122 @@
+//! `FENCED`, `CLUSTER FENCE` and `CLUSTER FENCES`, with which a bulk load revokes the writes that
+//! it has abandoned.
+//!
+//! ```text
+//! CLUSTER FENCE 7
+//! FENCED 7 SET a old       is delayed by a paused node, and repeated through another
+//! CLUSTER FENCE 8          from here on, the delayed write fails
+//! ```
+//!
+//! Each partition stores a *fence*: the lowest epoch whose writes it accepts. The fence only rises,
+//! so a delayed `CLUSTER FENCE` cannot revive a write. It is an item of the catalog table, and is
+//! checked when a write is applied, so all replicas decide alike. A partition without a fence
+//! accepts no epoch, because it may have lost its fence in a restart.
+
+use super::spec::{self, ADMIN, CommandGroup, DENYOOM, Data, Doc, GROWS_VALUES, Keys};
+use super::spec::{NO_MULTI, NOSCRIPT, Spec, Split, WRITE, data};
+use super::{Call, events, strings};
+use quorate_base::ids::TableIndex;
+use quorate_batch::{Args, Op, OpCode, OpHead};
+use quorate_store::number::parse_int;
+use quorate_store::tables::{Expires, Tables};
+
+pub(crate) const CODE: OpCode = OpCode(491);
+
+/// The error for a write whose epoch is below the fence.
+pub const REVOKED: &str = "REVOKED the epoch of this write has ended";
+
+const INVALID_EPOCH: &str = "ERR invalid epoch: expected a positive integer";
+
+/// The catalog key of the fence.
+const KEY: &[u8] = b"fence";
+
+#[rustfmt::skip]
+pub(super) const COMMANDS: &[Spec] = &[
+    Spec { name: "fenced", arity: -5, flags: WRITE | DENYOOM | GROWS_VALUES | ADMIN | NOSCRIPT | NO_MULTI, keys: Keys { first: 3, last: 3, step: 1 }, run: data(CODE.0, fenced, Split::Single),
+        doc: Doc { group: CommandGroup::Cluster, since: "7.0.0", complexity: "That of the command",
+            summary: "Runs a write of a bulk load, unless CLUSTER FENCE has ended its epoch.",
+            syntax: "epoch command key arg [arg ...]" } },
+    Spec { name: "fenced-add", arity: 4, flags: WRITE | DENYOOM | ADMIN | NOSCRIPT | NO_MULTI, keys: Keys { first: 2, last: 2, step: 1 }, run: data(494, add, Split::Single),
+        doc: Doc { group: CommandGroup::Cluster, since: "7.0.0", complexity: "O(1)",
+            summary: "Is a short form of FENCED epoch SET key value NX.", syntax: "epoch key value" } },
+];
+
+/// Returns the partition's fence, or 0 if it has none.
+fn stored(tables: &Tables) -> i64 {
+    tables.content(tables.key(TableIndex::CATALOG, KEY)).try_into().map_or(0, i64::from_le_bytes)
+}
+
+pub(super) fn raise(call: &mut Call<'_>) {
+    let Some(epoch @ 1..) = parse_int(call.args.get(1)) else {
+        return call.reply.error(INVALID_EPOCH);
+    };
+    let (fence, hash) = (epoch.max(stored(call.tables)), call.tables.hasher().hash(KEY));
+    call.tables.put(TableIndex::CATALOG, hash, KEY, &fence.to_le_bytes(), Expires::Never);
+    call.reply.ok();
+}
+
+pub(super) fn list(call: &mut Call<'_>) {
+    call.reply.array(1);
+    call.reply.int(stored(call.tables));
+}
+
+/// Returns the command inside `FENCED` and its arguments, if it is one that a load uses. None of
+/// them has a second key or returns a value.
+#[inline]
+fn command(args: Args<'_>) -> Option<(&'static Spec, Data, Args<'_>)> {
+    let is_get = |at| args.get(at).eq_ignore_ascii_case(b"get");
+    // This runs for every key of a load, and is cheaper than a lookup by name.
+    let code = match args.get(1) {
+        b"SET" if !(4..args.len()).any(is_get) => strings::SET,
+        b"SETRANGE" => 19,
+        b"PEXPIREAT" => 47,
+        b"RESTORE-NATIVE" => 69,
+        _ => return None,
+    };
+    let (spec, data) = spec::by_code(OpCode(code))?;
+    spec.accepts_arity(args.len() - 1).then(|| (spec, data, args.tail(2)))
+}
+
+/// Returns the arguments of the `SETRANGE` inside `FENCED`. No other allowed command can grow a
+/// value by more than its arguments.
+pub(super) fn setrange_args(args: Args<'_>) -> Option<Args<'_>> {
+    if args.get(1) == b"SETRANGE" { Some(command(args)?.2) } else { None }
+}
+
+/// Checks the epoch in the first argument.
+#[inline]
+fn check(call: &Call<'_>) -> Result<(), &'static str> {
+    let Some(epoch @ 1..) = parse_int(call.args.get(0)) else { return Err(INVALID_EPOCH) };
+    if (1..=epoch).contains(&stored(call.tables)) { Ok(()) } else { Err(REVOKED) }
+}
+
+/// Runs the most common write of an import. Two more arguments would cost a tenth of its time.
+fn add(call: &mut Call<'_>) {
+    if let Err(error) = check(call) {
+        return call.reply.error(error);
+    }
+    let (key, value) = (call.args.get(1), call.args.get(2));
+    if call.tables.get(call.table, call.hash, key).is_some() {
+        return call.reply.bulk_or_nil(None);
+    }
+    call.tables.put(call.table, call.hash, key, value, Expires::Never);
+    call.reply.ok();
+}
+
+fn fenced(call: &mut Call<'_>) {
+    let Some((spec, data, args)) = command(call.args) else {
+        return call.reply.error(
+            "ERR FENCED expects SET (without GET), SETRANGE, PEXPIREAT or RESTORE-NATIVE, in capitals",
+        );
+    };
+    if let Err(error) = check(call) {
+        return call.reply.error(error);
+    }
+    call.args = args;
+    if !call.tables.is_recording_events() {
+        return (data.run)(call);
+    }
+    let Call { partition, table, hash, .. } = *call;
+    let head = OpHead { code: data.code, partition, table, resp3: call.reply.resp3(), hash };
+    events::run_with_events(spec, &data, &Op { head, args }, call, data.run);
+}
