@@ -1,4 +1,4 @@
-//! Reads the lengths and strings of a payload or an RDB file, as [`payload`](super::payload)
+//! Reads the lengths and strings of a payload or an RDB file, as [`payload`](mod@super::payload)
 //! describes them.
 //!
 //! No length alone causes an allocation. A buffer grows as its bytes arrive, so a
