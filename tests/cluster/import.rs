@@ -347,6 +347,8 @@ fn fence_only_rises_and_survives_a_flush_and_a_restart() {
         ("FENCED-ADD 4 new v", "REVOKED"),
         ("FENCED-ADD 5 new v", "OK"),
         ("FENCED-ADD 5 new w", "nil"),
+        ("FENCED 6 SETRANGE k 2 w", "evicted or changed"),
+        ("FENCED 6 SETRANGE evicted 1 w", "evicted or changed"),
         ("FENCED 6 SETRANGE k 1 w", "2"),
         ("CLUSTER FENCE 7", "OK"),
         ("FENCED 6 PEXPIREAT k 1", "REVOKED"),

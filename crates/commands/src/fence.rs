@@ -27,6 +27,10 @@ pub const REVOKED: &str = "REVOKED the epoch of this write has ended";
 
 const INVALID_EPOCH: &str = "ERR invalid epoch: expected a positive integer";
 
+const GAP: &str = "ERR the start of the value was evicted or changed while it was loaded";
+
+const SETRANGE: u16 = 19;
+
 /// The catalog key of the fence.
 const KEY: &[u8] = b"fence";
 
@@ -68,7 +72,7 @@ fn command(args: Args<'_>) -> Option<(&'static Spec, Data, Args<'_>)> {
     // This runs for every key of a load, and is cheaper than a lookup by name.
     let code = match args.get(1) {
         b"SET" if !(4..args.len()).any(is_get) => strings::SET,
-        b"SETRANGE" => 19,
+        b"SETRANGE" => SETRANGE,
         b"PEXPIREAT" => 47,
         b"RESTORE-NATIVE" => 69,
         _ => return None,
@@ -113,6 +117,13 @@ fn fenced(call: &mut Call<'_>) {
         return call.reply.error(error);
     }
     call.args = args;
+    if data.code == OpCode(SETRANGE) {
+        // Padding would hide the loss of earlier pieces, for example by eviction.
+        let Some(length) = call.string_len() else { return };
+        if parse_int(args.get(1)).is_some_and(|offset| offset > length as i64) {
+            return call.reply.error(GAP);
+        }
+    }
     if !call.tables.is_recording_events() {
         return (data.run)(call);
     }
