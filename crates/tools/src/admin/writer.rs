@@ -311,7 +311,9 @@ impl<'a> Lane<'a> {
             }
             let had_sent = self.sent > 0;
             (self.selected, self.sent, is_retry) = (None, 0, true);
-            self.batches.iter_mut().for_each(|batch| batch.is_retry = true);
+            for write in self.batches.iter_mut().flat_map(|batch| &mut batch.writes) {
+                write.is_retry |= !std::mem::take(&mut write.is_revoked);
+            }
             if reason == REVOKED {
                 // Another load has ended the epoch. The node is healthy, and has sent all replies.
                 let epoch = fence::join_epoch(self.cluster, &mut self.client)?;
@@ -370,8 +372,6 @@ impl<'a> Lane<'a> {
 struct WriteBatch {
     bytes: Vec<u8>,
     writes: Vec<QueuedWrite>,
-    /// Whether an earlier attempt may have executed the writes.
-    is_retry: bool,
 }
 
 struct QueuedWrite {
@@ -379,6 +379,10 @@ struct QueuedWrite {
     bytes: std::ops::Range<usize>,
     /// The writer's position when the write was queued.
     position: u64,
+    /// Whether an earlier attempt may have executed the write.
+    is_retry: bool,
+    /// Whether the current attempt was rejected by the fence, and so had no effect.
+    is_revoked: bool,
 }
 
 impl WriteBatch {
@@ -401,7 +405,12 @@ impl WriteBatch {
         name.iter().for_each(|name| request.bulk(name.as_bytes()));
         request.raw(stamp);
         args.iter().for_each(|arg| request.bulk(arg.as_ref()));
-        self.writes.push(QueuedWrite { bytes: start..self.bytes.len(), position });
+        self.writes.push(QueuedWrite {
+            bytes: start..self.bytes.len(),
+            position,
+            is_retry: false,
+            is_revoked: false,
+        });
     }
 
     /// Replaces the stamp of each write, which is `old_bytes` long and follows the command's name.
@@ -424,13 +433,13 @@ impl WriteBatch {
         client: &mut RetryingClient<'_>,
     ) -> Result<Option<String>, Failure> {
         let mut outcome = Ok(None);
-        let (bytes, is_retry, before) = (&self.bytes, self.is_retry, self.writes.len());
-        self.writes.retain(|write| {
+        let (bytes, before) = (&self.bytes, self.writes.len());
+        self.writes.retain_mut(|write| {
             if outcome.is_err() {
                 return true;
             }
             let failure = match client.receive() {
-                Ok(reply) => check_reply(&reply, is_retry),
+                Ok(reply) => check_reply(&reply, write.is_retry),
                 Err(lost) => {
                     outcome = Err(Failure::Transient(lost));
                     return true;
@@ -438,7 +447,10 @@ impl WriteBatch {
             };
             outcome = match failure {
                 Ok(()) => return false,
-                Err(Failure::Transient(reason)) => Ok(Some(reason)),
+                Err(Failure::Transient(reason)) => {
+                    write.is_revoked = reason == REVOKED;
+                    Ok(Some(reason))
+                }
                 Err(Failure::Permanent(reason)) => {
                     let key = key_of(&bytes[write.bytes.clone()]);
                     Err(Failure::Permanent(format!("key {key:?}: {reason}")))
@@ -547,5 +559,28 @@ mod tests {
         });
         assert_eq!((written, fence), (Ok(()), 11));
         assert_eq!(applied, ["FENCED 9 SET a v", "FENCED 10 SET b v", "FENCED 10 SET c v"]);
+    }
+
+    #[test]
+    fn revoked_write_does_not_mistake_an_existing_key_for_its_own() {
+        let mut replies = [format!("-{REVOKED}"), "$-1".into()].into_iter();
+        let mut answer = |_, args: &[Vec<u8>]| {
+            let reply = match args {
+                [name, ..] if name == b"FENCED-ADD" => replies.next()?,
+                [_, verb] if verb == b"FENCES" => "*1\r\n:1".into(),
+                _ => "+OK".into(),
+            };
+            Some(format!("{reply}\r\n").into_bytes())
+        };
+        let written = fake::cluster(&mut answer, |cluster| {
+            let status = serde_json::json!({ "tables": [{ "mode": "strong", "tables": [0] }] });
+            let nodes = vec![Node { status: Some(status), ..cluster.nodes[0].clone() }];
+            let cluster = Cluster { name: "c".into(), nodes };
+            let mut writer = Writer::new(&cluster, Duration::from_secs(60));
+            writer.fence()?;
+            writer.write(&["SET", "a", "v", "NX"])?;
+            writer.fence()
+        });
+        assert!(written.is_err_and(|error| error.contains(KEY_EXISTS)));
     }
 }
