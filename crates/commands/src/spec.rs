@@ -28,7 +28,8 @@ use quorate_store::number::parse_int;
 use quorate_store::tables::Access;
 use std::ops::Range;
 
-/// The specs of all client commands, one slice per module.
+/// The specs of all client commands, one slice per module. If two names collide in the name index,
+/// the later one needs a second probe, so add rare commands at the end.
 const GROUPS: [&[Spec]; 30] = [
     connection::COMMANDS,
     server::COMMANDS,
@@ -40,7 +41,6 @@ const GROUPS: [&[Spec]; 30] = [
     rename::COMMANDS,
     object::COMMANDS,
     dump::COMMANDS,
-    fence::COMMANDS,
     migrate::COMMANDS,
     persistence::COMMANDS,
     sort::COMMANDS,
@@ -60,6 +60,7 @@ const GROUPS: [&[Spec]; 30] = [
     pubsub::COMMANDS,
     scripts::COMMANDS,
     acl::COMMANDS,
+    fence::COMMANDS,
 ];
 
 /// The specs of internal operations, which clients cannot call by name.

@@ -527,7 +527,7 @@ impl<M: StateMachine> Partition<M> {
     /// `may_overtake` allows a read to run ahead of unapplied proposals. It must be false for a
     /// read that waited for a lock, because earlier operations of the same client may have been
     /// proposed in previous log entries.
-    #[inline]
+    #[inline(always)]
     fn run(
         &mut self,
         op: &Op<'_>,
