@@ -183,7 +183,7 @@ fn equal_data_matches_whatever_its_encoding() {
     let id = shards[0].connect().call("CLUSTER MYID").replace('"', "");
     run(&mut shards[2].connect(), &format!("CLUSTER SETSLOT 15495 MIGRATING {id}"));
     let (code, err) = compare(&cluster, &url, &[]);
-    assert!(code == 2 && err.contains("a slot has moved"), "{err}");
+    assert!(code == 2 && err.contains("slots are moving"), "{err}");
 }
 
 #[test]
