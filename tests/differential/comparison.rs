@@ -30,9 +30,17 @@ pub fn same(compare: Option<Compare>, ours: &[u8], theirs: &[u8]) -> bool {
         return true;
     }
     let Some(compare) = compare else { return false };
+    let bytes = (ours, theirs);
     let (ours, theirs) = (value(ours), value(theirs));
     match compare {
         Compare::Nothing => true,
+        Compare::SignOfZero => {
+            let unsigned = |reply: &[u8]| {
+                let text = reply.escape_ascii().to_string();
+                text.replace(r"$2\r\n-0\r", r"$1\r\n0\r").replace(r",-0\r", r",0\r")
+            };
+            unsigned(bytes.0) == unsigned(bytes.1)
+        }
         // Negative replies are status codes and must match exactly.
         Compare::Within(tolerance) => match (&ours, &theirs) {
             (Value::Int(a), Value::Int(b)) if *a >= 0 && *b >= 0 => {

@@ -39,6 +39,8 @@ pub enum Compare {
     Tips,
     /// Floating-point numbers may differ in their last digit.
     LastDigit,
+    /// A score of `-0`, which a weight can produce, matches `0`. Quorate does not store the sign.
+    SignOfZero,
     /// The replies are not compared.
     Nothing,
 }
@@ -232,7 +234,9 @@ pub fn of(request: &[Vec<u8>]) -> Option<Compare> {
     {
         return Some(Compare::Unsorted);
     }
-    find(DIFFERENCES, request)
+    let name = request[0].to_ascii_lowercase();
+    let has_scores = name.starts_with(b"z") || name.starts_with(b"bz");
+    find(DIFFERENCES, request).or(has_scores.then_some(Compare::SignOfZero))
 }
 
 fn find(list: &[Difference], request: &[Vec<u8>]) -> Option<Compare> {

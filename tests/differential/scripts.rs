@@ -16,7 +16,9 @@ fn suits_script(request: &Request) -> bool {
     // `BY NOSORT`.
     let is_own = matches!(spec.name, "dump" | "restore" | "swapdb" | "sort" | "sort_ro");
     let is_on_data = spec.data().is_some() && spec.name != "watch" || spec.name == "xgroup";
-    is_on_data && differences::of(request).is_none() && !is_own
+    is_on_data
+        && matches!(differences::of(request), None | Some(differences::Compare::SignOfZero))
+        && !is_own
 }
 
 /// Builds an `EVAL` request whose script calls `requests`. Only some of the keys are declared.
