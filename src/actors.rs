@@ -71,6 +71,7 @@ pub mod dispatch;
 mod exporter;
 pub mod failpoint;
 mod interval;
+mod layout;
 pub mod lock_manager;
 pub mod memory_alarm;
 pub mod metrics;

@@ -2,6 +2,7 @@
 //! status and metrics requests.
 
 use super::interval::run_interval;
+use super::layout::layout;
 use crate::actors::bucket::{self, LeaderChange, PartitionReport, SetMetrics, SetStats};
 use crate::actors::coordinator;
 use crate::actors::lock_manager::CountWaiting;
@@ -483,9 +484,22 @@ impl Metrics {
                 "partitions_led": led(node.id),
             })
         });
+        let now = (self.env.clock)();
+        let memory = json!({
+            "used": snapshot.table_bytes,
+            "limit": snapshot.memory_limit,
+            "resident": (self.env.usage)().map(|usage| usage.resident),
+            "alarm": self.router.memory_alarm.is_raised(now.mono),
+        });
+        let never_connected = self.router.peers.keys().filter(|node| !details.met.contains(node));
         json!({
             "cluster": self.config.cluster(),
             "node": self.own.id.0,
+            "version": env!("CARGO_PKG_VERSION"),
+            "uptime_ms": now.wall.0.saturating_sub(self.env.started.0),
+            "memory": memory,
+            "layout": layout(&self.config),
+            "never_connected": never_connected.map(|node| node.0).collect::<Vec<_>>(),
             "incarnation": self.incarnation.0,
             "formed": *readiness == Readiness::Formed,
             "insecure": self.config.security.insecure,

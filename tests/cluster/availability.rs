@@ -1,7 +1,7 @@
 //! Health checks, backups and `WAIT` in a cluster whose tables have different replica counts.
 
 use crate::harness::{Cluster, TIMEOUT, eventually, http};
-use crate::operations::{admin, admin_ok};
+use crate::operations::{admin, admin_ok, rows};
 
 /// Table 1 has partitions 12-23, table 2 has 24-59 (three replicas) and table 3 has 60-71.
 const TABLES: &str = "tables:
@@ -44,16 +44,18 @@ fn backup_names_unavailable_partitions_and_can_skip_their_tables() {
     }
     cluster.kill(3);
     let out = eventually("only the partitions without a quorum lack a leader", TIMEOUT, || {
-        let (_, out, _) = admin(&cluster, &["status"]);
-        (out.lines().filter(|line| line.ends_with("  none")).count() == 16).then_some(out)
+        let (_, out, _) = admin(&cluster, &["status", "--partitions"]);
+        let count = |column: usize, cell| {
+            rows(&out, "PARTITION").iter().filter(|row| row[column] == cell).count()
+        };
+        (count(2, "none") == 16 && count(1, "unavailable") == 4).then_some(out)
     });
-    let tables: Vec<&str> = out.lines().filter(|line| line.starts_with("table")).collect();
-    let expected = [
-        "tables 0, 4-15: strong, 3 replicas, sync",
-        "table 1: strong, 1 replica, none",
-        "table 2: eventual, 3 replicas, none",
-        "table 3: strong, 3 replicas, interval",
-    ];
+    let sentence =
+        "Unavailable: node 3 is down, and 4 partitions of table 1 cannot be served; data";
+    assert!(out.starts_with(sentence), "{out}");
+    let tables: Vec<String> = rows(&out, "TABLES").iter().map(|row| row[..4].join("|")).collect();
+    let expected =
+        ["0, 4-15|strong|sync|3", "1|strong|none|1", "2|eventual|none|3", "3|strong|interval|3"];
     assert_eq!(tables, expected);
 
     let temp_dir = tempfile::TempDir::new().unwrap();

@@ -23,6 +23,14 @@ pub fn admin_ok(cluster: &Cluster, words: &[&str]) -> String {
     out
 }
 
+/// Returns the cells of the table in the output of `status` whose header starts with `first`.
+pub fn rows<'a>(out: &'a str, first: &str) -> Vec<Vec<&'a str>> {
+    let lines = out.lines().skip_while(|line| !line.starts_with(first)).skip(1);
+    let lines = lines.take_while(|line| line.starts_with(|c: char| c.is_ascii_digit()));
+    let cells = |line: &'a str| line.split("  ").map(str::trim).filter(|cell| !cell.is_empty());
+    lines.map(|line| cells(line).collect()).collect()
+}
+
 /// Returns the `/status` entry of `partition` on `node`, or `None` if the node does not lead it.
 fn leader_status(cluster: &Cluster, node: u16, partition: u16) -> Option<Json> {
     let status = cluster.status(node)?;
@@ -36,11 +44,20 @@ fn status_reports_leaders_and_followers() {
     let mut client = cluster.connect(1);
     (0..100).for_each(|n| assert_eq!(client.call(&format!("SET key{n} {n}")), "OK"));
 
-    let out = admin_ok(&cluster, &["status"]);
-    assert!(out.contains("3 nodes, 12 partitions"), "{out}");
-    assert!(out.contains("3 replicas, sync"), "{out}");
+    let healthy = |cluster: &Cluster| {
+        let (code, out, _) = admin(cluster, &["status"]);
+        (code == Some(0)).then_some(out)
+    };
+    let out = eventually("the cluster is healthy", TIMEOUT, || healthy(&cluster));
+    let sentence = "Healthy: all 3 nodes are up; no data is at risk; 1 node may fail.\n";
+    assert!(out.starts_with(sentence) && out.contains("3 nodes, 12 partitions"), "{out}");
+    assert_eq!(rows(&out, "NODE")[2][2..4], ["ready", env!("CARGO_PKG_VERSION")], "{out}");
+    assert_eq!(rows(&out, "TABLES")[0][..5], ["0-15", "strong", "sync", "3", "100"], "{out}");
+    assert!(rows(&out, "PARTITION").is_empty(), "{out}");
+    assert_eq!(rows(&admin_ok(&cluster, &["status", "--partitions"]), "PARTITION").len(), 12);
     let json: Json =
         serde_json::from_str(&admin_ok(&cluster, &["status", "--json"])).expect("JSON");
+    assert_eq!(json["health"]["may_fail"], 1);
     let nodes = json["nodes"].as_array().expect("nodes");
     for node in nodes {
         let status = &node["status"];
@@ -56,11 +73,16 @@ fn status_reports_leaders_and_followers() {
     }
 
     cluster.kill(3);
-    eventually("the status reports the lost node", TIMEOUT, || {
-        let (code, out, err) = admin(&cluster, &["status"]);
-        (code == Some(1) && out.contains("unreachable") && err.contains("no response from nodes 3"))
-            .then_some(())
+    let sentence = "Degraded: node 3 is down; no data is at risk; no more nodes may fail.\n";
+    let (code, out, _) = eventually("the status reports the lost node", TIMEOUT, || {
+        Some(admin(&cluster, &["status"])).filter(|(_, out, _)| out.starts_with(sentence))
     });
+    assert_eq!((code, rows(&out, "NODE")[2][2]), (Some(1), "unreachable"), "{out}");
+    let partitions = rows(&out, "PARTITION");
+    assert_eq!(partitions.iter().filter(|row| row[1] == "under-replicated").count(), 12, "{out}");
+
+    cluster.spawn(3);
+    eventually("the cluster is healthy again", TIMEOUT, || healthy(&cluster));
 }
 
 #[test]

@@ -86,11 +86,14 @@ struct Admin {
 
 #[derive(Debug, Subcommand)]
 enum AdminCommand {
-    /// Show nodes, partitions, leaders, replication lag and log sizes
+    /// Show the cluster's health, nodes and tables; exits with 1 unless the cluster is healthy
     Status {
-        /// Print the /status of every node as JSON
+        /// Print the health and the /status of every node as JSON
         #[arg(long)]
         json: bool,
+        /// List all partitions, not only those with a problem
+        #[arg(long, conflicts_with_all = ["json", "verify"])]
+        partitions: bool,
         /// Check that the replicas of each partition match, by comparing digests taken at the same
         /// log position
         #[arg(long, conflicts_with = "json")]
@@ -218,7 +221,7 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
     let seconds = |timeout: &u16| Duration::from_secs((*timeout).into());
     match &admin.verb {
         AdminCommand::Status { verify: true, .. } => verify::compare(cluster),
-        AdminCommand::Status { json, .. } => show::status(&cluster, *json),
+        AdminCommand::Status { json, partitions, .. } => show::status(cluster, *json, *partitions),
         AdminCommand::TransferLeader { partition, node } => transfer(&cluster, *partition, *node),
         AdminCommand::Snapshot => snapshot(&cluster),
         AdminCommand::Follow(options) => follow::run(cluster, options),

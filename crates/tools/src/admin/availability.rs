@@ -1,7 +1,7 @@
 //! The partitions that no node can reach, according to the `/status` of the nodes that answer.
 
 use super::Node;
-use quorate_commands::stats::runs;
+use quorate_console::health::numbered;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,18 +35,8 @@ pub(super) fn describe(partitions: &[Unavailable]) -> String {
     }
     let lines = groups.into_iter().map(|((tables, reason), partitions)| {
         let verb = if partitions.len() == 1 { "is" } else { "are" };
-        let tables = format_runs("table", tables.iter().copied().map(u16::from));
-        format!(
-            "{} of {tables} {verb} unavailable ({reason})",
-            format_runs("partition", partitions)
-        )
+        let tables = numbered("table", tables.iter().copied());
+        format!("{} of {tables} {verb} unavailable ({reason})", numbered("partition", partitions))
     });
     lines.collect::<Vec<_>>().join("; ")
-}
-
-/// Formats ascending numbers after a noun, such as `table 1` or `tables 0, 4-15`.
-pub(super) fn format_runs(noun: &str, numbers: impl IntoIterator<Item = u16>) -> String {
-    let numbers: Vec<u16> = numbers.into_iter().collect();
-    let plural = if numbers.len() == 1 { "" } else { "s" };
-    format!("{noun}{plural} {}", runs(numbers))
 }

@@ -1,158 +1,304 @@
-//! Prints a cluster's status as a table or as JSON.
+//! `status`: the cluster's health in one sentence, followed by its nodes, its tables, and the
+//! partitions that have a problem.
 
-use super::availability::format_runs;
+use super::progress::human_bytes;
 use super::{Cluster, Node, show};
-use quorate_commands::stats::format_partition_count;
+use indicatif::HumanCount;
+use quorate_commands::stats::{format_partition_count, runs};
+use quorate_console::health::{
+    ClusterHealth, HealthLevel, NodeCondition, NodeObservation, ReplicaPlace, TableLayout, assess,
+};
+use serde::Deserialize;
 use serde_json::{Value as Json, json};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-/// Prints the cluster's status. Fails if a node does not respond or a partition has no leader, so
-/// that shell scripts can rely on the exit code.
-pub(super) fn status(cluster: &Cluster, as_json: bool) -> Result<(), String> {
-    if as_json {
-        let nodes: Vec<Json> = cluster
-            .nodes
-            .iter()
-            .map(|node| json!({ "id": node.id, "status": node.status }))
-            .collect();
-        show(&format!("{:#}", json!({ "cluster": cluster.name, "nodes": nodes })))?;
-    } else {
-        show(table(cluster).trim_end())?;
-    }
-    let unreachable: Vec<String> = cluster
-        .nodes
-        .iter()
-        .filter(|node| node.status.is_none())
-        .map(|node| node.id.to_string())
-        .collect();
-    let leaderless: Vec<String> = partitions(cluster)
-        .into_iter()
-        .filter(|(_, leader)| leader.is_none())
-        .map(|(id, _)| id.to_string())
-        .collect();
-    match (unreachable.as_slice(), leaderless.as_slice()) {
-        ([], []) => Ok(()),
-        (_, []) => Err(format!("no response from nodes {}", unreachable.join(", "))),
-        _ => Err(format!("partitions without a leader: {}", leaderless.join(", "))),
-    }
-}
+/// The number of partitions that are listed without `--partitions`.
+const LISTED_MAX: usize = 20;
 
-/// Returns each partition with its leader's report, or with `None` if it has no leader.
-fn partitions(cluster: &Cluster) -> BTreeMap<u64, Option<&Json>> {
-    // A partition whose nodes are all down has no report, but every status names its last leader.
-    let statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
-    let nodes = statuses.filter_map(|status| status["nodes"].as_array()).flatten();
-    let ids = nodes
-        .filter_map(|node| node["partitions_led"].as_array())
-        .flatten()
-        .filter_map(Json::as_u64);
-    let mut all: BTreeMap<u64, Option<&Json>> = ids.map(|id| (id, None)).collect();
-    for one in cluster.nodes.iter().flat_map(replicas) {
-        let best = all.entry(one["id"].as_u64().unwrap_or_default()).or_default();
-        let newer = best.is_none_or(|best| best["term"].as_u64() < one["term"].as_u64());
-        if one["role"] == "leader" && newer {
-            *best = Some(one);
+/// How often, and after what delay, the nodes are queried again if all of them respond but the
+/// cluster is not healthy. Their reports are not simultaneous, so a routine handover can look like
+/// a partition without a leader.
+const RETRIES_MAX: u32 = 3;
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Prints the cluster's status. Fails unless the cluster is healthy, so that a script can wait for
+/// the exit code 0 before it stops a node.
+pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Result<(), String> {
+    let layout = statuses(&cluster).find_map(|status| Vec::deserialize(&status["layout"]).ok());
+    let layout: Vec<TableLayout> =
+        layout.ok_or("the nodes run another version of Quorate: use their binary")?;
+    let judge = |nodes: &[Node]| assess(&layout, &nodes.iter().map(observe).collect::<Vec<_>>());
+    let mut health = judge(&cluster.nodes);
+    for _ in 0..RETRIES_MAX {
+        if health.level == HealthLevel::Healthy || statuses(&cluster).count() < cluster.nodes.len()
+        {
+            break;
         }
+        std::thread::sleep(RETRY_DELAY);
+        cluster.nodes.iter_mut().for_each(Node::refresh_status);
+        health = judge(&cluster.nodes);
     }
-    all
+    if as_json {
+        let nodes =
+            cluster.nodes.iter().map(|node| json!({ "id": node.id, "status": node.status }));
+        let nodes: Vec<Json> = nodes.collect();
+        show(&format!(
+            "{:#}",
+            json!({ "cluster": cluster.name, "health": health, "nodes": nodes })
+        ))?;
+    } else {
+        show(&describe(&cluster, &layout, &health, lists_all))?;
+    }
+    match health.level {
+        HealthLevel::Healthy => Ok(()),
+        _ => Err("the cluster is not healthy".into()),
+    }
 }
 
-fn replicas(node: &Node) -> impl Iterator<Item = &Json> {
-    let status = node.status.as_ref();
-    status.and_then(|status| status["replicas"].as_array()).into_iter().flatten()
+/// Extracts the facts that decide the cluster's health from a node's status.
+fn observe(node: &Node) -> NodeObservation {
+    let Some(status) = &node.status else {
+        return NodeObservation { id: node.id, ..NodeObservation::default() };
+    };
+    let ids = |name| Vec::<u16>::deserialize(&status[name]).unwrap_or_default();
+    NodeObservation {
+        id: node.id,
+        condition: match status["health"].as_str() {
+            Some("waiting") => NodeCondition::Starting,
+            Some("stopping") => NodeCondition::Stopping,
+            Some("disk_stalled") => NodeCondition::DiskStalled,
+            Some("certificate_expired") => NodeCondition::CertificateExpired,
+            _ if status["memory"]["alarm"] == true => NodeCondition::MemoryAlarm,
+            _ => NodeCondition::Up,
+        },
+        unreachable: ["unreachable", "suspected", "never_connected"].map(ids).concat(),
+        replicas: Vec::deserialize(&status["replicas"]).unwrap_or_default(),
+    }
 }
 
-fn table(cluster: &Cluster) -> String {
-    let partitions = partitions(cluster);
-    let (nodes, count) = (cluster.nodes.len(), format_partition_count(partitions.len()));
+fn describe(
+    cluster: &Cluster,
+    layout: &[TableLayout],
+    health: &ClusterHealth,
+    lists_all: bool,
+) -> String {
+    let leaders = leaders(cluster);
+    let places = layout.iter().flat_map(|tables| &tables.ranges).flatten();
+    let all: BTreeSet<u16> = places.map(|place| place.partition).collect();
+    let (nodes, count) = (cluster.nodes.len(), format_partition_count(all.len()));
     let plural = if nodes == 1 { "" } else { "s" };
-    let mut text = format!("cluster '{}': {nodes} node{plural}, {count}\n", cluster.name);
-    let classes = cluster.nodes.iter().find_map(|node| node.status.as_ref()?["tables"].as_array());
-    let mut has_eventual = false;
-    for class in classes.into_iter().flatten() {
-        let tables = class["tables"].as_array().into_iter().flatten();
-        let tables =
-            format_runs("table", tables.filter_map(|table| table.as_u64()?.try_into().ok()));
-        let (replicas, durability) = (&class["replicas"], &class["durability"]);
-        let durability = durability.as_str().unwrap_or("?");
-        let plural = if *replicas == 1 { "" } else { "s" };
-        let mode = class["mode"].as_str().unwrap_or("?");
-        text += &format!("{tables}: {mode}, {replicas} replica{plural}, {durability}\n");
-        has_eventual |= mode == "eventual";
+    let mut sections = vec![
+        health.sentence.clone(),
+        format!("cluster '{}': {nodes} node{plural}, {count}", cluster.name),
+        node_table(cluster),
+        class_table(cluster, layout, &leaders),
+    ];
+    let troubled = health.unavailable.iter().chain(&health.under_replicated).copied();
+    let listed: Vec<u16> = match lists_all {
+        true => all.into_iter().collect(),
+        false if health.level == HealthLevel::Forming => Vec::new(),
+        false => troubled.clone().take(LISTED_MAX).collect(),
+    };
+    if !listed.is_empty() {
+        let mut text = partition_table(&listed, health, &leaders);
+        if let omitted @ 1.. = troubled.count().saturating_sub(listed.len()) {
+            text += &format!("\n... and {omitted} more with a problem; --partitions lists all");
+        }
+        sections.push(text);
     }
-    let holds = partitions.values().flatten().filter_map(|leader| leader["holds"].as_array());
-    for name in holds.flatten().filter_map(Json::as_str).collect::<BTreeSet<_>>() {
-        text += &format!(
+    let holds = leaders.values().flat_map(|leader| array(&leader["holds"]));
+    for name in holds.filter_map(Json::as_str).collect::<BTreeSet<_>>() {
+        sections.push(format!(
             "hold '{name}' suspends expiry and eviction; if its migration was abandoned, send \
-             CLUSTER UNHOLD {name}\n"
-        );
+             CLUSTER UNHOLD {name}"
+        ));
     }
-    text += "\nNODE  ADDRESS                STATE     LEADERS  REPLICAS  LOG BYTES  SEGMENTS      SYNCS\n";
-    for node in &cluster.nodes {
-        let address = format!("{}:{}", node.host, node.client);
+    sections.join("\n\n")
+}
+
+fn node_table(cluster: &Cluster) -> String {
+    let row = |node: &Node| {
+        let mut cells = vec![node.id.to_string(), format!("{}:{}", node.host, node.client)];
         let Some(status) = &node.status else {
-            text += &format!("{:<5} {address:<22} unreachable\n", node.id);
-            continue;
+            cells.push(if node.refusal.is_some() { "refused" } else { "unreachable" }.into());
+            return cells;
         };
-        let state = status["health"].as_str().unwrap_or("?");
-        let held = replicas(node).count();
-        let led = replicas(node).filter(|one| one["role"] == "leader").count();
-        let log = |name: &str| status["log"][name].as_u64().unwrap_or_default();
-        text += &format!(
-            "{:<5} {address:<22} {state:<9} {led:>7}  {held:>8}  {:>9}  {:>8}  {:>9}\n",
-            node.id,
-            log("bytes"),
-            log("segments"),
-            log("syncs"),
-        );
-    }
-    // A memory-only partition derives its term from the clock, so a term can have 13 digits.
-    let terms = partitions.values().flatten().map(|leader| leader["term"].to_string().len());
-    let width = terms.fold("TERM".len(), usize::max);
-    text += &format!(
-        "\nPARTITION  LEADER  {:<width$}   COMMITTED     APPLIED   LOG BYTES      ITEMS  FOLLOWERS\n",
-        "TERM"
-    );
-    let mut has_displaced = false;
-    for (id, leader) in partitions {
-        let Some(leader) = leader else {
-            text += &format!("{id:<9}  none\n");
-            continue;
+        let bytes =
+            |value: &Json| value.as_u64().filter(|n| *n > 0).map_or("-".into(), human_bytes);
+        let replicas = || array(&status["replicas"]);
+        cells.extend([
+            text(&status["health"]),
+            text(&status["version"]),
+            uptime(number(&status["uptime_ms"]) / 1000),
+            human_bytes(number(&status["memory"]["used"])),
+            bytes(&status["memory"]["limit"]),
+            bytes(&status["memory"]["resident"]),
+            bytes(&status["log"]["bytes"]),
+            replicas().filter(|one| one["role"] == "leader").count().to_string(),
+            replicas().count().to_string(),
+        ]);
+        cells
+    };
+    let header =
+        "NODE ADDRESS STATE VERSION >UPTIME >MEMORY >LIMIT >RESIDENT >LOG >LEADERS >REPLICAS";
+    align(header, cluster.nodes.iter().map(row))
+}
+
+/// Lists the storage classes, each with the keys and bytes of one copy of its tables.
+fn class_table(
+    cluster: &Cluster,
+    layout: &[TableLayout],
+    leaders: &BTreeMap<u16, &Json>,
+) -> String {
+    let row = |class: &Json| {
+        let tables = Vec::<u8>::deserialize(&class["tables"]).unwrap_or_default();
+        let own = layout.iter().find(|one| one.tables.iter().any(|table| tables.contains(table)));
+        let ranges = own.map_or(&[][..], |own| &own.ranges);
+        let sum = |name: &str, format: fn(u64) -> String| {
+            let largest = |range: &Vec<ReplicaPlace>| {
+                let reports = range.iter().filter_map(|place| leaders.get(&place.partition));
+                reports.map(|leader| number(&leader[name])).max()
+            };
+            ranges.iter().map(largest).sum::<Option<u64>>().map_or("?".into(), format)
         };
-        let number = |name: &str| leader[name].as_u64().unwrap_or_default();
-        let followers: Vec<String> =
-            leader["followers"].as_array().into_iter().flatten().map(follower).collect();
-        let is_preferred = leader["preferred"] == leader["leader"];
-        has_displaced |= !is_preferred;
-        text += &format!(
-            "{id:<9}  {:<6}  {:<width$} {:>11} {:>11} {:>11} {:>10}  {}\n",
-            format!("{}{}", leader["leader"], if is_preferred { "" } else { "*" }),
-            number("term"),
-            number("commit"),
-            number("applied"),
-            number("log_bytes"),
-            number("items"),
-            followers.join(", "),
-        );
+        vec![
+            runs(tables.iter().copied().map(u16::from)),
+            if class["failover"] == true { "failover".into() } else { text(&class["mode"]) },
+            text(&class["durability"]),
+            class["replicas"].to_string(),
+            sum("items", count),
+            sum("bytes", human_bytes),
+        ]
+    };
+    let classes = statuses(cluster).take(1).flat_map(|status| array(&status["tables"]));
+    align("TABLES MODE DURABILITY >REPLICAS >KEYS >SIZE", classes.map(row))
+}
+
+fn partition_table(ids: &[u16], health: &ClusterHealth, leaders: &BTreeMap<u16, &Json>) -> String {
+    let is_displaced = |leader: &Json| leader["preferred"] != leader["leader"];
+    let row = |id: &u16| {
+        let state = match (health.unavailable.contains(id), health.under_replicated.contains(id)) {
+            (true, _) => "unavailable",
+            (_, true) => "under-replicated",
+            _ => "healthy",
+        };
+        let mut cells = vec![id.to_string(), state.into()];
+        let Some(leader) = leaders.get(id) else {
+            cells.push("none".into());
+            return cells;
+        };
+        cells.extend([
+            format!("{}{}", leader["leader"], if is_displaced(leader) { "*" } else { "" }),
+            leader["term"].to_string(),
+            count(number(&leader["commit"])),
+            count(number(&leader["applied"])),
+            human_bytes(number(&leader["log_bytes"])),
+            count(number(&leader["items"])),
+            array(&leader["followers"]).map(follower).collect::<Vec<_>>().join(", "),
+        ]);
+        cells
+    };
+    let header = "PARTITION STATE LEADER >TERM >COMMITTED >APPLIED >LOG >KEYS FOLLOWERS";
+    let mut text = align(header, ids.iter().map(row));
+    let listed = || ids.iter().filter_map(|id| leaders.get(id));
+    if listed().any(|leader| is_displaced(leader)) {
+        text += "\n* not the preferred leader";
     }
-    if has_displaced {
-        text += "\n* not the preferred leader\n";
-    }
-    if has_eventual {
-        text += "\nEach replica of an eventual table is listed as a separate partition. LEADER is \
-                 its node.\n";
+    if listed().any(|leader| leader["peer_replicas"].is_array()) {
+        text += "\nEach replica of an eventual table is a separate partition. LEADER is its node.";
     }
     text
 }
 
 /// Formats a follower, for example `2`, `3 (12 behind)` or `1 (lost, 5 behind)`.
 fn follower(one: &Json) -> String {
-    let node = &one["node"];
-    let lag = one["lag"].as_u64().unwrap_or_default();
+    let (node, lag) = (&one["node"], number(&one["lag"]));
     match (one["active"].as_bool(), one["awaits_snapshot"].as_bool()) {
         (Some(false), _) => format!("{node} (lost, {lag} behind)"),
         (_, Some(true)) => format!("{node} (receiving a snapshot)"),
         _ if lag > 0 => format!("{node} ({lag} behind)"),
         _ => node.to_string(),
+    }
+}
+
+/// Returns the report of each partition's leader. Of two leaders, the higher term wins.
+fn leaders(cluster: &Cluster) -> BTreeMap<u16, &Json> {
+    let replicas = statuses(cluster).flat_map(|status| array(&status["replicas"]));
+    let mut leaders: Vec<&Json> = replicas.filter(|one| one["role"] == "leader").collect();
+    leaders.sort_by_key(|one| number(&one["term"]));
+    leaders.into_iter().map(|one| (number(&one["id"]) as u16, one)).collect()
+}
+
+/// Formats rows under a header of space-separated names. A `>` aligns its column to the right.
+fn align(header: &str, rows: impl Iterator<Item = Vec<String>>) -> String {
+    let names = header.split(' ').map(|name| name.trim_start_matches('>').to_owned());
+    let mut rows: Vec<Vec<String>> = std::iter::once(names.collect()).chain(rows).collect();
+    for (column, name) in header.split(' ').enumerate() {
+        let width = rows.iter().filter_map(|row| row.get(column)).map(String::len).max();
+        let width = width.unwrap_or(0);
+        for cell in rows.iter_mut().filter_map(|row| row.get_mut(column)) {
+            *cell = match name.starts_with('>') {
+                true => format!("{cell:>width$}"),
+                false => format!("{cell:<width$}"),
+            };
+        }
+    }
+    let lines = rows.iter().map(|row| row.join("  ").trim_end().to_owned());
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Formats a duration in its two largest units, such as `3h 20m`.
+fn uptime(seconds: u64) -> String {
+    let (minutes, hours) = (seconds / 60, seconds / 3600);
+    match seconds {
+        ..60 => format!("{seconds}s"),
+        60..3600 => format!("{minutes}m {}s", seconds % 60),
+        3600..86_400 => format!("{hours}h {}m", minutes % 60),
+        _ => format!("{}d {}h", hours / 24, hours % 24),
+    }
+}
+
+fn statuses(cluster: &Cluster) -> impl Iterator<Item = &Json> {
+    cluster.nodes.iter().filter_map(|node| node.status.as_ref())
+}
+
+fn array(value: &Json) -> impl Iterator<Item = &Json> {
+    value.as_array().into_iter().flatten()
+}
+
+fn number(value: &Json) -> u64 {
+    value.as_u64().unwrap_or_default()
+}
+
+fn text(value: &Json) -> String {
+    value.as_str().unwrap_or("?").to_owned()
+}
+
+fn count(number: u64) -> String {
+    HumanCount(number).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn columns_fit_their_widest_cell() {
+        let rows =
+            [vec!["1", "ready", "5"], vec!["12345", "unreachable"], vec!["3", "up", "1,000"]];
+        let rows = rows.iter().map(|row| row.iter().map(|cell| (*cell).to_owned()).collect());
+        let lines = [
+            "NODE   STATE         KEYS",
+            "1      ready            5",
+            "12345  unreachable",
+            "3      up           1,000",
+        ];
+        assert_eq!(align("NODE STATE >KEYS", rows), lines.join("\n"));
+    }
+
+    #[test]
+    fn uptime_has_at_most_two_units() {
+        assert_eq!([59, 61, 12_000, 90_000].map(uptime), ["59s", "1m 1s", "3h 20m", "1d 1h"]);
     }
 }

@@ -1,0 +1,272 @@
+//! Tests of the health sentence, one situation at a time.
+
+use super::ReplicationKind::{Eventual, Failover, Strong};
+use super::*;
+
+/// A cluster in which each table has one range per node.
+#[derive(Clone)]
+struct Fixture {
+    layout: Vec<TableLayout>,
+    nodes: Vec<NodeObservation>,
+}
+
+impl Fixture {
+    /// Creates a healthy cluster. Each table is given as its kind, replicas and use of a disk.
+    fn new(nodes: u16, tables: &[(ReplicationKind, u16, bool)]) -> Fixture {
+        let up = |id| NodeObservation { id, condition: NodeCondition::Up, ..Default::default() };
+        let mut fixture = Fixture { layout: Vec::new(), nodes: (1..=nodes).map(up).collect() };
+        for (table, &(kind, replicas, is_on_disk)) in (0_u8..).zip(tables) {
+            let is_eventual = matches!(kind, Eventual { .. });
+            let place = |range: u16, copy: u16| ReplicaPlace {
+                partition: u16::from(table) * 100 + range + if is_eventual { copy * 10 } else { 0 },
+                node: (range + copy) % nodes + 1,
+            };
+            let range = |range| (0..replicas).map(|copy| place(range, copy)).collect();
+            let ranges: Vec<Vec<ReplicaPlace>> = (0..nodes).map(range).collect();
+            for range in &ranges {
+                for place in range {
+                    let voters = range.iter().filter(|one| one.partition == place.partition);
+                    let voters = voters.map(|one| one.node).collect();
+                    let replica =
+                        ReplicaObservation { id: place.partition, voters, ..Default::default() };
+                    fixture.node(place.node).replicas.push(replica);
+                }
+            }
+            fixture.layout.push(TableLayout { tables: vec![table], kind, is_on_disk, ranges });
+        }
+        fixture.elect()
+    }
+
+    fn node(&mut self, id: u16) -> &mut NodeObservation {
+        &mut self.nodes[usize::from(id) - 1]
+    }
+
+    fn replicas(&mut self) -> impl Iterator<Item = &mut ReplicaObservation> {
+        self.nodes.iter_mut().flat_map(|node| &mut node.replicas)
+    }
+
+    /// Makes the first reachable voter the leader of each partition that has a majority.
+    fn elect(mut self) -> Fixture {
+        for node in &mut self.nodes {
+            for replica in &mut node.replicas {
+                let mut near = replica.voters.clone();
+                near.retain(|voter| !node.unreachable.contains(voter));
+                replica.leader = (near.len() > replica.voters.len() / 2).then(|| near[0]);
+                replica.serving = replica.leader == Some(node.id);
+                let others =
+                    replica.voters.iter().filter(|one| replica.serving && **one != node.id);
+                let follower = |node: &u16| FollowerObservation {
+                    node: *node,
+                    active: true,
+                    ..Default::default()
+                };
+                replica.followers = others.map(follower).collect();
+            }
+        }
+        self
+    }
+
+    /// Removes a node's report, without any other node noticing.
+    fn silence(mut self, id: u16) -> Fixture {
+        *self.node(id) = NodeObservation { id, ..Default::default() };
+        self
+    }
+
+    fn kill(mut self, id: u16) -> Fixture {
+        self.nodes.iter_mut().for_each(|node| node.unreachable.push(id));
+        self.silence(id)
+    }
+
+    fn cut(mut self, one: u16, other: u16) -> Fixture {
+        self.node(one).unreachable.push(other);
+        self.node(other).unreachable.push(one);
+        self
+    }
+
+    fn follower(mut self, id: u16, change: fn(&mut FollowerObservation)) -> Fixture {
+        let followers = self.replicas().flat_map(|replica| &mut replica.followers);
+        followers.filter(|one| one.node == id).for_each(change);
+        self
+    }
+
+    fn health(&self) -> ClusterHealth {
+        assess(&self.layout, &self.nodes)
+    }
+
+    #[track_caller]
+    fn says(&self, sentence: &str) {
+        let health = self.health();
+        assert_eq!(health.sentence, sentence);
+        assert!(sentence.starts_with(&format!("{:?}: ", health.level)));
+        assert_eq!(health.data_at_risk, sentence.contains("at risk, because"));
+    }
+}
+
+const ANY: ReplicationKind = Eventual { read: 1, write: 1 };
+
+fn three() -> Fixture {
+    Fixture::new(3, &[(Strong, 3, true)])
+}
+
+#[test]
+fn standalone_node_is_healthy_without_a_margin() {
+    Fixture::new(1, &[(Strong, 1, true)]).says(
+        "Healthy: the only node is up; each key has a single copy, on disk; no node may fail.",
+    );
+    Fixture::new(1, &[(Strong, 1, false)]).says(
+        "Healthy: the only node is up; each key has a single copy, in memory; no node may fail.",
+    );
+}
+
+#[test]
+fn failed_node_causes_an_election_and_uses_up_the_margin() {
+    three().says("Healthy: all 3 nodes are up; no data is at risk; 1 node may fail.");
+    let electing = three().kill(3);
+    electing.says(
+        "Unavailable: node 3 is down, and 1 partition cannot be served; no data is at risk; no \
+         more nodes may fail.",
+    );
+    let health = electing.health();
+    assert_eq!((health.unavailable, health.under_replicated), (vec![2], vec![0, 1]));
+    electing.elect().says("Degraded: node 3 is down; no data is at risk; no more nodes may fail.");
+}
+
+#[test]
+fn observer_in_a_minority_does_not_claim_that_the_others_are_down() {
+    let sentence = "Unavailable: nodes 2-3 are down or cut off from here, and 3 partitions cannot \
+        be served; data is at risk, because recent writes may exist only on missing nodes; no more \
+        nodes may fail.";
+    // Node 1 still considers itself the leader of a partition at first.
+    three().kill(2).kill(3).says(sentence);
+    three().kill(2).kill(3).elect().says(sentence);
+}
+
+#[test]
+fn missing_report_of_a_running_node_is_no_outage() {
+    Fixture::new(3, &[(Strong, 3, true), (Strong, 1, true)]).silence(3).says(
+        "Degraded: node 3 is not responding; no replicated data is at risk, but each key of table \
+         1 has a single copy, on disk; no more nodes may fail.",
+    );
+}
+
+#[test]
+fn broken_links_are_named() {
+    three().cut(1, 3).cut(2, 3).elect().says(
+        "Degraded: node 3 is cut off from other nodes; no data is at risk; no node may fail.",
+    );
+    three().cut(1, 3).says(
+        "Degraded: nodes 1, 3 are cut off from other nodes; no data is at risk; no node may fail.",
+    );
+}
+
+#[test]
+fn unreplicated_table_has_its_own_margin() {
+    let cluster = Fixture::new(3, &[(Strong, 3, true), (Strong, 1, false)]);
+    cluster.says(
+        "Healthy: all 3 nodes are up; no replicated data is at risk, but each key of table 1 has \
+         a single copy, in memory; 1 node may fail for table 0, but none for table 1.",
+    );
+    assert_eq!(cluster.health().may_fail, 0);
+    cluster.kill(3).elect().says(
+        "Unavailable: node 3 is down, and 1 partition of table 1 cannot be served; data is at \
+         risk, because some keys of table 1 were only in a missing node's memory; no more nodes \
+         may fail.",
+    );
+}
+
+#[test]
+fn cache_with_failover_stays_available() {
+    let cluster = Fixture::new(3, &[(Strong, 3, true), (Failover, 3, false)]);
+    assert_eq!(cluster.health().may_fail, 1);
+    cluster.kill(3).elect().says(
+        "Degraded: node 3 is down; no replicated data is at risk, but each key of table 1 has a \
+         single copy, in memory; no more nodes may fail.",
+    );
+}
+
+#[test]
+fn mixed_replica_counts_are_listed_by_table() {
+    let cluster = Fixture::new(5, &[(Strong, 3, true), (Strong, 5, true)]);
+    cluster.says(
+        "Healthy: all 5 nodes are up; no data is at risk; 2 nodes may fail for table 1, but 1 for \
+         table 0.",
+    );
+    cluster.kill(1).elect().says(
+        "Degraded: node 1 is down; no data is at risk; 1 more node may fail for table 1, but none \
+         for table 0.",
+    );
+}
+
+#[test]
+fn eventual_table_depends_on_its_quorums() {
+    let any = Fixture::new(3, &[(ANY, 3, true)]);
+    any.says("Healthy: all 3 nodes are up; no data is at risk; 2 nodes may fail.");
+    any.clone().kill(3).says(
+        "Degraded: node 3 is down; data is at risk, because recent writes may exist only on \
+         missing nodes; 1 more node may fail.",
+    );
+    Fixture::new(3, &[(Eventual { read: 2, write: 2 }, 3, true)])
+        .kill(3)
+        .says("Degraded: node 3 is down; no data is at risk; no more nodes may fail.");
+    let lagging = |nodes: &[u16]| {
+        let mut cluster = any.clone();
+        let peers = nodes.iter().map(|node| PeerObservation { node: Some(*node), lag_ms: 9_000 });
+        cluster.node(1).replicas[0].peer_replicas = peers.collect();
+        cluster
+    };
+    lagging(&[2]).says("Degraded: node 2 is catching up; no data is at risk; 2 nodes may fail.");
+    assert!(lagging(&[2, 3]).health().data_at_risk);
+}
+
+#[test]
+fn replica_that_is_catching_up_does_not_count() {
+    let sentence = "Degraded: node 2 is catching up; no data is at risk; no node may fail.";
+    three().follower(2, |one| one.lag = 5_000).says(sentence);
+    three().follower(2, |one| one.awaits_snapshot = true).says(sentence);
+    three().follower(2, |one| (one.active, one.lag) = (false, 100)).says(sentence);
+    let mut replaced = three();
+    replaced.replicas().for_each(|replica| replica.learners = vec![2]);
+    replaced.says(sentence);
+    three().kill(3).elect().follower(2, |one| one.awaits_snapshot = true).says(
+        "Degraded: node 3 is down, and node 2 is catching up; data is at risk, because some keys \
+         have too few up-to-date copies; no more nodes may fail.",
+    );
+}
+
+#[test]
+fn entries_in_flight_are_not_lag() {
+    assert_eq!(three().follower(2, |one| one.lag = 200).health().level, HealthLevel::Healthy);
+    let between_heartbeats = three().follower(2, |one| (one.active, one.lag) = (false, 3));
+    assert_eq!(between_heartbeats.health().level, HealthLevel::Healthy);
+}
+
+#[test]
+fn starting_nodes_form_a_cluster_or_rejoin_it() {
+    let mut cluster = three();
+    cluster.node(1).condition = NodeCondition::Starting;
+    cluster.says("Degraded: node 1 is starting; no data is at risk; no node may fail.");
+    cluster.node(2).condition = NodeCondition::Starting;
+    cluster.kill(3).says(
+        "Forming: the cluster is waiting for node 3; it accepts no writes yet; no node may fail.",
+    );
+}
+
+/// Checks the margin against its definition, for every set of failed nodes.
+#[test]
+fn margin_is_the_number_of_failures_without_an_outage() {
+    let majority = Eventual { read: 1, write: 2 };
+    for table in [(Strong, 3), (Strong, 5), (Failover, 3), (ANY, 3), (majority, 4), (Strong, 1)] {
+        let health = |failed: u32| {
+            let nodes = (1..=5).filter(|node| failed >> (node - 1) & 1 == 1);
+            nodes.fold(Fixture::new(5, &[(table.0, table.1, true)]), Fixture::kill).elect().health()
+        };
+        let all: Vec<(u32, ClusterHealth)> = (0..32).map(|set| (set, health(set))).collect();
+        for (failed, health) in all.iter().filter(|(_, health)| health.unavailable.is_empty()) {
+            let outages = all.iter().filter(|(more, health)| {
+                more & failed == *failed && health.level == HealthLevel::Unavailable
+            });
+            let least = outages.map(|(more, _)| (more & !failed).count_ones() as usize).min();
+            assert_eq!(Some(health.may_fail + 1), least, "{table:?} {failed:05b}");
+        }
+    }
+}

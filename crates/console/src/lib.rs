@@ -1,0 +1,5 @@
+//! The data behind the web console.
+
+#![forbid(unsafe_code)]
+
+pub mod health;

@@ -1,0 +1,44 @@
+//! The configured replicas of each table, in the form that the health assessment needs.
+
+use quorate_base::ids::PartitionId;
+use quorate_config::{Config, Durability, Mode};
+use quorate_console::health::{ReplicaPlace, ReplicationKind, TableLayout};
+
+/// Returns the layout of all tables. Tables with the same class and quorums share an entry.
+pub(super) fn layout(config: &Config) -> Vec<TableLayout> {
+    let mut layouts: Vec<(usize, TableLayout)> = Vec::new();
+    for table in config.tables() {
+        let class = config.class_of_table(table.index);
+        let kind = match table.class.mode {
+            Mode::Strong => ReplicationKind::Strong,
+            Mode::LeaderOnly => ReplicationKind::Failover,
+            Mode::Eventual { .. } => {
+                ReplicationKind::Eventual { read: table.read, write: table.write }
+            }
+        };
+        match layouts.iter_mut().find(|(other, layout)| (*other, layout.kind) == (class, kind)) {
+            Some((_, layout)) => layout.tables.push(table.index.into()),
+            None => {
+                let first = class as u16 * config.partitions();
+                let ids = (first..first + config.partitions()).map(PartitionId);
+                let layout = TableLayout {
+                    tables: vec![table.index.into()],
+                    kind,
+                    is_on_disk: table.class.of_keys().durability != Durability::None,
+                    ranges: ids.map(|id| replicas(config, id)).collect(),
+                };
+                layouts.push((class, layout));
+            }
+        }
+    }
+    layouts.into_iter().map(|(_, layout)| layout).collect()
+}
+
+/// Returns all replicas of a partition's keys.
+fn replicas(config: &Config, id: PartitionId) -> Vec<ReplicaPlace> {
+    let places = std::iter::once(id).chain(config.peer_partitions(id)).flat_map(|id| {
+        let nodes = config.replicas_of(id).into_iter();
+        nodes.map(move |node| ReplicaPlace { partition: id.0, node: node.0 })
+    });
+    places.collect()
+}
