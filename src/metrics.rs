@@ -1,10 +1,19 @@
-//! A node's counters, its per-second throughput series, and their export as CSV and Prometheus
-//! text.
+//! A node's counters, latency histograms and per-second throughput series, and their export as CSV
+//! and Prometheus text.
+
+mod errors;
+mod prometheus;
+mod timings;
+
+pub(crate) use self::errors::ErrorCounts;
+pub(crate) use self::prometheus::{ClusterGauges, PeerGauges, Scrape};
+pub(crate) use self::timings::{CommandClass, CommandTimings, Histogram, Timings};
 
 use serde::Serialize;
 use std::collections::VecDeque;
 use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::watch;
 
 /// The length of the throughput series, in seconds.
 pub(crate) const SERIES_SECONDS: usize = 3_600;
@@ -18,7 +27,9 @@ pub struct Counters {
     pub writes: u64,
     /// Transactions started on the Coordinator, for example for commands that span partitions.
     pub transactions: u64,
-    /// Session, node, pub/sub, ACL and scripting commands, including script calls.
+    /// Calls of scripts and functions.
+    pub scripts: u64,
+    /// Session, node, pub/sub, ACL and the remaining scripting commands.
     pub others: u64,
     /// Requests that returned an error.
     pub errors: u64,
@@ -40,6 +51,7 @@ impl Counters {
         self.reads += other.reads;
         self.writes += other.writes;
         self.transactions += other.transactions;
+        self.scripts += other.scripts;
         self.others += other.others;
         self.errors += other.errors;
         self.logins_failed += other.logins_failed;
@@ -55,6 +67,7 @@ impl Counters {
             reads: self.reads - before.reads,
             writes: self.writes - before.writes,
             transactions: self.transactions - before.transactions,
+            scripts: self.scripts - before.scripts,
             others: self.others - before.others,
             errors: self.errors - before.errors,
             logins_failed: self.logins_failed - before.logins_failed,
@@ -67,7 +80,18 @@ impl Counters {
 
     /// Returns the total number of commands.
     pub fn commands(&self) -> u64 {
-        self.reads + self.writes + self.transactions + self.others
+        self.reads + self.writes + self.transactions + self.scripts + self.others
+    }
+
+    /// Returns the number of commands of one class.
+    pub fn of(&self, class: CommandClass) -> u64 {
+        match class {
+            CommandClass::Read => self.reads,
+            CommandClass::Write => self.writes,
+            CommandClass::Transaction => self.transactions,
+            CommandClass::Script => self.scripts,
+            CommandClass::Other => self.others,
+        }
     }
 }
 
@@ -107,6 +131,17 @@ pub struct Usage {
     pub user_seconds: f64,
 }
 
+/// The size of a node's data directory and of its file system, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// The space that the data directory occupies.
+    pub used: u64,
+    /// The space that an unprivileged process may still use.
+    pub available: u64,
+    /// The size of the file system.
+    pub capacity: u64,
+}
+
 /// The statistics of a node's WAL since it was opened. They are atomics so that readers need not
 /// wait for the WAL thread, which may be blocked on a slow disk.
 #[derive(Debug, Default)]
@@ -130,6 +165,8 @@ pub struct LogCounts {
     /// field, or 0 if no write was large. The watchdog reads it to tell a large write from a
     /// stalled disk.
     pub large_write: AtomicU64,
+    /// A channel that holds the durations of the syncs.
+    pub sync_durations: watch::Sender<Histogram>,
 }
 
 /// A point-in-time copy of [`LogCounts`].
@@ -312,178 +349,6 @@ pub(crate) fn csv(samples: &[Sample]) -> String {
     text
 }
 
-/// Formats a snapshot in the Prometheus text exposition format, version 0.0.4.
-pub(crate) fn prometheus(snapshot: &Snapshot) -> String {
-    let counters = &snapshot.counters;
-    let mut text = String::new();
-    let mut metric = |name: &str, kind: &str, help: &str, values: &[(&str, u64)]| {
-        // Writing to a String cannot fail.
-        let _ = writeln!(text, "# HELP quorate_{name} {help}\n# TYPE quorate_{name} {kind}");
-        for (labels, value) in values {
-            let _ = writeln!(text, "quorate_{name}{labels} {value}");
-        }
-    };
-    let commands = [
-        ("{kind=\"read\"}", counters.reads),
-        ("{kind=\"write\"}", counters.writes),
-        ("{kind=\"transaction\"}", counters.transactions),
-        ("{kind=\"other\"}", counters.others),
-    ];
-    metric("commands_total", "counter", "Client commands received by this node.", &commands);
-    let one = |value| [("", value)];
-    metric("errors_total", "counter", "Requests answered with an error.", &one(counters.errors));
-    let denied = [
-        ("{kind=\"login\"}", counters.logins_failed),
-        ("{kind=\"command\"}", counters.denied),
-        ("{kind=\"peer\"}", snapshot.peers_rejected),
-    ];
-    metric("denied_total", "counter", "Rejected logins, commands and peer connections.", &denied);
-    metric(
-        "operations_total",
-        "counter",
-        "Operations executed by partitions of this node.",
-        &one(snapshot.operations),
-    );
-    metric("batches_total", "counter", "Batches of operations executed.", &one(snapshot.batches));
-    metric(
-        "expired_total",
-        "counter",
-        "Keys removed because they expired.",
-        &one(snapshot.expired),
-    );
-    metric("evicted_total", "counter", "Keys removed to free memory.", &one(snapshot.evicted));
-    let lookups = [("{found=\"yes\"}", snapshot.hits), ("{found=\"no\"}", snapshot.misses)];
-    metric("key_reads_total", "counter", "Key lookups by read commands.", &lookups);
-    metric(
-        "lock_waits_total",
-        "counter",
-        "Operations that waited for a contended key.",
-        &one(snapshot.lock_waits),
-    );
-    metric(
-        "lock_waiters",
-        "gauge",
-        "Requests waiting for a key lock.",
-        &one(snapshot.lock_waiters),
-    );
-    metric(
-        "eventual_conflicts_total",
-        "counter",
-        "Writes to eventual tables that conflicted with a concurrent write.",
-        &one(snapshot.conflicts),
-    );
-    metric(
-        "eventual_repairs_total",
-        "counter",
-        "Keys that anti-entropy found missing or stale on remote replicas.",
-        &one(snapshot.repairs),
-    );
-    metric(
-        "eventual_queued_keys",
-        "gauge",
-        "Keys queued for delivery to remote replicas.",
-        &one(snapshot.queued_keys),
-    );
-    metric(
-        "eventual_replication_lag_ms",
-        "gauge",
-        "Largest replication lag of a remote replica, in milliseconds.",
-        &one(snapshot.lag_ms),
-    );
-    let messages = [
-        ("{outcome=\"published\"}", snapshot.messages.0),
-        ("{outcome=\"delivered\"}", snapshot.messages.1),
-        ("{outcome=\"lost\"}", snapshot.messages.2),
-    ];
-    metric("messages_total", "counter", "Pub/sub messages, by outcome.", &messages);
-    metric(
-        "pubsub_topics",
-        "gauge",
-        "Channels and patterns of the cluster that have subscribers.",
-        &one(snapshot.topics),
-    );
-    metric("transactions_active", "gauge", "Transactions in progress.", &one(snapshot.active));
-    let ended = [
-        ("{outcome=\"commit\"}", snapshot.commits),
-        ("{outcome=\"abort\"}", snapshot.aborts),
-        ("{outcome=\"wound\"}", snapshot.wounds),
-    ];
-    metric("transaction_attempts_total", "counter", "Transaction attempts, by outcome.", &ended);
-    metric(
-        "transactions_group_committed_total",
-        "counter",
-        "Transactions committed in a group commit.",
-        &one(snapshot.group_committed),
-    );
-    metric(
-        "transactions_unresolved",
-        "gauge",
-        "Unresolved intents and transaction outcomes.",
-        &one(snapshot.unresolved),
-    );
-    metric("clients_connected", "gauge", "Clients connected.", &one(snapshot.connected));
-    metric(
-        "clients_total",
-        "counter",
-        "Client connections accepted.",
-        &one(counters.connections_opened),
-    );
-    metric(
-        "received_bytes_total",
-        "counter",
-        "Bytes received from clients.",
-        &one(counters.bytes_in),
-    );
-    metric("sent_bytes_total", "counter", "Bytes sent to clients.", &one(counters.bytes_out));
-    metric("log_syncs_total", "counter", "Syncs of the write-ahead log.", &one(snapshot.log_syncs));
-    metric(
-        "log_batches_total",
-        "counter",
-        "Batches written to the write-ahead log.",
-        &one(snapshot.log_batches),
-    );
-    metric(
-        "log_bytes_total",
-        "counter",
-        "Bytes written to the write-ahead log.",
-        &one(snapshot.log_bytes),
-    );
-    metric(
-        "log_lines_dropped_total",
-        "counter",
-        "Log lines that could not be written to standard error.",
-        &one(snapshot.lines_dropped),
-    );
-    metric(
-        "table_bytes",
-        "gauge",
-        "Memory used by the tables, in bytes.",
-        &one(snapshot.table_bytes),
-    );
-    for (name, help, value) in [
-        ("limit_bytes", "Memory limit of the tables; 0 is unlimited.", snapshot.memory_limit),
-        (
-            "limit_reached",
-            "1 if the tables are at the limit.",
-            snapshot.is_at_memory_limit().into(),
-        ),
-        ("resident_bytes", "Resident memory of the process.", snapshot.memory_resident),
-        ("available_bytes", "Memory of the cgroup or the machine.", snapshot.memory_available),
-        ("alarm", "1 while a memory alarm rejects writes.", snapshot.memory_alarm.into()),
-    ] {
-        metric(&format!("memory_{name}"), "gauge", help, &one(value));
-    }
-    let tables: Vec<(String, u64)> = (0..)
-        .zip(&snapshot.tables)
-        .filter(|(_, (items, _))| *items > 0)
-        .map(|(index, (items, _)): (u32, _)| (format!("{{table=\"{index}\"}}"), *items))
-        .collect();
-    let tables: Vec<(&str, u64)> =
-        tables.iter().map(|(labels, items)| (labels.as_str(), *items)).collect();
-    metric("items", "gauge", "Keys stored on this node, by table.", &tables);
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -507,19 +372,6 @@ mod tests {
         }
         let samples = series.samples();
         assert_eq!((samples.len(), samples[0].time), (SERIES_SECONDS, 5));
-    }
-
-    #[test]
-    fn prometheus_gets_a_type_for_every_metric() {
-        let mut snapshot = Snapshot { tables: vec![(2, 1)], ..Snapshot::default() };
-        snapshot.counters.writes = 41;
-        let text = prometheus(&snapshot);
-        assert!(text.contains("quorate_commands_total{kind=\"write\"} 41\n"), "{text}");
-        assert!(text.contains("quorate_items{table=\"0\"} 2\n"), "{text}");
-        for line in text.lines().filter(|line| !line.starts_with('#')) {
-            let name = line.split(['{', ' ']).next().unwrap();
-            assert!(text.contains(&format!("# TYPE {name} ")), "{line}");
-        }
     }
 
     #[test]

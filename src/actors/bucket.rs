@@ -4,6 +4,7 @@
 //! threads. The Bucket also creates the state that its Sessions share ([`WorkerState`]).
 
 mod access;
+mod commit_timer;
 mod leader_history;
 mod linger;
 mod memory;
@@ -12,6 +13,7 @@ mod quorum;
 mod replication;
 mod report;
 mod scripts;
+mod table_counts;
 
 pub use self::leader_history::LeaderChange;
 pub use self::messages::{
@@ -25,10 +27,12 @@ pub use self::messages::{
 };
 pub use self::report::{PartitionReport, Report};
 
+use self::commit_timer::CommitTimer;
 use self::leader_history::LeaderHistory;
 use self::linger::Linger;
 use self::memory::MemoryMeter;
 use self::quorum::{PartialBatch, QuorumReads};
+use self::table_counts::TableCounts;
 use super::interval::run_interval;
 use crate::actors::coordinator;
 use crate::actors::failpoint::{Failpoint, Point};
@@ -88,6 +92,8 @@ pub struct Bucket {
     own: Option<Addr<Bucket>>,
     quorum_reads: QuorumReads,
     leader_history: LeaderHistory,
+    commit_timer: CommitTimer,
+    table_counts: TableCounts,
     /// The holds that were last reported in the log.
     holds: BTreeSet<String>,
     failpoint: Failpoint,
@@ -119,7 +125,8 @@ impl Requester {
     fn reply(self, batch: Batch, replies: Replies) {
         match self {
             Requester::SameThread(slot, begun) => {
-                slot.complete(Served { batch, replies, took: begun.elapsed() })
+                let took = begun.elapsed();
+                slot.complete(Served { batch, replies, took, waited: took })
             }
             Requester::Remote(answer) => answer.send(batch, replies),
             Requester::Partial(partly) => partly.reply(&replies),
@@ -149,6 +156,8 @@ impl Bucket {
             own: None,
             quorum_reads: QuorumReads::default(),
             leader_history: LeaderHistory::default(),
+            commit_timer: CommitTimer::default(),
+            table_counts: TableCounts::default(),
             holds: BTreeSet::new(),
             failpoint,
         }
@@ -209,6 +218,10 @@ impl Bucket {
             }
         }
         if let Some(log) = &mut self.log {
+            self.commit_timer.observe(&out.persists, |id| {
+                let led = self.core.partition(id).filter(|one| one.is_led_here())?;
+                Some(led.pipeline()?.group().commit_index())
+            });
             log.append(&mut out.persists);
             log.cover(&mut out.covered);
             log.fetch(&mut out.fetches);
@@ -387,7 +400,8 @@ impl Handler<Serve> for Bucket {
             submissions.iter().map(|submitted| &submitted.batch).filter(|batch| batch.len() == 1);
         self.core.prefetch(single);
         // One batch's end time is the next one's start time, which saves a clock read per batch.
-        let mut begun = Instant::now();
+        let first = Instant::now();
+        let mut begun = first;
         for Submitted { batch, replies, slot } in submissions.drain(..) {
             if self.own.is_some() {
                 let requester = Requester::SameThread(slot, begun);
@@ -401,7 +415,12 @@ impl Handler<Serve> for Bucket {
             match self.run(batch, replies, now) {
                 Executed::Done(batch, replies) => {
                     let ended = Instant::now();
-                    slot.complete(Served { batch, replies, took: ended - begun });
+                    slot.complete(Served {
+                        batch,
+                        replies,
+                        took: ended - begun,
+                        waited: ended - first,
+                    });
                     begun = ended;
                 }
                 Executed::Parked(parked) => {

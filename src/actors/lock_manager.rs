@@ -4,13 +4,16 @@ use super::interval::run_interval;
 use crate::actors::bucket;
 use crate::actors::dispatch::Dispatch;
 use crate::actors::router::Router;
+use crate::metrics::Histogram;
 use actix::{
     Actor, ActorFutureExt, AsyncContext, Context, Handler, Message, MessageResult, WrapFuture,
 };
 use quorate_txn::lock_queue::{LockEffect, LockQueue};
-use quorate_txn::protocol::{ToCoordinator, ToLocks};
+use quorate_txn::protocol::{Ticket, ToCoordinator, ToLocks};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// How often unanswered wounds are resent. A wound asks a coordinator to abort a younger
 /// transaction that blocks an older one.
@@ -27,6 +30,23 @@ pub struct LockManager {
     /// Whether work is left over and a continuation is scheduled.
     working: bool,
     router: Option<Arc<Router>>,
+    waits: WaitTimer,
+}
+
+/// The arrival times of the waiting requests, and the durations of the finished waits.
+#[derive(Debug, Default)]
+struct WaitTimer {
+    since: BTreeMap<Ticket, Instant>,
+    durations: Histogram,
+}
+
+impl WaitTimer {
+    /// Ends the wait of a request that was granted or cancelled.
+    fn end(&mut self, ticket: Ticket) {
+        if let Some(since) = self.since.remove(&ticket) {
+            self.durations.record(since.elapsed(), 1);
+        }
+    }
 }
 
 /// A message from a local partition for the lock wait queues, such as a lock request or a release.
@@ -39,9 +59,9 @@ pub struct ForLocks(pub ToLocks);
 #[rtype(result = "()")]
 pub struct Wire(pub Arc<Router>);
 
-/// Requests the number of waiting lock requests.
+/// Requests the number of waiting lock requests, and the durations of the finished waits.
 #[derive(Message)]
-#[rtype(result = "usize")]
+#[rtype(result = "(usize, Histogram)")]
 pub struct CountWaiting;
 
 impl Actor for LockManager {
@@ -67,6 +87,13 @@ impl Handler<ForLocks> for LockManager {
     type Result = ();
 
     fn handle(&mut self, message: ForLocks, ctx: &mut Context<Self>) {
+        match &message.0 {
+            ToLocks::Acquire(request) => {
+                self.waits.since.insert(request.ticket, Instant::now());
+            }
+            ToLocks::Cancel { ticket, .. } => self.waits.end(*ticket),
+            ToLocks::Released { .. } | ToLocks::Uncontended { .. } => {}
+        }
         self.table.push(message.0);
         if !self.working {
             self.work(ctx);
@@ -78,7 +105,7 @@ impl Handler<CountWaiting> for LockManager {
     type Result = MessageResult<CountWaiting>;
 
     fn handle(&mut self, _: CountWaiting, _: &mut Context<Self>) -> MessageResult<CountWaiting> {
-        MessageResult(self.table.waiting())
+        MessageResult((self.table.waiting(), self.waits.durations.clone()))
     }
 }
 
@@ -101,6 +128,7 @@ impl LockManager {
         for effect in self.effects.drain(..) {
             match effect {
                 LockEffect::Grant { partition, ticket } => {
+                    self.waits.end(ticket);
                     if let Some(Some(placed)) = router.placed.get(partition.index()) {
                         router.buckets[*placed].do_send(bucket::Granted { partition, ticket });
                     }

@@ -1,16 +1,24 @@
 //! The Metrics actor: collects statistics from the node's actors once a second, and serves health,
 //! status and metrics requests.
 
+mod disk;
+mod scrape;
+
+pub use self::disk::{LatestDiskUsage, monitor_disk};
+
 use super::interval::run_interval;
 use super::layout::layout;
 use crate::actors::bucket::{self, LeaderChange, PartitionReport, SetMetrics, SetStats};
 use crate::actors::coordinator;
 use crate::actors::lock_manager::CountWaiting;
 use crate::actors::node::NodeEnv;
+use crate::actors::peer::ObserveRoundTrips;
 use crate::actors::router::Router;
 use crate::metrics::{
-    Counters, LogCounts, LogUsage, Sample, Series, Snapshot, TtlEstimate, prometheus,
+    Counters, DiskUsage, ErrorCounts, LogCounts, LogUsage, Sample, Series, Snapshot, Timings,
+    TtlEstimate,
 };
+use crate::net::credentials::LatestCredentials;
 use crate::net::http::{Health, NodeRequest, UnavailablePartition};
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{
@@ -49,6 +57,8 @@ pub struct Metrics {
     incarnation: Incarnation,
     router: Arc<Router>,
     disk: Disk,
+    disk_usage: LatestDiskUsage,
+    credentials: LatestCredentials,
     connected: Arc<AtomicUsize>,
     refused: Arc<RejectedConnections>,
     latest: Snapshot,
@@ -119,6 +129,12 @@ struct NodeDetails {
     calls: BTreeMap<String, CommandStats>,
     /// The number of error replies since the last reset, by error code.
     errors: BTreeMap<String, u64>,
+    /// The number of error replies since the node started.
+    error_counts: ErrorCounts,
+    timings: Timings,
+    clients_max: u64,
+    /// The Unix second in which the cluster's last complete backup finished, or 0.
+    last_backup: u64,
     /// The number of paused or blocked clients.
     blocked: u64,
     messages: MessageCounts,
@@ -172,6 +188,8 @@ impl Metrics {
         incarnation: Incarnation,
         router: Arc<Router>,
         disk: Disk,
+        disk_usage: LatestDiskUsage,
+        credentials: LatestCredentials,
         connected: Arc<AtomicUsize>,
         refused: Arc<RejectedConnections>,
     ) -> Metrics {
@@ -185,6 +203,8 @@ impl Metrics {
             incarnation,
             router,
             disk,
+            disk_usage,
+            credentials,
             connected,
             refused,
             latest,
@@ -444,12 +464,22 @@ impl Metrics {
         }
     }
 
+    fn disk_usage(&self) -> Option<DiskUsage> {
+        *self.disk_usage.borrow()
+    }
+
+    /// Returns the last Unix second in which the node's certificate is valid. All ports share it.
+    fn certificate_expiry(&self) -> Option<i64> {
+        self.credentials.borrow().expires
+    }
+
     fn health(&self, details: &NodeDetails, readiness: &Readiness) -> Health {
         let grace = PERIOD + self.config.replication.election_timeout * GRACE_ELECTIONS;
         let now = (self.env.clock)().mono;
         let is_stale = |seen: u64| Duration::from_millis(now.saturating_sub(seen)) > grace;
         let mut unavailable = self.unavailable(details);
         unavailable.retain(|one| !self.is_served(PartitionId(one.partition), details));
+        let second = ((self.env.clock)().wall.0 / 1000) as i64;
         Health {
             waiting_for: match readiness {
                 Readiness::Formed => None,
@@ -458,6 +488,7 @@ impl Metrics {
             is_stopping: self.is_stopping,
             lacks_quorum: self.quorum_seen_at.is_none_or(is_stale),
             is_disk_stalled: self.router.is_disk_stalled.load(Ordering::Relaxed),
+            has_expired_certificate: self.certificate_expiry().is_some_and(|last| last < second),
             unavailable,
         }
     }
@@ -640,6 +671,13 @@ async fn collect(
         for (kind, count) in stats.errors {
             *details.errors.entry(kind).or_default() += count;
         }
+        details.error_counts.add(&stats.error_counts);
+        let timings = &mut details.timings;
+        timings.commands.iter_mut().zip(&stats.waits).for_each(|(sum, waits)| sum.add(waits));
+        timings.commit.add(&report.commits);
+        timings.busy.push(report.busy);
+        (details.clients_max, details.last_backup) =
+            (report.clients_max as u64, report.last_backup);
         details.blocked += stats.blocked;
         details.messages.add(&stats.messages);
         details.met.extend(report.met);
@@ -681,7 +719,14 @@ async fn collect(
     (snapshot.log_syncs, snapshot.log_batches) = (log.syncs, log.batches);
     snapshot.log_bytes = log.appended;
     snapshot.lines_dropped = quorate_logging::dropped();
-    snapshot.lock_waiters = router.locks.send(CountWaiting).await.ok()? as u64;
+    if let Some(disk) = &disk {
+        details.timings.wal_sync = disk.sync_durations.borrow().clone();
+    }
+    for (node, peer) in &router.peers {
+        details.timings.round_trips.insert(*node, peer.send(ObserveRoundTrips).await.ok()?);
+    }
+    let (lock_waiters, lock_wait) = router.locks.send(CountWaiting).await.ok()?;
+    (snapshot.lock_waiters, details.timings.lock_wait) = (lock_waiters as u64, lock_wait);
     let report = router.coordinator.send(coordinator::Observe).await.ok()?;
     snapshot.active = report.active as u64;
     snapshot.commits = report.counts.commits;
@@ -791,7 +836,7 @@ impl Handler<HttpQuery> for Metrics {
                         memory_available: metrics.config.process_memory,
                         ..snapshot
                     };
-                    let _ = answer.send(prometheus(&snapshot));
+                    let _ = answer.send(metrics.scrape(snapshot, details, &readiness).into_text());
                 }
                 // These requests were handled earlier and need no sample.
                 NodeRequest::Series(_) | NodeRequest::Admit(_) | NodeRequest::Command(_) => {}

@@ -11,13 +11,14 @@ use crate::actors::metrics::{self, Metrics};
 use crate::actors::router::Router;
 use crate::actors::users::UserStore;
 use crate::actors::wal_writer::{self as disk, Stop, WalWriter};
-use crate::metrics::Usage;
+use crate::metrics::{DiskUsage, Usage};
 use crate::net::credentials::LatestCredentials;
 use actix::Addr;
 use actix_rt::ArbiterHandle;
 use quorate_acl::users::UserMap;
 use quorate_base::ids::{Millis, Now};
 use quorate_cluster::availability::AvailabilityEvent;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -66,6 +67,8 @@ pub struct NodeEnv {
     pub clock: fn() -> Now,
     /// Returns the process's CPU and memory usage, if the platform reports it.
     pub usage: fn() -> Option<Usage>,
+    /// Measures a directory and its file system. Blocks if the disk hangs.
+    pub disk_usage: fn(&Path) -> Option<DiskUsage>,
     /// The wall-clock time at which the node started.
     pub started: Millis,
     /// Returns the machine's boot id, which changes with each reboot. Recovery uses it to
@@ -87,8 +90,8 @@ pub struct NodeSecurity {
 }
 
 impl ThreadLayout {
-    /// Returns the thread on which the user store does its file I/O: the snapshot store's thread,
-    /// if there is one.
+    /// Returns the thread for occasional file I/O, such as the user store's: the snapshot store's
+    /// thread, if there is one.
     fn for_files(&self) -> ArbiterHandle {
         match self {
             ThreadLayout::Single => actix_rt::Arbiter::current(),

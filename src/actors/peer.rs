@@ -17,6 +17,7 @@ mod control;
 mod handshake;
 mod inbound;
 mod requests;
+mod round_trips;
 mod stream;
 
 use super::interval::run_interval;
@@ -40,6 +41,7 @@ use quorate_cluster::link::{self, DialFailure, Link, LinkEffect, LinkMessage, St
 use quorate_txn::protocol::ToPartition;
 use quorate_wire::{Packet, Relayed};
 use requests::fail;
+use round_trips::RoundTrips;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -51,6 +53,7 @@ use tokio::sync::{oneshot, watch};
 pub use control::ControlThread;
 pub use handshake::accept;
 pub use requests::RequestCompleted;
+pub use round_trips::ObserveRoundTrips;
 
 /// The peer address of a node, and the credentials for dialling it.
 #[derive(Clone, Debug)]
@@ -100,6 +103,7 @@ pub struct Peer {
     flushing: bool,
     /// The dial in progress.
     attempt: Option<SpawnHandle>,
+    round_trips: RoundTrips,
     failpoint: Failpoint,
 }
 
@@ -195,6 +199,7 @@ impl Peer {
             dispatch: Dispatch::default(),
             flushing: false,
             attempt: None,
+            round_trips: RoundTrips::default(),
             failpoint,
         }
     }
@@ -293,6 +298,7 @@ impl Peer {
                         Packet::NonceVerified(nonce, is_own)
                     }
                     LinkMessage::Ping { number, seen, abandoned, busy, extension_ms } => {
+                        self.round_trips.on_ping_sent(number);
                         Packet::Ping { number, seen, abandoned, busy, extension_ms }
                     }
                     LinkMessage::Pong(number) => Packet::Pong(number),

@@ -29,7 +29,7 @@ use quorate_txn::protocol::ToLocks;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::oneshot;
 
 /// The addresses of a node's actors, and the routes from partitions to them.
@@ -63,6 +63,8 @@ pub struct Router {
     pub memory_alarm: MemoryAlarm,
     /// Whether the watchdog has found the disk of this node's log stalled.
     pub is_disk_stalled: AtomicBool,
+    /// The number of times that a partition's route has moved to another leader.
+    pub leader_changes: AtomicU64,
     /// The index into `destinations` of each other node's Peer, by node id.
     of_node: Vec<usize>,
     destinations: Vec<Recipient<Execute>>,
@@ -149,6 +151,7 @@ impl Router {
             sentinel,
             memory_alarm: MemoryAlarm::default(),
             is_disk_stalled: AtomicBool::new(false),
+            leader_changes: AtomicU64::new(0),
             of_node,
             destinations,
         })
@@ -230,7 +233,9 @@ impl Router {
 
     /// Records a report of a partition's leader, and notifies the Coordinator if the report is new.
     pub fn record_leader(&self, partition: PartitionId, node: NodeId, term: Term) {
+        let has_moved = self.topology.leader(partition) != Some(node);
         if self.topology.learn(partition, node, term) {
+            self.leader_changes.fetch_add(has_moved.into(), Ordering::Relaxed);
             self.coordinator.do_send(coordinator::LeaderElected(partition, node, term));
         }
     }

@@ -37,6 +37,7 @@ use self::scripts::{Calls, is_call};
 use self::transaction::{control_transaction, enqueue, forget_watched, waits_for_exec};
 use crate::actors::bucket::PortKind;
 use crate::actors::worker::{ClientEntry, OutputBuffer, WorkerState};
+use crate::metrics::CommandClass;
 use crate::net::listen::{SocketAddr, TcpStream};
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_batch::Batch;
@@ -791,7 +792,7 @@ fn request(
                 let then = run(client, &worker.stats(), argv, &mut reply);
                 state.output.set_resp3(client.resp3);
                 let took = begun.elapsed();
-                worker.record_time(spec, took);
+                worker.record_time(spec, CommandClass::Other, took);
                 worker.record_latency(took, Some(spec), client, || slowlog_args(argv));
                 answered(worker, Some(spec), gathered);
                 if then == SessionAction::Reset {
@@ -829,10 +830,11 @@ fn request(
                 };
             }
             Plan::Script(command) => {
-                worker.counters.borrow_mut().others += 1;
                 let ScriptCommand::Call(callee) = command else {
+                    worker.counters.borrow_mut().others += 1;
                     return Some(Next::Catalog(command, argv.from(0).collect()));
                 };
+                worker.counters.borrow_mut().scripts += 1;
                 gathered.calls.get_or_insert_default().push(
                     spec,
                     callee,

@@ -41,6 +41,8 @@ pub struct Served {
     pub replies: Replies,
     /// The time from the start of the batch's execution to its replies.
     pub took: Duration,
+    /// `took`, plus the time spent behind the earlier batches in the queue.
+    pub waited: Duration,
 }
 
 /// A Session's slot for the result of its batch. A Session has at most one batch in the queue.
@@ -115,7 +117,8 @@ mod tests {
         let context = Context::from_waker(Waker::noop());
         assert!(slot.poll(&context).is_pending());
         let (batch, replies) = (Batch::new(), Replies::default());
-        slot.complete(Served { batch, replies, took: Duration::from_micros(3) });
+        let took = Duration::from_micros(3);
+        slot.complete(Served { batch, replies, took, waited: took });
         match slot.poll(&context) {
             Poll::Ready(served) => assert_eq!(served.took, Duration::from_micros(3)),
             Poll::Pending => panic!("the batch was submitted"),

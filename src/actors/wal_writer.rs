@@ -308,13 +308,24 @@ impl WalWriter {
         self.acknowledge(|waiting| &mut waiting.written);
         if std::mem::take(&mut self.urgent) {
             self.failpoint.pass(|| Some(Point::LogWritten));
-            if let Err(error) = self.log.sync() {
+            if let Err(error) = self.timed_sync() {
                 return (self.stop)(&error.to_string());
             }
             self.failpoint.pass(|| Some(Point::LogSynced));
         }
         self.publish_stats();
         self.acknowledge(|waiting| &mut waiting.synced);
+    }
+
+    /// Syncs the log, and records the duration if there was anything to sync.
+    fn timed_sync(&mut self) -> Result<()> {
+        let (syncs, begun) = (self.log.usage().syncs, Instant::now());
+        self.log.sync()?;
+        let took = begun.elapsed();
+        if self.log.usage().syncs > syncs {
+            self.counts.sync_durations.send_modify(|durations| durations.record(took, 1));
+        }
+        Ok(())
     }
 
     /// Flushes, then serves fetches for about as long as the flush took, so that neither starves
@@ -430,7 +441,7 @@ impl WalWriter {
     /// Writes and syncs all pending records. Returns whether the sync succeeded.
     fn sync(&mut self) -> bool {
         self.flush();
-        let synced = self.log.sync().map_err(|error| (self.stop)(&error.to_string()));
+        let synced = self.timed_sync().map_err(|error| (self.stop)(&error.to_string()));
         self.publish_stats();
         synced.is_ok()
     }

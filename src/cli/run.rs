@@ -5,7 +5,7 @@ use super::reload::{Reloads, Reread};
 use super::{VERSION, descriptors, failpoint, protection, supervisor};
 use crate::actors::node::{Node, NodeEnv, NodeSecurity, ThreadLayout, start};
 use crate::actors::users::UserStore;
-use crate::metrics::Usage;
+use crate::metrics::{DiskUsage, Usage};
 use actix::Addr;
 use actix_rt::{Arbiter, System};
 use futures::future::join_all;
@@ -16,6 +16,8 @@ use quorate_commands::settings::Settings;
 use quorate_config::{Config, Service};
 use quorate_logging::Format;
 use quorate_sys::clock::{clocks, wall_clock};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -44,6 +46,25 @@ fn usage() -> Option<Usage> {
         kernel_seconds: kernel / TICKS,
         user_seconds: own / TICKS,
     })
+}
+
+/// Measures a directory and its file system.
+fn disk_usage(directory: &Path) -> Option<DiskUsage> {
+    let (available, capacity) = quorate_sys::process::disk_space(directory)?;
+    Some(DiskUsage { used: occupied_bytes(directory), available, capacity })
+}
+
+/// Returns the disk space of the files under a directory, as `du` does. Files that are deleted
+/// during the walk are skipped, and symbolic links are not followed.
+fn occupied_bytes(directory: &Path) -> u64 {
+    /// The unit of `st_blocks`.
+    const BLOCK_BYTES: u64 = 512;
+    let size = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => occupied_bytes(&entry.path()),
+        Ok(metadata) => metadata.blocks() * BLOCK_BYTES,
+        Err(_) => 0,
+    };
+    std::fs::read_dir(directory).into_iter().flatten().flatten().map(size).sum()
 }
 
 /// Starts logging in the configured format, at the configured level.
@@ -244,6 +265,7 @@ async fn launch(
     let env = NodeEnv {
         clock: clocks,
         usage,
+        disk_usage,
         started,
         boot: boot_id,
         stop: exit_fatally,

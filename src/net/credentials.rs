@@ -27,8 +27,8 @@ pub struct Credentials {
     pub secret: Option<ClusterSecret>,
     /// The hash of the HTTP bearer token.
     pub token: Option<PasswordHash>,
-    /// The expiry time of the node's certificate, in seconds since the Unix epoch. It is used to
-    /// warn before the certificate expires.
+    /// The expiry time of the node's certificate, in seconds since the Unix epoch. The node warns
+    /// before that time, and is not ready after it.
     pub expires: Option<i64>,
 }
 

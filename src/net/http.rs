@@ -579,6 +579,7 @@ mod tests {
                 lacks_quorum: true,
                 is_stopping: true,
                 is_disk_stalled: true,
+                has_expired_certificate: true,
                 ..Health::default()
             });
         };
@@ -587,13 +588,18 @@ mod tests {
             let passed = "[+]workers ok\n[+]formed ok\n";
             let quorum = "[-]quorum failed: no quorum is reachable, see /health\n";
             let disk = "[-]disk failed: the log is waiting for the disk\n";
+            let expired = "[-]certificate failed: it has expired: renew it and send SIGHUP\n";
             let shutdown = "[-]shutdown failed: the node is shutting down\n";
             for (path, status, body) in [
                 ("/livez", ok, "ok\n"),
                 ("/livez?verbose", ok, "[+]workers ok\nok\n"),
-                ("/readyz", failed, &format!("{passed}{quorum}{disk}{shutdown}")),
-                ("/readyz?exclude=quorum", failed, &format!("{passed}{disk}{shutdown}")),
-                ("/readyz?exclude=quorum&exclude=disk&exclude=shutdown", ok, "ok\n"),
+                ("/readyz", failed, &format!("{passed}{quorum}{disk}{expired}{shutdown}")),
+                ("/readyz?exclude=quorum", failed, &format!("{passed}{disk}{expired}{shutdown}")),
+                (
+                    "/readyz?exclude=quorum&exclude=disk&exclude=certificate&exclude=shutdown",
+                    ok,
+                    "ok\n",
+                ),
                 ("/readyz/formed", ok, "ok\n"),
                 ("/readyz/quorum", failed, quorum),
                 ("/health", failed, r#"{"status":"stopping"}"#),

@@ -4,6 +4,7 @@
 //! To update the pages, run `UPDATE_GOLDENFILES=1 cargo test --test cluster reference::`.
 
 use crate::harness::{Cluster, TIMEOUT, binary, eventually, http};
+use std::collections::BTreeMap;
 use std::fs;
 use std::process::Command;
 
@@ -21,8 +22,8 @@ const METRICS_INTRODUCTION: &str = "\
 # Metrics
 
 Each node serves these metrics at `/metrics` on its HTTP port, in the Prometheus text format.
-Counters start at zero when the node starts. `quorate_items` also has the label `table`.
-[Health checks and monitoring](../operating/health.md) covers access and alerts.
+[Monitoring with Prometheus](../operating/monitoring.md) covers scraping, alerts and the meaning of
+the latency histograms.
 
 This page is generated from a running node
 (`UPDATE_GOLDENFILES=1 cargo test --test cluster reference::`).
@@ -59,14 +60,30 @@ fn metrics_page_matches_a_running_node() {
     let mut page = METRICS_INTRODUCTION.to_owned();
     for line in metrics.lines().filter_map(|line| line.strip_prefix("# HELP ")) {
         let (name, description) = line.split_once(' ').unwrap();
-        let (type_prefix, sample_prefix) = (format!("# TYPE {name} "), format!("{name}{{"));
+        let type_prefix = format!("# TYPE {name} ");
         let kind = metrics.lines().find_map(|line| line.strip_prefix(&type_prefix)).unwrap();
-        let samples = metrics.lines().filter_map(|line| line.strip_prefix(&sample_prefix));
-        let labels: Vec<String> =
-            samples.map(|sample| format!("`{}`", sample.split_once('}').unwrap().0)).collect();
-        page += &format!("| `{name}` | {kind} | {} | {description} |\n", labels.join(", "));
+        let series = if kind == "histogram" { format!("{name}_count") } else { name.to_owned() };
+        let labels = describe_labels(&metrics, &series);
+        page += &format!("| `{name}` | {kind} | {labels} | {description} |\n");
     }
     check_page("metrics.md", &page);
+}
+
+/// Lists the labels of a metric, with the values of those that are the same on every node.
+fn describe_labels(metrics: &str, name: &str) -> String {
+    let prefix = format!("{name}{{");
+    let sets = metrics.lines().filter_map(|line| line.strip_prefix(&prefix)?.split_once('}'));
+    let mut labels: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (label, value) in
+        sets.flat_map(|(set, _)| set.split(',')).flat_map(|pair| pair.split_once('='))
+    {
+        labels.entry(label).or_default().push(value.trim_matches('"'));
+    }
+    let describe = |(label, values): (&str, Vec<&str>)| match label {
+        "class" | "kind" | "outcome" => format!("`{label}`: {}", values.join(", ")),
+        _ => format!("`{label}`"),
+    };
+    labels.into_iter().map(describe).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the output of `--help` after `args`, wrapped at clap's default of 100 columns.

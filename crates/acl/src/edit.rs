@@ -21,6 +21,8 @@ pub enum UsersEdit {
     Declare,
     /// `CONFIG SET` and `CONFIG RESET`.
     Configure(SettingsChange),
+    /// `CLUSTER BACKUPDONE`: the Unix second in which a complete backup finished.
+    RecordBackup(u64),
 }
 
 impl UsersEdit {
@@ -54,6 +56,7 @@ impl UsersEdit {
             }
             UsersEdit::Saved(all) => users.record_saved(node, all),
             UsersEdit::Declare => {}
+            UsersEdit::RecordBackup(second) => users.set_last_backup(*second),
             UsersEdit::Configure(SettingsChange { overrides, password }) => {
                 for (name, value) in overrides {
                     users.set_override(name, value.as_deref())?;

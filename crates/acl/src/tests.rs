@@ -115,6 +115,14 @@ proptest! {
 }
 
 #[test]
+fn last_backup_is_serialised_but_is_not_an_override() {
+    let (users, _) = UsersEdit::RecordBackup(17).apply(&Users::default(), NodeId(1), None).unwrap();
+    let parsed = Users::parse(&users.text().0).unwrap();
+    assert_eq!((parsed.last_backup(), parsed.revision().number), (17, 1));
+    assert!(parsed == users && parsed.overrides().is_empty());
+}
+
+#[test]
 fn overrides_are_versioned_and_serialised_with_the_users() {
     let configure = |users: &Users, name, value: Option<&str>, password: Option<&str>| {
         let (overrides, password) = (vec![(name, value.map(Into::into))], password.map(Into::into));

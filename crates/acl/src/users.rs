@@ -6,7 +6,8 @@
 //! nothing. If one user's declaration was edited, only that user changes.
 //!
 //! The overrides need the same guarantees as the users, so they share the users' revision, lease
-//! and file. This module treats their names and values as opaque text.
+//! and file. This module treats their names and values as opaque text. The time of the last
+//! backup is stored here too, so that every node knows it and it survives restarts.
 //!
 //! The serialised form is:
 //!
@@ -17,6 +18,7 @@
 //! overtaken 2 77b0…      another node's full declarations, which node 2 has not loaded yet
 //! created app 3          the revision that created this user
 //! setting maxmemory 512  an override, whose value is the rest of the line
+//! setting last-backup 17 the Unix second of the last complete backup, which is not an override
 //! ```
 
 use super::password::{PasswordHash, fingerprint};
@@ -39,6 +41,10 @@ const LATEST: NodeId = NodeId(0);
 /// The maximum length of each node's list in `already_applied`, which holds configuration versions
 /// that other nodes have applied and that node has not loaded yet. The oldest are dropped.
 const ALREADY_APPLIED_MAX: usize = 32;
+
+/// The name under which the time of the last backup is serialised. It has the form of a setting,
+/// because builds that do not know a setting skip it.
+const LAST_BACKUP: &str = "last-backup";
 
 /// Users by name.
 pub type UserMap = BTreeMap<Arc<[u8]>, Arc<User>>;
@@ -78,6 +84,7 @@ pub struct Users {
     created: BTreeMap<Arc<[u8]>, u64>,
     /// The values of the overridden settings, by name. No value contains a line break.
     overrides: BTreeMap<String, String>,
+    last_backup: u64,
 }
 
 impl Default for Users {
@@ -90,6 +97,7 @@ impl Default for Users {
             already_applied: BTreeMap::new(),
             created: BTreeMap::new(),
             overrides: BTreeMap::new(),
+            last_backup: 0,
         };
         users.replace(&UserMap::new());
         users
@@ -108,7 +116,10 @@ impl Users {
         for line in lines {
             if let Some(setting) = line.strip_prefix(b"setting ") {
                 let (name, value) = str::from_utf8(setting).ok()?.split_once(' ')?;
-                users.overrides.insert(name.into(), value.into());
+                match name {
+                    LAST_BACKUP => users.last_backup = value.parse().ok()?,
+                    _ => drop(users.overrides.insert(name.into(), value.into())),
+                }
                 continue;
             }
             match words(line).collect::<Vec<_>>()[..] {
@@ -159,7 +170,21 @@ impl Users {
         for (name, value) in &self.overrides {
             text.extend(format!("setting {name} {value}\n").into_bytes());
         }
+        if self.last_backup > 0 {
+            text.extend(format!("setting {LAST_BACKUP} {}\n", self.last_backup).into_bytes());
+        }
         UsersText(text)
+    }
+
+    /// Returns the Unix second in which the last complete backup finished, or 0 if none has.
+    pub fn last_backup(&self) -> u64 {
+        self.last_backup
+    }
+
+    /// Replaces the time of the last backup, even by an earlier one. Otherwise one wrong clock
+    /// could hide missing backups for years.
+    pub(super) fn set_last_backup(&mut self, second: u64) {
+        self.last_backup = second;
     }
 
     /// Returns the values of the overridden settings, by name.

@@ -64,6 +64,8 @@ const CLUSTER: &[Spec] = &[
         doc: doc("7.0.0", "Returns the chunk of a partition's backup at a position, or an empty chunk at the end.", "partition token position") },
     Spec { name: "release", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(95, release_backup, Split::AllPartitions { merge: Merge::Status, locked: false, over: TableScope::AllButSkipped }),
         doc: doc("7.0.0", "Releases the snapshots held by the named backup.", "name [SKIP table [table ...]]") },
+    Spec { name: "backupdone", arity: 2, flags: ADMIN | DANGEROUS | NOSCRIPT | NO_MULTI, keys: NO_KEYS, run: Run::Node(|_, _, _, _| Some(NodeQuery::RecordBackup)),
+        doc: doc("7.0.0", "Records the current time as that of the last complete backup, for monitoring.", "") },
     Spec { name: "hold", arity: 3, flags: WRITE | MIGRATION, keys: NO_KEYS, run: data(97, holds::hold, CHANGE_CLASS),
         doc: doc("7.0.0", "Suspends expiry and eviction in the selected table's storage class, until the named hold is removed.", "name") },
     Spec { name: "unhold", arity: -2, flags: WRITE | MIGRATION, keys: NO_KEYS, run: data(98, holds::unhold, CHANGE_CLASS),

@@ -69,14 +69,20 @@ impl LatencyHistogram {
         }
     }
 
+    /// Returns the upper end of each non-empty bin in nanoseconds, with the bin's count.
+    pub fn bins(&self) -> impl Iterator<Item = (u64, u64)> {
+        (0_u64..).zip(&self.0).filter(|(_, count)| **count > 0).map(|(bin, count)| {
+            let shift = (bin >> PRECISION).saturating_sub(1);
+            (((bin - (shift << PRECISION) + 1) << shift) - 1, *count)
+        })
+    }
+
     /// Returns the upper end of each non-empty bin in nanoseconds, with the number of calls that
     /// took at most that long.
     fn cumulative(&self) -> impl Iterator<Item = (u64, u64)> {
-        let bins = (0_u64..).zip(&self.0).filter(|(_, count)| **count > 0);
-        bins.scan(0, |calls, (bin, count)| {
+        self.bins().scan(0, |calls, (nanos, count)| {
             *calls += count;
-            let shift = (bin >> PRECISION).saturating_sub(1);
-            Some((((bin - (shift << PRECISION) + 1) << shift) - 1, *calls))
+            Some((nanos, *calls))
         })
     }
 }

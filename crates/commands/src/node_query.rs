@@ -24,6 +24,8 @@ pub enum NodeQuery {
     Collect(StatsFn, ArgvBuf),
     /// Changes the settings of the whole cluster, and replies `OK` once the change is in force.
     Configure(SettingsChange),
+    /// Stores the current time as that of the cluster's last complete backup, and replies `OK`.
+    RecordBackup,
     /// Starts streaming every command of the node's clients to this connection.
     Monitor,
     /// Sleeps for this many milliseconds, to simulate a slow command.

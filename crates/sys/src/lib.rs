@@ -11,7 +11,8 @@
 //!
 //! - [`clock`] reads the wall clock, the monotonic clock and per-thread CPU time.
 //! - [`memory`] provides the global allocator and returns free memory to the operating system.
-//! - [`process`] raises the open file limit, disables core dumps and kills the process.
+//! - [`process`] raises the open file limit, reads the free disk space, disables core dumps and
+//!   kills the process.
 //!
 //! # Example
 //!

@@ -1,5 +1,10 @@
 //! Limits and attributes of this process.
 
+use std::ffi::CString;
+use std::mem::MaybeUninit;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
 /// The highest limit on open files that [`raise_open_files_limit`] requests.
 const OPEN_FILES_MAX: u64 = 1 << 20;
 
@@ -20,6 +25,22 @@ pub fn raise_open_files_limit() -> Option<usize> {
         }
     }
     Some(usize::try_from(limit.rlim_cur).unwrap_or(usize::MAX))
+}
+
+/// Returns the bytes that an unprivileged process may still write to the file system of `path`, and
+/// the size of that file system.
+#[allow(clippy::useless_conversion, reason = "the widths of the fields depend on the platform")]
+pub fn disk_space(path: &Path) -> Option<(u64, u64)> {
+    let path = CString::new(path.as_os_str().as_bytes()).ok()?;
+    let mut stats = MaybeUninit::<libc::statvfs>::zeroed();
+    // SAFETY: the path ends with a zero byte, and the call writes only to `stats`.
+    if unsafe { libc::statvfs(path.as_ptr(), stats.as_mut_ptr()) } != 0 {
+        return None;
+    }
+    // SAFETY: the structure contains only integers, and was zeroed.
+    let stats = unsafe { stats.assume_init() };
+    let bytes = |blocks| u64::from(blocks).saturating_mul(stats.f_frsize.into());
+    Some((bytes(stats.f_bavail), bytes(stats.f_blocks)))
 }
 
 /// Disables core dumps, which would contain the private key and recently received passwords.

@@ -2,7 +2,7 @@
 
 use super::{Bucket, LeaderChange, Observe, core};
 use crate::actors::worker::SessionStats;
-use crate::metrics::TtlEstimate;
+use crate::metrics::{Histogram, TtlEstimate};
 use actix::{Context, Handler, MessageResult};
 use quorate_base::ids::{NodeId, PartitionId, TABLES, TableIndex};
 use quorate_batch::machine::StateMachine;
@@ -12,6 +12,7 @@ use quorate_partition::bucket::replication::ReplicationStatus;
 use quorate_store::tables::{ContentDigest, Tables};
 use serde::Serialize;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// The reply to [`Observe`].
 #[derive(Clone, Debug, Default)]
@@ -32,6 +33,14 @@ pub struct Report {
     pub bytes: usize,
     /// The memory limit of the node's tables in bytes, or 0 for no limit.
     pub memory_limit: usize,
+    /// The connection limit of the node.
+    pub clients_max: usize,
+    /// The Unix second in which the cluster's last complete backup finished, or 0.
+    pub last_backup: u64,
+    /// The durations of commits.
+    pub commits: Histogram,
+    /// The total time for which the Bucket's thread was not waiting for events.
+    pub busy: Duration,
     /// The number of keys under `WATCH`.
     pub watched: usize,
     /// For each table, the number of items and the number of items with an expiry.
@@ -129,6 +138,19 @@ pub struct FollowerReport {
 }
 
 impl Bucket {
+    /// Returns the core's counters, including the counts of tables that have since been replaced.
+    fn counts(&mut self) -> core::BucketCounts {
+        for partition in self.core.partitions() {
+            let tables = partition.replica().tables();
+            let conflicts = tables.eventual().map_or(0, |replica| replica.conflicts);
+            let (expired, evicted) = (tables.expirations(), tables.evictions());
+            let counts = [expired, evicted, tables.hits(), tables.misses(), conflicts];
+            self.table_counts.observe(partition.id(), counts);
+        }
+        let [expired, evicted, hits, misses, conflicts] = self.table_counts.totals;
+        core::BucketCounts { expired, evicted, hits, misses, conflicts, ..self.core.counts() }
+    }
+
     fn peer_replicas_of(&self, partition: PartitionId) -> Vec<PeerReplicaReport> {
         let report = |one: ReplicationStatus| PeerReplicaReport {
             partition: one.copy.0,
@@ -226,11 +248,16 @@ impl Handler<Observe> for Bucket {
     type Result = MessageResult<Observe>;
 
     fn handle(&mut self, _: Observe, _: &mut Context<Self>) -> MessageResult<Observe> {
-        let mut report = Report { core: self.core.counts(), ..Report::default() };
+        let mut report = Report { core: self.counts(), ..Report::default() };
         if let Some(worker) = &self.worker {
             report.counts = worker.session_stats();
             report.memory_limit = worker.stats().settings.size("maxmemory");
+            report.clients_max = worker.stats().settings.size("maxclients");
+            report.last_backup = worker.users().last_backup();
         }
+        report.commits = self.commit_timer.durations.clone();
+        // Each worker thread has its own single-threaded runtime.
+        report.busy = tokio::runtime::Handle::current().metrics().worker_total_busy_duration(0);
         report.is_loading = !self.worker.as_ref().is_some_and(|worker| worker.serves());
         report.met = self.core.liveness().incarnations.keys().copied().collect();
         report.unreachable = self.core.liveness().unreachable.clone();

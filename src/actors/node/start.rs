@@ -162,6 +162,8 @@ pub async fn start(
         incarnation,
         router.clone(),
         actors.disk.as_ref().map(|_| log_counts),
+        metrics::monitor_disk(&plan.layout.for_files(), plan.config.data_dir(id), env.disk_usage),
+        credentials.clone(),
         connected.clone(),
         refused.clone(),
     );

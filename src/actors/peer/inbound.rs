@@ -198,7 +198,10 @@ impl Peer {
                 self.renew_lease();
             }
             Packet::Keepalive => self.on_link_message(stream, LinkMessage::Keepalive, ctx),
-            Packet::Pong(number) => self.on_link_message(stream, LinkMessage::Pong(number), ctx),
+            Packet::Pong(number) => {
+                self.round_trips.on_pong(number);
+                self.on_link_message(stream, LinkMessage::Pong(number), ctx)
+            }
             Packet::Busy(timestamp) => {
                 self.on_link_message(stream, LinkMessage::Busy(timestamp), ctx)
             }

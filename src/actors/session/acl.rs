@@ -177,6 +177,15 @@ impl Session {
         self.change(|client| Change(UsersEdit::Configure(change), client)).await.map(drop)
     }
 
+    /// Stores the current time as that of the cluster's last complete backup.
+    ///
+    /// # Errors
+    /// The error text for the client.
+    pub(super) async fn record_backup(&self) -> Result<(), String> {
+        let edit = UsersEdit::RecordBackup((self.worker.setup.clock)().wall.0 / 1000);
+        self.change(|client| Change(edit, client)).await.map(drop)
+    }
+
     /// Checks that the user in a `CLIENT KILL USER` exists.
     ///
     /// # Errors

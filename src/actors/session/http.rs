@@ -7,6 +7,7 @@ use super::fan_out::{await_replies, send};
 use super::guard::{NO_LOGIN, UNCONFIRMED, needs_majority};
 use super::{loading_error, place, slowlog_args};
 use crate::actors::worker::WorkerState;
+use crate::metrics::CommandClass;
 use crate::net::http::{Admit, Caller, ClientCredentials, Command};
 use quorate_acl::user::{DEFAULT, User};
 use quorate_base::ids::PartitionId;
@@ -156,7 +157,9 @@ async fn execute(command: Command, worker: Rc<WorkerState>) {
                     _ => Reply::new(&mut out, false).error(STOPPING),
                 }
                 let took = begun.elapsed();
-                worker.record_time(spec, took);
+                let is_write = spec.flags & WRITE != 0;
+                let class = if is_write { CommandClass::Write } else { CommandClass::Read };
+                worker.record_time(spec, class, took);
                 worker.record_latency(took, Some(spec), &client, || logged_args);
             }
             Err(reason) => Reply::new(&mut out, false).error(&reason),

@@ -5,6 +5,7 @@ use super::{OUTPUT_FULL_TIMEOUT, STALL, Session, UNSENT_BYTES, catalog};
 use crate::actors::bucket::{AddMonitor, BucketQuery};
 use crate::actors::metrics::{Refresh, ResetStats};
 use crate::actors::worker::{MONITOR_QUEUE, WorkerState};
+use crate::metrics::CommandClass;
 use quorate_base::ids::TableIndex;
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, Replies};
@@ -95,9 +96,15 @@ impl Session {
 
     /// Records the statistics and duration of a completed batch.
     #[inline]
-    pub(super) fn note_batch(&self, batch: &Batch, replies: &Replies, took: Duration) {
+    pub(super) fn note_batch(
+        &self,
+        batch: &Batch,
+        replies: &Replies,
+        took: Duration,
+        waited: Duration,
+    ) {
         if !self.runs_parts {
-            self.worker.note_batch(took, batch, replies);
+            self.worker.note_batch(took, waited, batch, replies);
         }
         if self.state.reads.writing {
             self.confirm_writes(batch, replies);
@@ -141,7 +148,11 @@ impl Session {
         begun: Instant,
     ) {
         let took = begun.elapsed();
-        self.worker.record_time(spec, took);
+        let class = match spec.is_exec() || spec.data().is_some() {
+            true => CommandClass::Transaction,
+            false => CommandClass::Other,
+        };
+        self.worker.record_time(spec, class, took);
         self.worker.record_latency(took, Some(spec), &self.state.client, || slowlog_args);
     }
 
@@ -176,6 +187,10 @@ impl Session {
                 Err(error) => Reply::new(out, false).error(&error),
             },
             NodeQuery::Configure(change) => match self.configure(change).await {
+                Ok(()) => Reply::new(out, false).ok(),
+                Err(error) => Reply::new(out, false).error(&error),
+            },
+            NodeQuery::RecordBackup => match self.record_backup().await {
                 Ok(()) => Reply::new(out, false).ok(),
                 Err(error) => Reply::new(out, false).error(&error),
             },

@@ -120,8 +120,8 @@ pub(super) enum BatchState {
     /// The batch was sent to another thread or node at the given time.
     Sent(oneshot::Receiver<Outcome>, Instant),
     /// Part of the batch reached a non-leader and is being retried. The duration is that of the
-    /// first attempt.
-    Redirected(Redirected, Duration),
+    /// first attempt, and the time is the start of the retry.
+    Redirected(Redirected, Duration, Instant),
 }
 
 type Redirected = Pin<Box<dyn Future<Output = io::Result<(Batch, Replies)>>>>;
@@ -297,9 +297,15 @@ impl Session {
                 return Poll::Pending;
             }
             let Poll::Ready(served) = self.entry.slot.poll(context) else { return Poll::Pending };
-            let Served { batch, replies, took } = served;
+            let Served { batch, replies, took, waited } = served;
             if replies.not_leader.is_empty() {
-                return Poll::Ready(Ok(self.complete_batch(destination, batch, replies, took)));
+                return Poll::Ready(Ok(self.complete_batch(
+                    destination,
+                    batch,
+                    replies,
+                    took,
+                    waited,
+                )));
             }
             self.redirect(destination, batch, replies, took);
         }
@@ -312,22 +318,31 @@ impl Session {
         context: &mut Context<'_>,
     ) -> Poll<io::Result<bool>> {
         loop {
-            let (back, took) = match &mut self.in_flight[destination] {
+            let (back, took, retried) = match &mut self.in_flight[destination] {
                 BatchState::Here => return Poll::Pending,
                 BatchState::Sent(outcome, since) => match Pin::new(outcome).poll(context) {
                     Poll::Pending => return Poll::Pending,
-                    Poll::Ready(outcome) => (into_replies(outcome), since.elapsed()),
+                    Poll::Ready(outcome) => {
+                        (into_replies(outcome), since.elapsed(), Duration::ZERO)
+                    }
                 },
-                BatchState::Redirected(redirected, took) => match redirected.as_mut().poll(context)
-                {
-                    Poll::Pending => return Poll::Pending,
-                    Poll::Ready(resolved) => (resolved, *took),
-                },
+                BatchState::Redirected(redirected, took, since) => {
+                    match redirected.as_mut().poll(context) {
+                        Poll::Pending => return Poll::Pending,
+                        Poll::Ready(resolved) => (resolved, *took, since.elapsed()),
+                    }
+                }
             };
             let (batch, replies) = back?;
             if replies.not_leader.is_empty() {
                 self.in_flight[destination] = BatchState::Here;
-                return Poll::Ready(Ok(self.complete_batch(destination, batch, replies, took)));
+                return Poll::Ready(Ok(self.complete_batch(
+                    destination,
+                    batch,
+                    replies,
+                    took,
+                    took + retried,
+                )));
             }
             self.redirect(destination, batch, replies, took);
         }
@@ -336,7 +351,8 @@ impl Session {
     /// Starts retrying the operations that reached a non-leader.
     fn redirect(&mut self, destination: usize, batch: Batch, replies: Replies, took: Duration) {
         let redirected = redirect::retry_on_leader(batch, replies, self.worker.clone());
-        self.in_flight[destination] = BatchState::Redirected(Box::pin(redirected), took);
+        self.in_flight[destination] =
+            BatchState::Redirected(Box::pin(redirected), took, Instant::now());
     }
 
     /// Records a batch's replies. Returns whether some operations are unanswered and must be
@@ -348,8 +364,9 @@ impl Session {
         batch: Batch,
         replies: Replies,
         took: Duration,
+        waited: Duration,
     ) -> bool {
-        self.note_batch(&batch, &replies, took);
+        self.note_batch(&batch, &replies, took, waited);
         self.gathered.in_flight.complete_batch(destination, batch, replies)
     }
 

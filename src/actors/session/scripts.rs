@@ -8,6 +8,7 @@ use super::{Session, catalog, place, script_batch, slowlog_args};
 use crate::actors::bucket::{Execute, ReplyTo, Serve};
 use crate::actors::submission::Submitted;
 use crate::actors::worker::WorkerState;
+use crate::metrics::CommandClass;
 use quorate_acl::denials::Denial;
 use quorate_base::ids::{Now, PartitionId};
 use quorate_batch::in_flight::KEEP_BYTES_MAX;
@@ -149,6 +150,7 @@ impl Session {
         for same in calls.gathered.chunk_by(|a, b| std::ptr::eq(a.spec, b.spec)) {
             worker.record_times(same[0].spec, each, same.len() as u64);
         }
+        worker.record_wait(CommandClass::Script, took, calls.len() as u64);
         worker.record_latency(took, Some(spec), &self.state.client, || {
             slowlog_args(calls.args.argv().part(args.clone()))
         });

@@ -1,9 +1,9 @@
-//! A worker thread's request statistics: calls by command, and errors by kind.
+//! A worker thread's request statistics: calls by command, latency by class, and errors by kind.
 
 use super::WorkerState;
-use crate::metrics::Counters;
+use crate::metrics::{CommandClass, CommandTimings, Counters, ErrorCounts};
 use quorate_batch::{Batch, OpCode, Replies};
-use quorate_commands::spec::{self, Spec};
+use quorate_commands::spec::{self, Spec, WRITE};
 use quorate_commands::stats::CommandStats;
 use quorate_pubsub::MessageCounts;
 use quorate_scripting::tally::CommandTally;
@@ -26,6 +26,10 @@ pub struct SessionStats {
     pub calls: Vec<(&'static Spec, CommandStats)>,
     /// The number of error replies since the last reset, by error code.
     pub errors: BTreeMap<String, u64>,
+    /// The number of error replies since the node started.
+    pub error_counts: ErrorCounts,
+    /// The times that clients have waited since the node started.
+    pub waits: CommandTimings,
     /// The number of open Sessions.
     pub sessions: usize,
     /// The number of Sessions that are paused or blocked.
@@ -44,6 +48,9 @@ pub(super) struct RequestStats {
     calls: RefCell<BTreeMap<SpecKey, CommandStats>>,
     /// The number of error replies, by error code.
     errors: RefCell<BTreeMap<String, u64>>,
+    /// The statistics for `/metrics`, which are never reset.
+    error_counts: RefCell<ErrorCounts>,
+    waits: RefCell<CommandTimings>,
 }
 
 impl Default for RequestStats {
@@ -53,6 +60,8 @@ impl Default for RequestStats {
             data_calls: RefCell::new(vec![CommandStats::default(); spec::CODES]),
             calls: RefCell::default(),
             errors: RefCell::default(),
+            error_counts: RefCell::default(),
+            waits: RefCell::default(),
         }
     }
 }
@@ -114,6 +123,8 @@ impl WorkerState {
                 .chain(others.iter().map(|(named, calls)| (named.0, calls.clone())))
                 .collect(),
             errors: self.command_stats.errors.borrow().clone(),
+            error_counts: *self.command_stats.error_counts.borrow(),
+            waits: self.command_stats.waits.borrow().clone(),
             sessions: self.clients.count(),
             blocked: self.pauses.blocked() + self.blocked.waiting(),
             messages: self.pubsub_counts(),
@@ -161,8 +172,17 @@ impl WorkerState {
     }
 
     /// Records the duration of a call.
-    pub fn record_time(&self, spec: &'static Spec, took: Duration) {
+    pub fn record_time(&self, spec: &'static Spec, class: CommandClass, took: Duration) {
         self.record_times(spec, took.as_nanos() as u64, 1);
+        self.record_wait(class, took, 1);
+    }
+
+    /// Records that clients waited for `waited` for each of `count` commands.
+    #[inline]
+    pub fn record_wait(&self, class: CommandClass, waited: Duration, count: u64) {
+        if count > 0 {
+            self.command_stats.waits.borrow_mut()[class as usize].record(waited, count);
+        }
     }
 
     /// Records `count` calls of a command that each took `nanos` nanoseconds.
@@ -186,6 +206,7 @@ impl WorkerState {
         self.counters.borrow_mut().errors += 1;
         let kind = reply[1..].split(|byte| matches!(byte, b' ' | b'\r')).next();
         let kind = String::from_utf8_lossy(kind.unwrap_or_default());
+        self.command_stats.error_counts.borrow_mut().record(&kind);
         let mut errors = self.command_stats.errors.borrow_mut();
         if let Some(count) = errors.get_mut(kind.as_ref()) {
             *count += 1;
@@ -194,16 +215,19 @@ impl WorkerState {
         }
     }
 
-    /// Records the time and errors of a batch's answered operations. The time is divided evenly
-    /// among them, because a clock read costs more than many operations do.
-    pub fn note_batch(&self, took: Duration, batch: &Batch, replies: &Replies) {
+    /// Records the time and errors of a batch's answered operations. `took` is divided evenly
+    /// among them, because a clock read costs more than many operations do. Each operation counts
+    /// with the whole of `waited`, because the replies are returned together.
+    pub fn note_batch(&self, took: Duration, waited: Duration, batch: &Batch, replies: &Replies) {
         let each = took.as_nanos() as u64 / replies.len().max(1) as u64;
         let mut all = self.command_stats.data_calls.borrow_mut();
         // Consecutive operations usually have the same opcode, and are then recorded together.
         let (mut code, mut count, mut start) = (OpCode(0), 0, 0);
+        let mut writes = 0;
         for (head, &end) in batch.heads().zip(&replies.ends) {
             if head.code != code {
                 self.add_time(all.get_mut(usize::from(code.0)), each, count);
+                writes += count_writes(code, count);
                 (code, count) = (head.code, 0);
             }
             count += 1;
@@ -215,6 +239,9 @@ impl WorkerState {
             start = end as usize;
         }
         self.add_time(all.get_mut(usize::from(code.0)), each, count);
+        writes += count_writes(code, count);
+        self.record_wait(CommandClass::Write, waited, writes);
+        self.record_wait(CommandClass::Read, waited, replies.len() as u64 - writes);
     }
 
     /// Records `count` calls that each took `nanos` nanoseconds.
@@ -226,4 +253,11 @@ impl WorkerState {
             calls.durations.record(nanos, count);
         }
     }
+}
+
+/// Returns how many of `count` operations with this opcode may write: all or none.
+#[inline]
+fn count_writes(code: OpCode, count: u64) -> u64 {
+    let is_write = || spec::by_code(code).is_some_and(|(spec, _)| spec.flags & WRITE != 0);
+    if count > 0 && is_write() { count } else { 0 }
 }

@@ -30,6 +30,8 @@ pub struct Health {
     pub lacks_quorum: bool,
     /// Whether the write-ahead log has waited for the disk for several seconds.
     pub is_disk_stalled: bool,
+    /// Whether the node's certificate has expired, so that new TLS connections fail on every port.
+    pub has_expired_certificate: bool,
     /// The partitions that the node cannot serve now.
     pub unavailable: Vec<UnavailablePartition>,
 }
@@ -59,14 +61,23 @@ const READINESS: &[Check] = &[
     ("formed", |health| health.waiting_for.as_ref().map(|_| "waiting for the other nodes")),
     ("quorum", |health| health.lacks_quorum.then_some("no quorum is reachable, see /health")),
     ("disk", |health| health.is_disk_stalled.then_some("the log is waiting for the disk")),
+    ("certificate", |health| {
+        health.has_expired_certificate.then_some("it has expired: renew it and send SIGHUP")
+    }),
     ("shutdown", |health| health.is_stopping.then_some("the node is shutting down")),
 ];
 
 impl Health {
+    /// Returns whether the node passes `/readyz`.
+    pub fn is_ready(&self) -> bool {
+        READINESS.iter().all(|(_, check)| check(self).is_none())
+    }
+
     /// Returns a one-word summary. A `ready` or `degraded` node passes `/readyz`.
     pub fn status(&self) -> &'static str {
         match self {
             Health { is_stopping: true, .. } => "stopping",
+            Health { has_expired_certificate: true, .. } => "certificate_expired",
             Health { waiting_for: Some(_), .. } => "waiting",
             Health { is_disk_stalled: true, .. } => "disk_stalled",
             Health { lacks_quorum: true, .. } => "no_quorum",
@@ -109,8 +120,7 @@ pub(super) async fn summary(requests: NodeRequests) -> Response {
     } else if !health.unavailable.is_empty() {
         body["partitions"] = json!(health.unavailable);
     }
-    let is_ready = READINESS.iter().all(|(_, check)| check(&health).is_none());
-    let code = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let code = if health.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (code, Json(body)).into_response()
 }
 

@@ -123,12 +123,27 @@ pub(super) fn take(
         ..Manifest::new(&cluster.name, wall_clock().0, images)
     };
     manifest.write(dir)?;
+    if skipped.is_empty() {
+        record_completion(&mut client);
+    }
     let (keys, files, cluster) = (manifest.keys, manifest.images.len(), &cluster.name);
     let without = manifest.describe_skipped();
     show(&format!(
         "backed up {keys} keys of cluster '{cluster}'{without} in {files} files: {}",
         dir.display()
     ))
+}
+
+/// Sets the cluster's time of the last complete backup. The backup is valid even if that fails.
+fn record_completion(client: &mut RetryingClient<'_>) {
+    let reason = match client.call(&["CLUSTER", "BACKUPDONE"]) {
+        Ok(Value::Simple(_)) => return,
+        Ok(other) => unexpected_reply(&other),
+        Err(reason) => reason,
+    };
+    output::eprint_line(&format!(
+        "the backup is complete, but /metrics will not show it: {reason}"
+    ));
 }
 
 /// Fixes a point in time of all tables except `skipped`, and passes it to `read`. Starts again at a
@@ -447,6 +462,10 @@ mod tests {
                 "RELEASE" => {
                     log.push("released");
                     partitions.iter_mut().for_each(|tables| tables.release_backup(hex(2)));
+                    Some(b"+OK\r\n".to_vec())
+                }
+                "BACKUPDONE" => {
+                    assert!(verify(dir).is_ok(), "only a complete backup is recorded");
                     Some(b"+OK\r\n".to_vec())
                 }
                 other => panic!("{other}"),

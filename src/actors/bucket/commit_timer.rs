@@ -1,0 +1,48 @@
+//! Measures how long a leader takes to commit a log entry, on a sample of the entries.
+//!
+//! Each flush checks the timed entries, so their number is small. All partitions of a node share
+//! its WAL and its links, which makes a few entries representative.
+
+use crate::metrics::Histogram;
+use quorate_base::ids::PartitionId;
+use quorate_consensus::Persist;
+use tokio::time::Instant;
+
+/// The maximum number of entries that are timed at once.
+const TIMED_MAX: usize = 4;
+
+/// The entries that are being timed, and the durations so far.
+#[derive(Debug, Default)]
+pub(super) struct CommitTimer {
+    /// The partition, index and proposal time of each entry.
+    timed: Vec<(PartitionId, u64, Instant)>,
+    pub(super) durations: Histogram,
+}
+
+impl CommitTimer {
+    /// Records the timed entries that have committed, and starts timing entries in `persists`.
+    /// `committed` returns a partition's commit index, or `None` unless this node leads it.
+    pub(super) fn observe(
+        &mut self,
+        persists: &[(PartitionId, Persist)],
+        committed: impl Fn(PartitionId) -> Option<u64>,
+    ) {
+        self.timed.retain(|&(id, index, proposed)| match committed(id) {
+            Some(commit) if commit >= index => {
+                self.durations.record(proposed.elapsed(), 1);
+                false
+            }
+            commit => commit.is_some(),
+        });
+        for (id, persist) in persists {
+            if self.timed.len() == TIMED_MAX {
+                return;
+            }
+            if let Some(entry) = persist.entries.last()
+                && committed(*id).is_some()
+            {
+                self.timed.push((*id, entry.index, Instant::now()));
+            }
+        }
+    }
+}
