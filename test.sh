@@ -4,7 +4,8 @@
 #   ./test.sh              unit, simulation and process tests; needs only Rust and a C compiler
 #   ./test.sh all          also the five suites below
 #   ./test.sh redis        compares replies with Redis 8 and Valkey 9; needs .ci/install
-#   ./test.sh clients      redis-py and two browsers; needs Python 3.11 with venv, and Chromium
+#   ./test.sh clients      redis-py, two browsers and Prometheus; needs Python 3.11 with venv,
+#                          Chromium, prometheus and promtool
 #   ./test.sh frameworks   Celery, BullMQ and others; needs Python 3.11 with venv, Node.js, Sidekiq,
 #                          Go with go-redis, and HAProxy
 #   ./test.sh examples     the examples in the README and the manual; needs Python 3.11,
@@ -42,8 +43,8 @@ redis() {
 }
 
 clients() {
-    step "redis-py and browsers"
-    require chromedriver
+    step "redis-py, browsers and Prometheus"
+    require chromedriver prometheus promtool
     python_tests clients
 }
 

@@ -74,6 +74,8 @@ mod info;
 mod liveness;
 #[path = "cluster/load.rs"]
 mod load;
+#[path = "cluster/metrics.rs"]
+mod metrics;
 #[path = "cluster/migrate.rs"]
 mod migrate;
 #[path = "cluster/operations.rs"]
