@@ -61,11 +61,13 @@
 //! | [`sentinel`] | The nodes that Sentinel clients may be sent to. |
 //! | [`runner`] | The thread pool for long-running scripts. |
 //! | [`metrics`] | Statistics, health and status. |
+//! | [`console`] | The history and the collection of reports for the web console. |
 //! | [`memory_alarm`] | Rejection of writes when the process is short of memory. |
 //! | [`watchdog`] | Detection of stalled threads. |
 //! | [`failpoint`] | Crash points for tests. |
 
 pub mod bucket;
+pub mod console;
 pub mod coordinator;
 pub mod dispatch;
 mod exporter;

@@ -21,6 +21,7 @@ const CORES: &[&str] = &[
     "cluster",
     "commands",
     "consensus",
+    "console",
     "lua",
     "partition",
     "pubsub",

@@ -18,12 +18,12 @@ mod table_counts;
 pub use self::leader_history::LeaderChange;
 pub use self::messages::{
     AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, Connect,
-    CutOff, DeliverMessages, DiskBusy, Drain, Execute, Failure, FlushPubSub, FlushRedirected,
-    ForPartitions, Granted, HandOver, Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp,
-    Observe, Outcome, PortKind, PubSubAck, Raft, Rejoin, RemoteCacheRooms, ReplicaGenerations,
-    ReplyTo, ResolveReplicas, RunHttpCommand, Serve, ServingLease, SetMetrics, SetReadiness,
-    SetSettings, SetStats, SetUsers, ShowDenials, Snapshot, SnapshotEvent, Wake, Wire,
-    not_executed,
+    ConnectConsole, CutOff, DeliverMessages, DiskBusy, Drain, Execute, Failure, FlushPubSub,
+    FlushRedirected, ForPartitions, Granted, HandOver, Invalidate, NodeBusy, NodeDown,
+    NodeSuspected, NodeUp, Observe, Outcome, PortKind, PubSubAck, Raft, Rejoin, RemoteCacheRooms,
+    ReplicaGenerations, ReplyTo, ResolveReplicas, RunHttpCommand, Serve, ServingLease, SetMetrics,
+    SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, Snapshot, SnapshotEvent, Wake,
+    Wire, not_executed,
 };
 pub use self::report::{PartitionReport, Report};
 

@@ -1,11 +1,14 @@
 //! The Metrics actor: collects statistics from the node's actors once a second, and serves health,
 //! status and metrics requests.
 
+mod console;
 mod disk;
 mod scrape;
 
 pub use self::disk::{LatestDiskUsage, monitor_disk};
 
+use self::console::IntervalStart;
+use super::console::ShowView;
 use super::interval::run_interval;
 use super::layout::layout;
 use crate::actors::bucket::{self, LeaderChange, PartitionReport, SetMetrics, SetStats};
@@ -48,6 +51,9 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// has lost its quorum. Otherwise one election could remove all nodes from a load balancer.
 const GRACE_ELECTIONS: u32 = 3;
 
+/// The client ids of the console's Sessions follow this number, which other clients never reach.
+const CONSOLE_CLIENTS_FROM: u64 = 1 << 48;
+
 /// The actor that collects a node's statistics.
 #[derive(Debug)]
 pub struct Metrics {
@@ -71,6 +77,8 @@ pub struct Metrics {
     /// The rates over the last second.
     rates: Rates,
     series: Series,
+    /// The start of the console's current sample.
+    interval: IntervalStart,
     /// When the node last had a quorum, in ms of the monotonic clock. The health check reports a
     /// lost quorum only after a grace period from then.
     quorum_seen_at: Option<u64>,
@@ -213,6 +221,7 @@ impl Metrics {
             baseline,
             rates,
             series,
+            interval: IntervalStart::at((env.clock)().mono),
             quorum_seen_at: None,
             outage_samples: 0,
             is_stopping: false,
@@ -620,13 +629,13 @@ fn unavailable_reason(id: PartitionId, router: &Router, details: &NodeDetails) -
 }
 
 /// Dispatches HTTP requests: commands go to the Buckets round-robin, authentication to the first
-/// Bucket, and all other requests to the Metrics actor.
+/// Bucket, views to the Console, and all other requests to the Metrics actor.
 pub async fn answer(
     mut requests: mpsc::Receiver<NodeRequest>,
     metrics: Addr<Metrics>,
     router: Arc<Router>,
 ) {
-    let mut buckets = router.buckets.iter().cycle();
+    let (mut buckets, mut client) = (router.buckets.iter().cycle(), CONSOLE_CLIENTS_FROM);
     while let Some(request) = requests.recv().await {
         match request {
             NodeRequest::Command(command) => {
@@ -634,6 +643,13 @@ pub async fn answer(
                     bucket.do_send(bucket::RunHttpCommand(command));
                 }
             }
+            NodeRequest::Session(request) => {
+                // As for other clients, the id determines the Bucket.
+                let bucket = &router.buckets[(client % router.buckets.len() as u64) as usize];
+                client += 1;
+                bucket.do_send(bucket::ConnectConsole(request, client));
+            }
+            NodeRequest::View(request) => router.console.do_send(ShowView(request)),
             // Always use the same Bucket, so that one throttle sees all failed logins.
             NodeRequest::Admit(admit) => router.buckets[0].do_send(bucket::AuthenticateHttp(admit)),
             request => metrics.do_send(HttpQuery(request)),
@@ -755,7 +771,8 @@ impl Actor for Metrics {
         run_interval(ctx, PERIOD, |metrics, ctx| {
             let collect = ctx.address().send(Collect).into_actor(metrics);
             ctx.spawn(collect.map(|collected, metrics, _| {
-                if let Ok(Some((snapshot, details, _))) = collected {
+                if let Ok(Some((snapshot, details, readiness))) = collected {
+                    metrics.update_console(&snapshot, &details, &readiness);
                     metrics.record(snapshot, details);
                 }
             }));
@@ -839,7 +856,11 @@ impl Handler<HttpQuery> for Metrics {
                     let _ = answer.send(metrics.scrape(snapshot, details, &readiness).into_text());
                 }
                 // These requests were handled earlier and need no sample.
-                NodeRequest::Series(_) | NodeRequest::Admit(_) | NodeRequest::Command(_) => {}
+                NodeRequest::Series(_)
+                | NodeRequest::Admit(_)
+                | NodeRequest::Command(_)
+                | NodeRequest::View(_)
+                | NodeRequest::Session(_) => {}
             }
         }));
     }

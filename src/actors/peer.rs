@@ -22,6 +22,7 @@ mod stream;
 
 use super::interval::run_interval;
 use crate::actors::bucket::{self, Failure, ReplyTo};
+use crate::actors::console::LinkChanged;
 use crate::actors::coordinator;
 use crate::actors::dispatch::Dispatch;
 use crate::actors::failpoint::{Failpoint, Point};
@@ -38,6 +39,7 @@ use quorate_batch::Batch;
 use quorate_cluster::availability::AvailabilityEvent;
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::link::{self, DialFailure, Link, LinkEffect, LinkMessage, StreamId};
+use quorate_console::collector::LinkChange;
 use quorate_txn::protocol::ToPartition;
 use quorate_wire::{Packet, Relayed};
 use requests::fail;
@@ -336,6 +338,7 @@ impl Peer {
                         bucket.do_send(bucket::NodeUp(hello.clone()));
                     }
                     router.users.do_send(users::Linked(other));
+                    self.notify_console(LinkChange::Connected(hello.incarnation.0));
                     router.notify_sentinel(AvailabilityEvent::Linked(other));
                     router.coordinator.do_send(coordinator::NodeUp(hello));
                 }
@@ -361,13 +364,19 @@ impl Peer {
                 self.in_doubt.extend(std::mem::take(&mut self.pending).into_values());
                 self.fail_abandoned();
                 self.notify_down(None, false);
+                self.notify_console(LinkChange::Disconnected);
             }
             LinkEffect::Final => {
                 for (batch, answer) in std::mem::take(&mut self.in_doubt) {
                     fail(answer, batch, Failure::Unknown(other));
                 }
             }
-            LinkEffect::Ended { incarnation, dead } => self.notify_down(Some(incarnation), dead),
+            LinkEffect::Ended { incarnation, dead } => {
+                self.notify_down(Some(incarnation), dead);
+                if dead && !self.link.is_up() {
+                    self.notify_console(LinkChange::Exited);
+                }
+            }
             LinkEffect::Seen(seen) => {
                 if let Some(log) = &self.log {
                     log.do_send(disk::Seen(other, seen));
@@ -397,6 +406,13 @@ impl Peer {
             let event = coordinator::NodeSuspected { node: self.other, suspected };
             router.coordinator.do_send(event);
             router.notify_sentinel(AvailabilityEvent::Suspected(self.other, suspected));
+        }
+        self.notify_console(if suspected { LinkChange::Suspected } else { LinkChange::Trusted });
+    }
+
+    fn notify_console(&self, change: LinkChange) {
+        if let Some(router) = &self.router {
+            router.console.do_send(LinkChanged(self.other, change));
         }
     }
 

@@ -7,6 +7,7 @@
 
 use super::memory_alarm::MemoryAlarm;
 use crate::actors::bucket::{ApplySubscriptions, Bucket, DeliverMessages, Execute, NodeBusy};
+use crate::actors::console::Console;
 use crate::actors::coordinator::{self, Coordinator};
 use crate::actors::dispatch::Dispatch;
 use crate::actors::lock_manager::{self, LockManager};
@@ -59,6 +60,8 @@ pub struct Router {
     pub snapshot_store: Option<Addr<SnapshotStore>>,
     /// This node's Sentinel actor, if any node has a Sentinel port.
     pub sentinel: Option<Addr<Sentinel>>,
+    /// This node's Console.
+    pub console: Addr<Console>,
     /// This node's memory alarm.
     pub memory_alarm: MemoryAlarm,
     /// Whether the watchdog has found the disk of this node's log stalled.
@@ -113,6 +116,7 @@ impl Router {
         users: Addr<UserStore>,
         disk: Option<(Addr<WalWriter>, Addr<SnapshotStore>)>,
         sentinel: Option<Addr<Sentinel>>,
+        console: Addr<Console>,
     ) -> Arc<Router> {
         let (log, snapshot_store) = disk.unzip();
         let mut destinations: Vec<Recipient<Execute>> =
@@ -149,6 +153,7 @@ impl Router {
             log,
             snapshot_store,
             sentinel,
+            console,
             memory_alarm: MemoryAlarm::default(),
             is_disk_stalled: AtomicBool::new(false),
             leader_changes: AtomicU64::new(0),

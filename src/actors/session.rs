@@ -10,6 +10,7 @@ mod acl;
 mod blocked;
 mod catalog;
 mod cluster_mode;
+mod console;
 mod fan_out;
 mod guard;
 mod http;
@@ -25,6 +26,7 @@ mod scripts;
 mod sentinel;
 mod transaction;
 
+pub use self::console::serve_console;
 pub use self::http::{admit, run};
 
 use self::guard::{Denied, Guard};

@@ -13,6 +13,7 @@ pub use self::settings::Reconfigure;
 
 use self::changes::{Changes, query_catalog};
 use crate::actors::bucket::SetUsers;
+use crate::actors::console::Occurred;
 use crate::actors::peer::SendPacket;
 use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
@@ -27,6 +28,7 @@ use quorate_base::ids::{NodeId, Now};
 use quorate_commands::catalog::CatalogQuery;
 use quorate_commands::settings::Settings;
 use quorate_config::Config;
+use quorate_console::events::NodeEvent;
 use quorate_wal::private;
 use quorate_wire::Packet;
 use std::sync::Arc;
@@ -162,9 +164,27 @@ impl UserStore {
             return;
         };
         log::info!(target: "access", "users and settings are at revision {}", users.revision().number);
+        let earlier = self.effective.clone();
         self.set_known(users);
+        self.record_events(&earlier);
         self.install(ctx);
         self.broadcast(Some((self.clock)()));
+    }
+
+    /// Sends the differences between `earlier` and the users in force to the console's timeline.
+    fn record_events(&self, earlier: &Users) {
+        let (Some(router), users) = (&self.router, &self.effective) else { return };
+        let record = |event| router.console.do_send(Occurred(event));
+        let (revision, old, new) =
+            (users.revision().number, earlier.overrides(), users.overrides());
+        let names = new.keys().chain(old.keys().filter(|name| !new.contains_key(*name)));
+        for name in names.filter(|name| old.get(*name) != new.get(*name)) {
+            let (name, value) = (name.clone(), new.get(name).cloned());
+            record(NodeEvent::SettingChanged { revision, name, value });
+        }
+        if earlier.all() != users.all() {
+            record(NodeEvent::UsersChanged(revision));
+        }
     }
 
     /// Installs the latest revision on all worker threads and writes it to disk, then reports that

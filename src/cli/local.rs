@@ -179,18 +179,21 @@ fn banner(config: &Config, took: u64, is_persistent: bool) -> String {
     let (version, count) = (super::VERSION, nodes.len());
     let plural = if count == 1 { "" } else { "s" };
     let mut text = format!("Quorate {version}: {count} node{plural} ready after {took} ms\n\n");
-    text += "  node  clients          peers            http\n";
+    text += "  node  clients          peers            console and HTTP API\n";
     for node in nodes {
         let at = |port: u16| format!("{}:{port}", node.host);
         // Writing to a String cannot fail.
         let _ = writeln!(
             text,
-            "  {:<4}  {:<15}  {:<15}  http://{}/status",
+            "  {:<4}  {:<15}  {:<15}  {}",
             node.id.0,
             at(node.client),
             at(node.peer),
-            at(node.http)
+            config.console_url(node).unwrap_or_default()
         );
+    }
+    if let Some(url) = nodes.iter().find_map(|node| config.console_url(node)) {
+        let _ = writeln!(text, "\nOpen the console at {url}");
     }
     let sentinels = nodes.iter().filter_map(|node| node.sentinel).map(|port| port.to_string());
     let sentinels: Vec<String> = sentinels.collect();
@@ -278,6 +281,7 @@ mod tests {
         for port in [7001, 7002, 7003, 7101, 7102, 7103, 7201, 7202, 7203, 7301, 7302, 7303] {
             assert!(text.contains(&port.to_string()), "{text}");
         }
+        assert!(text.contains("Open the console at http://127.0.0.1:7201/\n"), "{text}");
         assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
     }
 

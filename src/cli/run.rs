@@ -180,6 +180,9 @@ fn log_startup(config: &Config, node: &quorate_config::Node) {
     let (id, cluster) = (node.id, config.cluster());
     log::info!(target: "node", "starting Quorate {VERSION} as node {id} of cluster '{cluster}'");
     log::info!(target: "node", "addresses: client {client}{tls}, peer {peer}, http {http}{sentinel}{slots}{bind}");
+    if let Some(url) = config.console_url(node) {
+        log::info!(target: "node", "console: {url}");
+    }
     log::info!(target: "node", "data directory: {}", dir.display());
     if let Some(socket) = &config.unix_socket {
         log::info!(target: "node", "Unix socket: {}", socket.path(id));

@@ -27,7 +27,7 @@ const OPTIONS: [(&str, &str, &str, &str); 11] = [
     ("unixsocket", "PATH", "UNIXSOCKET", "Also listen on this Unix socket"),
     ("unixsocketperm", "MODE", "UNIXSOCKETPERM", "Permissions of the Unix socket, in octal [default: 700]"),
     ("durability", "LEVEL", "DEFAULTS_DURABILITY", "Failures that an acknowledged write survives: power loss (sync), process crashes (interval), or none [default: sync]"),
-    ("http-port", "PORT", "NODES_0_HTTP", "Port for health checks, metrics and the HTTP API [default: none]"),
+    ("http-port", "PORT", "NODES_0_HTTP", "Port for the console, health checks, metrics and the HTTP API [default: none]"),
     ("log-level", "LEVEL", "LOG_LEVEL", "Log level: off, error, warn, info, debug, trace [default: info]"),
 ];
 

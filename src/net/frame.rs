@@ -179,6 +179,7 @@ fn may_be_chunked(packet: &Packet) -> bool {
             | Packet::SubscriptionUpdate(_)
             | Packet::SubscriptionAck { .. }
             | Packet::Published { .. }
+            | Packet::Console(_)
     )
 }
 

@@ -1,5 +1,5 @@
-//! The HTTP API: node status for operators, load balancers and Prometheus, and key access without a
-//! Redis client ([`keys`]).
+//! The HTTP API: node status for operators, load balancers and Prometheus, key access without a Redis
+//! client ([`keys`]), and the web [`console`].
 //!
 //! Handlers do not depend on any actor. They send an [`NodeRequest`] on a channel and await the
 //! reply. Every path is listed in [`routes`] and in `openapi.json`, which is also served.
@@ -10,6 +10,7 @@
 
 mod admission;
 mod budget;
+mod console;
 mod health;
 mod keys;
 mod percent;
@@ -17,8 +18,9 @@ mod response;
 mod stream;
 
 pub use self::admission::{Admit, Caller, ClientCredentials};
+pub use self::console::{SessionRequest, ViewRequest};
 pub use self::health::{Health, UnavailablePartition};
-pub use self::keys::{Catalog, Command};
+pub use self::keys::{Catalog, Command, TableKind};
 
 use self::admission::Remote;
 use self::budget::BodyBudget;
@@ -49,7 +51,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 
 /// The maximum number of concurrent connections. The API is meant for operators and tools, not for
@@ -81,6 +83,23 @@ const TOO_MANY_CONNECTIONS: &[u8] =
 const NOT_TLS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-type: application/json\r\n\
     content-length: 36\r\nconnection: close\r\n\r\n{\"error\":\"this port requires HTTPS\"}";
 
+/// The headers of every response. Responses describe the current state, so they must not be cached.
+/// They may contain keys and values, so a browser must not run them or pass them to other sites.
+const RESPONSE_HEADERS: [(&str, &str); 7] = [
+    ("cache-control", "no-store"),
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+         connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+         require-trusted-types-for 'script'; trusted-types 'none'",
+    ),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("referrer-policy", "no-referrer"),
+    ("x-content-type-options", "nosniff"),
+    ("x-frame-options", "DENY"),
+];
+
 /// A request from an HTTP handler to the node.
 #[derive(Debug)]
 pub enum NodeRequest {
@@ -96,6 +115,10 @@ pub enum NodeRequest {
     Admit(Admit),
     /// Executes a command.
     Command(Command),
+    /// Returns a view of the cluster, for the console.
+    View(ViewRequest),
+    /// Starts a Session, for the console.
+    Session(SessionRequest),
 }
 
 /// Serves HTTP until `stop` completes, with at most `connections_max` concurrent connections.
@@ -115,7 +138,8 @@ pub async fn serve(
         router = router.route(path, methods);
     }
     let held = BodyBudget::new(catalog.held_bytes_max);
-    let site = HttpState { node_requests, held, catalog: Arc::new(catalog) };
+    let sessions = Arc::new(Semaphore::new(console::SESSIONS_MAX));
+    let site = HttpState { node_requests, held, sessions, catalog: Arc::new(catalog) };
     let router = router.fallback(not_found).method_not_allowed_fallback(not_allowed);
     let router = router
         .layer(axum::middleware::from_fn_with_state(site.clone(), admission::admit))
@@ -130,6 +154,8 @@ struct HttpState {
     node_requests: mpsc::Sender<NodeRequest>,
     catalog: Arc<Catalog>,
     held: BodyBudget,
+    /// The permits for the console's Sessions.
+    sessions: Arc<Semaphore>,
 }
 
 impl FromRef<HttpState> for mpsc::Sender<NodeRequest> {
@@ -139,8 +165,8 @@ impl FromRef<HttpState> for mpsc::Sender<NodeRequest> {
 }
 
 /// Returns every served path with its handlers.
-fn routes() -> [(&'static str, MethodRouter<HttpState>); 12] {
-    [
+fn routes() -> Vec<(&'static str, MethodRouter<HttpState>)> {
+    let mut routes = vec![
         ("/tables/{table}/keys/{key}", get(keys::get).put(keys::put).delete(keys::delete)),
         ("/get", get(keys::get_default)),
         ("/put", get(keys::put_default).post(keys::put_default)),
@@ -153,7 +179,9 @@ fn routes() -> [(&'static str, MethodRouter<HttpState>); 12] {
         ("/metrics", get(metrics)),
         ("/series", get(series)),
         ("/openapi.json", get(description)),
-    ]
+    ];
+    routes.extend(console::routes());
+    routes
 }
 
 async fn serve_with_limits(
@@ -244,9 +272,9 @@ async fn handle_connection(
                     .insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             busy.store(false, Ordering::Relaxed);
-            // Responses describe the current state and must not be cached.
-            let never = HeaderValue::from_static("no-store");
-            response.headers_mut().insert(header::CACHE_CONTROL, never);
+            for (name, value) in RESPONSE_HEADERS {
+                response.headers_mut().insert(name, HeaderValue::from_static(value));
+            }
             Ok::<_, Infallible>(response)
         }
     });
@@ -380,6 +408,7 @@ mod tests {
                             drop(reply.send(Ok(Caller {
                                 address,
                                 user: None,
+                                acl: Arc::default(),
                                 is_authenticated: true,
                             })))
                         }
@@ -436,12 +465,12 @@ mod tests {
     #[test]
     fn status_metrics_and_series_are_served() {
         let node = |request| match request {
-            NodeRequest::Health(_) | NodeRequest::Admit(_) | NodeRequest::Command(_) => {}
             NodeRequest::Status(reply) => drop(reply.send(json!({ "node": 2 }))),
             NodeRequest::Metrics(reply) => drop(reply.send("quorate_up 1\n".to_owned())),
             NodeRequest::Series(reply) => {
                 drop(reply.send(vec![Sample { time: 9, reads: 7, ..Sample::default() }]));
             }
+            _ => {}
         };
         with_node(node, async |address| {
             assert_eq!(get(address, "/status").await, pair("200 OK", r#"{"node":2}"#));
@@ -464,7 +493,9 @@ mod tests {
         assert_eq!(described["info"]["version"], env!("CARGO_PKG_VERSION"));
         let described = described["paths"].as_object().expect("paths").keys();
         let mut described: Vec<&str> = described.map(String::as_str).collect();
-        let mut served = routes().map(|(path, _)| path);
+        let mut served: Vec<&str> = routes().into_iter().map(|(path, _)| path).collect();
+        // OpenAPI cannot describe a wildcard, and the page's own files are not an API.
+        served.retain(|path| !path.starts_with("/assets/"));
         described.sort_unstable();
         served.sort_unstable();
         assert_eq!(described, served);

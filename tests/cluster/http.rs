@@ -35,13 +35,13 @@ impl HttpReply {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    fn header(&self, name: &str) -> &str {
+    pub fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", String::as_str)
     }
 }
 
 /// Sends one request on a new connection and returns the response.
-fn request(
+pub fn request(
     port: u16,
     method: &str,
     path: &str,
@@ -49,7 +49,10 @@ fn request(
     body: &[u8],
 ) -> HttpReply {
     let mut stream = dial(port);
-    let mut head = format!("{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n");
+    let mut head = format!("{method} {path} HTTP/1.1\r\nconnection: close\r\n");
+    if !headers.iter().any(|(name, _)| *name == "host") {
+        head += "host: localhost\r\n";
+    }
     head += &format!("content-length: {}\r\n", body.len());
     headers.iter().for_each(|(name, value)| head += &format!("{name}: {value}\r\n"));
     stream.write_all(format!("{head}\r\n").as_bytes()).expect("the request head is sent");
@@ -88,7 +91,12 @@ impl Api {
     }
 
     pub fn at(port: u16) -> Api {
-        let description = request(port, "GET", "/openapi.json", &[], b"").json();
+        Api::with(port, &[])
+    }
+
+    /// Returns the client, and uses these headers to fetch the document.
+    pub fn with(port: u16, headers: &[(&str, &str)]) -> Api {
+        let description = request(port, "GET", "/openapi.json", headers, b"").json();
         Api { port, description }
     }
 
@@ -191,7 +199,8 @@ fn routes_match_the_openapi_document() {
     let cluster = Cluster::start_in_memory_with(TABLES);
     let api = Api::of(&cluster, 2);
     assert_eq!(api.get("/put?key=user:7&value=Ada").status, 200);
-    let mut requests = 0;
+    api.put("/tables/0/keys/user:7", "Ada");
+    let (mut requests, console) = (0, ("quorate-console", "1"));
     for (form, item) in api.description["paths"].as_object().expect("paths") {
         let mut example = form.clone();
         for parameter in item["parameters"].as_array().into_iter().flatten() {
@@ -215,14 +224,18 @@ fn routes_match_the_openapi_document() {
             }
             let contents = operation["requestBody"]["content"].as_object();
             let (kind, body) = contents.and_then(|contents| contents.iter().next()).unzip();
-            let body = body.map_or("", |body| body["example"].as_str().expect("an example"));
-            let headers = kind.map(|kind| ("content-type", kind.as_str()));
+            let body = body.map_or(String::new(), |body| match &body["example"] {
+                Value::String(text) => text.clone(),
+                json => json.to_string(),
+            });
+            let kind = kind.map(|kind| ("content-type", kind.as_str()));
+            let headers: Vec<_> = kind.into_iter().chain([console]).collect();
             let method = method.to_ascii_uppercase();
             let answer = api.send(&method, &path, headers.as_slice(), body.as_bytes());
             assert!((200..300).contains(&answer.status), "{method} {path}: {answer:?}");
             requests += 1;
         }
-        let refused = request(api.port, "PATCH", &example, &[], b"");
+        let refused = request(api.port, "PATCH", &example, &[console], b"");
         assert_eq!(refused.status, 405, "{example}: {refused:?}");
         let mut allowed: BTreeSet<String> = described.map(str::to_ascii_uppercase).collect();
         if allowed.contains("GET") {

@@ -70,6 +70,16 @@ impl Rights {
         self.selectors().any(|selector| allows_topic(selector, kind, name))
     }
 
+    /// Returns whether the key patterns allow reading this key. The console shows no other names.
+    pub fn allow_reading(&self, key: &[u8]) -> bool {
+        self.selectors().any(|selector| selector.allows_key(key, KeyUse::READ))
+    }
+
+    /// Returns whether the key patterns allow reading every key.
+    pub fn allow_reading_all(&self) -> bool {
+        self.selectors().any(Selector::reads_all_keys)
+    }
+
     /// Returns the rules that grant these permissions to a new user.
     pub fn describe(&self) -> Vec<u8> {
         let mut text = self.root.describe();

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The version of the protocol between nodes. Nodes with different versions reject each other.
-pub const PROTOCOL_VERSION: u32 = 16;
+pub const PROTOCOL_VERSION: u32 = 17;
 
 /// The handshake message with which a node identifies itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -378,6 +378,13 @@ impl Config {
         self.nodes.iter().find(|node| node.id == id)
     }
 
+    /// Returns the URL of a node's web console, or `None` if the node has no HTTP port.
+    pub fn console_url(&self, node: &Node) -> Option<String> {
+        let is_encrypted = self.security.tls.as_ref().is_some_and(|tls| tls.http);
+        let scheme = if is_encrypted { "https" } else { "http" };
+        (node.http != 0).then(|| format!("{scheme}://{}/", node.address(Service::Http)))
+    }
+
     /// Returns all tables, by index.
     pub fn tables(&self) -> &[Table] {
         &self.tables

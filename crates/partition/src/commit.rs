@@ -77,7 +77,10 @@ impl<M: StateMachine> Partition<M> {
                 self.follower_reads.push((*follower_read, now.mono))
             }
             ToPartition::Busy { txn } => self.on_busy(txn),
-            ToPartition::Prepare(prepare) => self.on_prepare(prepare, ticket, now, effects),
+            ToPartition::Prepare(prepare) => {
+                self.operations += 1;
+                self.on_prepare(prepare, ticket, now, effects)
+            }
             ToPartition::Decide(decide) => self.on_decide(decide, now, effects),
             ToPartition::Confirm { txn, term } => self.on_confirm(txn, term, now, effects),
             ToPartition::Poll { txn, requester } => self.on_poll(txn, requester, now, effects),

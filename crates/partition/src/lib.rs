@@ -355,6 +355,7 @@ pub struct Partition<M> {
     evictions: ProposedEvictions,
     /// Whether the keys exist only in the leader's memory. See [`leader_only`].
     is_leader_only: bool,
+    operations: u64,
 }
 
 impl<M: StateMachine> Partition<M> {
@@ -366,6 +367,11 @@ impl<M: StateMachine> Partition<M> {
             self.term = Term(incarnation.0);
             self.replica.reset_watches(incarnation);
         }
+    }
+
+    /// Returns the number of operations, script calls and prepares that this replica has received.
+    pub fn operations(&self) -> u64 {
+        self.operations
     }
 
     /// Creates an empty, unreplicated in-memory partition, served by incarnation `incarnation` of
@@ -440,6 +446,7 @@ impl<M: StateMachine> Partition<M> {
             backup_pulled: 0,
             evictions: ProposedEvictions::default(),
             is_leader_only: false,
+            operations: 0,
         }
     }
 
@@ -511,6 +518,7 @@ impl<M: StateMachine> Partition<M> {
         if !self.is_led_here() {
             return ExecuteStatus::NotLeader;
         }
+        self.operations += 1;
         if !self.locks.is_empty() && self.blocks(op) {
             let lock_requests = locks_for_ops::<M>(std::iter::once(*op));
             let Some(refusal) = self.fail_fast_reason(&lock_requests) else {

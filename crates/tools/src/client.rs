@@ -25,6 +25,12 @@ use std::io::{self, BufRead, IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+/// Formats the reply to `command` as redis-cli does on a terminal.
+pub fn format_reply(reply: &quorate_resp::Value, command: &[&[u8]]) -> Vec<u8> {
+    let command: Vec<Vec<u8>> = command.iter().map(|arg| arg.to_vec()).collect();
+    print::print(reply, &command, Style::Terminal)
+}
+
 /// The maximum number of lines in the history.
 const HISTORY_LINES: usize = 1000;
 

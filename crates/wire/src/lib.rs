@@ -25,6 +25,7 @@ use quorate_cluster::availability::AvailabilityReport;
 use quorate_cluster::barrier::Hello;
 use quorate_cluster::link::BusyTimestamp;
 use quorate_cluster::topology::Placement;
+use quorate_console::report::ConsoleMessage;
 use quorate_pubsub::PublishedMessage;
 use quorate_pubsub::updates::SubscriptionUpdate;
 use quorate_store::eviction::CacheRoom;
@@ -158,6 +159,8 @@ pub enum Packet {
     LowMemory(AlarmScope),
     /// The room in each of the sender's replicated tables that evict. Sent ten times per second.
     CacheRooms(Vec<CacheRoom>),
+    /// A request for the data of the web console, or its response. Sent only while a console is open.
+    Console(ConsoleMessage),
 }
 
 /// The data from which a receiver decides whether a prepare's Coordinator still waits for the vote.
@@ -427,6 +430,8 @@ impl Packet {
             | Packet::Available(_)
             | Packet::LowMemory(_)
             | Packet::CacheRooms(_)
+            // The console uses ids only to look up entries, and its arithmetic saturates.
+            | Packet::Console(_)
             | Packet::Busy(_) => Ok(()),
         }
     }

@@ -1,6 +1,6 @@
 //! The Bucket's handlers for user and authentication messages, which delegate to its worker state.
 
-use super::{AuthenticateHttp, Bucket, SetUsers, ShowDenials};
+use super::{AuthenticateHttp, Bucket, ConnectConsole, SetUsers, ShowDenials};
 use crate::actors::session;
 use actix::{Context, Handler, MessageResult};
 
@@ -30,6 +30,16 @@ impl Handler<AuthenticateHttp> for Bucket {
     fn handle(&mut self, AuthenticateHttp(admit): AuthenticateHttp, _: &mut Context<Self>) {
         if let Some(worker) = &self.worker {
             actix_rt::spawn(session::admit(admit, worker.clone()));
+        }
+    }
+}
+
+impl Handler<ConnectConsole> for Bucket {
+    type Result = ();
+
+    fn handle(&mut self, ConnectConsole(request, id): ConnectConsole, _: &mut Context<Self>) {
+        if let Some(worker) = &self.worker {
+            actix_rt::spawn(session::serve_console(request, id, worker.clone()));
         }
     }
 }

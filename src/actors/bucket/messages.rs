@@ -6,7 +6,7 @@ use crate::actors::peer::{self, Peer};
 use crate::actors::router::Router;
 use crate::actors::wal_writer::WalHandle;
 use crate::actors::worker::Feed;
-use crate::net::http::Command;
+use crate::net::http::{Command, SessionRequest};
 use crate::net::listen::LooseStream;
 use actix::{Addr, Message};
 use bytes::Bytes;
@@ -317,6 +317,11 @@ pub struct AuthenticateHttp(pub crate::net::http::Admit);
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct RunHttpCommand(pub Command);
+
+/// Starts a Session for the web console, with this client id.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct ConnectConsole(pub SessionRequest, pub u64);
 
 /// A node-wide query such as `CLIENT LIST`, which each Bucket answers for its own thread.
 #[derive(Message)]

@@ -88,6 +88,12 @@ pub struct PartitionReport {
     pub followers: Vec<FollowerReport>,
     /// The number of items in all tables.
     pub items: usize,
+    /// The number of items in each table.
+    #[serde(skip)]
+    pub table_items: [u64; TABLES],
+    /// The number of operations that the replica has served.
+    #[serde(skip)]
+    pub operations: u64,
     /// The size of all tables, in bytes.
     pub bytes: usize,
     /// The number of unresolved intents and transaction outcomes.
@@ -204,6 +210,8 @@ impl PartitionReport {
             since_snapshot: 0,
             followers: Vec::new(),
             items: TableIndex::all().map(|table| tables.len(table)).sum(),
+            table_items: [0; TABLES],
+            operations: partition.operations(),
             bytes: tables.bytes(),
             unresolved: replica.intents().len() + replica.outcomes().len(),
             idle: partition.is_idle(),
@@ -213,6 +221,9 @@ impl PartitionReport {
                 [token, digest].map(|number| format!("{number:016x}"))
             }),
         };
+        for table in TableIndex::all() {
+            report.table_items[table.index()] = tables.len(table) as u64;
+        }
         let Some(pipeline) = partition.pipeline() else { return report };
         let group = pipeline.group();
         report.role = match group.role() {

@@ -158,16 +158,23 @@ pub(super) async fn serve_web(
     listener: TcpListener,
     requests: mpsc::Sender<http::NodeRequest>,
     config: Arc<Config>,
-    host: String,
+    own: quorate_config::Node,
     credentials: LatestCredentials,
 ) {
     let limits = &config.limits;
     let table = |table: &Table| {
-        let has_siblings = table.class.is_eventual() && table.conflict != Conflict::Merge;
-        (table.name.clone(), has_siblings)
+        let kind = match table.conflict {
+            _ if !table.class.is_eventual() => http::TableKind::Strong,
+            Conflict::Merge => http::TableKind::Merged,
+            _ => http::TableKind::Siblings,
+        };
+        (table.name.clone(), kind)
     };
     let catalog = http::Catalog {
-        host,
+        cluster: config.cluster().to_owned(),
+        node: own.id.0,
+        client_address: own.address(Service::Client),
+        host: own.host,
         tables: config.tables().iter().map(table).collect(),
         default_table: config.http_table,
         value_bytes_max: limits.value,

@@ -4,6 +4,7 @@
 use super::listeners::{ConnectionLimiter, HTTP_QUEUE, Ports, accept_clients, open_all, serve_web};
 use super::{Node, NodeEnv, NodeSecurity, ThreadLayout};
 use crate::actors::bucket::{self, Bucket};
+use crate::actors::console::Console;
 use crate::actors::coordinator::{self, Coordinator, LoggedReplica, ReplicaFactory, Replicas};
 use crate::actors::lock_manager::{self, LockManager};
 use crate::actors::memory_alarm;
@@ -139,6 +140,8 @@ pub async fn start(
         plan.setup.connected.clone(),
         plan.setup.clients_max.clone(),
     );
+    let console =
+        Console::new(&plan.config, id, topology.placement(), actors.peers.clone(), env.clock);
     let router = Router::new(
         id,
         topology,
@@ -151,6 +154,7 @@ pub async fn start(
         users.start(),
         actors.disk.clone(),
         sentinel.map(Actor::start),
+        console.start(),
     );
     plan.start_watchdog(router.clone(), log_counts.clone());
     let connected = plan.setup.connected.clone();
@@ -182,8 +186,7 @@ pub async fn start(
         actix_rt::spawn(peer::accept(peers, router.clone(), config.clone(), credentials, refused));
     }
     if let Some(web) = web {
-        let host = plan.own.host.clone();
-        actix_rt::spawn(serve_web(web, http_sender, config.clone(), host, credentials));
+        actix_rt::spawn(serve_web(web, http_sender, config.clone(), plan.own.clone(), credentials));
     }
     let memory = plan.setup.memory.clone();
     actix_rt::spawn(memory_alarm::monitor(config.clone(), env, router.clone(), memory));

@@ -6,6 +6,7 @@
 use super::requests::fail;
 use super::{Peer, SendPacket};
 use crate::actors::bucket::{self, Failure, PubSubAck};
+use crate::actors::console::ConsoleReceived;
 use crate::actors::coordinator;
 use crate::actors::router::Router;
 use crate::actors::snapshot_store;
@@ -153,6 +154,9 @@ impl Peer {
                 None => self.close(stream, "peer requested a relay to an invalid destination", ctx),
             },
             Packet::Users(gossip) => router.users.do_send(users::UsersMessage(self.other, *gossip)),
+            Packet::Console(message) => {
+                router.console.do_send(ConsoleReceived(self.other, message))
+            }
             Packet::Available(report) => {
                 router.notify_sentinel(AvailabilityEvent::Reported(self.other, report));
             }

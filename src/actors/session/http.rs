@@ -19,8 +19,8 @@ use quorate_commands::reply::Reply;
 use quorate_commands::spec::{self, Spec, WRITE};
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, LazyLock};
 use std::task::Poll;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -37,13 +37,23 @@ pub async fn admit(admit: Admit, worker: Rc<WorkerState>) {
         address,
         is_authenticated: is_certified
             || user.as_ref().is_none_or(|user| !user.takes_any_password()),
-        user: user.map(|user| user.name().clone()),
+        user: user.as_ref().map(|user| user.name().clone()),
+        acl: user.unwrap_or_else(token_user),
     };
     tokio::select! {
         biased;
         found = identify(proof, is_for_keys, client, &worker) => drop(reply.send(found.map(caller))),
         () = reply.closed() => {}
     }
+}
+
+/// Returns the permissions of the HTTP token in the console: all keys, but no administration.
+fn token_user() -> Arc<User> {
+    static USER: LazyLock<Arc<User>> = LazyLock::new(|| {
+        let rules = b"on ~* +@read +@write -@dangerous +info +ping";
+        Arc::new(User::parse(b"(token)", rules).unwrap_or_default())
+    });
+    USER.clone()
 }
 
 async fn identify(

@@ -1,5 +1,13 @@
-//! Authentication of HTTP requests, which happens before the body is read. The health endpoints are
-//! exempt.
+//! Authentication of HTTP requests, which happens before the body is read. The health endpoints and
+//! the console's static files are exempt.
+//!
+//! A page on another site can make a browser send requests, even to a node that needs no password.
+//! Two checks stop it:
+//!
+//! | Attack | Check |
+//! | --- | --- |
+//! | A cross-site request to the console's API | The request needs the header [`CONSOLE_HEADER`]. A browser sends it to another site only after a CORS preflight, which this server never grants. |
+//! | DNS rebinding | A browser without credentials must use the node's own host name. |
 
 use super::response::HttpError;
 use super::{HttpState, NodeRequest};
@@ -13,10 +21,16 @@ use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_acl::password::PasswordHash;
+use quorate_acl::user::User;
+use quorate_commands::argv::ArgvBuf;
+use quorate_commands::spec;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::oneshot;
+
+/// The header that every request to the console's API must have, with any value.
+const CONSOLE_HEADER: &str = "quorate-console";
 
 /// The client side of an HTTP connection.
 #[derive(Clone, Debug)]
@@ -54,7 +68,8 @@ pub struct Admit {
     pub address: SocketAddr,
     /// The credentials that the client presented.
     pub proof: ClientCredentials,
-    /// Whether the request accesses keys, as opposed to node status or metrics.
+    /// Whether the request accesses keys or the console, as opposed to node status or metrics.
+    /// The user's permissions are then checked later, for each command or view.
     pub is_for_keys: bool,
     /// The channel for the result: the caller's identity, or the text of a RESP error.
     pub reply: oneshot::Sender<Result<Caller, String>>,
@@ -69,9 +84,28 @@ pub struct Caller {
     /// access to the whole HTTP API, or for a client certificate on a request that accesses no
     /// keys.
     pub user: Option<Arc<[u8]>>,
-    /// Whether the caller authenticated with a secret or a certificate. If not, its key requests
-    /// are checked for DNS rebinding.
+    /// The caller's permissions in the console: those of `user`, or the fixed ones of the token.
+    pub acl: Arc<User>,
+    /// Whether the caller authenticated with a secret or a certificate. If not, its requests are
+    /// checked for DNS rebinding.
     pub is_authenticated: bool,
+}
+
+impl Caller {
+    /// Checks that the caller may run a command, which must have a valid number of arguments.
+    ///
+    /// # Errors
+    /// The text of a RESP error.
+    pub fn check<A: AsRef<[u8]>>(&self, command: &[A]) -> Result<(), String> {
+        let args: ArgvBuf = command.iter().map(AsRef::as_ref).collect();
+        let spec = spec::find(args.argv()).ok_or("ERR unknown command")?;
+        self.acl.rights().check(spec, args.argv()).map_err(|denial| denial.error(self.acl.name()))
+    }
+
+    /// Returns whether the caller may run a command.
+    pub fn may<A: AsRef<[u8]>>(&self, command: &[A]) -> bool {
+        self.check(command).is_ok()
+    }
 }
 
 pub(super) async fn admit(
@@ -85,7 +119,17 @@ pub(super) async fn admit(
         is_busy.store(true, Ordering::Relaxed);
         return Ok(next.run(request).await);
     }
-    let is_for_keys = matches!(path, "/get" | "/put") || path.starts_with("/tables/");
+    if super::console::is_file(path) {
+        return Ok(next.run(request).await);
+    }
+    let is_for_console = path.starts_with("/api/");
+    // This check comes first, so that another site cannot cause failed logins either.
+    if is_for_console && !request.headers().contains_key(CONSOLE_HEADER) {
+        let text = "missing header: requests to the console's API need Quorate-Console: 1";
+        return Err(HttpError::new(StatusCode::FORBIDDEN, text));
+    }
+    let is_for_keys =
+        is_for_console || matches!(path, "/get" | "/put") || path.starts_with("/tables/");
     let proof = authorization(request.headers())
         .or(common_name.map(ClientCredentials::Certificate))
         .unwrap_or(ClientCredentials::None);
@@ -96,13 +140,11 @@ pub(super) async fn admit(
         .await
         .map_err(|_| silent())?;
     let caller = replied.await.map_err(|_| silent())?.map_err(HttpError::from_command_error)?;
-    if is_for_keys
-        && !caller.is_authenticated
-        && is_dns_rebinding(request.headers(), &site.catalog.host)
-    {
+    if !caller.is_authenticated && is_dns_rebinding(request.headers(), &site.catalog.host) {
         return Err(HttpError::new(
             StatusCode::FORBIDDEN,
-            "browser requests must use this node's own host name",
+            "without a password, browser requests must use this node's own host name, localhost, \
+             or an IP address",
         ));
     }
     is_busy.store(true, Ordering::Relaxed);

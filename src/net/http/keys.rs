@@ -17,6 +17,7 @@ use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
 use quorate_base::ids::TableIndex;
 use quorate_store::number::parse_int;
+use serde::Serialize;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -46,11 +47,17 @@ pub struct Command {
 /// The table metadata and limits that the HTTP API needs.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
-    /// This node's host name. To prevent DNS rebinding, unauthenticated browsers may access keys
+    /// The cluster's name.
+    pub cluster: String,
+    /// This node's id.
+    pub node: u16,
+    /// This node's host and port for Redis clients.
+    pub client_address: String,
+    /// This node's host name. To prevent DNS rebinding, unauthenticated browsers may read data
     /// only through this name, `localhost` or an IP address.
     pub host: String,
-    /// For each table index, the table's optional name and whether its keys may have siblings.
-    pub tables: Vec<(Option<String>, bool)>,
+    /// For each table index, the table's optional name and its kind.
+    pub tables: Vec<(Option<String>, TableKind)>,
     /// The table that `/get` and `/put` use.
     pub default_table: TableIndex,
     /// The maximum size of a value, in bytes.
@@ -60,9 +67,21 @@ pub struct Catalog {
     pub held_bytes_max: usize,
 }
 
+/// The way in which a table stores the value of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TableKind {
+    /// One value of any type.
+    Strong,
+    /// All concurrently written strings.
+    Siblings,
+    /// One value into which concurrent writes are merged.
+    Merged,
+}
+
 impl Catalog {
     /// Looks up a table by name or number.
-    fn find(&self, name: &str) -> Result<TableIndex, HttpError> {
+    pub(super) fn find(&self, name: &str) -> Result<TableIndex, HttpError> {
         let named = self.tables.iter().position(|(known, _)| known.as_deref() == Some(name));
         let is_number = name.bytes().all(|byte| byte.is_ascii_digit());
         let index = named.or_else(|| name.parse().ok().filter(|_| is_number));
@@ -76,7 +95,11 @@ impl Catalog {
     }
 
     fn has_siblings(&self, table: TableIndex) -> bool {
-        self.tables.get(table.index()).is_some_and(|(_, has_siblings)| *has_siblings)
+        self.kind(table) == TableKind::Siblings
+    }
+
+    pub(super) fn kind(&self, table: TableIndex) -> TableKind {
+        self.tables.get(table.index()).map_or(TableKind::Strong, |(_, kind)| *kind)
     }
 }
 
@@ -203,7 +226,9 @@ fn reject_cross_site(headers: &HeaderMap) -> Result<(), HttpError> {
             host.is_none() || host != text("host")
         }),
     };
-    match is_foreign {
+    // A browser marks a prefetch that another site has requested as if the user had typed the URL.
+    let is_prefetch = text("sec-purpose").or(text("purpose")).is_some();
+    match is_foreign || is_prefetch {
         true => Err(HttpError::new(StatusCode::FORBIDDEN, "cross-site writes are not allowed")),
         false => Ok(()),
     }
@@ -219,7 +244,7 @@ fn target(uri: &Uri, site: &HttpState) -> Result<(TableIndex, Vec<u8>), HttpErro
     Ok((site.catalog.find(&String::from_utf8_lossy(&table))?, key))
 }
 
-fn read_query<const N: usize>(
+pub(super) fn read_query<const N: usize>(
     uri: &Uri,
     known: [&str; N],
 ) -> Result<[Option<Vec<u8>>; N], HttpError> {
@@ -266,7 +291,7 @@ fn too_long(bytes_max: usize) -> HttpError {
 
 /// Reads a body of at most `bytes_max` bytes. A longer body is rejected before reading if it
 /// declares its length, and otherwise as soon as it exceeds the limit.
-async fn read(
+pub(super) async fn read(
     body: Body,
     bytes_max: usize,
     held: &mut BodyReservation,

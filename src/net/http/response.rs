@@ -52,7 +52,7 @@ impl HttpError {
     }
 
     /// Returns the error for a reply that has the wrong type or cannot be parsed.
-    fn invalid_reply() -> HttpError {
+    pub(super) fn invalid_reply() -> HttpError {
         HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, "invalid reply from the node")
     }
 }
@@ -93,9 +93,9 @@ pub(super) fn value(
     }
 }
 
-/// Returns the raw value as the body. `nosniff` stops browsers from rendering it as a page.
+/// Returns the raw value as the body.
 fn plain(value: Vec<u8>, kind: &'static str, held: &BodyBudget) -> Result<Response, HttpError> {
-    let head = [(header::CONTENT_TYPE, kind), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
+    let head = [(header::CONTENT_TYPE, kind)];
     Ok((head, Body::from(held.charge(value)?)).into_response())
 }
 

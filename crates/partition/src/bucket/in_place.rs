@@ -139,9 +139,12 @@ impl<M: StateMachine> InPlace<'_, M> {
 
     /// Finishes the batch with the replies of the scripts that ran, and parks it if any reply waits
     /// for the log.
-    pub fn end(self, batch: Batch, replies: Replies) -> Executed {
+    pub fn end(mut self, batch: Batch, replies: Replies) -> Executed {
         self.bucket.counts.batches += 1;
         self.bucket.counts.operations += replies.len() as u64;
+        if let Some(home) = self.partition(self.home) {
+            home.operations += replies.len() as u64;
+        }
         if self.holes == 0 {
             return Executed::Done(batch, replies);
         }

@@ -1,0 +1,246 @@
+//! The JSON that the browser polls: the overview, the series, the partitions and the events.
+
+use crate::collector::Collector;
+use crate::health::{self, ClusterHealth, NodeCondition, NodeObservation, TableLayout};
+use crate::report::{NodePhase, NodeStatus, ReplicaRole, ReplicaStatus};
+use crate::series;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// A view of the whole cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterView {
+    /// The cluster's health and its nodes.
+    Overview,
+    /// The charts' points after this second.
+    Series(u64),
+    /// Every replica of every partition.
+    Partitions,
+    /// The timeline of events.
+    Events {
+        /// Whether the user may see the values of settings.
+        shows_settings: bool,
+    },
+}
+
+/// The parts of the cluster that the configuration fixes.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterLayout {
+    /// The cluster's name.
+    pub name: String,
+    /// The node that renders the views.
+    pub own: u16,
+    /// The nodes, ordered by id.
+    pub nodes: Vec<NodeAddresses>,
+    /// The partitions as users know them: an eventual partition appears once.
+    pub partitions: Vec<PartitionLayout>,
+    /// The tables, for the assessment of health.
+    pub tables: Vec<TableLayout>,
+}
+
+/// The addresses of a node.
+#[derive(Clone, Debug, Default)]
+pub struct NodeAddresses {
+    /// The node's id.
+    pub id: u16,
+    /// The host and port for Redis clients.
+    pub client: String,
+    /// The host and port for HTTP, if the node has one.
+    pub http: Option<String>,
+}
+
+/// A partition and the placement of its replicas.
+#[derive(Clone, Debug, Default)]
+pub struct PartitionLayout {
+    /// The partition's id.
+    pub id: u16,
+    /// The tables that the partition stores.
+    pub tables: Vec<u8>,
+    /// Whether these tables are eventual.
+    pub is_eventual: bool,
+    /// The first and the last slot.
+    pub slots: (u16, u16),
+    /// Each replica's node, and the partition id under which that node reports it.
+    pub replicas: Vec<(u16, u16)>,
+}
+
+/// Renders a view from the collected reports.
+pub fn render(view: ClusterView, layout: &ClusterLayout, collector: &Collector, now: u64) -> Value {
+    let reports = CurrentReports { layout, collector, now };
+    let mut value = match view {
+        ClusterView::Overview => reports.overview(),
+        ClusterView::Series(since) => series::view(collector, since, now),
+        ClusterView::Partitions => reports.partitions(),
+        ClusterView::Events { shows_settings } => {
+            let events = collector.timeline.iter().rev().map(|entry| entry.view(shows_settings));
+            json!({ "events": events.collect::<Vec<_>>() })
+        }
+    };
+    value["now_ms"] = now.into();
+    value["missing"] = collector.missing(now).into();
+    value
+}
+
+/// The collected reports at one instant.
+struct CurrentReports<'a> {
+    layout: &'a ClusterLayout,
+    collector: &'a Collector,
+    now: u64,
+}
+
+impl CurrentReports<'_> {
+    fn overview(&self) -> Value {
+        let health = self.health();
+        let mut tables = BTreeMap::<u8, u64>::new();
+        let sources = self.layout.partitions.iter().filter_map(|partition| self.source(partition));
+        for (table, keys) in sources.flat_map(|(_, replica)| &replica.keys) {
+            let sum = tables.entry(*table).or_default();
+            *sum = sum.saturating_add(*keys);
+        }
+        // The assessment lists each replica of an eventual partition separately.
+        let known = |ids: &[u16]| -> Vec<u16> {
+            let all = self.layout.partitions.iter().map(|partition| partition.id);
+            all.filter(|id| ids.binary_search(id).is_ok()).collect()
+        };
+        let table = |(index, keys)| json!({ "index": index, "keys": keys });
+        json!({
+            "cluster": self.layout.name,
+            "node": self.layout.own,
+            "partitions": {
+                "total": self.layout.partitions.len(),
+                "unavailable": known(&health.unavailable),
+                "under_replicated": known(&health.under_replicated),
+            },
+            "health": health,
+            "keys": tables.values().copied().fold(0, u64::saturating_add),
+            "tables": tables.iter().map(table).collect::<Vec<_>>(),
+            "nodes": self.layout.nodes.iter().map(|node| self.node(node)).collect::<Vec<_>>(),
+        })
+    }
+
+    fn node(&self, node: &NodeAddresses) -> Value {
+        let history = self.collector.nodes.get(&node.id);
+        let latest = history.and_then(|history| history.samples.entries().back());
+        let status = |status: &NodeStatus| {
+            json!({
+                "version": status.version,
+                "uptime_ms": status.uptime_ms,
+                "clients": status.clients,
+                "leads": self.layout.partitions.iter()
+                    .filter(|partition| self.leader(partition) == Some(node.id))
+                    .count(),
+                "replicas": status.replicas.len(),
+                "commands_per_s": latest.map_or(0, |(_, sample)| sample.commands),
+                "memory": status.memory,
+                "memory_alarm": status.has_memory_alarm,
+                "disk_stalled": status.is_disk_stalled,
+            })
+        };
+        json!({
+            "id": node.id,
+            "address": node.client,
+            "http": node.http,
+            "state": self.collector.state(node.id, self.now),
+            "state_since_ms": history.and_then(|history| history.changed_at),
+            "status": self.collector.status(node.id, self.now).map(status),
+        })
+    }
+
+    fn partitions(&self) -> Value {
+        let health = self.health();
+        let partition = |partition: &PartitionLayout| {
+            let source = self.source(partition).map(|(_, replica)| replica);
+            let replicas = partition.replicas.iter().map(|(node, _)| self.cell(partition, *node));
+            json!({
+                "id": partition.id,
+                "tables": partition.tables,
+                "mode": if partition.is_eventual { "eventual" } else { "strong" },
+                "slots": partition.slots,
+                "state": match partition.id {
+                    id if health.unavailable.contains(&id) => "unavailable",
+                    id if health.under_replicated.contains(&id) => "under_replicated",
+                    _ => "healthy",
+                },
+                "leader": self.leader(partition),
+                "keys": source.map(ReplicaStatus::key_count),
+                "bytes": source.map(|replica| replica.bytes),
+                "ops_per_s": self.replicas(partition)
+                    .map(|(_, replica)| replica.ops_per_s)
+                    .reduce(u64::saturating_add),
+                "replicas": replicas.collect::<Vec<_>>(),
+            })
+        };
+        json!({
+            "nodes": self.layout.nodes.iter().map(|node| node.id).collect::<Vec<_>>(),
+            "partitions": self.layout.partitions.iter().map(partition).collect::<Vec<_>>(),
+        })
+    }
+
+    /// Returns one cell of the grid: the replica of a partition on a node.
+    fn cell(&self, partition: &PartitionLayout, node: u16) -> Value {
+        let replica = self.replicas(partition).find(|(at, _)| *at == node).map(|(_, one)| one);
+        let leader = self.source(partition).filter(|_| self.leader(partition).is_some());
+        let lag = leader.and_then(|(at, leader)| {
+            let follower = leader.state.followers.iter().find(|follower| follower.node == node);
+            if at == node { Some(0) } else { follower.map(|follower| follower.lag) }
+        });
+        let senders = self.replicas(partition).flat_map(|(_, one)| &one.state.peer_replicas);
+        let lag_ms = senders.filter(|peer| peer.node == Some(node)).map(|peer| peer.lag_ms).max();
+        json!({
+            "node": node,
+            "role": match replica {
+                None => json!("missing"),
+                Some(_) if partition.is_eventual => json!("replica"),
+                Some(replica) => json!(replica.role),
+            },
+            "lag": lag,
+            "lag_ms": lag_ms,
+            "keys": replica.map(ReplicaStatus::key_count),
+            "bytes": replica.map(|replica| replica.bytes),
+            "ops_per_s": replica.map(|replica| replica.ops_per_s),
+            "entries_per_s": replica.map(|replica| replica.entries_per_s),
+        })
+    }
+
+    fn health(&self) -> ClusterHealth {
+        let observe = |node: &NodeAddresses| {
+            let Some(status) = self.collector.status(node.id, self.now) else {
+                return NodeObservation { id: node.id, ..NodeObservation::default() };
+            };
+            NodeObservation {
+                id: node.id,
+                condition: match status.phase {
+                    NodePhase::Starting => NodeCondition::Starting,
+                    NodePhase::Stopping => NodeCondition::Stopping,
+                    NodePhase::Serving if status.is_disk_stalled => NodeCondition::DiskStalled,
+                    NodePhase::Serving if status.has_memory_alarm => NodeCondition::MemoryAlarm,
+                    NodePhase::Serving => NodeCondition::Up,
+                },
+                unreachable: status.unreachable.clone(),
+                replicas: status.replicas.iter().map(|replica| replica.state.clone()).collect(),
+            }
+        };
+        let nodes: Vec<_> = self.layout.nodes.iter().map(observe).collect();
+        health::assess(&self.layout.tables, &nodes)
+    }
+
+    /// Returns the partition's replicas that have a current report, each with its node.
+    fn replicas(&self, partition: &PartitionLayout) -> impl Iterator<Item = (u16, &ReplicaStatus)> {
+        partition.replicas.iter().filter_map(|&(node, id)| {
+            Some((node, self.collector.status(node, self.now)?.replica(id)?))
+        })
+    }
+
+    /// Returns the replica with the most recent data: the latest leader, or else the largest.
+    fn source(&self, partition: &PartitionLayout) -> Option<(u16, &ReplicaStatus)> {
+        self.replicas(partition).max_by_key(|(_, replica)| {
+            let is_leader = !partition.is_eventual && replica.role == ReplicaRole::Leader;
+            (is_leader.then_some(replica.state.term), replica.key_count())
+        })
+    }
+
+    fn leader(&self, partition: &PartitionLayout) -> Option<u16> {
+        let (node, replica) = self.source(partition).filter(|_| !partition.is_eventual)?;
+        (replica.role == ReplicaRole::Leader).then_some(node)
+    }
+}

@@ -1,0 +1,228 @@
+//! The Console actor: keeps this node's history for the web console, and collects the reports of
+//! all nodes while a browser polls. [`quorate_console`] makes the decisions.
+
+use super::peer::{Peer, SendPacket};
+use crate::net::http::{CONNECTIONS_MAX, ViewRequest};
+use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, SpawnHandle};
+use quorate_base::ids::{NodeId, Now, PartitionId};
+use quorate_cluster::slots::SlotRanges;
+use quorate_cluster::topology::Placement;
+use quorate_config::{Config, Mode, Node, Service};
+use quorate_console::collector::{Collector, LinkChange, RoundStep};
+use quorate_console::events::NodeEvent;
+use quorate_console::recorder::Recorder;
+use quorate_console::report::{ConsoleMessage, NodeStatus, ReportRequest};
+use quorate_console::series::LoadSample;
+use quorate_console::views::{self, ClusterLayout, NodeAddresses, PartitionLayout};
+use quorate_wire::Packet;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+/// The maximum number of requests that wait for a round. Further requests fail.
+const WAITING_MAX: usize = CONNECTIONS_MAX;
+
+/// The actor behind the console's views of the cluster.
+#[derive(Debug)]
+pub struct Console {
+    layout: ClusterLayout,
+    peers: BTreeMap<NodeId, Addr<Peer>>,
+    clock: fn() -> Now,
+    started: Now,
+    recorder: Recorder,
+    collector: Collector,
+    waiting: VecDeque<ViewRequest>,
+    timer: Option<SpawnHandle>,
+}
+
+/// A browser's request for a view.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct ShowView(pub ViewRequest);
+
+/// This node's status and load, which the Metrics actor sends once a second.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Sampled(pub NodeStatus, pub LoadSample);
+
+/// An event for this node's history.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Occurred(pub NodeEvent);
+
+/// A change of the link to another node.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct LinkChanged(pub NodeId, pub LinkChange);
+
+/// A message from another node's Console.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct ConsoleReceived(pub NodeId, pub ConsoleMessage);
+
+impl Console {
+    /// Creates the actor for node `own`.
+    pub fn new(
+        config: &Config,
+        own: NodeId,
+        placement: &Placement,
+        peers: BTreeMap<NodeId, Addr<Peer>>,
+        clock: fn() -> Now,
+    ) -> Console {
+        let started = clock();
+        Console {
+            layout: layout(config, own, placement),
+            peers,
+            clock,
+            started,
+            recorder: Recorder::new(own.0, started.wall.0),
+            collector: Collector::new(own.0, config.nodes().iter().map(|node| node.id.0)),
+            waiting: VecDeque::new(),
+            timer: None,
+        }
+    }
+
+    /// Returns the time in ms since the Unix epoch, ignoring steps of the wall clock since startup.
+    fn now(&self) -> u64 {
+        self.started.wall.0 + (self.clock)().mono.saturating_sub(self.started.mono)
+    }
+
+    /// Serves the waiting requests for as long as the collector allows.
+    fn advance(&mut self, ctx: &mut Context<Self>) {
+        if let Some(timer) = self.timer.take() {
+            ctx.cancel_future(timer);
+        }
+        while !self.waiting.is_empty() {
+            let now = self.now();
+            match self.collector.step(now) {
+                RoundStep::Request(requests) => {
+                    for (node, request) in requests {
+                        self.send(NodeId(node), ConsoleMessage::Request(request), ctx);
+                    }
+                }
+                RoundStep::Wait(ms) => {
+                    self.timer = Some(ctx.run_later(Duration::from_millis(ms), |console, ctx| {
+                        console.timer = None;
+                        console.advance(ctx);
+                    }));
+                    return;
+                }
+                RoundStep::Serve => {
+                    let Some(ViewRequest { view, reply }) = self.waiting.pop_front() else {
+                        return;
+                    };
+                    // The browser may have disconnected.
+                    let _ = reply.send(views::render(view, &self.layout, &self.collector, now));
+                }
+            }
+        }
+    }
+
+    /// Sends a message to a node's Console, which may be this one.
+    fn send(&self, to: NodeId, message: ConsoleMessage, ctx: &mut Context<Self>) {
+        match self.peers.get(&to) {
+            Some(peer) => peer.do_send(SendPacket(Packet::Console(message))),
+            None => ctx.notify(ConsoleReceived(to, message)),
+        }
+    }
+
+    fn respond(&self, to: NodeId, request: &ReportRequest, ctx: &mut Context<Self>) {
+        let report = self.recorder.report(request, self.now());
+        self.send(to, ConsoleMessage::Report(Box::new(report)), ctx);
+    }
+}
+
+fn layout(config: &Config, own: NodeId, placement: &Placement) -> ClusterLayout {
+    let slot_ranges = SlotRanges::new(config.partitions());
+    let partition = |id: PartitionId| {
+        let class = config.class_of(id);
+        let slots = slot_ranges.slots_of(PartitionId(id.0 % config.partitions()));
+        let class_index = usize::from(id.0 / config.partitions());
+        let tables = config.tables().iter().map(|table| table.index);
+        let tables = tables.filter(|table| config.class_of_table(*table) == class_index);
+        let copies = std::iter::once(id).chain(config.peer_partitions(id));
+        let nodes = |copy: PartitionId| placement.replicas(copy).iter().map(move |n| (n.0, copy.0));
+        let mut replicas: Vec<_> = copies.flat_map(nodes).collect();
+        replicas.sort_unstable();
+        PartitionLayout {
+            id: id.0,
+            tables: tables.map(Into::into).collect(),
+            is_eventual: class.is_eventual(),
+            slots: (*slots.start(), *slots.end()),
+            replicas,
+        }
+    };
+    let is_first =
+        |id: &PartitionId| !matches!(config.class_of(*id).mode, Mode::Eventual { copy: 1.. });
+    let addresses = |node: &Node| NodeAddresses {
+        id: node.id.0,
+        client: node.address(Service::Client),
+        http: (node.http != 0).then(|| node.address(Service::Http)),
+    };
+    ClusterLayout {
+        name: config.cluster().to_owned(),
+        own: own.0,
+        nodes: config.nodes().iter().map(addresses).collect(),
+        partitions: (0..config.groups()).map(PartitionId).filter(is_first).map(partition).collect(),
+        tables: super::layout::layout(config),
+    }
+}
+
+impl Actor for Console {
+    type Context = Context<Self>;
+}
+
+impl Handler<ShowView> for Console {
+    type Result = ();
+
+    fn handle(&mut self, ShowView(request): ShowView, ctx: &mut Context<Self>) {
+        self.waiting.retain(|earlier| !earlier.reply.is_closed());
+        if self.waiting.len() < WAITING_MAX {
+            self.waiting.push_back(request);
+            self.advance(ctx);
+        }
+    }
+}
+
+impl Handler<Sampled> for Console {
+    type Result = ();
+
+    fn handle(&mut self, Sampled(status, load): Sampled, _: &mut Context<Self>) {
+        let now = self.now();
+        let status = NodeStatus { uptime_ms: now - self.started.wall.0, ..status };
+        self.recorder.record_sample(status, load, now);
+    }
+}
+
+impl Handler<Occurred> for Console {
+    type Result = ();
+
+    fn handle(&mut self, Occurred(event): Occurred, _: &mut Context<Self>) {
+        self.recorder.record_event(event, self.now());
+    }
+}
+
+impl Handler<LinkChanged> for Console {
+    type Result = ();
+
+    fn handle(&mut self, LinkChanged(node, change): LinkChanged, ctx: &mut Context<Self>) {
+        let now = self.now();
+        if let Some(event) = self.collector.on_link(node.0, change, now) {
+            self.recorder.record_event(event, now);
+        }
+        self.advance(ctx);
+    }
+}
+
+impl Handler<ConsoleReceived> for Console {
+    type Result = ();
+
+    fn handle(&mut self, ConsoleReceived(from, message): ConsoleReceived, ctx: &mut Context<Self>) {
+        match message {
+            ConsoleMessage::Request(request) => self.respond(from, &request, ctx),
+            ConsoleMessage::Report(report) => {
+                self.collector.on_report(from.0, *report, self.now());
+                self.advance(ctx);
+            }
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! Sessions for the web console's key browser and prompt.
+//!
+//! The HTTP handler holds the other end of a socket pair, and acts as an ordinary RESP3 client. The
+//! Session starts logged in as the user that the HTTP request has authenticated.
+
+use super::{Session, forget_topics, forget_watched};
+use crate::actors::worker::{OutputBuffer, WorkerState};
+use crate::net::http::SessionRequest;
+use crate::net::listen::TcpStream;
+use quorate_commands::client::Client;
+use quorate_transport::stream::Stream;
+use std::io;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+
+const USER_CHANGED: &[u8] = b"-TRYAGAIN the user has changed: the command was not executed\r\n";
+
+/// Serves the commands of one HTTP request, as the client `id`.
+pub async fn serve_console(request: SessionRequest, id: u64, worker: Rc<WorkerState>) {
+    if let Err(error) = run(request, id, worker).await {
+        log::debug!(target: "session", "console client {id}: {error}");
+    }
+}
+
+async fn run(request: SessionRequest, id: u64, worker: Rc<WorkerState>) -> io::Result<()> {
+    let SessionRequest { caller, table, stream } = request;
+    let (stream, half) = Stream::Plain(TcpStream::from_std(stream)?).split();
+    let client = Client {
+        name: "console".to_owned(),
+        table,
+        resp3: true,
+        ..Client::new(id, caller.address.to_string(), String::new(), worker.setup.steady())
+    };
+    // The console works at `maxclients` too. The registration decrements the count when it ends.
+    worker.setup.connected.fetch_add(1, Ordering::Relaxed);
+    let place = worker.register(&client);
+    let output = Rc::new(OutputBuffer::new(half, place.entry.clone(), worker.clone()));
+    *place.entry.output.borrow_mut() = Rc::downgrade(&output);
+    output.set_resp3(true);
+    // The user may have been changed since the request was admitted.
+    if caller.user.as_ref().is_some_and(|name| worker.users().get(name) != Some(&caller.acl)) {
+        return output.send(USER_CHANGED);
+    }
+    worker.log_in(&place.entry, Some(caller.acl), None);
+    let mut session = Session::new(stream, output.clone(), client, worker, place.entry.clone());
+    let served = output.flush_during(session.run()).await;
+    forget_watched(&mut session.state, &session.worker);
+    forget_topics(&mut session.state, &session.worker);
+    served
+}

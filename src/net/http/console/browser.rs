@@ -1,0 +1,308 @@
+//! The key browser: pages of a table's keys, and pages of one key's value.
+//!
+//! `SCAN` ignores a user's key patterns, as in Redis. The browser therefore removes the keys that
+//! the user may not read.
+
+use super::connection::Connection;
+use super::{ApiResult, Site, number};
+use crate::net::http::keys::{TableKind, read_query};
+use crate::net::http::response::{HttpError, Value};
+use crate::net::http::{Caller, HttpState};
+use axum::extract::State;
+use axum::http::{StatusCode, Uri};
+use axum::{Extension, Json};
+use quorate_base::ids::TableIndex;
+use quorate_console::text::{KeyName, ValueText, prefix};
+use serde_json::json;
+
+/// The number of keys or elements that a page aims for.
+const PAGE: usize = 100;
+
+/// The `COUNT` of each `SCAN` during one request. The counts grow while the page is not full, and
+/// their sum bounds the work of a search for a rare prefix.
+const SCAN_COUNTS: [usize; 12] =
+    [100, 100, 200, 400, 800, 1000, 1000, 1000, 1000, 1000, 1000, 1000];
+
+/// The number of bytes in a page of a string.
+const STRING_BYTES: usize = 64 << 10;
+
+/// The number of bytes that are shown of each element of a collection.
+const ELEMENT_BYTES_MAX: usize = 4 << 10;
+
+/// A page of a value.
+#[derive(Default)]
+struct Page {
+    columns: &'static [&'static str],
+    /// The cells, row by row.
+    cells: Vec<ValueText>,
+    /// The size of the whole value, in elements or bytes.
+    length: Option<i64>,
+    /// The position of the next page, if there is one.
+    cursor: Option<String>,
+    /// The causal context of the siblings.
+    context: Option<String>,
+}
+
+/// Handles `GET /api/keys`.
+pub(super) async fn list(
+    State(site): Site,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> ApiResult {
+    let [table, prefix, cursor] = read_query(&uri, ["table", "prefix", "cursor"])?;
+    let (table, pattern) = (find_table(&site, table)?, pattern(&prefix.unwrap_or_default()));
+    let (mut cursor, mut keys) = (Some(number("cursor", cursor)?.to_string()), Vec::new());
+    let mut connection = Connection::open(&site, caller.clone(), table).await?;
+    for count in SCAN_COUNTS.map(|count| count.to_string()) {
+        let Some(from) = cursor.as_ref().filter(|_| keys.len() < PAGE) else { break };
+        let scan = [b"SCAN", from.as_bytes(), b"MATCH", &pattern, b"COUNT", count.as_bytes()];
+        let found;
+        (cursor, found) = scanned(connection.call(&scan).await?)?;
+        keys.extend(found.into_iter().filter(|key| caller.acl.rights().allow_reading(key)));
+    }
+    keys.sort_unstable();
+    keys.dedup();
+    let mut described = describe(&mut connection, &caller, site.catalog.kind(table), &keys).await?;
+    described.retain(|key| key["type"] != "none");
+    Ok(Json(json!({ "keys": described, "cursor": cursor })))
+}
+
+/// Handles `GET /api/key`.
+pub(super) async fn show(
+    State(site): Site,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> ApiResult {
+    let [table, key, cursor] = read_query(&uri, ["table", "key", "cursor"])?;
+    let key = key.ok_or_else(|| HttpError::bad_request("missing key: use /api/key?key=K"))?;
+    let table = find_table(&site, table)?;
+    caller.check(&[b"type", &key[..]]).map_err(HttpError::from_command_error)?;
+    let (kind, key) = (site.catalog.kind(table), [key]);
+    let mut connection = Connection::open(&site, caller.clone(), table).await?;
+    let mut shown = describe(&mut connection, &caller, kind, &key).await?.pop().unwrap_or_default();
+    let mut value = ValueReader { connection, key: &key[0], cursor };
+    let page = match (shown["type"].as_str().unwrap_or_default(), kind) {
+        ("none", _) => return Err(HttpError::new(StatusCode::NOT_FOUND, "no such key")),
+        (_, TableKind::Siblings) => value.siblings().await?,
+        // Merged values are small, and cannot be read in parts.
+        ("hash", TableKind::Merged) => value.whole("HGETALL", &["field", "value"]).await?,
+        ("set", TableKind::Merged) => value.whole("SMEMBERS", &["member"]).await?,
+        (_, TableKind::Merged) => value.whole("GET", &["value"]).await?,
+        ("string", _) => value.string().await?,
+        ("hash", _) => value.scan(["HSCAN", "HLEN"], &["field", "value"]).await?,
+        ("set", _) => value.scan(["SSCAN", "SCARD"], &["member"]).await?,
+        ("list", _) => value.list().await?,
+        ("zset", _) => value.sorted_set().await?,
+        ("stream", _) => value.stream().await?,
+        (other, _) => {
+            return Err(HttpError::bad_request(format!("cannot show the type {other:?}")));
+        }
+    };
+    if page.context.is_some() {
+        shown["type"] = "siblings".into();
+    }
+    shown["columns"] = json!(page.columns);
+    shown["rows"] = json!(page.cells.chunks(page.columns.len()).collect::<Vec<_>>());
+    shown["length"] = json!(page.length);
+    shown["cursor"] = json!(page.cursor);
+    shown["context"] = json!(page.context);
+    Ok(Json(shown))
+}
+
+/// Returns the name, type, time to live and size of each key. A property is null if the user may
+/// not query it, or if the table does not support the query.
+async fn describe(
+    connection: &mut Connection,
+    caller: &Caller,
+    kind: TableKind,
+    keys: &[Vec<u8>],
+) -> Result<Vec<serde_json::Value>, HttpError> {
+    let queries: [(&str, &[&[u8]]); 3] =
+        [("type", &[b"TYPE"]), ("ttl_ms", &[b"PTTL"]), ("bytes", &[b"MEMORY", b"USAGE"])];
+    let queries = &queries[..if kind == TableKind::Strong { 3 } else { 2 }];
+    let (mut described, mut commands, mut places) = (Vec::new(), Vec::new(), Vec::new());
+    for (at, key) in keys.iter().enumerate() {
+        described
+            .push(json!({ "key": KeyName::new(key), "type": null, "ttl_ms": null, "bytes": null }));
+        for (property, name) in queries {
+            let command = [*name, &[key]].concat();
+            // Denied commands would fill `ACL LOG`.
+            if caller.may(&command) {
+                commands.push(command);
+                places.push((at, *property));
+            }
+        }
+    }
+    for ((at, property), reply) in places.into_iter().zip(connection.pipeline(&commands).await?) {
+        described[at][property] = match reply {
+            Value::Simple(name) => name.into(),
+            Value::Int(number @ 0..) => number.into(),
+            Value::Error(error) if property == "type" => {
+                return Err(HttpError::from_command_error(error));
+            }
+            _ => continue,
+        };
+    }
+    Ok(described)
+}
+
+/// The reader of one page of a key's value.
+struct ValueReader<'a> {
+    connection: Connection,
+    key: &'a [u8],
+    cursor: Option<Vec<u8>>,
+}
+
+impl ValueReader<'_> {
+    async fn string(&mut self) -> Result<Page, HttpError> {
+        let first = self.offset()?;
+        // The extra byte shows whether the page would end within a character.
+        let (from, to) = (first.to_string(), first.saturating_add(STRING_BYTES).to_string());
+        let bytes = strings(self.call("GETRANGE", &[&from, &to]).await?).concat();
+        let shown = prefix(&bytes, STRING_BYTES);
+        Ok(Page {
+            columns: &["value"],
+            cells: vec![ValueText::new(shown, STRING_BYTES)],
+            length: self.length("STRLEN").await?,
+            cursor: (shown.len() < bytes.len()).then(|| (first + shown.len()).to_string()),
+            context: None,
+        })
+    }
+
+    async fn scan(
+        &mut self,
+        [scan, count]: [&str; 2],
+        columns: &'static [&'static str],
+    ) -> Result<Page, HttpError> {
+        let from = number("cursor", self.cursor.take())?.to_string();
+        let (cursor, found) =
+            scanned(self.call(scan, &[&from, "COUNT", &PAGE.to_string()]).await?)?;
+        let length = self.length(count).await?;
+        Ok(Page { columns, cells: cells(&found), length, cursor, context: None })
+    }
+
+    async fn list(&mut self) -> Result<Page, HttpError> {
+        let (first, elements, page) = self.range(["LRANGE", "LLEN"], &[]).await?;
+        let rows = (first..).zip(elements).flat_map(|(at, one)| [at.to_string().into_bytes(), one]);
+        Ok(Page { columns: &["index", "value"], cells: cells(&rows.collect::<Vec<_>>()), ..page })
+    }
+
+    async fn sorted_set(&mut self) -> Result<Page, HttpError> {
+        let (_, members, page) = self.range(["ZRANGE", "ZCARD"], &["WITHSCORES"]).await?;
+        Ok(Page { columns: &["member", "score"], cells: cells(&members), ..page })
+    }
+
+    /// Reads a page by rank. Returns its first rank, its strings, and its length and cursor.
+    async fn range(
+        &mut self,
+        [range, count]: [&str; 2],
+        options: &[&str],
+    ) -> Result<(usize, Vec<Vec<u8>>, Page), HttpError> {
+        let first = self.offset()?;
+        let (from, to) = (first.to_string(), (first + PAGE - 1).to_string());
+        let reply = self.call(range, &[&[&*from, &*to], options].concat()).await?;
+        let is_full = matches!(&reply, Value::Array(elements) if elements.len() == PAGE);
+        let (length, next) = (self.length(count).await?, first + PAGE);
+        let cursor = (is_full && length != Some(next as i64)).then(|| next.to_string());
+        Ok((first, strings(reply), Page { length, cursor, ..Page::default() }))
+    }
+
+    async fn stream(&mut self) -> Result<Page, HttpError> {
+        let from = String::from_utf8_lossy(self.cursor.as_deref().unwrap_or(b"-")).into_owned();
+        let reply = self.call("XRANGE", &[&from, "+", "COUNT", &(PAGE + 1).to_string()]).await?;
+        let Value::Array(entries) = reply else { return Err(HttpError::invalid_reply()) };
+        let (mut rows, mut cursor) = (Vec::new(), None);
+        for (at, entry) in entries.into_iter().map(strings).enumerate() {
+            let Some((id, fields)) = entry.split_first() else { continue };
+            if at == PAGE {
+                cursor = Some(String::from_utf8_lossy(id).into_owned());
+                break;
+            }
+            for pair in fields.chunks(2) {
+                rows.extend(std::iter::once(id).chain(pair).cloned());
+            }
+        }
+        let (columns, length) = (&["id", "field", "value"], self.length("XLEN").await?);
+        Ok(Page { columns, cells: cells(&rows), length, cursor, context: None })
+    }
+
+    async fn siblings(&mut self) -> Result<Page, HttpError> {
+        let reply = strings(self.call("V.GET", &[]).await?);
+        let (context, values) = reply.split_first().ok_or_else(HttpError::invalid_reply)?;
+        Ok(Page {
+            columns: &["value"],
+            cells: values.iter().map(|value| ValueText::new(value, STRING_BYTES)).collect(),
+            length: Some(values.len() as i64),
+            cursor: None,
+            context: Some(String::from_utf8_lossy(context).into_owned()),
+        })
+    }
+
+    async fn whole(
+        &mut self,
+        read: &str,
+        columns: &'static [&'static str],
+    ) -> Result<Page, HttpError> {
+        let found = strings(self.call(read, &[]).await?);
+        let length = if read == "GET" { found.concat().len() } else { found.len() / columns.len() };
+        Ok(Page { columns, cells: cells(&found), length: Some(length as i64), ..Page::default() })
+    }
+
+    /// Runs a command on the key. An error reply becomes an HTTP error.
+    async fn call(&mut self, name: &str, args: &[&str]) -> Result<Value, HttpError> {
+        let mut command = vec![name.as_bytes(), self.key];
+        command.extend(args.iter().map(|arg| arg.as_bytes()));
+        match self.connection.call(&command).await? {
+            Value::Error(error) => Err(HttpError::from_command_error(error)),
+            value => Ok(value),
+        }
+    }
+
+    /// Returns the reply to a command such as `HLEN`, or `None` if the user may not run it.
+    async fn length(&mut self, name: &str) -> Result<Option<i64>, HttpError> {
+        let reply = self.connection.call(&[name.as_bytes(), self.key]).await?;
+        Ok(if let Value::Int(length) = reply { Some(length) } else { None })
+    }
+
+    /// Returns the cursor as an offset. No value is longer than the limit that is applied here.
+    fn offset(&mut self) -> Result<usize, HttpError> {
+        Ok(number("cursor", self.cursor.take())?.min(u32::MAX.into()) as usize)
+    }
+}
+
+fn find_table(site: &HttpState, name: Option<Vec<u8>>) -> Result<TableIndex, HttpError> {
+    site.catalog.find(&String::from_utf8_lossy(name.as_deref().unwrap_or(b"0")))
+}
+
+/// Returns the glob pattern for the keys that start with `prefix`.
+fn pattern(prefix: &[u8]) -> Vec<u8> {
+    let escape = |byte: &u8| br"*?[]\".contains(byte).then_some(b'\\').into_iter().chain([*byte]);
+    prefix.iter().flat_map(escape).chain([b'*']).collect()
+}
+
+/// Splits the reply to a scan into the next cursor, if there is one, and the elements.
+fn scanned(reply: Value) -> Result<(Option<String>, Vec<Vec<u8>>), HttpError> {
+    if let Value::Error(error) = reply {
+        return Err(HttpError::from_command_error(error));
+    }
+    let mut strings = strings(reply).into_iter();
+    let cursor = strings.next().ok_or_else(HttpError::invalid_reply)?;
+    Ok((String::from_utf8(cursor).ok().filter(|cursor| cursor != "0"), strings.collect()))
+}
+
+/// Returns the strings and scores in a reply, in order, however they are nested.
+fn strings(reply: Value) -> Vec<Vec<u8>> {
+    match reply {
+        Value::Bulk(bytes) => vec![bytes],
+        Value::Double(score) => vec![score.to_string().into_bytes()],
+        Value::Array(parts) | Value::Set(parts) => parts.into_iter().flat_map(strings).collect(),
+        Value::Map(pairs) => {
+            pairs.into_iter().flat_map(<[Value; 2]>::from).flat_map(strings).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+fn cells(strings: &[Vec<u8>]) -> Vec<ValueText> {
+    strings.iter().map(|bytes| ValueText::new(bytes, ELEMENT_BYTES_MAX)).collect()
+}

@@ -1,0 +1,228 @@
+//! The command prompt: one command per request, in a Session that ends with the request.
+
+use super::connection::Connection;
+use super::{ApiResult, Site};
+use crate::net::http::Caller;
+use crate::net::http::keys::read;
+use crate::net::http::response::{HttpError, Value};
+use axum::body::Body;
+use axum::extract::State;
+use axum::{Extension, Json};
+use quorate_acl::rights::Rights;
+use quorate_commands::argv::{Argv, ArgvBuf};
+use quorate_commands::spec::{self, BLOCKING};
+use quorate_console::text::prefix;
+use quorate_resp::request::split_line;
+use quorate_tools::client::format_reply;
+use serde::Deserialize;
+use serde_json::json;
+use tokio::time::Instant;
+
+/// The maximum size of a request's body, in bytes.
+const BODY_BYTES_MAX: usize = 1 << 20;
+
+/// The number of bytes of a formatted reply that are returned.
+const OUTPUT_BYTES_MAX: usize = 256 << 10;
+
+/// The longest timeout of a blocking command, in seconds. The command must end before the request
+/// does, or it could pop an element that nobody receives.
+const BLOCK_SECONDS_MAX: f64 = 10.0;
+
+/// The commands that only affect later commands of their connection.
+const STATEFUL: &[&str] = &[
+    "auth",
+    "client|caching",
+    "client|no-evict",
+    "client|no-touch",
+    "client|reply",
+    "client|setinfo",
+    "client|setname",
+    "client|tracking",
+    "discard",
+    "exec",
+    "hello",
+    "multi",
+    "quit",
+    "readonly",
+    "readwrite",
+    "replconf",
+    "reset",
+    "select",
+    "unwatch",
+    "wait",
+    "waitaof",
+    "watch",
+];
+
+/// The commands that do not have exactly one reply.
+const STREAMING: &[&str] = &[
+    "monitor",
+    "psubscribe",
+    "punsubscribe",
+    "ssubscribe",
+    "subscribe",
+    "sunsubscribe",
+    "sync",
+    "unsubscribe",
+];
+
+/// The commands whose replies may name keys regardless of the user's key patterns. A script can
+/// call some of the others.
+const NAMING_KEYS: &[&str] = &[
+    "acl|log",
+    "cluster|getkeysinslot",
+    "cluster|image",
+    "debug",
+    "eval",
+    "eval_ro",
+    "evalsha",
+    "evalsha_ro",
+    "fcall",
+    "fcall_ro",
+    "keys",
+    "randomkey",
+    "scan",
+    "slowlog|get",
+];
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PromptRequest {
+    #[serde(default)]
+    table: u8,
+    line: String,
+}
+
+/// Handles `POST /api/command`.
+pub(super) async fn run(
+    State(site): Site,
+    Extension(caller): Extension<Caller>,
+    body: Body,
+) -> ApiResult {
+    let mut held = site.held.begin();
+    let body = read(body, BODY_BYTES_MAX.min(site.catalog.value_bytes_max.max(1 << 10)), &mut held)
+        .await?;
+    // The parser's message could quote the line, which may contain a password.
+    let PromptRequest { table, line } = serde_json::from_slice(&body).map_err(|_| {
+        HttpError::bad_request(r#"invalid body: expected JSON such as {"table":0,"line":"PING"}"#)
+    })?;
+    let table = site.catalog.find(&table.to_string())?;
+    let mut args = ArgvBuf::default();
+    let refusal = match split_line(line.as_bytes(), &mut args) {
+        None => Some("ERR unbalanced quotes in the command".to_owned()),
+        Some(()) if args.argv().is_empty() => Some("ERR the command is empty".to_owned()),
+        Some(()) => refusal(args.argv(), caller.acl.rights()),
+    };
+    let (command, begun) = (args.argv().from(0).collect::<Vec<_>>(), Instant::now());
+    let reply = match refusal {
+        Some(error) => Value::Error(error),
+        None => Connection::open(&site, caller, table).await?.call(&command).await?,
+    };
+    let took_us = begun.elapsed().as_micros() as u64;
+    let output = format_reply(&reply, &command);
+    let shown = prefix(&output, OUTPUT_BYTES_MAX);
+    Ok(Json(json!({
+        "output": String::from_utf8_lossy(shown).trim_end(),
+        "error": reply.is_error(),
+        "truncated": shown.len() < output.len(),
+        "took_us": took_us,
+    })))
+}
+
+/// Returns the error for a command that the prompt does not run. The Session checks all else.
+fn refusal(argv: Argv<'_>, rights: &Rights) -> Option<String> {
+    let spec = spec::find(argv)?;
+    let name = spec::full_name(spec);
+    let shown = name.replace('|', " ").to_uppercase();
+    let (code, reason) = match &*name {
+        "select" => ("ERR", "choose the table beside the prompt".to_owned()),
+        name if STATEFUL.contains(&name) => {
+            ("ERR", "each command has its own connection, so use a Redis client".to_owned())
+        }
+        name if STREAMING.contains(&name) => {
+            ("ERR", "the prompt shows only one reply, so use a Redis client".to_owned())
+        }
+        name if NAMING_KEYS.contains(&name) && !rights.allow_reading_all() => {
+            ("NOPERM", "it could name keys that this user may not read, so use the key browser or a Redis client".to_owned())
+        }
+        _ if spec.flags & BLOCKING != 0
+            && block_seconds(&name, argv).is_some_and(|s| s == 0.0 || s > BLOCK_SECONDS_MAX) =>
+        {
+            ("ERR", format!("give a timeout above 0 and at most {BLOCK_SECONDS_MAX} seconds"))
+        }
+        _ => return None,
+    };
+    Some(format!("{code} the console does not run this {shown} command: {reason}"))
+}
+
+/// Returns the timeout of a blocking command in seconds, or `None` if the command does not block.
+/// A timeout that cannot be parsed here counts as 0, which means no limit.
+fn block_seconds(name: &str, argv: Argv<'_>) -> Option<f64> {
+    let number = |at: usize| {
+        let number = std::str::from_utf8(argv.get(at)).ok().and_then(|text| text.parse().ok());
+        number.unwrap_or(0.0_f64)
+    };
+    match name {
+        "blmpop" | "bzmpop" => Some(number(1)),
+        "xread" | "xreadgroup" => {
+            let (mut at, mut ms) = (1, None);
+            while at < argv.len() {
+                match &argv.get(at).to_ascii_lowercase()[..] {
+                    b"block" => (ms, at) = (Some(number(at + 1)), at + 2),
+                    b"group" => at += 3,
+                    b"streams" => break,
+                    _ => at += 1,
+                }
+            }
+            ms.map(|ms| ms / 1000.0)
+        }
+        _ => Some(number(argv.len() - 1)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_acl::user::User;
+
+    fn refused(rules: &str, line: &str) -> Option<String> {
+        let user = User::parse(b"user", rules.as_bytes()).unwrap();
+        refusal(line.split(' ').collect::<ArgvBuf>().argv(), user.rights())
+    }
+
+    #[test]
+    fn listed_commands_exist() {
+        for name in [STATEFUL, STREAMING, NAMING_KEYS].concat() {
+            let args: ArgvBuf = name.split('|').collect();
+            assert_eq!(spec::find(args.argv()).map(spec::full_name).as_deref(), Some(name));
+        }
+    }
+
+    #[test]
+    fn blocking_commands_need_a_short_timeout() {
+        for (line, is_refused) in [
+            ("BLPOP a 0", true),
+            ("blpop a 11", true),
+            ("blpop a 0x0", true),
+            ("blpop a 0.5", false),
+            ("blmpop 0 1 a LEFT", true),
+            ("blmpop 1 1 a LEFT", false),
+            ("xread BLOCK 0 STREAMS a $", true),
+            ("xread BLOCK 100 BLOCK 0 STREAMS a $", true),
+            ("xread BLOCK 100 STREAMS a $", false),
+            ("xread STREAMS block 0", false),
+            ("xreadgroup GROUP streams c BLOCK 0 STREAMS a >", true),
+        ] {
+            assert_eq!(refused("~* +@all", line).is_some(), is_refused, "{line}");
+        }
+    }
+
+    #[test]
+    fn only_users_who_read_all_keys_may_list_them() {
+        for line in ["scan 0", "KEYS *", "randomkey", "cluster getkeysinslot 1 1", "eval x 0"] {
+            assert!(refused("~app:* +@all", line).unwrap().starts_with("NOPERM"), "{line}");
+            assert!(refused("%W~* +@all", line).is_some(), "{line}");
+            assert_eq!(refused("%R~* +@all", line), None, "{line}");
+        }
+    }
+}
