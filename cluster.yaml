@@ -52,7 +52,7 @@ nodes:
 #   peers: true                 # mutual TLS between nodes
 #   http: true
 # secret: { file: cluster.pass }        # authenticates nodes to each other, with or without TLS
-# http_token: { file: http.pass }       # grants access to all HTTP paths
+# http_token: { file: http.pass }       # grants HTTP access to all keys, status and metrics
 # insecure: false                       # true allows unprotected ports on non-loopback addresses
 
 # The parent of the data directories. Node 2 uses data/node-2, for example. A relative path is

@@ -35,6 +35,8 @@ mod clocks;
 mod commands;
 #[path = "cluster/compare.rs"]
 mod compare;
+#[path = "cluster/console.rs"]
+mod console;
 #[path = "cluster/copy.rs"]
 mod copy;
 #[path = "cluster/disks.rs"]

@@ -185,6 +185,9 @@ impl UserStore {
         if earlier.all() != users.all() {
             record(NodeEvent::UsersChanged(revision));
         }
+        if earlier.last_backup() != users.last_backup() {
+            record(NodeEvent::BackedUp(users.last_backup()));
+        }
     }
 
     /// Installs the latest revision on all worker threads and writes it to disk, then reports that

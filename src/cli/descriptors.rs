@@ -31,6 +31,9 @@ const PEER: usize = 10;
 /// Descriptors reserved for unauthenticated connections to the peer port.
 const UNAUTHENTICATED: usize = crate::actors::node::UNAUTHENTICATED_MAX + 1;
 
+/// Descriptors reserved for the console's Sessions, each of which has a socket pair.
+const CONSOLE: usize = 2 * crate::net::http::SESSIONS_MAX;
+
 /// HTTP gets one in this many of the unreserved descriptors, clamped to `HTTP_MIN..=HTTP_MAX`.
 const HTTP_PART: usize = 8;
 const HTTP_MIN: usize = 4;
@@ -84,7 +87,8 @@ struct DescriptorBudget {
 /// minimum required.
 fn share(config: &Config, nodes: usize, allowed: usize) -> Result<DescriptorBudget, usize> {
     let threads = config.threads + OTHER_THREADS;
-    let own = threads * THREAD + NODE + (config.nodes().len() - 1) * PEER + UNAUTHENTICATED;
+    let peers = (config.nodes().len() - 1) * PEER + UNAUTHENTICATED;
+    let own = threads * THREAD + NODE + CONSOLE + peers;
     let needed = PROCESS + nodes * (own + HTTP_MIN + CLIENTS_MIN);
     if allowed < needed {
         return Err(needed);
@@ -102,7 +106,7 @@ mod tests {
     fn clients_get_unreserved_descriptors() {
         let mut config = Config::local(3, 7000).unwrap();
         config.threads = 2;
-        let own = 5 * THREAD + NODE + 2 * PEER + UNAUTHENTICATED;
+        let own = 5 * THREAD + NODE + CONSOLE + 2 * PEER + UNAUTHENTICATED;
         let least = PROCESS + own + HTTP_MIN + CLIENTS_MIN;
         assert_eq!(share(&config, 1, least - 1), Err(least));
         assert_eq!(share(&config, 1, least), Ok(DescriptorBudget { clients: 8, http: 4 }));

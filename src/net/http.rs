@@ -18,7 +18,7 @@ mod response;
 mod stream;
 
 pub use self::admission::{Admit, Caller, ClientCredentials};
-pub use self::console::{SessionRequest, ViewRequest};
+pub use self::console::{SESSIONS_MAX, SessionRequest, ViewRequest};
 pub use self::health::{Health, UnavailablePartition};
 pub use self::keys::{Catalog, Command, TableKind};
 
@@ -138,7 +138,7 @@ pub async fn serve(
         router = router.route(path, methods);
     }
     let held = BodyBudget::new(catalog.held_bytes_max);
-    let sessions = Arc::new(Semaphore::new(console::SESSIONS_MAX));
+    let sessions = Arc::new(Semaphore::new(SESSIONS_MAX));
     let site = HttpState { node_requests, held, sessions, catalog: Arc::new(catalog) };
     let router = router.fallback(not_found).method_not_allowed_fallback(not_allowed);
     let router = router

@@ -171,7 +171,8 @@ impl Api {
         if schema["enum"].as_array().is_some_and(|words| !words.contains(value)) {
             return Some(format!("{value} is not in {}", schema["enum"]));
         }
-        let mut required = schema["required"].as_array().into_iter().flatten();
+        let mut required =
+            schema["required"].as_array().filter(|_| !value.is_null()).into_iter().flatten();
         if let Some(name) = required.find(|name| value.get(name.as_str().expect("text")).is_none())
         {
             return Some(format!("{value} has no {name}"));

@@ -68,6 +68,8 @@ pub struct NodeStatus {
     pub has_memory_alarm: bool,
     /// Whether the disk of the write-ahead log is stalled.
     pub is_disk_stalled: bool,
+    /// Whether the node's certificate has expired.
+    pub has_expired_certificate: bool,
     /// The nodes that this node cannot reach.
     pub unreachable: Vec<u16>,
     /// The node's replicas, ordered by partition.

@@ -214,6 +214,9 @@ impl CurrentReports<'_> {
                     NodePhase::Stopping => NodeCondition::Stopping,
                     NodePhase::Serving if status.is_disk_stalled => NodeCondition::DiskStalled,
                     NodePhase::Serving if status.has_memory_alarm => NodeCondition::MemoryAlarm,
+                    NodePhase::Serving if status.has_expired_certificate => {
+                        NodeCondition::CertificateExpired
+                    }
                     NodePhase::Serving => NodeCondition::Up,
                 },
                 unreachable: status.unreachable.clone(),

@@ -3,11 +3,11 @@
 use super::{Metrics, NodeDetails};
 use crate::actors::bucket::PartitionReport;
 use crate::actors::console::Sampled;
-use crate::metrics::{Counters, Snapshot};
+use crate::metrics::{Counters, Histogram, Snapshot, Timings};
 use quorate_cluster::barrier::Readiness;
 use quorate_console::health::{FollowerObservation, PeerObservation, ReplicaObservation};
 use quorate_console::report::{MemoryStatus, NodePhase, NodeStatus, ReplicaRole, ReplicaStatus};
-use quorate_console::series::LoadSample;
+use quorate_console::series::{Distribution, LoadSample};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
@@ -21,6 +21,7 @@ pub(super) struct IntervalStart {
     /// The time in ms of the monotonic clock.
     at: u64,
     counters: Counters,
+    timings: Timings,
     /// The served operations and the applied index of each partition.
     partitions: BTreeMap<u16, (u64, u64)>,
 }
@@ -65,16 +66,18 @@ impl Metrics {
             },
             has_memory_alarm: self.router.memory_alarm.is_raised(now),
             is_disk_stalled: self.router.is_disk_stalled.load(Ordering::Relaxed),
+            has_expired_certificate: self.health(details, readiness).has_expired_certificate,
             unreachable: self.router.peers.keys().filter(is_away).map(|node| node.0).collect(),
             replicas: details.partitions.iter().map(|one| self.replica(one, ms)).collect(),
             ..NodeStatus::default()
         };
-        let load = load(start, &snapshot.counters, ms);
+        let load = load(start, &snapshot.counters, &details.timings, ms);
         self.router.console.do_send(Sampled(status, load));
         let partitions = details.partitions.iter();
         self.interval = IntervalStart {
             at: now,
             counters: snapshot.counters,
+            timings: details.timings.clone(),
             partitions: partitions.map(|one| (one.id, (one.operations, one.applied))).collect(),
         };
     }
@@ -115,15 +118,23 @@ impl Metrics {
     }
 }
 
-fn load(start: &IntervalStart, counters: &Counters, ms: u64) -> LoadSample {
-    let before = &start.counters;
+fn load(start: &IntervalStart, counters: &Counters, timings: &Timings, ms: u64) -> LoadSample {
+    let (before, earlier) = (&start.counters, &start.timings);
+    let gained = |old: &Histogram, new: &Histogram| Distribution::between(old.bins(), new.bins());
+    let p99 = |old: &Histogram, new: &Histogram| gained(old, new).percentile(99);
+    let busy = timings.busy.iter().zip(&earlier.busy).map(|(new, old)| new.saturating_sub(*old));
+    let busy_ms = busy.max().unwrap_or_default().as_millis() as u64;
     LoadSample {
         duration_ms: ms.try_into().unwrap_or(u32::MAX),
         commands: per_second(before.commands(), counters.commands(), ms),
         reads: per_second(before.reads, counters.reads, ms),
         writes: per_second(before.writes, counters.writes, ms),
         errors: per_second(before.errors, counters.errors, ms),
-        ..LoadSample::default()
+        latency: gained(&earlier.all_commands(), &timings.all_commands()),
+        wal_sync_p99_us: p99(&earlier.wal_sync, &timings.wal_sync),
+        peer_rtt_p99_us: p99(&earlier.all_round_trips(), &timings.all_round_trips()),
+        lock_wait_p99_us: p99(&earlier.lock_wait, &timings.lock_wait),
+        busy_percent: (busy_ms * 100 / ms).min(100) as u8,
     }
 }
 

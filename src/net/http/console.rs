@@ -9,8 +9,7 @@ mod browser;
 mod connection;
 mod prompt;
 
-pub(super) use self::connection::SESSIONS_MAX;
-pub use self::connection::SessionRequest;
+pub use self::connection::{SESSIONS_MAX, SessionRequest};
 
 use super::keys::read_query;
 use super::response::HttpError;

@@ -16,7 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 /// The maximum number of concurrent console Sessions of a node. Further requests wait.
-pub(in crate::net::http) const SESSIONS_MAX: usize = 8;
+pub const SESSIONS_MAX: usize = 8;
 
 /// The time limit for all commands of one request, including the wait for a Session.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -119,7 +119,8 @@ pub(super) async fn run(
         None => Connection::open(&site, caller, table).await?.call(&command).await?,
     };
     let took_us = begun.elapsed().as_micros() as u64;
-    let output = format_reply(&reply, &command);
+    // Without the command, an error from `INFO` is labelled like any other.
+    let output = format_reply(&reply, if reply.is_error() { &[] } else { &command });
     let shown = prefix(&output, OUTPUT_BYTES_MAX);
     Ok(Json(json!({
         "output": String::from_utf8_lossy(shown).trim_end(),
