@@ -94,6 +94,7 @@ jobs:
           docker save --output "dist/image-$ARCH.tar" "quorate:$ARCH"
           docker cp "$(docker create "quorate:$ARCH"):/usr/bin/quorate" "$name/"
           cp -r LICENSE-APACHE LICENSE-MIT README.md CHANGELOG.md cluster.yaml deploy docs "$name/"
+          cp src/net/http/console/assets/vendor/LICENSE-uPlot "$name/"
           tar --create --gzip --owner=0 --group=0 --file "dist/$name.tar.gz" "$name"
       - name: Smoke-test the archive
         run: |
