@@ -65,7 +65,7 @@ pub(crate) struct ClusterGauges {
     pub led: u64,
     /// The number of partitions in the whole cluster for which this node has no working leader.
     pub leaderless: u64,
-    /// The number of partitions that this node leads and that lack a working replica.
+    /// The number of partitions that this node leads and that lack an up-to-date replica.
     pub under_replicated: u64,
     /// The number of times that a partition's leadership has moved to another node.
     pub leader_changes: u64,
@@ -121,7 +121,7 @@ impl Scrape {
         page.one("quorate_partitions_leaderless", gauge(cluster.leaderless),
             "Partitions of the whole cluster for which this node can reach no working leader.")?;
         page.one("quorate_partitions_under_replicated", gauge(cluster.under_replicated),
-            "Partitions led by this node with a replica that is down or being rebuilt.")?;
+            "Partitions led by this node with a replica that is down, far behind or being rebuilt.")?;
         page.one("quorate_leader_changes", counter(cluster.leader_changes),
             "Moves of any partition's leadership to another node, as seen by this node.")?;
         page.by("quorate_replication_lag_entries", "peer", peers().map(|(id, peer)| (id, gauge(peer.lag))),

@@ -414,7 +414,7 @@ impl ReplicaObservation {
     }
 
     /// Returns whether a node's replica is complete and keeps up with this leader.
-    fn is_up_to_date(&self, node: u16) -> bool {
+    pub fn is_up_to_date(&self, node: u16) -> bool {
         let keeps_up = |one: &FollowerObservation| {
             one.lag <= if one.active { LAG_ENTRIES_MAX } else { INACTIVE_LAG_ENTRIES_MAX }
         };

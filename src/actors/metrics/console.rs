@@ -85,25 +85,8 @@ impl Metrics {
     fn replica(&self, report: &PartitionReport, ms: u64) -> ReplicaStatus {
         let counts = (report.operations, report.applied);
         let (operations, applied) = *self.interval.partitions.get(&report.id).unwrap_or(&counts);
-        let followers = report.followers.iter().map(|one| FollowerObservation {
-            node: one.node,
-            lag: one.lag,
-            active: one.active,
-            awaits_snapshot: one.awaits_snapshot,
-        });
-        let peers = report.peer_replicas.iter();
-        let peers = peers.map(|one| PeerObservation { node: one.node, lag_ms: one.lag_ms });
         ReplicaStatus {
-            state: ReplicaObservation {
-                id: report.id,
-                serving: report.serving,
-                leader: report.leader,
-                term: report.term,
-                voters: report.voters.clone(),
-                learners: report.learners.clone(),
-                followers: followers.collect(),
-                peer_replicas: peers.collect(),
-            },
+            state: observation(report),
             role: match report.role {
                 "leader" => ReplicaRole::Leader,
                 "candidate" => ReplicaRole::Candidate,
@@ -115,6 +98,28 @@ impl Metrics {
             ops_per_s: per_second(operations, report.operations, ms).into(),
             entries_per_s: per_second(applied, report.applied, ms).into(),
         }
+    }
+}
+
+/// Returns the part of a replica's report by which its health is judged.
+pub(super) fn observation(report: &PartitionReport) -> ReplicaObservation {
+    let followers = report.followers.iter().map(|one| FollowerObservation {
+        node: one.node,
+        lag: one.lag,
+        active: one.active,
+        awaits_snapshot: one.awaits_snapshot,
+    });
+    let peers = report.peer_replicas.iter();
+    let peers = peers.map(|one| PeerObservation { node: one.node, lag_ms: one.lag_ms });
+    ReplicaObservation {
+        id: report.id,
+        serving: report.serving,
+        leader: report.leader,
+        term: report.term,
+        voters: report.voters.clone(),
+        learners: report.learners.clone(),
+        followers: followers.collect(),
+        peer_replicas: peers.collect(),
     }
 }
 

@@ -1,10 +1,12 @@
 //! Turns one sample of the node into the contents of `/metrics`.
 
+use super::console::observation;
 use super::{Metrics, NodeDetails};
 use crate::actors::bucket::PartitionReport;
 use crate::metrics::{ClusterGauges, PeerGauges, Scrape, Snapshot};
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_cluster::barrier::Readiness;
+use quorate_console::health::ReplicaObservation;
 use std::sync::atomic::Ordering;
 
 impl Metrics {
@@ -42,9 +44,9 @@ impl Metrics {
             let replicas = led().flat_map(|one| &one.followers).filter(|one| one.node == id.0);
             (id, PeerGauges { is_up: is_up(id), lag: replicas.map(|one| one.lag).sum() })
         };
-        let is_under_replicated = |one: &&PartitionReport| {
+        let lacks_replica = |one: &&PartitionReport| {
             let configured = self.router.topology.placement().replicas(PartitionId(one.id));
-            lacks_voter(one, configured, &is_up) || lacks_eventual_replica(one, own, &is_up)
+            is_under_replicated(&observation(one), own, configured, &is_up)
         };
         // The replicas of an eventual table's partition are available together, so count only one.
         let is_first = |id: &PartitionId| self.config.peer_partitions(*id).iter().all(|to| to > id);
@@ -53,32 +55,53 @@ impl Metrics {
             peers: self.router.peers.keys().copied().map(peer).collect(),
             led: led().count() as u64,
             leaderless: all.filter(|id| !self.is_served(*id, details)).count() as u64,
-            under_replicated: led().filter(is_under_replicated).count() as u64,
+            under_replicated: led().filter(lacks_replica).count() as u64,
             leader_changes: self.router.leader_changes.load(Ordering::Relaxed),
         }
     }
 }
 
-/// Returns whether a leader has fewer working voters than the partition has `configured` nodes.
-fn lacks_voter(
-    leader: &PartitionReport,
+/// Returns whether node `own`, which leads a partition, reports it as under-replicated.
+///
+/// Every replica of an eventual table leads a partition of its own. Only the lowest working node
+/// reports a missing replica, so that a sum over the nodes counts the keys once.
+fn is_under_replicated(
+    leader: &ReplicaObservation,
+    own: NodeId,
     configured: &[NodeId],
     is_up: &dyn Fn(NodeId) -> bool,
 ) -> bool {
-    let awaits_snapshot =
-        |node: u16| leader.followers.iter().any(|one| one.node == node && one.awaits_snapshot);
-    let works =
-        |node: &NodeId| is_up(*node) && leader.voters.contains(&node.0) && !awaits_snapshot(node.0);
-    !configured.iter().all(works)
+    let eventual = || leader.peer_replicas.iter().filter_map(|one| one.node.map(NodeId));
+    configured.iter().any(|node| !is_up(*node) || !leader.is_up_to_date(node.0))
+        || eventual().any(|node| !is_up(node)) && !eventual().any(|node| is_up(node) && node < own)
 }
 
-/// Returns whether another replica of an eventual table's partition is down. Only the lowest
-/// working node reports that, so that a sum over the nodes counts the partition once.
-fn lacks_eventual_replica(
-    replica: &PartitionReport,
-    own: NodeId,
-    is_up: &dyn Fn(NodeId) -> bool,
-) -> bool {
-    let others = || replica.peer_replicas.iter().filter_map(|one| one.node.map(NodeId));
-    others().any(|node| !is_up(node)) && !others().any(|node| is_up(node) && node < own)
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_console::health::PeerObservation;
+
+    #[test]
+    fn replica_that_is_being_replaced_does_not_count() {
+        let nodes = [1, 2, 3].map(NodeId);
+        let mut leader = ReplicaObservation { voters: vec![1, 2, 3], ..Default::default() };
+        assert!(!is_under_replicated(&leader, NodeId(1), &nodes, &|_| true));
+        leader.learners.push(3);
+        assert!(is_under_replicated(&leader, NodeId(1), &nodes, &|_| true));
+    }
+
+    #[test]
+    fn one_node_reports_a_missing_eventual_replica() {
+        let reporters = |down: u16| {
+            let reports = |own: &u16| {
+                let others = (1..=3).filter(|node| node != own);
+                let others = others.map(|node| PeerObservation { node: Some(node), lag_ms: 0 });
+                let (voters, peer_replicas) = (vec![*own], others.collect());
+                let replica = ReplicaObservation { voters, peer_replicas, ..Default::default() };
+                is_under_replicated(&replica, NodeId(*own), &[NodeId(*own)], &|node| node.0 != down)
+            };
+            (1..=3).filter(|own| *own != down).filter(reports).collect::<Vec<_>>()
+        };
+        assert_eq!([0, 1, 3].map(reporters), [vec![], vec![2], vec![1]]);
+    }
 }
