@@ -124,6 +124,8 @@ mod tracking;
 mod transactions;
 #[path = "cluster/wire.rs"]
 mod wire;
+#[path = "cluster/workload.rs"]
+mod workload;
 
 /// Placeholder that reports the failpoint tests as ignored when they are not compiled in.
 #[cfg(not(feature = "failpoints"))]

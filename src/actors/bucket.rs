@@ -14,6 +14,7 @@ mod replication;
 mod report;
 mod scripts;
 mod table_counts;
+mod workload;
 
 pub use self::leader_history::LeaderChange;
 pub use self::messages::{
@@ -26,6 +27,7 @@ pub use self::messages::{
     Wire, not_executed,
 };
 pub use self::report::{PartitionReport, Report};
+pub use self::workload::ReportWorkload;
 
 use self::commit_timer::CommitTimer;
 use self::leader_history::LeaderHistory;
@@ -33,6 +35,7 @@ use self::linger::Linger;
 use self::memory::MemoryMeter;
 use self::quorum::{PartialBatch, QuorumReads};
 use self::table_counts::TableCounts;
+use self::workload::LargeKeyScan;
 use super::interval::run_interval;
 use crate::actors::coordinator;
 use crate::actors::failpoint::{Failpoint, Point};
@@ -94,6 +97,7 @@ pub struct Bucket {
     leader_history: LeaderHistory,
     commit_timer: CommitTimer,
     table_counts: TableCounts,
+    large_keys: LargeKeyScan,
     /// The holds that were last reported in the log.
     holds: BTreeSet<String>,
     failpoint: Failpoint,
@@ -158,6 +162,7 @@ impl Bucket {
             leader_history: LeaderHistory::default(),
             commit_timer: CommitTimer::default(),
             table_counts: TableCounts::default(),
+            large_keys: LargeKeyScan::default(),
             holds: BTreeSet::new(),
             failpoint,
         }
@@ -335,6 +340,7 @@ impl Actor for Bucket {
             bucket.maintain_replicas();
             bucket.leader_history.log_changes();
             bucket.log_holds();
+            bucket.scan_large_keys();
             bucket.measure_memory();
             bucket.send_cache_rooms();
             bucket.release_memory(now.mono);

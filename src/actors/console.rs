@@ -1,6 +1,11 @@
 //! The Console actor: keeps this node's history for the web console, and collects the reports of
 //! all nodes while a browser polls. [`quorate_console`] makes the decisions.
 
+mod workload;
+
+pub use self::workload::{CommandsCounted, Wire};
+
+use self::workload::WorkloadSource;
 use super::peer::{Peer, SendPacket};
 use crate::net::http::{CONNECTIONS_MAX, ViewRequest};
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, SpawnHandle};
@@ -11,9 +16,10 @@ use quorate_config::{Config, Mode, Node, Service};
 use quorate_console::collector::{Collector, LinkChange, RoundStep};
 use quorate_console::events::NodeEvent;
 use quorate_console::recorder::Recorder;
-use quorate_console::report::{ConsoleMessage, NodeStatus, ReportRequest};
+use quorate_console::report::{ConsoleMessage, NodeReport, NodeStatus, ReportRequest};
 use quorate_console::series::LoadSample;
 use quorate_console::views::{self, ClusterLayout, NodeAddresses, PartitionLayout};
+use quorate_console::workload::NodeWorkload;
 use quorate_wire::Packet;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -30,6 +36,7 @@ pub struct Console {
     started: Now,
     recorder: Recorder,
     collector: Collector,
+    workload: WorkloadSource,
     waiting: VecDeque<ViewRequest>,
     timer: Option<SpawnHandle>,
 }
@@ -76,6 +83,7 @@ impl Console {
             started,
             recorder: Recorder::new(own.0, started.wall.0),
             collector: Collector::new(own.0, config.nodes().iter().map(|node| node.id.0)),
+            workload: WorkloadSource::default(),
             waiting: VecDeque::new(),
             timer: None,
         }
@@ -91,9 +99,13 @@ impl Console {
         if let Some(timer) = self.timer.take() {
             ctx.cancel_future(timer);
         }
-        while !self.waiting.is_empty() {
+        while let Some(first) = self.waiting.front() {
             let now = self.now();
-            match self.collector.step(now) {
+            let step = match first {
+                ViewRequest::Rendered(..) => self.collector.step(now),
+                ViewRequest::Workload(_) => self.collector.step_workload(now),
+            };
+            match step {
                 RoundStep::Request(requests) => {
                     for (node, request) in requests {
                         self.send(NodeId(node), ConsoleMessage::Request(request), ctx);
@@ -106,13 +118,16 @@ impl Console {
                     }));
                     return;
                 }
-                RoundStep::Serve => {
-                    let Some(ViewRequest { view, reply }) = self.waiting.pop_front() else {
-                        return;
-                    };
-                    // The browser may have disconnected.
-                    let _ = reply.send(views::render(view, &self.layout, &self.collector, now));
-                }
+                // A send fails only if the browser has disconnected.
+                RoundStep::Serve => match self.waiting.pop_front() {
+                    Some(ViewRequest::Rendered(view, reply)) => {
+                        let _ = reply.send(views::render(view, &self.layout, &self.collector, now));
+                    }
+                    Some(ViewRequest::Workload(reply)) => {
+                        drop(reply.send(self.collector.workload(now)))
+                    }
+                    None => {}
+                },
             }
         }
     }
@@ -125,8 +140,14 @@ impl Console {
         }
     }
 
-    fn respond(&self, to: NodeId, request: &ReportRequest, ctx: &mut Context<Self>) {
-        let report = self.recorder.report(request, self.now());
+    fn respond(
+        &self,
+        to: NodeId,
+        request: &ReportRequest,
+        workload: Option<NodeWorkload>,
+        ctx: &mut Context<Self>,
+    ) {
+        let report = NodeReport { workload, ..self.recorder.report(request, self.now()) };
         self.send(to, ConsoleMessage::Report(Box::new(report)), ctx);
     }
 }
@@ -175,7 +196,7 @@ impl Handler<ShowView> for Console {
     type Result = ();
 
     fn handle(&mut self, ShowView(request): ShowView, ctx: &mut Context<Self>) {
-        self.waiting.retain(|earlier| !earlier.reply.is_closed());
+        self.waiting.retain(|earlier| !earlier.is_abandoned());
         if self.waiting.len() < WAITING_MAX {
             self.waiting.push_back(request);
             self.advance(ctx);
@@ -218,7 +239,10 @@ impl Handler<ConsoleReceived> for Console {
 
     fn handle(&mut self, ConsoleReceived(from, message): ConsoleReceived, ctx: &mut Context<Self>) {
         match message {
-            ConsoleMessage::Request(request) => self.respond(from, &request, ctx),
+            ConsoleMessage::Request(request) if request.wants_workload => {
+                self.respond_with_workload(from, request, ctx);
+            }
+            ConsoleMessage::Request(request) => self.respond(from, &request, None, ctx),
             ConsoleMessage::Report(report) => {
                 self.collector.on_report(from.0, *report, self.now());
                 self.advance(ctx);

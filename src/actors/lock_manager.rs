@@ -1,15 +1,18 @@
 //! The LockManager: the wait queues for contended keys in all partitions that this node leads.
 
 use super::interval::run_interval;
-use crate::actors::bucket;
+use crate::actors::bucket::{self, ReportWorkload};
 use crate::actors::dispatch::Dispatch;
 use crate::actors::router::Router;
 use crate::metrics::Histogram;
 use actix::{
     Actor, ActorFutureExt, AsyncContext, Context, Handler, Message, MessageResult, WrapFuture,
 };
+use quorate_base::ids::TABLES;
+use quorate_console::workload::{KeySketch, NodeWorkload};
+use quorate_store::tables::Access;
 use quorate_txn::lock_queue::{LockEffect, LockQueue};
-use quorate_txn::protocol::{Ticket, ToCoordinator, ToLocks};
+use quorate_txn::protocol::{Acquire, LockKey, Ticket, ToCoordinator, ToLocks};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,11 +25,16 @@ const TICK: Duration = Duration::from_millis(100);
 /// The lock requests examined before yielding to the thread's other actors: about 1 ms of work.
 const STEPS_PER_TURN: usize = 8_192;
 
+/// The number of a waiting request's locks that are checked for the list of contended keys.
+const SAMPLED_LOCKS_MAX: usize = 64;
+
 /// The actor around a [`LockQueue`].
 #[derive(Debug, Default)]
 pub struct LockManager {
     table: LockQueue,
     effects: Vec<LockEffect>,
+    /// The keys for which requests wait most often.
+    contended: KeySketch,
     /// Whether work is left over and a continuation is scheduled.
     working: bool,
     router: Option<Arc<Router>>,
@@ -71,6 +79,7 @@ impl Actor for LockManager {
         run_interval(ctx, TICK, |manager, _| {
             manager.table.tick(&mut manager.effects);
             manager.dispatch_effects();
+            manager.contended.advance(TICK.as_millis() as u64);
         });
     }
 }
@@ -90,6 +99,7 @@ impl Handler<ForLocks> for LockManager {
         match &message.0 {
             ToLocks::Acquire(request) => {
                 self.waits.since.insert(request.ticket, Instant::now());
+                self.sample_conflicts(request);
             }
             ToLocks::Cancel { ticket, .. } => self.waits.end(*ticket),
             ToLocks::Released { .. } | ToLocks::Uncontended { .. } => {}
@@ -109,7 +119,29 @@ impl Handler<CountWaiting> for LockManager {
     }
 }
 
+impl Handler<ReportWorkload> for LockManager {
+    type Result = MessageResult<ReportWorkload>;
+
+    fn handle(&mut self, _: ReportWorkload, _: &mut Context<Self>) -> Self::Result {
+        let (contended_keys, lock_waiters) = (self.contended.report(), self.table.waiting() as u64);
+        MessageResult(NodeWorkload { contended_keys, lock_waiters, ..NodeWorkload::default() })
+    }
+}
+
 impl LockManager {
+    /// Samples the keys for which a new request must wait.
+    fn sample_conflicts(&mut self, request: &Acquire) {
+        self.contended.observe(1, |_, visit| {
+            for lock in self.table.conflicts(request, SAMPLED_LOCKS_MAX) {
+                if let LockKey::Key(table, key) = &lock.key
+                    && table.index() < TABLES
+                {
+                    visit((*table).into(), key, lock.access == Access::Write);
+                }
+            }
+        });
+    }
+
     /// Does a bounded amount of work. If work remains, continues after yielding to the thread's
     /// other actors.
     fn work(&mut self, ctx: &mut Context<Self>) {

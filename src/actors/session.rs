@@ -737,6 +737,7 @@ fn request(
             // As in Redis, the time spent waiting does not count.
             note_untimed(spec, argv, client, worker);
             client.written.record(spec, argv, client.table);
+            worker.sample_requests(client.table, 1, |_| (spec, argv));
             state.entry.login.ongoing.replace(argv.from(0).collect());
             return Some(Next::Block(call, ms));
         }

@@ -16,6 +16,7 @@ mod scripts;
 mod slow;
 mod stats;
 mod tracking;
+mod workload;
 
 pub use self::blocked::{BlockedWaker, LeaderTenure, WakeReason};
 pub use self::clients::{ClientEntry, ClientRegistration, Signal};
@@ -36,7 +37,7 @@ use self::slow::SlowCommands;
 use self::stats::RequestStats;
 use self::tracking::Trackers;
 
-use crate::actors::bucket::Bucket;
+use crate::actors::bucket::{Bucket, TICK};
 use crate::actors::metrics::Metrics;
 use crate::actors::node_memory::NodeMemory;
 use crate::actors::router::Router;
@@ -59,6 +60,7 @@ use quorate_commands::settings::Settings;
 use quorate_commands::spec::{STREAM_BLOCKS, Spec};
 use quorate_commands::stats::NodeStats;
 use quorate_config::{Config, Durability, Limits, Node, Service};
+use quorate_console::workload::KeySketch;
 use quorate_scripting::ScriptLimits;
 use quorate_store::stream::BlockSize;
 use quorate_store::tables::KeyHasher;
@@ -170,6 +172,7 @@ pub struct WorkerState {
     pubsub: PubSubState,
     trackers: Trackers,
     slow: SlowCommands,
+    hot_keys: RefCell<KeySketch>,
     thresholds: Cell<Thresholds>,
     limits: Cell<Limits>,
     /// The tables that have no memory left on this node, according to this thread's Bucket.
@@ -214,6 +217,7 @@ impl WorkerState {
         let pubsub = PubSubState::new(&router, own, &setup);
         let trackers = Trackers::new(setup.hasher.hash(b"tracked"), router.peers.keys().copied());
         let routes = Routes { epoch: router.topology.epoch(), of: router.routes().collect() };
+        let hot_keys = RefCell::new(KeySketch::new(wall.0.rotate_left(16) ^ own as u64));
         Rc::new(WorkerState {
             router,
             scripts: Scripts::new(&setup),
@@ -239,6 +243,7 @@ impl WorkerState {
             pubsub,
             trackers,
             slow: SlowCommands::default(),
+            hot_keys,
             thresholds: Cell::new(thresholds),
             full_tables: Cell::default(),
             changes: Cell::new(1),
@@ -466,6 +471,7 @@ impl WorkerState {
         self.expire_logins();
         self.shrink_tracked_keys();
         self.finish_gathering();
+        self.hot_keys.borrow_mut().advance(TICK.as_millis() as u64);
         let idle = self.thresholds.get().idle.as_millis() as u64;
         let unread = self.limits().output_timeout.as_millis() as u64;
         self.clients.close_timed_out(now, idle, unread);

@@ -66,6 +66,12 @@ impl AclPattern {
             && (self.head_decides || self.matches_whole(candidate.name))
     }
 
+    /// Returns whether the pattern surely matches every name that starts with `prefix`.
+    pub(super) fn matches_all_from(&self, prefix: &[u8]) -> bool {
+        let (literal, rest) = self.text.split_at(self.literal);
+        rest == b"*" && prefix.starts_with(literal)
+    }
+
     fn matches_whole(&self, name: &[u8]) -> bool {
         let (literal, rest) = self.text.split_at(self.literal);
         name.strip_prefix(literal).is_some_and(|name| {

@@ -75,6 +75,12 @@ impl Rights {
         self.selectors().any(|selector| selector.allows_key(key, KeyUse::READ))
     }
 
+    /// Returns whether the key patterns surely allow reading every key that starts with `prefix`.
+    /// It decides for a name whose end is unknown.
+    pub fn allow_reading_prefix(&self, prefix: &[u8]) -> bool {
+        self.selectors().any(|selector| selector.reads_all_keys_from(prefix))
+    }
+
     /// Returns whether the key patterns allow reading every key.
     pub fn allow_reading_all(&self) -> bool {
         self.selectors().any(Selector::reads_all_keys)

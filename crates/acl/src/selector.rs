@@ -139,11 +139,13 @@ impl Selector {
     }
 
     pub(super) fn reads_all_keys(&self) -> bool {
-        self.all_keys
-            || self
-                .keys
-                .iter()
-                .any(|(pattern, allowed)| pattern.text() == b"*" && allowed.covers(KeyUse::READ))
+        self.reads_all_keys_from(b"")
+    }
+
+    /// Returns whether a single pattern allows reading every key that starts with `prefix`.
+    pub(super) fn reads_all_keys_from(&self, prefix: &[u8]) -> bool {
+        let mut readable = self.keys.iter().filter(|(_, allowed)| allowed.covers(KeyUse::READ));
+        self.all_keys || readable.any(|(pattern, _)| pattern.matches_all_from(prefix))
     }
 
     pub(super) fn allows_channel(&self, channel: &[u8]) -> bool {

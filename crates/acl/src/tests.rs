@@ -22,6 +22,15 @@ fn allows(rules: &str, command: &str) -> bool {
 }
 
 #[test]
+fn prefix_is_readable_only_if_all_its_keys_are() {
+    let reads = |rules: &str| {
+        User::parse(b"u", rules.as_bytes()).unwrap().rights().allow_reading_prefix(b"app:1")
+    };
+    assert!(["~*", "%R~*", "~app:*", "~app:1*", "(%R~a*)"].into_iter().all(reads));
+    assert!(!["~app:1", "~app:?", "~*1", "~app:12*", "~app:*:a", "%W~*"].into_iter().any(reads));
+}
+
+#[test]
 fn crafted_arguments_cannot_hide_a_key() {
     for command in [
         "sort a store secret by store alpha",

@@ -128,6 +128,15 @@ impl SlowArgs {
             rest.split_off(..usize::from(length))
         })
     }
+
+    /// Returns the argument after the command's name if it is a key, and whether it is truncated.
+    /// The note about omitted bytes is not part of the key.
+    pub fn first_key(&self) -> Option<(&[u8], bool)> {
+        let mut args = self.iter();
+        let (spec, key) = (super::spec::lookup(args.next()?)?, args.next()?);
+        let is_key = spec.data().is_some() && spec.keys.positions(self.iter().count()).next()? == 1;
+        is_key.then(|| (&key[..key.len().min(ARG_BYTES_MAX)], key.len() > ARG_BYTES_MAX))
+    }
 }
 
 /// The letter case of a command name. An operation keeps only the command's code, so the slow log
@@ -175,6 +184,11 @@ impl SlowLog {
     /// Returns the entries, oldest first.
     pub fn entries(&self) -> Vec<SlowLogEntry> {
         self.0.iter().cloned().collect()
+    }
+
+    /// Returns the entries, newest first.
+    pub fn newest(&self) -> impl Iterator<Item = &SlowLogEntry> {
+        self.0.iter().rev()
     }
 
     /// Removes all entries.

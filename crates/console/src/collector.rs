@@ -8,6 +8,7 @@ use crate::events::{self, EVENTS_MAX, NodeEvent, TimelineEntry};
 use crate::journal::Journal;
 use crate::report::{HistoryPosition, NodePhase, NodeReport, NodeStatus, ReportRequest};
 use crate::series::{HISTORY_SECONDS, LoadSample};
+use crate::workload::{ClusterWorkload, NodeWorkload};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,6 +93,8 @@ pub(crate) struct NodeHistory {
     process: u64,
     /// The latest status, and the time at which it was sampled.
     status: Option<(u64, NodeStatus)>,
+    /// The latest workload, from the last round that asked for it.
+    workload: Option<NodeWorkload>,
     pub(crate) samples: Journal<LoadSample, HISTORY_SECONDS>,
     events: Journal<NodeEvent, EVENTS_MAX>,
 }
@@ -103,6 +106,7 @@ struct CollectionRound {
     /// The time at which the round served its first view.
     finished_at: Option<u64>,
     served: usize,
+    has_workload: bool,
 }
 
 impl Collector {
@@ -118,10 +122,8 @@ impl Collector {
 
     /// Returns the next action. Call this only while a view is waiting.
     pub fn step(&mut self, now: u64) -> RoundStep {
-        let is_fresh =
-            |round: &&mut CollectionRound| round.finished_at.is_none_or(|at| now < at + REUSE_MS);
-        let Some(round) = self.round.as_mut().filter(is_fresh) else {
-            return RoundStep::Request(self.begin_round(now));
+        let Some(round) = self.round.as_mut().filter(|round| round.is_fresh(now)) else {
+            return RoundStep::Request(self.begin_round(now, false));
         };
         if !round.awaited.is_empty() && now < round.deadline {
             return RoundStep::Wait(round.deadline - now);
@@ -132,6 +134,30 @@ impl Collector {
         }
         round.served += 1;
         RoundStep::Serve
+    }
+
+    /// Returns the next action for the Workload view, which needs a round that asks for workloads.
+    pub fn step_workload(&mut self, now: u64) -> RoundStep {
+        match self.round.as_ref().is_some_and(|round| round.has_workload && round.is_fresh(now)) {
+            true => self.step(now),
+            false => RoundStep::Request(self.begin_round(now, true)),
+        }
+    }
+
+    /// Returns the sum of the nodes' current workloads.
+    pub fn workload(&self, now: u64) -> ClusterWorkload {
+        let mut cluster = ClusterWorkload::default();
+        cluster.total.now_ms = now;
+        for (id, node) in &self.nodes {
+            let is_current = |one: &&NodeWorkload| {
+                node.is_linked() && now.saturating_sub(one.now_ms) <= STATUS_AGE_MAX_MS
+            };
+            match node.workload.as_ref().filter(is_current) {
+                Some(workload) => cluster.total.add(workload.clone()),
+                None => cluster.missing.push(*id),
+            }
+        }
+        cluster
     }
 
     /// Stores a node's report.
@@ -147,6 +173,9 @@ impl Collector {
             node.events.restart();
         }
         node.status = Some((now.saturating_sub(report.status_age_ms), report.status));
+        if let Some(workload) = report.workload {
+            node.workload.insert(workload).rebase(now);
+        }
         node.samples.extend(report.samples, report.end.samples, now);
         if node.events.extend(report.events, report.end.events, now) {
             let events = self.nodes.iter().flat_map(|(id, node)| {
@@ -202,7 +231,7 @@ impl Collector {
         self.nodes.keys().copied().filter(|id| self.status(*id, now).is_none()).collect()
     }
 
-    fn begin_round(&mut self, now: u64) -> Vec<(u16, ReportRequest)> {
+    fn begin_round(&mut self, now: u64, wants_workload: bool) -> Vec<(u16, ReportRequest)> {
         let (mut requests, mut awaited) = (Vec::new(), BTreeSet::new());
         for (id, node) in self.nodes.iter_mut().filter(|(_, node)| node.is_linked()) {
             if !std::mem::replace(&mut node.is_requested, true) {
@@ -210,10 +239,16 @@ impl Collector {
             }
             let (samples, events) = (node.samples.total(), node.events.total());
             let known = HistoryPosition { process: node.process, samples, events };
-            requests.push((*id, ReportRequest { sent_at: now, known }));
+            requests.push((*id, ReportRequest { sent_at: now, known, wants_workload }));
         }
         let deadline = now + TIMEOUT_MS;
-        self.round = Some(CollectionRound { deadline, awaited, finished_at: None, served: 0 });
+        self.round = Some(CollectionRound {
+            deadline,
+            awaited,
+            finished_at: None,
+            served: 0,
+            has_workload: wants_workload,
+        });
         requests
     }
 
@@ -221,6 +256,12 @@ impl Collector {
         if let Some(round) = &mut self.round {
             round.awaited.remove(&id);
         }
+    }
+}
+
+impl CollectionRound {
+    fn is_fresh(&self, now: u64) -> bool {
+        self.finished_at.is_none_or(|at| now < at + REUSE_MS)
     }
 }
 

@@ -30,6 +30,7 @@ pub mod report;
 pub mod series;
 pub mod text;
 pub mod views;
+pub mod workload;
 
 #[cfg(test)]
 mod tests;

@@ -77,6 +77,7 @@ impl Recorder {
         let (samples, events) = (self.samples.total(), self.events.total());
         NodeReport {
             requested_at: request.sent_at,
+            workload: None,
             end: HistoryPosition { process, samples, events },
             status: self.status.clone(),
             status_age_ms: now.saturating_sub(self.status_at),

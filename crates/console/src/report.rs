@@ -3,6 +3,7 @@
 use crate::events::NodeEvent;
 use crate::health::ReplicaObservation;
 use crate::series::LoadSample;
+use crate::workload::NodeWorkload;
 use serde::{Deserialize, Serialize};
 
 /// A message between the consoles of two nodes.
@@ -21,6 +22,8 @@ pub struct ReportRequest {
     pub sent_at: u64,
     /// The end of the history that the sender already has.
     pub known: HistoryPosition,
+    /// Whether the report must include the node's workload.
+    pub wants_workload: bool,
 }
 
 /// A position in a node's history.
@@ -49,6 +52,8 @@ pub struct NodeReport {
     pub samples: Vec<(u64, LoadSample)>,
     /// The new events, oldest first, each with its age in ms.
     pub events: Vec<(u64, NodeEvent)>,
+    /// The node's workload, if it was requested.
+    pub workload: Option<NodeWorkload>,
 }
 
 /// The state of a node at its latest sample.

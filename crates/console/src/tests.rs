@@ -6,9 +6,10 @@ use crate::collector::{
 use crate::events::{EVENTS_MAX, NodeEvent};
 use crate::health::ReplicaObservation;
 use crate::recorder::Recorder;
-use crate::report::{NodePhase, NodeStatus, ReplicaStatus, ReportRequest};
+use crate::report::{NodePhase, NodeReport, NodeStatus, ReplicaStatus, ReportRequest};
 use crate::series::{Distribution, HISTORY_SECONDS, LoadSample};
 use crate::views::{ClusterLayout, ClusterView, render};
+use crate::workload::{NodeWorkload, SlowCommand};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -279,4 +280,32 @@ fn distribution_is_the_growth_of_a_histogram() {
     let gained = Distribution::between(before, after);
     assert_eq!([50, 99, 100].map(|percent| gained.percentile(percent)), [1, 4, 8].map(Some));
     assert_eq!(Distribution::default().percentile(50), None);
+}
+
+#[test]
+fn workload_is_collected_only_for_its_view_and_on_the_local_clock() {
+    let mut nodes = Nodes::new();
+    let respond = |nodes: &mut Nodes, requests: Vec<(u16, ReportRequest)>| {
+        for (id, request) in requests {
+            let now_ms = nodes.clock(id);
+            let slow =
+                SlowCommand { node: id, at_ms: now_ms - u64::from(id), ..Default::default() };
+            let workload = NodeWorkload { now_ms, slow_log: vec![slow], ..Default::default() };
+            let workload = request.wants_workload.then_some(workload);
+            let report = NodeReport { workload, ..nodes.recorders[&id].report(&request, now_ms) };
+            nodes.collector.on_report(id, report, nodes.now);
+        }
+    };
+    let requests = nodes.begin_round();
+    respond(&mut nodes, requests);
+    assert_eq!(nodes.collector.workload(START).missing, [1, 2, 3]);
+
+    let RoundStep::Request(requests) = nodes.collector.step_workload(START) else { panic!() };
+    respond(&mut nodes, requests);
+    assert_eq!(nodes.collector.step_workload(START), RoundStep::Serve);
+    assert_eq!(nodes.collector.step(START), RoundStep::Serve);
+    nodes.kill(2);
+    let workload = nodes.collector.workload(START);
+    let times: Vec<u64> = workload.total.slow_log.iter().map(|entry| entry.at_ms).collect();
+    assert_eq!((workload.missing, times), (vec![2], vec![START - 1, START - 3]));
 }

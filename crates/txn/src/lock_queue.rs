@@ -26,7 +26,7 @@
 //! [`LockQueue::work`] stops when its step budget is spent and resumes on the next call. A large
 //! request therefore never blocks the thread that serves the node's links.
 
-use crate::protocol::{Acquire, Holder, LockKey, Ticket, ToLocks};
+use crate::protocol::{Acquire, Holder, LockKey, LockRequest, Ticket, ToLocks};
 use hashbrown::HashMap;
 use quorate_base::ids::{Age, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled};
@@ -213,6 +213,26 @@ impl LockQueue {
     /// Returns the number of waiting requests.
     pub fn waiting(&self) -> usize {
         self.partitions.values().map(|queues| queues.waiting.len()).sum()
+    }
+
+    /// Returns the locks for which a new request must wait, because they are held in a conflicting
+    /// mode or have waiters. The result is approximate while messages are queued, and considers
+    /// only the first `limit` locks and holders of the request.
+    pub fn conflicts<'a>(
+        &'a self,
+        request: &'a Acquire,
+        limit: usize,
+    ) -> impl Iterator<Item = &'a LockRequest> {
+        let queues = self.partitions.get(&request.partition);
+        request.locks.iter().take(limit).filter(move |lock| {
+            let known = queues.and_then(|all| all.keys.get(all.slots.get(&lock.key)?.index()));
+            let reported = request.holders.iter().take(limit).filter(|(key, _)| *key == lock.key);
+            let holders = reported.map(|(_, holder)| holder);
+            let holders = holders.chain(known.iter().flat_map(|known| &known.holders));
+            let held = holders.filter(|one| Some(one.txn) != request.owner).map(|one| one.access);
+            let wanted = known.iter().flat_map(|known| known.queue.back()).map(|one| one.access);
+            held.chain(wanted).any(|other| other.max(lock.access) == Access::Write)
+        })
     }
 
     /// Returns whether no key is contended and no message is queued.
@@ -645,7 +665,6 @@ fn conflict(one: Access, other: Access) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::LockRequest;
     use quorate_base::ids::{Incarnation, NodeId, TableIndex};
     use quorate_testkit::golden::Args;
     use std::error::Error;
@@ -674,6 +693,31 @@ mod tests {
             name => LockKey::Key(TableIndex::default(), name.into()),
         };
         Ok(LockRequest { key, access })
+    }
+
+    #[test]
+    fn only_held_or_awaited_keys_are_conflicts() {
+        let request = |time, words: &[&str], held: &[&str]| {
+            let holder = |word: &&str| {
+                let LockRequest { key, access } = lock_request(word).unwrap();
+                (key, Holder { txn: txn(1), age: age(1), access })
+            };
+            Acquire {
+                ticket: Ticket(time),
+                partition: PARTITION,
+                age: age(time),
+                owner: Some(txn(time)),
+                locks: words.iter().map(|word| lock_request(word).unwrap()).collect(),
+                holders: held.iter().map(holder).collect(),
+            }
+        };
+        let mut queue = LockQueue::new();
+        let first = request(2, &["w.a", "r.b", "w.c"], &["w.a", "r.b"]);
+        assert!(queue.conflicts(&first, 8).eq(&first.locks[..1]));
+        queue.push(ToLocks::Acquire(first));
+        assert!(queue.work(&mut 100, &mut Vec::new()));
+        let second = request(3, &["r.a", "r.c", "r.b", "w.d"], &[]);
+        assert!(queue.conflicts(&second, 8).eq(&second.locks[..2]));
     }
 
     impl goldenscript::Runner for LockQueueRunner {

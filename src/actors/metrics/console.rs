@@ -2,12 +2,13 @@
 
 use super::{Metrics, NodeDetails};
 use crate::actors::bucket::PartitionReport;
-use crate::actors::console::Sampled;
+use crate::actors::console::{CommandsCounted, Sampled};
 use crate::metrics::{Counters, Histogram, Snapshot, Timings};
 use quorate_cluster::barrier::Readiness;
 use quorate_console::health::{FollowerObservation, PeerObservation, ReplicaObservation};
 use quorate_console::report::{MemoryStatus, NodePhase, NodeStatus, ReplicaRole, ReplicaStatus};
 use quorate_console::series::{Distribution, LoadSample};
+use quorate_console::workload::CommandTotals;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
@@ -73,6 +74,11 @@ impl Metrics {
         };
         let load = load(start, &snapshot.counters, &details.timings, ms);
         self.router.console.do_send(Sampled(status, load));
+        let totals = details.calls.iter().map(|(name, stats)| {
+            let (calls, nanos, errors) = (stats.calls, stats.nanos, stats.failed + stats.rejected);
+            (name.clone(), CommandTotals { calls, nanos, errors })
+        });
+        self.router.console.do_send(CommandsCounted(totals.collect()));
         let partitions = details.partitions.iter();
         self.interval = IntervalStart {
             at: now,

@@ -4,7 +4,7 @@
 use super::listeners::{ConnectionLimiter, HTTP_QUEUE, Ports, accept_clients, open_all, serve_web};
 use super::{Node, NodeEnv, NodeSecurity, ThreadLayout};
 use crate::actors::bucket::{self, Bucket};
-use crate::actors::console::Console;
+use crate::actors::console::{self, Console};
 use crate::actors::coordinator::{self, Coordinator, LoggedReplica, ReplicaFactory, Replicas};
 use crate::actors::lock_manager::{self, LockManager};
 use crate::actors::memory_alarm;
@@ -626,6 +626,7 @@ impl StartupContext {
             bucket.do_send(bucket::Wire(router.clone(), log.map(link)));
         }
         router.users.do_send(users::Wire(router.clone()));
+        router.console.do_send(console::Wire(router.clone()));
         locks.do_send(lock_manager::Wire(router.clone()));
         peers.values().for_each(|peer| peer.do_send(peer::Wire(router.clone(), log.cloned())));
         coordinator.do_send(coordinator::Wire(router.clone(), log.cloned()));

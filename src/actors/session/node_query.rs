@@ -106,6 +106,7 @@ impl Session {
         if !self.runs_parts {
             self.worker.note_batch(took, waited, batch, replies);
         }
+        self.worker.sample_batch(batch, replies.len().min(batch.len()));
         if self.state.reads.writing {
             self.confirm_writes(batch, replies);
         }

@@ -239,6 +239,7 @@ impl Session {
         for number in numbers {
             let Some(txn) = self.gathered.transactions[number as usize].take() else { continue };
             let PendingTxn { work, finish, spec, slowlog_args, resp3 } = txn;
+            self.worker.sample_transaction(&work);
             let txn = TxnReplyInfo { finish, spec, slowlog_args, resp3 };
             let (sender, ended) = oneshot::channel();
             starts.push(Start { work, ended: sender });

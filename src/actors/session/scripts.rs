@@ -129,6 +129,10 @@ impl Session {
         let (worker, begun) = (self.worker.clone(), Instant::now());
         let (place, clocks) =
             (place(&self.state.client, &worker), read_clocks(&worker, begun).await);
+        worker.sample_requests(place.table, calls.len(), |index| {
+            let GatheredCall { spec, args, .. } = &calls.gathered[index];
+            (spec, calls.args.argv().part(args.clone()))
+        });
         calls.list.restrict(self.state.guard.restrictions());
         calls.list.report_changes(self.state.reads.writing);
         calls.list.report_commands(worker.has_monitors());
@@ -399,6 +403,7 @@ impl Session {
         list.report_commands(worker.has_monitors());
         for (spec, args) in queue.into_commands() {
             let (argv, place, next) = (args.argv(), place(&client, &worker), list.ops().len());
+            worker.sample_requests(client.table, 1, |_| (spec, argv));
             let mut known = Vec::new();
             let mut reply = Reply::new(&mut known, client.resp3);
             match spec.run {

@@ -25,6 +25,7 @@ impl Session {
     /// Runs a transaction on the Coordinator.
     pub(super) async fn coordinate(&mut self, work: TxnRequest) -> io::Result<TxnResult> {
         self.worker.counters.borrow_mut().transactions += 1;
+        self.worker.sample_transaction(&work);
         let (response, ended) = oneshot::channel();
         self.worker.router.coordinator.do_send(Begin(vec![Start { work, ended: response }]));
         ended.await.map_err(|_| stopping())

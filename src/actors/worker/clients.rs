@@ -9,6 +9,7 @@ use quorate_commands::client::{Client, ClientInfo};
 use quorate_commands::node_query::ClientFilter;
 use quorate_pubsub::Subscriptions;
 use std::cell::{Cell, RefCell};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::sync::atomic::Ordering;
@@ -65,6 +66,17 @@ pub struct ClientRegistration {
     pub entry: Rc<ClientEntry>,
 }
 
+impl ClientEntry {
+    fn current_info(&self) -> ClientInfo {
+        let mut info = self.info.borrow().clone();
+        if let Some(output) = self.output.borrow().upgrade() {
+            info.usage.output_bytes = output.unsent() + output.waiting();
+            info.usage.sent = output.sent();
+        }
+        info
+    }
+}
+
 impl Clients {
     /// Returns the number of clients.
     pub(super) fn count(&self) -> usize {
@@ -75,15 +87,18 @@ impl Clients {
     pub(super) fn list(&self) -> Vec<ClientInfo> {
         let clients = self.entries.borrow();
         let live = clients.values().filter(|entry| !entry.signal.is_killed());
-        let shown = |entry: &Rc<ClientEntry>| {
-            let mut info = entry.info.borrow().clone();
-            if let Some(output) = entry.output.borrow().upgrade() {
-                info.usage.output_bytes = output.unsent() + output.waiting();
-                info.usage.sent = output.sent();
-            }
-            info
-        };
-        live.map(shown).collect()
+        live.map(|entry| entry.current_info()).collect()
+    }
+
+    /// Returns the data of the `count` clients that were active most recently, in any order.
+    pub(super) fn most_active(&self, count: usize) -> Vec<ClientInfo> {
+        let clients = self.entries.borrow();
+        let live = clients.values().filter(|entry| !entry.signal.is_killed());
+        let mut live: Vec<_> = live.map(|entry| (entry.info.borrow().active_at, entry)).collect();
+        if live.len() > count {
+            live.select_nth_unstable_by_key(count, |(active_at, _)| Reverse(*active_at));
+        }
+        live.iter().take(count).map(|(_, entry)| entry.current_info()).collect()
     }
 
     /// Kills the selected clients and returns their number.

@@ -19,16 +19,28 @@ use axum::http::{StatusCode, Uri};
 use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Json};
 use quorate_console::views::ClusterView;
+use quorate_console::workload::view::{self, WorkloadAccess};
+use quorate_console::workload::{ClusterWorkload, KeyPrefix};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 /// A request to the node for a view of the cluster.
 #[derive(Debug)]
-pub struct ViewRequest {
-    /// The view.
-    pub view: ClusterView,
-    /// The channel for its JSON.
-    pub reply: oneshot::Sender<Value>,
+pub enum ViewRequest {
+    /// A view, and the channel for its JSON.
+    Rendered(ClusterView, oneshot::Sender<Value>),
+    /// The data of the Workload view, from which the handler removes what the caller may not see.
+    Workload(oneshot::Sender<ClusterWorkload>),
+}
+
+impl ViewRequest {
+    /// Returns whether the browser has disconnected.
+    pub fn is_abandoned(&self) -> bool {
+        match self {
+            ViewRequest::Rendered(_, reply) => reply.is_closed(),
+            ViewRequest::Workload(reply) => reply.is_closed(),
+        }
+    }
 }
 
 type Site = State<HttpState>;
@@ -44,6 +56,7 @@ pub(super) fn routes() -> Vec<(&'static str, MethodRouter<HttpState>)> {
         ("/api/series", get(series)),
         ("/api/partitions", get(partitions)),
         ("/api/events", get(events)),
+        ("/api/workload", get(workload)),
         ("/api/keys", get(browser::list)),
         ("/api/key", get(browser::show)),
         ("/api/command", post(prompt::run)),
@@ -93,10 +106,39 @@ async fn events(site: Site, caller: Extension<Caller>) -> ApiResult {
 
 async fn show(site: &HttpState, caller: &Caller, view: ClusterView) -> ApiResult {
     caller.check(&["info"]).map_err(HttpError::from_command_error)?;
+    request(site, |reply| ViewRequest::Rendered(view, reply)).await.map(Json)
+}
+
+/// Handles `GET /api/workload`. Each panel has its own permission.
+async fn workload(site: Site, Extension(caller): Extension<Caller>) -> ApiResult {
+    // A user who may see nothing must not start the scan for large keys.
+    let cluster = match with_access(&caller, view::is_allowed) {
+        true => request(&site, ViewRequest::Workload).await?,
+        false => ClusterWorkload::default(),
+    };
+    Ok(Json(with_access(&caller, |access| view::render(&cluster, access))))
+}
+
+fn with_access<T>(caller: &Caller, run: impl FnOnce(&WorkloadAccess<'_>) -> T) -> T {
+    let rights = caller.acl.rights();
+    run(&WorkloadAccess {
+        may_run: &|command| caller.may(command),
+        may_read: &|key: &KeyPrefix| match key.is_truncated {
+            true => rights.allow_reading_prefix(&key.bytes),
+            false => rights.allow_reading(&key.bytes),
+        },
+        may_read_all: rights.allow_reading_all(),
+    })
+}
+
+/// Sends a request to the Console actor, and waits for the reply.
+async fn request<T>(
+    site: &HttpState,
+    request: impl FnOnce(oneshot::Sender<T>) -> ViewRequest,
+) -> Result<T, HttpError> {
     let (reply, replied) = oneshot::channel();
-    let request = NodeRequest::View(ViewRequest { view, reply });
-    site.node_requests.send(request).await.map_err(|_| silent())?;
-    replied.await.map(Json).map_err(|_| silent())
+    site.node_requests.send(NodeRequest::View(request(reply))).await.map_err(|_| silent())?;
+    replied.await.map_err(|_| silent())
 }
 
 /// Parses a numeric parameter, which defaults to 0.
