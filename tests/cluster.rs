@@ -17,6 +17,8 @@ mod atomicity;
 mod audit;
 #[path = "cluster/availability.rs"]
 mod availability;
+#[path = "cluster/bench.rs"]
+mod bench;
 #[path = "cluster/binary.rs"]
 mod binary;
 #[path = "cluster/blocking.rs"]

@@ -1,4 +1,4 @@
-//! A closed-loop load generator for any RESP server.
+//! A load generator for any RESP server.
 //!
 //! Each connection sends a batch of requests in one write, waits for all the replies, and then
 //! sends the next batch. Each thread serves its connections through epoll.
@@ -13,6 +13,9 @@
 //! Requests are therefore pre-encoded ([`requests`]), and replies are counted without being parsed
 //! ([`replies`]). Both cost a few dozen nanoseconds per request.
 //!
+//! A standard workload, such as YCSB's, is a stream of [`operations`] instead. An operation may
+//! depend on its own replies and take several round trips ([`exchange`]).
+//!
 //! # Usage
 //!
 //! Build a [`Load`], then call [`Load::probe`] to check the targets, [`Load::fill`] to write every
@@ -25,7 +28,12 @@
 //! A closed loop understates stalls, which is known as coordinated omission. While the server
 //! stalls, no connection sends new requests. A one-second stall is therefore recorded as one slow
 //! batch per connection, not as the thousands of requests that it would have delayed. Read the
-//! latencies together with the per-second throughput.
+//! latencies together with the per-second throughput, or set a fixed [`Rate`]: requests then become
+//! due on a [`schedule`], and their latency includes the wait for a free connection.
+//!
+//! A connection that breaks or times out is replaced, on another target if there is one
+//! ([`reconnect`]). Its requests are not repeated: reads count as errors, and writes as unknown
+//! outcomes.
 //!
 //! A given seed produces the same request sequence on each thread. The assignment of requests to
 //! connections depends on the order in which replies arrive.
@@ -43,22 +51,33 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
+use keys::XorShiftRng;
+use operations::{Audit, Operations};
+use quorate_resp::encode_request;
 use quorate_transport::dial::{Channel, Dialler};
 use replies::{NotResp, Replies};
-use requests::{Requests, Workload, XorShiftRng};
+use requests::{Requests, Workload};
+use schedule::{Rate, Schedule};
 use stats::LoadStats;
-use worker::{Connection, Report, Worker};
+use worker::{Connection, Plan, Report, Supply, Worker};
 
+mod exchange;
+pub mod keys;
+pub mod operations;
+mod reconnect;
 mod replies;
 pub mod requests;
+pub mod schedule;
 pub mod stats;
 mod worker;
 
-/// The timeout for connecting to a server and for waiting on its replies.
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after every target has failed, before the next attempt.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The minimum pipeline depth while prefilling keys. The prefill is not measured, so it can run as
 /// fast as possible.
 const FILL_PIPELINE_MIN: u32 = 64;
+/// The minimum timeout while prefilling keys, because deep pipelines take longer.
+const FILL_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
 /// The condition that ends a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,6 +93,8 @@ pub enum Until {
 pub struct Load {
     /// The servers, as `host:port`. Connections are assigned to them round-robin.
     pub targets: Vec<String>,
+    /// The number of targets at the end of the list that only replace lost connections.
+    pub standbys: usize,
     /// The connection settings, such as TLS and credentials.
     pub dialler: Dialler,
     /// The total number of connections.
@@ -82,6 +103,12 @@ pub struct Load {
     pub threads: usize,
     /// The requests to send.
     pub workload: Workload,
+    /// The fixed arrival rate, or `None` for a closed loop. One arrival is one batch.
+    pub rate: Option<Rate>,
+    /// The timeout for connecting to a server and for waiting on its replies.
+    pub timeout: Duration,
+    /// The time without any reply after which the run fails.
+    pub outage_max: Duration,
     /// The time to run before measurement starts.
     pub warmup: Duration,
     /// The stop condition, counted from the end of the warm-up.
@@ -93,7 +120,7 @@ pub struct Load {
 /// The results of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// The time from the end of the warm-up to the last reply.
+    /// The time from the end of the warm-up to the end of the run, or to the last reply if later.
     pub elapsed: Duration,
     /// The statistics of all replies received in that time.
     pub stats: LoadStats,
@@ -109,7 +136,9 @@ pub enum LoadError {
     /// A connection failed, or the target closed it.
     Lost(String, io::Error),
     /// The target stopped responding.
-    TimedOut(String),
+    TimedOut(String, Duration),
+    /// No target replied for this long.
+    Outage(Duration),
     /// The target sent data that is not valid RESP.
     NotResp(String, NotResp),
     /// The target sent more replies than there were requests.
@@ -126,9 +155,8 @@ impl fmt::Display for LoadError {
             Self::Unreachable(target, error) => write!(f, "cannot reach {target}: {error}"),
             Self::NotReady(target, answer) => write!(f, "{target} is not ready: {answer}"),
             Self::Lost(target, error) => write!(f, "lost the connection to {target}: {error}"),
-            Self::TimedOut(target) => {
-                write!(f, "{target} has not replied for {} s", TIMEOUT.as_secs())
-            }
+            Self::TimedOut(target, time) => write!(f, "{target} has not replied for {time:?}"),
+            Self::Outage(time) => write!(f, "no server has replied for {time:?}"),
             Self::NotResp(target, error) => write!(f, "cannot read {target}'s replies: {error}"),
             Self::UnexpectedReply(target) => write!(f, "{target} sent more replies than requests"),
             Self::PrefillFailed(errors, first) => {
@@ -145,7 +173,15 @@ impl Load {
     /// Sends one request to every target, so that a target that is down or still loading is not
     /// mistaken for a slow one during measurement.
     pub fn probe(&self) -> Result<(), LoadError> {
-        self.targets.iter().try_for_each(|target| probe(target, &self.dialler))
+        // Use a key command, because a server that is not ready may still reply to PING.
+        let probe = |target: &String| {
+            match self.call(target, &mut self.dial(target)?, &["EXISTS", "key:000000000000"]) {
+                // The user may be allowed to run the workload but not this probe.
+                Err(LoadError::NotReady(_, error)) if error.contains("NOPERM") => Ok(()),
+                reply => reply.map(drop),
+            }
+        };
+        self.targets.iter().try_for_each(probe)
     }
 
     /// Writes every key of the workload once, so that reads in the measured run find a value. Fails
@@ -155,10 +191,13 @@ impl Load {
         let workload = Workload { pipeline, ..self.workload.clone() };
         let supply = self.split_range(workload.keys).map(|keys| Requests::filling(&workload, keys));
         let until = Until::Requests(workload.keys);
+        let timeout = self.timeout.max(FILL_TIMEOUT_MIN);
+        let load = Self { rate: None, warmup: Duration::ZERO, until, timeout, ..self.clone() };
         let outcome =
-            self.drive(supply.collect(), Duration::ZERO, until, |_, _| ControlFlow::Continue(()))?;
-        match &outcome.stats.first_error {
-            Some(error) => Err(LoadError::PrefillFailed(outcome.stats.errors, error.clone())),
+            load.drive(supply.map(Supply::Batches).collect(), |_, _| ControlFlow::Continue(()))?;
+        let LoadStats { errors, unknown, first_error, .. } = &outcome.stats;
+        match first_error {
+            Some(error) => Err(LoadError::PrefillFailed(errors + unknown, error.clone())),
             None => Ok(outcome),
         }
     }
@@ -169,9 +208,39 @@ impl Load {
         &self,
         on_second: impl FnMut(u64, &LoadStats) -> ControlFlow<()>,
     ) -> Result<Outcome, LoadError> {
-        let rng = (0..self.threads as u64).map(|thread| XorShiftRng::new(self.seed, thread));
-        let supply = rng.map(|rng| Requests::drawn(&self.workload, rng));
-        self.drive(supply.collect(), self.warmup, self.until, on_second)
+        let threads = self.threads as u64;
+        let supply = (0..threads).map(|thread| {
+            let rng = XorShiftRng::new(self.seed, thread);
+            match self.workload.preset {
+                Some(preset) => Supply::Operations(Operations::new(
+                    preset,
+                    &self.workload,
+                    rng,
+                    thread,
+                    threads,
+                )),
+                None => Supply::Batches(Requests::drawn(&self.workload, rng)),
+            }
+        });
+        self.drive(supply.collect(), on_second)
+    }
+
+    /// Reads all bank accounts in one atomic MGET, so that a transfer with an unknown outcome is
+    /// seen in full or not at all. Tries the targets in turn for up to `outage_max`.
+    pub fn audit(&self) -> Result<Audit, LoadError> {
+        let mut request = vec![b"MGET".to_vec()];
+        request.extend((0..self.workload.keys).map(|account| self.workload.key(account)));
+        let (began, mut attempt) = (Instant::now(), 0);
+        loop {
+            let target = &self.targets[attempt % self.targets.len()];
+            attempt += 1;
+            match self.dial(target).and_then(|mut socket| self.call(target, &mut socket, &request))
+            {
+                Ok(reply) => return Ok(Audit::new(self.workload.keys, replies::strings(&reply))),
+                Err(error) if began.elapsed() > self.outage_max => return Err(error),
+                Err(_) => thread::sleep(RETRY_PAUSE),
+            }
+        }
     }
 
     /// Divides `0..total` among the threads as evenly as possible.
@@ -184,25 +253,25 @@ impl Load {
 
     fn drive(
         &self,
-        supply: Vec<Requests>,
-        warmup: Duration,
-        until: Until,
+        supply: Vec<Supply>,
         mut on_second: impl FnMut(u64, &LoadStats) -> ControlFlow<()>,
     ) -> Result<Outcome, LoadError> {
         assert!(self.threads >= 1 && self.clients >= self.threads, "each thread has a connection");
         let mut connections: Vec<Vec<Connection>> = Vec::new();
         connections.resize_with(self.threads, Vec::new);
         for client in 0..self.clients {
-            let target = &self.targets[client % self.targets.len()];
-            connections[client % self.threads].push(connect(target, &self.dialler)?);
+            let target = client % (self.targets.len() - self.standbys);
+            let connection = Connection::new(target, self.dial(&self.targets[target])?);
+            connections[client % self.threads].push(connection.map_err(LoadError::Io)?);
         }
         // Start the clock here, so that connection setup is not measured.
-        let origin = Instant::now() + warmup;
-        let end = match until {
+        let start = Instant::now();
+        let origin = start + self.warmup;
+        let end = match self.until {
             Until::Elapsed(duration) => Some(origin + duration),
             Until::Requests(_) => None,
         };
-        let requests = match until {
+        let requests = match self.until {
             Until::Elapsed(_) => None,
             Until::Requests(total) => Some(total),
         };
@@ -211,11 +280,13 @@ impl Load {
         thread::scope(|scope| {
             let mut threads = Vec::new();
             let mut split_range = self.split_range(requests.unwrap_or_default());
-            for (supply, connections) in supply.into_iter().zip(connections) {
+            for (stream, (supply, connections)) in (0..).zip(supply.into_iter().zip(connections)) {
                 let left =
                     split_range.next().filter(|_| requests.is_some()).map(|s| s.end - s.start);
-                let reports = reports.clone();
-                let worker = Worker::new(connections, supply, origin, end, left, reports, &abort)
+                let schedule =
+                    self.rate.map(|rate| Schedule::new(rate, stream, self.threads as u64));
+                let plan = Plan { start, origin, end, left, schedule };
+                let worker = Worker::new(self, connections, supply, plan, reports.clone(), &abort)
                     .map_err(LoadError::Io)?;
                 let builder = thread::Builder::new().name("load".to_owned());
                 let spawned = builder.spawn_scoped(scope, || {
@@ -246,8 +317,58 @@ impl Load {
                     Err(panic) => std::panic::resume_unwind(panic),
                 }
             }
-            Ok(Outcome { elapsed: last_reply - origin, stats })
+            let ended = last_reply.max(end.unwrap_or(origin).min(Instant::now()));
+            Ok(Outcome { elapsed: ended - origin, stats })
         })
+    }
+
+    fn dial(&self, target: &str) -> Result<Channel<TcpStream>, LoadError> {
+        let address = target
+            .rsplit_once(':')
+            .and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
+        let address = address.ok_or_else(|| io::Error::other("expected HOST:PORT"));
+        let channel =
+            address.and_then(|(host, port)| self.dialler.log_in(host, port, self.timeout));
+        channel.map_err(|error| LoadError::Unreachable(target.to_owned(), error))
+    }
+
+    /// Sends one command on a blocking connection, and returns its encoded reply. An error reply
+    /// becomes [`LoadError::NotReady`].
+    fn call(
+        &self,
+        target: &str,
+        socket: &mut Channel<TcpStream>,
+        command: &[impl AsRef<[u8]>],
+    ) -> Result<Vec<u8>, LoadError> {
+        let lost = |error: io::Error| match error.kind() {
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
+                LoadError::TimedOut(target.to_owned(), self.timeout)
+            }
+            _ => LoadError::Lost(target.to_owned(), error),
+        };
+        let (mut request, mut reply) = (Vec::new(), Vec::new());
+        encode_request(command, &mut request);
+        socket.write_all(&request).and_then(|()| socket.flush()).map_err(lost)?;
+        let mut replies = Replies::default();
+        let mut buffer = [0; 4096];
+        loop {
+            let read = match socket.read(&mut buffer) {
+                // The process was suspended, for example by Ctrl-Z, and resumed. See signal(7).
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Ok(0) => return Err(lost(closed())),
+                read => read.map_err(lost)?,
+            };
+            let read = &buffer[..read];
+            reply.extend_from_slice(read);
+            let scanned =
+                replies.scan(read).map_err(|error| LoadError::NotResp(target.to_owned(), error))?;
+            if let Some(error) = replies.take_first_error() {
+                return Err(LoadError::NotReady(target.to_owned(), error));
+            }
+            if scanned.replies > 0 {
+                return Ok(reply);
+            }
+        }
     }
 }
 
@@ -274,56 +395,6 @@ fn collect(
         }
     }
     total
-}
-
-fn connect(target: &str, dialler: &Dialler) -> Result<Connection, LoadError> {
-    let channel = dial(target, dialler)?;
-    channel.socket.set_nonblocking(true).map_err(LoadError::Io)?;
-    Ok(Connection::new(target.to_owned(), channel.map(mio::net::TcpStream::from_std)))
-}
-
-fn dial(target: &str, dialler: &Dialler) -> Result<Channel<TcpStream>, LoadError> {
-    let address = target
-        .rsplit_once(':')
-        .and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)));
-    let address = address.ok_or_else(|| io::Error::other("expected HOST:PORT"));
-    let channel = address.and_then(|(host, port)| dialler.log_in(host, port, TIMEOUT));
-    channel.map_err(|error| LoadError::Unreachable(target.to_owned(), error))
-}
-
-fn probe(target: &str, dialler: &Dialler) -> Result<(), LoadError> {
-    let mut socket = dial(target, dialler)?;
-    let lost = |error: io::Error| match error.kind() {
-        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-            LoadError::TimedOut(target.to_owned())
-        }
-        _ => LoadError::Lost(target.to_owned(), error),
-    };
-    // Use a key command, because a server that is not ready may still reply to PING.
-    socket.write_all(b"*2\r\n$6\r\nEXISTS\r\n$16\r\nkey:000000000000\r\n").map_err(lost)?;
-    socket.flush().map_err(lost)?;
-    let mut replies = Replies::default();
-    let mut buffer = [0; 1024];
-    loop {
-        let read = match socket.read(&mut buffer) {
-            // The process was suspended, for example by Ctrl-Z, and then resumed. See signal(7).
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            read => read.map_err(lost)?,
-        };
-        if read == 0 {
-            return Err(lost(closed()));
-        }
-        let scanned = replies
-            .scan(&buffer[..read])
-            .map_err(|error| LoadError::NotResp(target.to_owned(), error))?;
-        // Ignore NOPERM: the user may be allowed to run the workload but not this probe.
-        if let Some(error) = replies.take_first_error().filter(|error| !error.contains("NOPERM")) {
-            return Err(LoadError::NotReady(target.to_owned(), error));
-        }
-        if scanned.replies > 0 {
-            return Ok(());
-        }
-    }
 }
 
 fn closed() -> io::Error {

@@ -19,6 +19,8 @@ pub(crate) struct Scanned {
     pub replies: u32,
     /// The number of errors in this chunk, including errors nested in arrays.
     pub errors: u32,
+    /// The number of those errors that are `-UNKNOWN`: the write may have been applied.
+    pub unknown: u32,
 }
 
 /// An error for input that is not valid RESP2. The connection cannot be read any further.
@@ -159,12 +161,36 @@ impl Replies {
 
     fn finish_error(&mut self, scanned: &mut Scanned) {
         scanned.errors += 1;
+        scanned.unknown += u32::from(self.error.starts_with(b"UNKNOWN"));
         if self.first_error.is_none() {
             self.first_error = Some(String::from_utf8_lossy(&self.error).trim_end().to_owned());
         }
         self.error.clear();
         self.finish_value(0, scanned);
     }
+}
+
+/// Returns the bulk strings in complete replies, at any depth. A nil string or array is `None`.
+pub(crate) fn strings(mut input: &[u8]) -> Vec<Option<&[u8]>> {
+    let mut strings = Vec::new();
+    while let Some(end) = memchr(b'\n', input) {
+        let line = input[..end].trim_ascii_end();
+        input = &input[end + 1..];
+        match line {
+            [b'$' | b'*', b'-', ..] => strings.push(None),
+            [b'$', digits @ ..] => {
+                let length = str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok());
+                let Some((string, rest)) = length.and_then(|at| input.split_at_checked(at)) else {
+                    break;
+                };
+                strings.push(Some(string));
+                // The next iteration skips the string's CRLF as an empty line.
+                input = rest;
+            }
+            _ => {}
+        }
+    }
+    strings
 }
 
 #[cfg(test)]
@@ -174,14 +200,20 @@ mod tests {
     /// One reply of each type, including nested and empty ones.
     const REPLIES: &[u8] =
         b"+OK\r\n:42\r\n$5\r\nhe\r\no\r\n$-1\r\n$0\r\n\r\n-ERR no\r\n*0\r\n*-1\r\n\
-        *2\r\n*2\r\n:1\r\n$1\r\n$\r\n+x\r\n*1\r\n-LATE too\r\n";
-    const COUNT: Scanned = Scanned { replies: 10, errors: 2 };
+        *2\r\n*2\r\n:1\r\n$1\r\n$\r\n+x\r\n*1\r\n-UNKNOWN too\r\n";
+    const COUNT: Scanned = Scanned { replies: 10, errors: 2, unknown: 1 };
 
     #[test]
     fn counts_replies_and_errors() {
         let mut replies = Replies::default();
         assert_eq!(replies.scan(REPLIES), Ok(COUNT));
         assert_eq!(replies.take_first_error().as_deref(), Some("ERR no"));
+    }
+
+    #[test]
+    fn extracts_strings_and_nils() {
+        let expected = [Some(&b"he\r\no"[..]), None, Some(b""), None, Some(b"$")];
+        assert_eq!(strings(REPLIES), expected);
     }
 
     #[test]
@@ -194,6 +226,7 @@ mod tests {
                     let scanned = replies.scan(piece).expect("valid replies");
                     total.replies += scanned.replies;
                     total.errors += scanned.errors;
+                    total.unknown += scanned.unknown;
                 }
                 assert_eq!(total, COUNT, "split at {first} and {second}");
                 assert_eq!(replies.take_first_error().as_deref(), Some("ERR no"));
@@ -207,7 +240,7 @@ mod tests {
         let reply = b"*2\r\n$3\r\nabc\r\n:7\r\n";
         let (last, rest) = reply.split_last().expect("not empty");
         assert_eq!(replies.scan(rest), Ok(Scanned::default()));
-        assert_eq!(replies.scan(&[*last]), Ok(Scanned { replies: 1, errors: 0 }));
+        assert_eq!(replies.scan(&[*last]), Ok(Scanned { replies: 1, errors: 0, unknown: 0 }));
     }
 
     #[test]
@@ -221,7 +254,7 @@ mod tests {
     fn keeps_only_the_beginning_of_a_long_error() {
         let mut replies = Replies::default();
         let long = [b"-".as_slice(), &[b'e'; 1000], b"\r\n"].concat();
-        assert_eq!(replies.scan(&long), Ok(Scanned { replies: 1, errors: 1 }));
+        assert_eq!(replies.scan(&long), Ok(Scanned { replies: 1, errors: 1, unknown: 0 }));
         assert_eq!(replies.take_first_error().map(|text| text.len()), Some(ERROR_TEXT_BYTES_MAX));
     }
 }

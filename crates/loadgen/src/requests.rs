@@ -10,11 +10,17 @@ use std::fmt;
 use std::ops::Range;
 use std::str::FromStr;
 
+use super::keys::{Distribution, KeyChooser, XorShiftRng};
+use super::operations::{OPENING_BALANCE, Preset};
+
 /// The number of digits in a key.
 const KEY_DIGITS: usize = 12;
 
-/// The prefix of every key.
+/// The prefix of every key other than a bank account.
 const KEY_PREFIX: &[u8] = b"key:";
+
+/// The prefix of bank accounts. It differs, so that other workloads do not overwrite the balances.
+const ACCOUNT_PREFIX: &[u8] = b"acc:";
 
 /// The minimum key length in bytes: the prefix plus the digits. Longer keys repeat the prefix.
 pub const KEY_SIZE_MIN: usize = KEY_PREFIX.len() + KEY_DIGITS;
@@ -35,6 +41,12 @@ pub enum Kind {
     MultiGet,
     /// A custom command, defined by a [`Pattern`].
     Command,
+    /// SET of a new key.
+    Insert,
+    /// GET of one key, then SET of the modified value.
+    ReadModifyWrite,
+    /// A transaction that moves money between two accounts.
+    Transfer,
 }
 
 /// One value per request kind, in the order of [`Kind::ALL`].
@@ -42,8 +54,16 @@ pub type ByKind<T> = [T; Kind::ALL.len()];
 
 impl Kind {
     /// Every kind, in the order in which they are reported.
-    pub const ALL: [Self; 5] =
-        [Self::Get, Self::Set, Self::MultiPut, Self::MultiGet, Self::Command];
+    pub const ALL: [Self; 8] = [
+        Self::Get,
+        Self::Set,
+        Self::MultiPut,
+        Self::MultiGet,
+        Self::Command,
+        Self::Insert,
+        Self::ReadModifyWrite,
+        Self::Transfer,
+    ];
 
     /// The kinds that a [`Mix`] may contain.
     const MIXED: [Self; 4] = [Self::Get, Self::Set, Self::MultiPut, Self::MultiGet];
@@ -56,7 +76,17 @@ impl Kind {
             Self::MultiPut => "multiput",
             Self::MultiGet => "multiget",
             Self::Command => "command",
+            Self::Insert => "insert",
+            Self::ReadModifyWrite => "rmw",
+            Self::Transfer => "transfer",
         }
+    }
+
+    /// Returns the counts for `requests` requests of this kind.
+    pub fn times(self, requests: u32) -> ByKind<u32> {
+        let mut kinds = ByKind::default();
+        kinds[self as usize] = requests;
+        kinds
     }
 }
 
@@ -196,12 +226,16 @@ impl Pattern {
 /// The requests to generate, independent of the number of clients and the duration.
 #[derive(Clone, Debug)]
 pub struct Workload {
+    /// A standard workload to run instead of the mix. It ignores `pipeline` and `wait`.
+    pub preset: Option<Preset>,
     /// A custom command to send instead of the mix.
     pub command: Option<Pattern>,
     /// The request kinds and their weights.
     pub mix: Mix,
-    /// The number of distinct keys, from which keys are drawn uniformly.
+    /// The number of distinct keys.
     pub keys: u64,
+    /// The popularity of the keys.
+    pub distribution: Distribution,
     /// The length of each key in bytes, at least [`KEY_SIZE_MIN`].
     pub key_size: usize,
     /// The length of each written value in bytes.
@@ -215,38 +249,34 @@ pub struct Workload {
     pub wait: u32,
 }
 
-/// The xorshift64* random number generator. It costs one multiplication per number, which is
-/// negligible next to a request, and gives the same sequence for a seed on every machine.
-#[derive(Debug)]
-pub struct XorShiftRng(u64);
-
-impl XorShiftRng {
-    /// Creates the generator for one request stream. Streams with the same seed produce different
-    /// sequences.
-    pub fn new(seed: u64, stream: u64) -> Self {
-        // Apply splitmix64's finaliser, so that adjacent seeds do not start with similar numbers.
-        let mut mixed = seed ^ stream.wrapping_add(1).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        // Avoid the state 0, which xorshift never leaves.
-        Self((mixed ^ (mixed >> 31)).max(1))
+impl Workload {
+    /// Returns the key with this number.
+    pub fn key(&self, number: u64) -> Vec<u8> {
+        let prefix = if self.is_bank() { ACCOUNT_PREFIX } else { KEY_PREFIX };
+        let mut key: Vec<u8> = prefix.iter().copied().cycle().take(self.key_size).collect();
+        write_digits(&mut key[self.key_size - KEY_DIGITS..], number % KEYS_MAX);
+        key
     }
 
-    /// Returns a random number below `bound`. Uses the high bits of a product to avoid a division.
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        let drawn = self.0.wrapping_mul(0x2545_F491_4F6C_DD1D);
-        ((u128::from(drawn) * u128::from(bound)) >> 64) as u64
+    /// Returns the value that a key is filled or updated with.
+    pub fn value(&self) -> Vec<u8> {
+        if self.is_bank() {
+            return OPENING_BALANCE.to_string().into_bytes();
+        }
+        vec![b'v'; self.value_size]
+    }
+
+    /// Returns whether the keys are bank accounts.
+    pub fn is_bank(&self) -> bool {
+        self.preset == Some(Preset::Bank)
     }
 }
 
 /// The source of key numbers.
 #[derive(Debug)]
 enum Keys {
-    /// An endless sequence of random keys below this bound.
-    Uniform(u64),
+    /// An endless sequence of random keys.
+    Random(KeyChooser),
     /// Each key in the range, once and in order.
     Ascending(Range<u64>),
 }
@@ -254,7 +284,7 @@ enum Keys {
 impl Keys {
     fn draw(&mut self, rng: &mut XorShiftRng) -> u64 {
         match self {
-            Self::Uniform(keys) => rng.below(*keys),
+            Self::Random(keys) => keys.draw(rng),
             Self::Ascending(range) => {
                 let key = range.start;
                 range.start += 1;
@@ -289,21 +319,20 @@ impl Template {
             Kind::Set => ("SET", 1, true),
             Kind::MultiPut => ("MSET", workload.multi, true),
             Kind::MultiGet => ("MGET", workload.multi, false),
-            Kind::Command => unreachable!("a mix never contains a custom command"),
+            _ => unreachable!("a mix contains only the kinds of `Kind::MIXED`"),
         };
         let args = 1 + keys * if valued { 2 } else { 1 };
         let mut bytes = format!("*{args}\r\n${}\r\n{name}\r\n", name.len()).into_bytes();
         let mut digits = Vec::with_capacity(keys);
         for _ in 0..keys {
             bytes.extend_from_slice(format!("${}\r\n", workload.key_size).as_bytes());
-            let prefix = KEY_PREFIX.iter().cycle().take(workload.key_size - KEY_DIGITS);
-            bytes.extend(prefix);
-            digits.push(bytes.len());
-            bytes.extend_from_slice(&[b'0'; KEY_DIGITS]);
+            bytes.extend(workload.key(0));
+            digits.push(bytes.len() - KEY_DIGITS);
             bytes.extend_from_slice(b"\r\n");
             if valued {
-                bytes.extend_from_slice(format!("${}\r\n", workload.value_size).as_bytes());
-                bytes.resize(bytes.len() + workload.value_size, b'v');
+                let value = workload.value();
+                bytes.extend_from_slice(format!("${}\r\n", value.len()).as_bytes());
+                bytes.extend(value);
                 bytes.extend_from_slice(b"\r\n");
             }
         }
@@ -347,7 +376,8 @@ pub struct Requests {
 impl Requests {
     /// Creates a generator of random requests from the workload's mix and keys.
     pub fn drawn(workload: &Workload, rng: XorShiftRng) -> Self {
-        Self::new(workload, Keys::Uniform(workload.keys), rng)
+        let keys = KeyChooser::new(workload.distribution, workload.keys);
+        Self::new(workload, Keys::Random(keys), rng)
     }
 
     /// Creates a generator of one SET for each of `keys`, in order.
@@ -484,9 +514,11 @@ mod tests {
     fn workload(mix: &str, keys: u64, pipeline: u32) -> Workload {
         let mix = mix.parse().expect("a valid mix");
         Workload {
+            preset: None,
             command: None,
             mix,
             keys,
+            distribution: Distribution::Uniform,
             key_size: 16,
             value_size: 3,
             multi: 2,
@@ -524,7 +556,7 @@ mod tests {
         assert_eq!(text(&mut requests, 9), Some(format!("{set}{set}{wait}")));
         assert_eq!(
             requests.next_batch(9).map(|batch| (batch.kinds, batch.replies)),
-            Some(([0, 2, 0, 0, 0], 3))
+            Some((Kind::Set.times(2), 3))
         );
     }
 

@@ -1,6 +1,8 @@
 use std::net::{SocketAddr, TcpListener};
 
-use super::requests::{ByKind, Kind};
+use super::keys::Distribution;
+use super::operations::Preset;
+use super::requests::Kind;
 use super::*;
 
 /// Runs a fake server that sends `answer` for every `request_bytes` bytes that it reads.
@@ -27,10 +29,13 @@ fn serve(listener: &TcpListener, connections: usize, answer: &[u8], request_byte
 fn sets(address: SocketAddr, clients: usize, until: Until) -> Load {
     Load {
         targets: vec![address.to_string()],
+        standbys: 0,
         dialler: Dialler::default(),
         clients,
         threads: 1,
         workload: Workload {
+            preset: None,
+            distribution: Distribution::Uniform,
             command: None,
             mix: requests::Mix::only(Kind::Set),
             keys: 1000,
@@ -40,10 +45,37 @@ fn sets(address: SocketAddr, clients: usize, until: Until) -> Load {
             pipeline: 4,
             wait: 0,
         },
+        rate: None,
+        timeout: Duration::from_secs(30),
+        outage_max: Duration::from_secs(30),
         warmup: Duration::ZERO,
         until,
         seed: 1,
     }
+}
+
+/// Returns the workload of a preset.
+pub(crate) fn preset(preset: Preset, keys: u64) -> Workload {
+    let workload = sets(([127, 0, 0, 1], 0).into(), 1, Until::Requests(1)).workload;
+    Workload { preset: Some(preset), distribution: preset.distribution(), keys, ..workload }
+}
+
+fn run(load: &Load) -> Result<Outcome, LoadError> {
+    load.run(|_, _| ControlFlow::Continue(()))
+}
+
+/// Accepts one reconnecting client, and replies to its ROLE with `role`.
+fn accept_as(listener: &TcpListener, role: &str) -> TcpStream {
+    let (mut socket, _) = listener.accept().expect("a client");
+    socket.read_exact(&mut [0; "*1\r\n$4\r\nROLE\r\n".len()]).expect("ROLE");
+    write!(socket, "*1\r\n${}\r\n{role}\r\n", role.len()).expect("an open connection");
+    socket
+}
+
+/// Replies to each SET of [`sets`] until the client disconnects.
+fn acknowledge(mut socket: TcpStream) {
+    let mut request = vec![0; set_bytes(8)];
+    while socket.read_exact(&mut request).and_then(|()| socket.write_all(b"+OK\r\n")).is_ok() {}
 }
 
 /// Returns the encoded length of a SET that [`sets`] generates with this value size.
@@ -67,7 +99,7 @@ fn sends_exactly_the_requested_count() {
         scope.spawn(|| serve(&listener, 3, b"+OK\r\n", set_bytes(8)));
         load.run(|_, _| ControlFlow::Continue(())).expect("the server answers")
     });
-    assert_eq!(outcome.stats.kinds, ByKind::from([0, 1001, 0, 0, 0]));
+    assert_eq!(outcome.stats.kinds, Kind::Set.times(1001).map(u64::from));
     assert_eq!(outcome.stats.errors, 0);
 }
 
@@ -134,16 +166,75 @@ fn warm_up_is_excluded_and_full_seconds_are_reported() {
 }
 
 #[test]
-fn a_closed_connection_ends_the_load() {
+fn unknown_replies_are_not_counted_as_errors() {
     let (listener, address) = listen();
-    let lost = thread::scope(|scope| {
-        scope.spawn(|| drop(listener.accept()));
-        let until = Until::Elapsed(Duration::from_secs(60));
-        sets(address, 1, until)
-            .run(|_, _| ControlFlow::Continue(()))
-            .expect_err("the server has gone")
+    let stats = thread::scope(|scope| {
+        scope.spawn(|| serve(&listener, 1, b"-UNKNOWN node 3 was lost\r\n", set_bytes(8)));
+        run(&sets(address, 1, Until::Requests(10))).expect("the server replies").stats
     });
-    assert!(matches!(lost, LoadError::Lost(..)), "{lost}");
+    assert_eq!((stats.unknown, stats.errors, stats.succeeded()), (10, 0, 0));
+}
+
+#[test]
+fn closed_connection_moves_to_a_target_that_accepts_writes() {
+    let ((first, address), (second, other)) = (listen(), listen());
+    let mut load = Load { standbys: 1, ..sets(address, 1, Until::Requests(20)) };
+    load.targets.push(other.to_string());
+    let stats = thread::scope(|scope| {
+        scope.spawn(move || drop(first.accept()));
+        scope.spawn(|| {
+            drop(accept_as(&second, "slave"));
+            acknowledge(accept_as(&second, "master"));
+        });
+        run(&load).expect("the second target replies").stats
+    });
+    assert_eq!((stats.succeeded(), stats.unknown, stats.errors), (16, 4, 0));
+    assert_eq!(stats.disconnects, 1);
+}
+
+#[test]
+fn silent_target_fails_reads_and_leaves_writes_unknown() {
+    for (kind, errors, unknown) in [(Kind::Get, 4, 0), (Kind::Set, 0, 4)] {
+        let (_silent, address) = listen();
+        let timeout = Duration::from_millis(100);
+        let mut load = Load { timeout, ..sets(address, 1, Until::Requests(4)) };
+        load.workload.mix = requests::Mix::only(kind);
+        let stats = run(&load).expect("a timeout does not fail the run").stats;
+        assert_eq!((stats.errors, stats.unknown), (errors, unknown));
+        assert!(stats.latency_micros(0.5) >= 100_000, "the timeout counts as latency");
+    }
+}
+
+#[test]
+fn long_outage_ends_the_load() {
+    let (listener, address) = listen();
+    let limit = Duration::from_millis(200);
+    let load = Load { timeout: limit, outage_max: limit, ..sets(address, 1, Until::Requests(100)) };
+    let outage = thread::scope(|scope| {
+        scope.spawn(move || drop(listener.accept()));
+        run(&load).expect_err("the server has gone")
+    });
+    assert!(matches!(outage, LoadError::Outage(_)), "{outage}");
+}
+
+/// The server stalls for 300 ms on the first request. A closed loop would record one slow request.
+#[test]
+fn fixed_rate_counts_the_backlog_as_latency_and_reports_the_rest_as_unsent() {
+    let (listener, address) = listen();
+    let mut load = sets(address, 1, Until::Elapsed(Duration::from_secs(2)));
+    (load.rate, load.workload.pipeline) = (Some(Rate { per_second: 500, backlog: 50 }), 1);
+    let stats = thread::scope(|scope| {
+        scope.spawn(|| {
+            let (socket, _) = listener.accept().expect("a client");
+            socket.peek(&mut [0]).expect("a request");
+            thread::sleep(Duration::from_millis(300));
+            acknowledge(socket);
+        });
+        run(&load).expect("the server replies").stats
+    });
+    assert_eq!(stats.succeeded() + stats.unsent, 1000, "every arrival is accounted for");
+    assert!(stats.unsent >= 90, "the backlog holds a third of the stall: {}", stats.unsent);
+    assert!(stats.latency_micros(0.97) >= 190_000, "50 requests waited for 200 ms or more");
 }
 
 #[test]
@@ -180,7 +271,7 @@ fn second_is_reported_after_all_workers_finish_it() {
     let (reports, inbox) = mpsc::channel();
     let report = |second, whole, gets| {
         let mut stats = LoadStats::default();
-        stats.record([gets, 0, 0, 0, 0], Duration::from_micros(1));
+        stats.record(Kind::Get.times(gets), Duration::from_micros(1));
         reports.send(Report { second, whole, stats }).expect("the inbox is open");
     };
     report(1, true, 1);

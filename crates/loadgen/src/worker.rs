@@ -4,26 +4,35 @@
 //! arrives or send buffer space becomes free, so a batch costs one read and one write and no
 //! re-registration. A read that does not fill the buffer has drained the socket, and later data
 //! triggers a new event.
+//!
+//! A connection is idle, has one batch or operation in flight, or is being replaced.
 
+use std::collections::VecDeque;
 use std::io::{self, Read, Write};
-use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
+use std::{mem, thread};
 
 use mio::net::TcpStream;
-use mio::{Events, Interest, Poll, Token};
+use mio::{Events, Interest, Poll, Token, Waker};
 
+use super::exchange::{Exchange, Step};
+use super::operations::{CONFLICTS_MAX, Operations};
+use super::reconnect::{self, Lost};
 use super::replies::Replies;
-use super::requests::{ByKind, Requests};
+use super::requests::{ByKind, Kind, Requests};
+use super::schedule::Schedule;
 use super::stats::LoadStats;
-use super::{Channel, LoadError, TIMEOUT, closed};
+use super::{Channel, Load, LoadError, closed};
 
-/// The poll timeout. It bounds the delay in reporting a second when no replies arrive.
-const TICK: Duration = Duration::from_millis(100);
+/// The poll timeout, and the interval at which requests are checked for timeouts.
+const TICK: Duration = Duration::from_millis(50);
 const READ_BYTES: usize = 64 * 1024;
 const EVENTS_MAX: usize = 256;
 const SECOND: Duration = Duration::from_secs(1);
+/// The token of the waker. All other tokens are indices of connections.
+const WAKER: Token = Token(usize::MAX);
 
 /// One worker's statistics for one second.
 #[derive(Debug)]
@@ -36,216 +45,424 @@ pub(super) struct Report {
     pub(super) stats: LoadStats,
 }
 
-/// A client connection, which has at most one batch in flight.
+/// A worker's source of work.
+#[derive(Debug)]
+pub(super) enum Supply {
+    Batches(Requests),
+    Operations(Operations),
+}
+
+/// The times at which a worker sends.
+#[derive(Debug)]
+pub(super) struct Plan {
+    /// The start of the warm-up, from which the schedule counts.
+    pub(super) start: Instant,
+    /// The end of the warm-up, when measurement starts.
+    pub(super) origin: Instant,
+    pub(super) end: Option<Instant>,
+    /// The number of requests left to send, if the run is limited by request count.
+    pub(super) left: Option<u64>,
+    /// The arrivals, or `None` for a closed loop.
+    pub(super) schedule: Option<Schedule>,
+}
+
+impl Plan {
+    fn is_over(&self, now: Instant) -> bool {
+        self.left == Some(0) || self.end.is_some_and(|end| now >= end)
+    }
+}
+
+/// A client connection.
 #[derive(Debug)]
 pub(super) struct Connection {
-    target: String,
-    channel: Channel<TcpStream>,
+    /// The index of the server in [`Load::targets`].
+    target: usize,
+    /// The socket, or `None` while the connection is being replaced.
+    channel: Option<Channel<TcpStream>>,
     replies: Replies,
-    /// The number of replies still expected for the in-flight batch.
-    awaited: u32,
-    /// The number of error replies to the in-flight batch.
-    errors: u32,
-    kinds: ByKind<u32>,
-    sent_at: Option<Instant>,
-    /// The tail of a batch that did not fit in the socket's send buffer.
+    flight: Option<Flight>,
+    /// The bytes that have not been written yet.
     unsent: Vec<u8>,
+    /// The replies of an operation's current round trip. A batch's replies are not kept.
+    received: Vec<u8>,
 }
 
 impl Connection {
-    pub(super) fn new(target: String, channel: Channel<TcpStream>) -> Self {
-        Self {
+    pub(super) fn new(target: usize, channel: Channel<std::net::TcpStream>) -> io::Result<Self> {
+        channel.socket.set_nonblocking(true)?;
+        Ok(Self {
             target,
-            channel,
+            channel: Some(channel.map(TcpStream::from_std)),
             replies: Replies::default(),
-            awaited: 0,
-            errors: 0,
-            kinds: ByKind::default(),
-            sent_at: None,
+            flight: None,
             unsent: Vec::new(),
-        }
+            received: Vec::new(),
+        })
+    }
+}
+
+/// A batch or an operation in flight.
+#[derive(Debug)]
+struct Flight {
+    kinds: ByKind<u32>,
+    exchange: Option<Exchange>,
+    /// The intended start, from which latency counts.
+    due_at: Instant,
+    /// The start of the current round trip, from which the timeout counts.
+    sent_at: Instant,
+    /// The number of replies that are still expected.
+    awaited: u32,
+    /// The number of failures, including those with an unknown outcome.
+    failures: u32,
+    unknown: u32,
+}
+
+impl Flight {
+    fn requests(&self) -> u32 {
+        self.kinds.iter().sum()
     }
 
-    fn lost(&self, error: io::Error) -> LoadError {
-        LoadError::Lost(self.target.clone(), error)
+    /// Returns the number of requests that may change data in the current round trip.
+    fn writes(&self) -> u32 {
+        let reads = self.kinds[Kind::Get as usize] + self.kinds[Kind::MultiGet as usize];
+        self.exchange.as_ref().map_or(self.requests() - reads, |one| u32::from(one.is_writing))
     }
 }
 
 /// The state of one load generator thread.
 #[derive(Debug)]
 pub(super) struct Worker<'a> {
+    load: &'a Load,
     poll: Poll,
     connections: Vec<Connection>,
-    requests: Requests,
-    /// The end of the warm-up, when measurement starts.
-    origin: Instant,
-    end: Option<Instant>,
-    /// The number of requests left to send, if the run is limited by request count.
-    left: Option<u64>,
+    /// The indices of the idle connections, longest idle first.
+    idle: VecDeque<usize>,
+    /// The number of connections with a batch in flight.
+    busy: usize,
+    /// The lost connections that have not been passed to the helper thread yet.
+    lost: Vec<Lost>,
+    supply: Supply,
+    plan: Plan,
     reports: mpsc::Sender<Report>,
     abort: &'a AtomicBool,
     buffer: Vec<u8>,
-    /// The number of connections with a batch in flight.
-    busy: usize,
     second: u64,
     second_ends: Instant,
     stats: LoadStats,
+    /// The last time at which a reply arrived, or the worker had no reason to expect one.
+    last_progress: Instant,
     last_reply: Instant,
 }
 
 impl<'a> Worker<'a> {
     pub(super) fn new(
-        mut connections: Vec<Connection>,
-        requests: Requests,
-        origin: Instant,
-        end: Option<Instant>,
-        left: Option<u64>,
+        load: &'a Load,
+        connections: Vec<Connection>,
+        supply: Supply,
+        plan: Plan,
         reports: mpsc::Sender<Report>,
         abort: &'a AtomicBool,
     ) -> io::Result<Self> {
-        let poll = Poll::new()?;
-        for (index, connection) in connections.iter_mut().enumerate() {
-            let interest = Interest::READABLE | Interest::WRITABLE;
-            poll.registry().register(&mut connection.channel.socket, Token(index), interest)?;
-        }
-        Ok(Self {
-            poll,
+        let mut worker = Self {
+            load,
+            poll: Poll::new()?,
             connections,
-            requests,
-            origin,
-            end,
-            left,
+            idle: VecDeque::new(),
+            busy: 0,
+            lost: Vec::new(),
+            supply,
             reports,
             abort,
             buffer: vec![0; READ_BYTES],
-            busy: 0,
             second: 1,
-            second_ends: origin + SECOND,
+            second_ends: plan.origin + SECOND,
             stats: LoadStats::default(),
-            last_reply: origin,
-        })
+            last_progress: plan.start,
+            last_reply: plan.origin,
+            plan,
+        };
+        (0..worker.connections.len()).try_for_each(|index| worker.register(index))?;
+        Ok(worker)
     }
 
     /// Runs until the load ends, and returns the time of the last reply.
     pub(super) fn run(mut self) -> Result<Instant, LoadError> {
-        let mut events = Events::with_capacity(EVENTS_MAX);
-        let mut quiet = Duration::ZERO;
-        let now = Instant::now();
-        for index in 0..self.connections.len() {
-            self.send(index, now)?;
-        }
-        while self.busy > 0 && !self.abort.load(Ordering::Relaxed) {
-            match self.poll.poll(&mut events, Some(TICK)) {
-                Err(error) if error.kind() != io::ErrorKind::Interrupted => {
-                    return Err(LoadError::Io(error));
-                }
-                _ => {}
+        let waker = &Waker::new(self.poll.registry(), WAKER).map_err(LoadError::Io)?;
+        let finished = &AtomicBool::new(false);
+        let (load, start, schedule) = (self.load, self.plan.start, self.plan.schedule.clone());
+        thread::scope(|scope| {
+            let (lost, inbox) = mpsc::channel();
+            let (outbox, replaced) = mpsc::channel();
+            let helper = move || reconnect::run(load, &inbox, &outbox, waker, finished);
+            thread::Builder::new().spawn_scoped(scope, helper).map_err(LoadError::Io)?;
+            if let Some(schedule) = schedule {
+                let pacer = move || pace(&schedule, start, waker, finished);
+                thread::Builder::new().spawn_scoped(scope, pacer).map_err(LoadError::Io)?;
             }
-            if events.is_empty() {
-                self.close_seconds(Instant::now());
-                quiet += TICK;
-                if quiet >= TIMEOUT {
-                    return Err(LoadError::TimedOut(self.silent_target()));
-                }
-                continue;
-            }
-            quiet = Duration::ZERO;
-            for event in &events {
-                let Token(index) = event.token();
-                if event.is_writable() {
-                    self.send_rest(index)?;
-                }
-                if event.is_readable() {
-                    self.receive(index)?;
-                }
-            }
-        }
+            let served = self.serve(&lost, &replaced);
+            finished.store(true, Ordering::Relaxed);
+            served
+        })?;
         self.report(false);
         Ok(self.last_reply)
     }
 
-    /// Sends the next batch, unless the run has ended.
-    fn send(&mut self, index: usize, now: Instant) -> Result<(), LoadError> {
-        let over = self.end.is_some_and(|end| now >= end);
-        let warm = now >= self.origin;
-        let limit = self.left.filter(|_| warm).unwrap_or(u64::MAX);
-        let batch = if over { None } else { self.requests.next_batch(limit) };
-        let Some(batch) = batch else {
-            self.busy -= usize::from(self.connections[index].sent_at.take().is_some());
-            return Ok(());
-        };
-        let connection = &mut self.connections[index];
-        self.busy += usize::from(connection.sent_at.replace(now).is_none());
-        connection.kinds = batch.kinds;
-        connection.awaited = batch.replies;
-        if warm && let Some(left) = &mut self.left {
-            *left -= u64::from(batch.kinds.iter().sum::<u32>());
+    fn serve(
+        &mut self,
+        lost: &mpsc::Sender<Lost>,
+        replaced: &mpsc::Receiver<(usize, Connection)>,
+    ) -> Result<(), LoadError> {
+        let mut events = Events::with_capacity(EVENTS_MAX);
+        let mut next_tick = self.plan.start;
+        while !self.abort.load(Ordering::Relaxed) {
+            let now = Instant::now();
+            self.close_seconds(now);
+            if now >= next_tick {
+                next_tick = now + TICK;
+                self.check_timeouts(now)?;
+            }
+            self.dispatch(now);
+            if self.busy == 0 && self.plan.is_over(now) {
+                break;
+            }
+            for connection in self.lost.drain(..) {
+                // The helper runs until this sender is dropped.
+                let _ = lost.send(connection);
+            }
+            // After a suspension by Ctrl-Z, read the replies before checking for timeouts.
+            while let Err(error) = self.poll.poll(&mut events, Some(TICK)) {
+                if error.kind() != io::ErrorKind::Interrupted {
+                    return Err(LoadError::Io(error));
+                }
+            }
+            for event in events.iter().filter(|event| event.token() != WAKER) {
+                let Token(index) = event.token();
+                if event.is_writable() {
+                    self.send_rest(index);
+                }
+                if event.is_readable() {
+                    self.receive(index)?;
+                }
+                // A short read does not reveal that the stream ended after the data.
+                if event.is_read_closed() {
+                    self.receive(index)?;
+                }
+            }
+            for (index, connection) in replaced.try_iter() {
+                self.connections[index] = connection;
+                self.register(index).map_err(LoadError::Io)?;
+            }
         }
-        let sent = write(&mut connection.channel, batch.bytes);
-        let sent = sent.map_err(|error| connection.lost(error))?;
-        connection.unsent.extend_from_slice(&batch.bytes[sent..]);
         Ok(())
     }
 
-    fn send_rest(&mut self, index: usize) -> Result<(), LoadError> {
+    fn register(&mut self, index: usize) -> io::Result<()> {
+        if let Some(channel) = &mut self.connections[index].channel {
+            let interest = Interest::READABLE | Interest::WRITABLE;
+            self.poll.registry().register(&mut channel.socket, Token(index), interest)?;
+            self.idle.push_back(index);
+        }
+        Ok(())
+    }
+
+    /// Gives the work that is due to idle connections.
+    fn dispatch(&mut self, now: Instant) {
+        let mut unsent = 0;
+        if let Some(schedule) = &mut self.plan.schedule {
+            unsent += schedule.admit(now.min(self.plan.end.unwrap_or(now)) - self.plan.start);
+        }
+        while let Some(&index) = self.idle.front()
+            && let Some(due_at) = self.next_due(now)
+        {
+            self.idle.pop_front();
+            self.start(index, due_at, now);
+        }
+        if self.plan.is_over(now) {
+            unsent += self.plan.schedule.as_mut().map_or(0, Schedule::clear);
+        }
+        if now >= self.plan.origin {
+            self.stats.unsent += unsent;
+        }
+    }
+
+    /// Returns the intended start of the next batch, if one is due.
+    fn next_due(&mut self, now: Instant) -> Option<Instant> {
+        match &mut self.plan.schedule {
+            _ if self.plan.left == Some(0) => None,
+            Some(schedule) => schedule.take().map(|due| self.plan.start + due),
+            None => self.plan.end.is_none_or(|end| now < end).then_some(now),
+        }
+    }
+
+    /// Sends the next batch, or the first round trip of the next operation.
+    fn start(&mut self, index: usize, due_at: Instant, now: Instant) {
         let connection = &mut self.connections[index];
-        let sent = write(&mut connection.channel, &connection.unsent);
-        let sent = sent.map_err(|error| connection.lost(error))?;
-        connection.unsent.drain(..sent);
-        Ok(())
+        let left = self.plan.left.as_mut().filter(|_| now >= self.plan.origin);
+        let (kinds, awaited, exchange, written) = match &mut self.supply {
+            Supply::Batches(requests) => {
+                let limit = left.as_deref().copied().unwrap_or(u64::MAX);
+                let (Some(batch), Some(channel)) =
+                    (requests.next_batch(limit), &mut connection.channel)
+                else {
+                    unreachable!("an idle connection is open, and the plan ends with the supply")
+                };
+                let written = write(channel, batch.bytes)
+                    .map(|sent| connection.unsent.extend_from_slice(&batch.bytes[sent..]));
+                (batch.kinds, batch.replies, None, written)
+            }
+            Supply::Operations(operations) => {
+                let mut exchange = Exchange::new(operations.draw());
+                let awaited = exchange.begin(&self.load.workload, &mut connection.unsent);
+                (exchange.operation.kind().times(1), awaited, Some(exchange), flush(connection))
+            }
+        };
+        let flight =
+            Flight { kinds, exchange, due_at, sent_at: now, awaited, failures: 0, unknown: 0 };
+        if let Some(left) = left {
+            *left -= u64::from(flight.requests());
+        }
+        connection.flight = Some(flight);
+        self.busy += 1;
+        if let Err(error) = written {
+            self.break_off(index, error);
+        }
     }
 
-    /// Reads the available replies. If they complete the batch, records the batch and sends the
-    /// next one.
+    fn send_rest(&mut self, index: usize) {
+        if let Err(error) = flush(&mut self.connections[index]) {
+            self.break_off(index, error);
+        }
+    }
+
+    /// Reads the available replies. If they complete a round trip, sends the next one.
     fn receive(&mut self, index: usize) -> Result<(), LoadError> {
         loop {
             let connection = &mut self.connections[index];
-            let read = match connection.channel.read(&mut self.buffer) {
-                Ok(0) => return Err(connection.lost(closed())),
-                Ok(read) => read,
+            let Some(channel) = &mut connection.channel else { return Ok(()) };
+            let is_encrypted = channel.is_encrypted();
+            let read = match channel.read(&mut self.buffer) {
+                Ok(read @ 1..) => read,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(error) => return Err(connection.lost(error)),
+                ended => {
+                    self.break_off(index, ended.err().unwrap_or_else(closed));
+                    return Ok(());
+                }
             };
-            let scanned = connection
-                .replies
-                .scan(&self.buffer[..read])
-                .map_err(|error| LoadError::NotResp(connection.target.clone(), error))?;
-            let Some(awaited) = connection.awaited.checked_sub(scanned.replies) else {
-                return Err(LoadError::UnexpectedReply(connection.target.clone()));
-            };
-            connection.awaited = awaited;
-            connection.errors += scanned.errors;
-            if scanned.replies > 0 && awaited == 0 {
-                // One clock reading serves as both the end of this batch and the start of the next.
-                let now = Instant::now();
-                self.count(index, now);
-                self.send(index, now)?;
+            let target = &self.load.targets[connection.target];
+            let scanned = connection.replies.scan(&self.buffer[..read]);
+            let scanned = scanned.map_err(|error| LoadError::NotResp(target.clone(), error))?;
+            let flight = connection.flight.as_mut().filter(|one| one.awaited >= scanned.replies);
+            let flight = flight.ok_or_else(|| LoadError::UnexpectedReply(target.clone()))?;
+            flight.awaited -= scanned.replies;
+            flight.failures += scanned.errors;
+            flight.unknown += scanned.unknown;
+            if flight.exchange.is_some() {
+                connection.received.extend_from_slice(&self.buffer[..read]);
             }
-            if read < READ_BYTES
-                && (awaited == 0 || !self.connections[index].channel.is_encrypted())
-            {
+            let is_complete = flight.awaited == 0;
+            if is_complete {
+                // One clock reading serves as both the end of this batch and the start of the next.
+                self.advance(index, Instant::now());
+            }
+            if read < READ_BYTES && (is_complete || !is_encrypted) {
                 return Ok(());
             }
         }
     }
 
-    fn count(&mut self, index: usize, now: Instant) {
+    /// Continues after the last reply of a round trip.
+    fn advance(&mut self, index: usize, now: Instant) {
         self.close_seconds(now);
+        self.last_progress = now;
         let connection = &mut self.connections[index];
-        let Some(sent_at) = connection.sent_at else {
-            unreachable!("replies are awaited only after sending")
+        let Some(flight) = &mut connection.flight else { return };
+        let mut problem = connection.replies.take_first_error();
+        let step = match &mut flight.exchange {
+            Some(exchange) if flight.failures == 0 => {
+                exchange.advance(&connection.received, &self.load.workload, &mut connection.unsent)
+            }
+            _ => Step::Done,
         };
-        let errors = mem::take(&mut connection.errors);
-        if now < self.origin {
+        connection.received.clear();
+        match step {
+            Step::Send(awaited) => {
+                (flight.awaited, flight.sent_at) = (awaited, now);
+                return self.send_rest(index);
+            }
+            Step::Done => {}
+            Step::Missed => self.stats.misses += u64::from(now >= self.plan.origin),
+            Step::Starved => {
+                flight.failures = 1;
+                problem = Some(format!("a transfer had {CONFLICTS_MAX} conflicts in a row"));
+            }
+        }
+        self.finish(index, problem, now);
+        self.idle.push_back(index);
+        self.dispatch(now);
+    }
+
+    /// Records the connection's batch or operation, if it has one.
+    fn finish(&mut self, index: usize, problem: Option<String>, now: Instant) {
+        let Some(flight) = self.connections[index].flight.take() else { return };
+        self.busy -= 1;
+        if let (Supply::Operations(operations), Some(exchange)) =
+            (&mut self.supply, &flight.exchange)
+        {
+            operations.finish(exchange.operation);
+        }
+        if now < self.plan.origin {
             return;
         }
         self.last_reply = now;
-        self.stats.record(connection.kinds, now - sent_at);
-        if errors > 0 {
-            let text = connection.replies.take_first_error();
-            self.stats.record_errors(errors, text);
+        self.stats.record(flight.kinds, now - flight.due_at);
+        self.stats.conflicts += flight.exchange.as_ref().map_or(0, |one| u64::from(one.conflicts));
+        if flight.failures > 0 {
+            // A request of several commands can get several errors, but fails only once.
+            let failures = flight.failures.min(flight.requests());
+            let unknown = flight.unknown.min(failures);
+            self.stats.record_failures(failures - unknown, unknown, problem);
         }
+    }
+
+    fn check_timeouts(&mut self, now: Instant) -> Result<(), LoadError> {
+        if self.busy == 0 && !self.idle.is_empty() {
+            self.last_progress = now;
+        }
+        for index in 0..self.connections.len() {
+            let Connection { flight, target, .. } = &self.connections[index];
+            if flight.as_ref().is_some_and(|flight| now - flight.sent_at >= self.load.timeout) {
+                let target = self.load.targets[*target].clone();
+                self.lose(index, &LoadError::TimedOut(target, self.load.timeout), now);
+            }
+        }
+        // Let a timeout that exceeds the longest outage run out first.
+        let limit = self.load.outage_max.max(self.load.timeout);
+        if now - self.last_progress > limit {
+            return Err(LoadError::Outage(limit));
+        }
+        Ok(())
+    }
+
+    fn break_off(&mut self, index: usize, error: io::Error) {
+        let target = self.load.targets[self.connections[index].target].clone();
+        self.lose(index, &LoadError::Lost(target, error), Instant::now());
+    }
+
+    /// Closes a connection and requests a new one. Its whole batch fails, even if some replies have
+    /// arrived, because replies are not matched to requests.
+    fn lose(&mut self, index: usize, cause: &LoadError, now: Instant) {
+        self.close_seconds(now);
+        let connection = &mut self.connections[index];
+        // Closing the socket also removes it from the poll.
+        connection.channel = None;
+        if let Some(flight) = &mut connection.flight {
+            (flight.failures, flight.unknown) = (flight.requests(), flight.writes());
+        }
+        self.lost.push(Lost { index, target: connection.target });
+        self.idle.retain(|&other| other != index);
+        self.stats.disconnects += u64::from(now >= self.plan.origin);
+        self.finish(index, Some(cause.to_string()), now);
     }
 
     fn close_seconds(&mut self, now: Instant) {
@@ -261,11 +478,25 @@ impl<'a> Worker<'a> {
         // Ignore a send error: if the collector has exited, the report is not needed.
         let _ = self.reports.send(Report { second: self.second, whole, stats });
     }
+}
 
-    fn silent_target(&self) -> String {
-        let mut waiting = self.connections.iter().filter(|connection| connection.awaited > 0);
-        waiting.next().map_or_else(|| "the server".to_owned(), |first| first.target.clone())
+/// Wakes the worker at each arrival. A poll timeout cannot do that: it is rounded up to a whole
+/// millisecond, which would count as the server's latency.
+fn pace(schedule: &Schedule, start: Instant, waker: &Waker, finished: &AtomicBool) {
+    while !finished.load(Ordering::Relaxed) {
+        thread::sleep(schedule.until_next(start.elapsed()).min(TICK));
+        // The worker also polls on a timer.
+        let _ = waker.wake();
     }
+}
+
+/// Writes as many of the connection's unsent bytes as its socket accepts.
+fn flush(connection: &mut Connection) -> io::Result<()> {
+    if let Some(channel) = &mut connection.channel {
+        let sent = write(channel, &connection.unsent)?;
+        connection.unsent.drain(..sent);
+    }
+    Ok(())
 }
 
 /// Writes as many bytes as the socket accepts without blocking, and returns that count.

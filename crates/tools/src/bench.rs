@@ -15,7 +15,10 @@ use serde::Serialize;
 
 use super::login::Login;
 use super::output;
+use quorate_loadgen::keys::Distribution;
+use quorate_loadgen::operations::{ACCOUNTS_MAX, Audit, Preset};
 use quorate_loadgen::requests::{KEY_SIZE_MIN, KEYS_MAX, Kind, Mix, Pattern, Workload};
+use quorate_loadgen::schedule::Rate;
 use quorate_loadgen::stats::LoadStats;
 use quorate_loadgen::{Load, LoadError, Outcome, Until};
 use quorate_transport::dial::Dialler;
@@ -35,6 +38,9 @@ struct Bench {
     /// Server address; repeat to distribute the connections round-robin over several servers
     #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["host", "port"])]
     target: Vec<String>,
+    /// Server that only replaces lost connections, such as a Redis replica once it is promoted
+    #[arg(long, value_name = "HOST:PORT")]
+    standby: Vec<String>,
     /// Number of connections
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     clients: u32,
@@ -47,15 +53,21 @@ struct Bench {
     /// Follow each pipeline with a WAIT for this many replicas, and wait for its reply too
     #[arg(long, value_name = "REPLICAS", default_value_t = 0, hide_default_value = true)]
     wait: u32,
-    /// Number of distinct keys, chosen uniformly at random
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=KEYS_MAX))]
-    keys: u64,
+    /// Number of distinct keys [default: 1000000; 100000 for YCSB; 10000 for the bank]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=KEYS_MAX))]
+    keys: Option<u64>,
+    /// Popularity of the keys: uniform, zipfian or latest [default: uniform, or the workload's]
+    #[arg(long, value_name = "NAME", conflicts_with = "command")]
+    distribution: Option<Distribution>,
     /// Key size in bytes
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(KEY_SIZE_MIN as i64..=65_536))]
     key_size: u32,
-    /// Value size in bytes
-    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(0..=1_048_576))]
-    value_size: u32,
+    /// Value size in bytes [default: 64; 1000 for YCSB]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(0..=1_048_576))]
+    value_size: Option<u32>,
+    /// Run a standard workload instead of a mix: ycsb-a, ycsb-b, ycsb-c, ycsb-d, ycsb-f or bank
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["mix", "command", "pipeline", "wait"])]
+    workload: Option<Preset>,
     /// Request types and their weights: get, set, multiput (MSET), multiget (MGET)
     #[arg(long, default_value = "get:50,set:50", value_name = "KIND:WEIGHT,..")]
     mix: Mix,
@@ -72,6 +84,18 @@ struct Bench {
     /// Stop after this many requests instead of after --duration
     #[arg(long, value_name = "N", conflicts_with = "duration", value_parser = clap::value_parser!(u64).range(1..))]
     requests: Option<u64>,
+    /// Start this many requests per second, and measure latency from each intended start
+    #[arg(long, value_name = "N", conflicts_with_all = ["pipeline", "requests"], value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
+    rate: Option<u64>,
+    /// Requests that may wait for a connection at a fixed rate; further ones count as unsent
+    #[arg(long, value_name = "N", default_value_t = 100_000, requires = "rate", value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+    backlog: u64,
+    /// Time without a reply after which a connection is replaced, on another server if possible
+    #[arg(long, default_value = "10s", value_parser = parse_timeout)]
+    timeout: Duration,
+    /// Time without a reply from any server after which the run fails
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
+    max_outage: Duration,
     /// Length of the warm-up, which is not measured
     #[arg(long, default_value = "0s", value_parser = parse_duration)]
     warmup: Duration,
@@ -121,6 +145,11 @@ struct Second {
     p50_micros: u64,
     p99_micros: u64,
     errors: u64,
+    unknown: u64,
+    unsent: u64,
+    disconnects: u64,
+    succeeded: u64,
+    max_micros: u64,
 }
 
 impl Second {
@@ -132,6 +161,11 @@ impl Second {
             p50_micros: stats.latency_micros(0.5),
             p99_micros: stats.latency_micros(0.99),
             errors: stats.errors,
+            unknown: stats.unknown,
+            unsent: stats.unsent,
+            disconnects: stats.disconnects,
+            succeeded: stats.succeeded(),
+            max_micros: stats.latency_micros(1.0),
         }
     }
 }
@@ -146,16 +180,28 @@ struct Summary {
     set: u64,
     multiput: u64,
     multiget: u64,
+    insert: u64,
+    rmw: u64,
+    transfer: u64,
     p50_us: u64,
     p99_us: u64,
     p999_us: u64,
     max_us: u64,
+    ok: u64,
     errors: u64,
+    unknown: u64,
+    unsent: u64,
+    disconnects: u64,
+    misses: u64,
+    conflicts: u64,
     first_error: Option<String>,
+    /// Whether the bank's invariant held after the run. Absent for other workloads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    invariant_holds: Option<bool>,
 }
 
 impl Summary {
-    fn new(outcome: &Outcome) -> Self {
+    fn new(outcome: &Outcome, audit: Option<Audit>) -> Self {
         let Outcome { elapsed, stats } = outcome;
         let seconds = elapsed.as_secs_f64();
         Self {
@@ -166,12 +212,22 @@ impl Summary {
             set: stats.of(Kind::Set),
             multiput: stats.of(Kind::MultiPut),
             multiget: stats.of(Kind::MultiGet),
+            insert: stats.of(Kind::Insert),
+            rmw: stats.of(Kind::ReadModifyWrite),
+            transfer: stats.of(Kind::Transfer),
             p50_us: stats.latency_micros(0.5),
             p99_us: stats.latency_micros(0.99),
             p999_us: stats.latency_micros(0.999),
             max_us: stats.latency_micros(1.0),
+            ok: stats.succeeded(),
             errors: stats.errors,
+            unknown: stats.unknown,
+            unsent: stats.unsent,
+            disconnects: stats.disconnects,
+            misses: stats.misses,
+            conflicts: stats.conflicts,
             first_error: stats.first_error.clone(),
+            invariant_holds: audit.map(|audit| audit.holds()),
         }
     }
 
@@ -183,6 +239,9 @@ impl Summary {
             ("set", self.set),
             ("multiput", self.multiput),
             ("multiget", self.multiget),
+            ("insert", self.insert),
+            ("rmw", self.rmw),
+            ("transfer", self.transfer),
         ];
         for (name, count) in kinds.into_iter().filter(|&(_, count)| count > 0) {
             writeln!(out, "  {name:<10} {count:>12}  {:>10.0} a second", count as f64 / seconds)?;
@@ -192,19 +251,37 @@ impl Summary {
             out,
             "  latency    p50 {p50_us} us, p99 {p99_us} us, p99.9 {p999_us} us, max {max_us} us"
         )?;
-        match &self.first_error {
-            None => writeln!(out, "  errors     0"),
-            Some(first) => writeln!(out, "  errors     {}, the first: {first}", self.errors),
+        writeln!(out, "  errors     {}", self.errors)?;
+        let counts = [
+            ("unknown", self.unknown, "writes may have been applied"),
+            ("unsent", self.unsent, "requests were due, but found no free connection"),
+            ("lost", self.disconnects, "connections broke or timed out"),
+            ("misses", self.misses, "operations found no key; --prefill writes the keys"),
+            ("conflicts", self.conflicts, "transfers were retried"),
+        ];
+        for (name, count, meaning) in counts.into_iter().filter(|&(_, count, _)| count > 0) {
+            writeln!(out, "  {name:<10} {count} {meaning}")?;
+        }
+        if let Some(first) = &self.first_error {
+            writeln!(out, "  first failure: {first}")?;
+        }
+        match self.invariant_holds {
+            Some(true) => writeln!(out, "  invariant  holds: the total balance is unchanged"),
+            Some(false) => writeln!(out, "  invariant  VIOLATED"),
+            None => Ok(()),
         }
     }
 }
 
-/// An error that prevents the benchmark from producing a report.
+/// An error that makes the benchmark fail.
 #[derive(Debug)]
 enum BenchError {
     Load(LoadError),
     Login(String),
     Threads { threads: u32, clients: u32 },
+    Accounts(u64),
+    BankNotFilled(Audit),
+    InvariantViolated(Audit),
     File(PathBuf, io::Error),
     Chart(PathBuf, String),
     Output(io::Error),
@@ -234,6 +311,18 @@ impl std::fmt::Display for BenchError {
             Self::Threads { threads, clients } => {
                 write!(f, "--threads {threads} must not exceed --clients {clients}")
             }
+            Self::Accounts(keys) => {
+                write!(
+                    f,
+                    "--keys {keys} is out of range: the bank has 2 to {ACCOUNTS_MAX} accounts"
+                )
+            }
+            Self::BankNotFilled(audit) => {
+                write!(f, "before the run, {audit}: add --prefill to open the accounts")
+            }
+            Self::InvariantViolated(audit) => {
+                write!(f, "the bank's invariant is violated: {audit}")
+            }
             Self::File(path, error) => write!(f, "cannot write {}: {error}", path.display()),
             Self::Chart(path, error) => write!(f, "cannot draw {}: {error}", path.display()),
             Self::Output(error) => write!(f, "cannot write the report: {error}"),
@@ -248,12 +337,20 @@ impl Bench {
         }
         let load =
             Load { dialler: self.login.dialler().map_err(BenchError::Login)?, ..self.load() };
+        let (keys, is_bank) = (load.workload.keys, load.workload.is_bank());
+        if is_bank && !(2..=ACCOUNTS_MAX).contains(&keys) {
+            return Err(BenchError::Accounts(keys));
+        }
         let mut rows = self.csv.as_deref().map(CsvWriter::create).transpose()?;
         load.probe().map_err(BenchError::Load)?;
         if self.prefill {
             let filled = load.fill().map_err(BenchError::Load)?;
             let seconds = filled.elapsed.as_secs_f64();
-            output::eprint_line(&format!("wrote {} keys in {seconds:.2} s", self.keys));
+            output::eprint_line(&format!("wrote {keys} keys in {seconds:.2} s"));
+        }
+        let audit = || is_bank.then(|| load.audit()).transpose().map_err(BenchError::Load);
+        if let Some(audit) = audit()?.filter(|audit| !audit.holds()) {
+            return Err(BenchError::BankNotFilled(audit));
         }
 
         let kinds = self.kinds_reported();
@@ -276,7 +373,12 @@ impl Bench {
             chart::draw(path, &seconds)
                 .map_err(|error| BenchError::Chart(path.clone(), error.to_string()))?;
         }
-        self.report(&Summary::new(&outcome.map_err(BenchError::Load)?)).map_err(BenchError::Output)
+        let (outcome, audit) = (outcome.map_err(BenchError::Load)?, audit()?);
+        let reported = self.report(&Summary::new(&outcome, audit)).map_err(BenchError::Output);
+        match audit {
+            Some(audit) if !audit.holds() => Err(BenchError::InvariantViolated(audit)),
+            _ => reported,
+        }
     }
 
     fn load(&self) -> Load {
@@ -284,21 +386,33 @@ impl Bench {
             [] => vec![format!("{}:{}", self.host, self.port)],
             targets => targets.to_vec(),
         };
+        let (keys, value_size) = match self.workload {
+            None => (1_000_000, 64),
+            Some(Preset::Bank) => (10_000, 0),
+            Some(_) => (100_000, 1000),
+        };
+        let distribution = self.workload.map_or(Distribution::Uniform, Preset::distribution);
         Load {
-            targets,
+            targets: [targets, self.standby.clone()].concat(),
+            standbys: self.standby.len(),
             dialler: Dialler::default(),
             clients: self.clients as usize,
             threads: self.threads as usize,
             workload: Workload {
                 command: self.command.clone(),
                 mix: self.mix.clone(),
-                keys: self.keys,
+                preset: self.workload,
+                keys: self.keys.unwrap_or(keys),
+                distribution: self.distribution.unwrap_or(distribution),
                 key_size: self.key_size as usize,
-                value_size: self.value_size as usize,
+                value_size: self.value_size.unwrap_or(value_size) as usize,
                 multi: usize::from(self.multi),
                 pipeline: self.pipeline,
                 wait: self.wait,
             },
+            rate: self.rate.map(|per_second| Rate { per_second, backlog: self.backlog }),
+            timeout: self.timeout,
+            outage_max: self.max_outage,
             warmup: self.warmup,
             until: self.requests.map_or(Until::Elapsed(self.duration), Until::Requests),
             seed: self.seed,
@@ -306,10 +420,11 @@ impl Bench {
     }
 
     /// Returns the request types that get a CSV column. Get, set and multiput are always present,
-    /// because consumers of the CSV rely on them. Multiget is added if the mix has it.
+    /// because consumers of the CSV rely on them. Any other type is added if the load has it.
     fn kinds_reported(&self) -> Vec<Kind> {
         let mut kinds = vec![Kind::Get, Kind::Set, Kind::MultiPut];
         kinds.extend(Some(Kind::MultiGet).filter(|&kind| self.mix.has(kind)));
+        kinds.extend(self.workload.map(|preset| preset.mix().1).filter(|&kind| kind != Kind::Set));
         kinds
     }
 
@@ -348,14 +463,21 @@ impl CsvWriter {
 
     fn header(&mut self, kinds: &[Kind]) -> Result<(), BenchError> {
         let names: Vec<_> = kinds.iter().map(|kind| kind.name()).collect();
-        self.line(&format!("time,ops,{},p50_us,p99_us,errors", names.join(",")))
+        let names = names.join(",");
+        self.line(&format!(
+            "time,ops,{names},p50_us,p99_us,errors,unknown,unsent,disconnects,ok,max_us"
+        ))
     }
 
     fn row(&mut self, second: &Second) -> Result<(), BenchError> {
         let counts: Vec<_> = second.by_kind.iter().map(|(_, count)| count.to_string()).collect();
         let Second { time, operations, p50_micros, p99_micros, errors, .. } = second;
         let counts = counts.join(",");
-        self.line(&format!("{time},{operations},{counts},{p50_micros},{p99_micros},{errors}"))
+        let Second { unknown, unsent, disconnects, succeeded, max_micros, .. } = second;
+        self.line(&format!(
+            "{time},{operations},{counts},{p50_micros},{p99_micros},{errors},{unknown},{unsent},\
+             {disconnects},{succeeded},{max_micros}"
+        ))
     }
 
     /// Writes a line in one unbuffered write, so that a concurrent reader sees only complete rows.
@@ -377,6 +499,12 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     };
     let number: u32 = number.parse().map_err(|_| "expected a duration such as 10s".to_owned())?;
     Ok(Duration::from_millis(u64::from(number) * millis))
+}
+
+fn parse_timeout(text: &str) -> Result<Duration, String> {
+    Some(parse_duration(text)?)
+        .filter(|timeout| !timeout.is_zero())
+        .ok_or_else(|| "the time must be above 0".to_owned())
 }
 
 #[cfg(test)]
@@ -403,15 +531,17 @@ mod tests {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("seconds.csv");
         let mut stats = LoadStats::default();
-        stats.record([3, 2, 1, 0, 0], Duration::from_micros(120));
-        stats.record_errors(1, None);
+        stats.record([3, 2, 1, 0, 0, 0, 0, 0], Duration::from_micros(120));
+        stats.record_failures(1, 2, None);
+        (stats.unsent, stats.disconnects) = (7, 8);
         let kinds = [Kind::Get, Kind::Set, Kind::MultiPut];
         let mut rows = CsvWriter::create(&path).expect("a new file");
         rows.header(&kinds).and_then(|()| rows.row(&Second::new(1, &stats, &kinds))).expect("room");
         let written = std::fs::read_to_string(path)?;
         assert_eq!(
             written,
-            "time,ops,get,set,multiput,p50_us,p99_us,errors\n1,6,3,2,1,120,120,1\n"
+            "time,ops,get,set,multiput,p50_us,p99_us,errors,unknown,unsent,disconnects,ok,max_us\n\
+             1,6,3,2,1,120,120,1,2,7,8,3,120\n"
         );
         Ok(())
     }

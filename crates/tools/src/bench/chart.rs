@@ -15,12 +15,13 @@ const OPERATIONS_HEIGHT: u32 = 400;
 const MARGIN: u32 = 12;
 const FONT: (&str, u32) = ("sans-serif", 14);
 /// Colours from the Okabe-Ito palette, which is safe for red-green colour blindness.
-const COLOURS: [RGBColor; 5] = [
+const COLOURS: [RGBColor; 6] = [
     RGBColor(0, 0, 0),
     RGBColor(0, 114, 178),
     RGBColor(230, 159, 0),
     RGBColor(0, 158, 115),
     RGBColor(204, 121, 167),
+    RGBColor(213, 94, 0),
 ];
 
 /// A named data series with one point per second.
@@ -48,7 +49,8 @@ impl Line {
 
 /// Draws the per-second measurements into an SVG file.
 pub(super) fn draw(path: &Path, seconds: &[Second]) -> DrawResult {
-    let mut operations = vec![Line::new("all", COLOURS[0], seconds, |second| second.operations)];
+    let mut operations =
+        vec![Line::new("succeeded", COLOURS[0], seconds, |second| second.succeeded)];
     if let Some(first) = seconds.first() {
         for (column, &(kind, _)) in first.by_kind.iter().enumerate() {
             let colour = COLOURS[1 + column];
@@ -56,6 +58,8 @@ pub(super) fn draw(path: &Path, seconds: &[Second]) -> DrawResult {
                 .push(Line::new(kind.name(), colour, seconds, |second| second.by_kind[column].1));
         }
     }
+    let failed = |second: &Second| second.errors + second.unknown + second.unsent;
+    operations.push(Line::new("failed or unsent", COLOURS[5], seconds, failed));
     // Omit request types that were never sent, because their lines would cover the axis.
     operations.retain(|line| line.peak() > 0);
     let latencies = [
@@ -110,10 +114,12 @@ fn panel(
 mod tests {
     use super::*;
     use quorate_loadgen::requests::Kind;
+    use quorate_loadgen::stats::LoadStats;
 
     fn second(time: u64) -> Second {
-        let by_kind = vec![(Kind::Get, 60), (Kind::Set, 40), (Kind::MultiPut, 0)];
-        Second { time, operations: 100, by_kind, p50_micros: 7, p99_micros: 9, errors: 0 }
+        let mut stats = LoadStats::default();
+        stats.record(Kind::Set.times(40), std::time::Duration::from_micros(7));
+        Second::new(time, &stats, &[Kind::Get, Kind::Set, Kind::MultiPut])
     }
 
     #[test]
