@@ -78,9 +78,10 @@ local_cluster=yes
 for option in "$@"; do
     case ${option%%=*} in
         --target | --host | --port) local_cluster=no ;;
-        # The generator rejects an option that is given twice, and a command together with a mix.
+        # The generator rejects an option that is given twice, and anything that replaces a mix.
         --prefill | --mix | --csv | --svg) unset "defaults[${option%%=*}]" ;;
         --command) unset 'defaults[--mix]' 'defaults[--prefill]' ;;
+        --workload) unset 'defaults[--mix]' ;;
         -h | --help) exec "$quorate" --role bench --help ;;
     esac
 done

@@ -9,9 +9,9 @@ Measure first, against Redis or Valkey:
 import argparse
 import csv
 import math
-from html import escape
 from pathlib import Path
 
+from .plots import GRID, INK, MARGIN, document, text
 from .system import REPOSITORY, Failure
 
 # The cases are fixed, so that a new measurement cannot drop an unfavourable result.
@@ -35,8 +35,8 @@ GROUPS = [
 SUITES = list(dict.fromkeys(suite for _, suite, _, _ in GROUPS))
 
 # In pixels. The plot extends from LEFT to RIGHT.
-WIDTH, MARGIN, LEFT, RIGHT, ROW = 820, 20, 330, 660, 24
-INK, GRID, FASTER, SLOWER = "#1f2328", "#d0d7de", "#54aeff", "#f0883e"
+LEFT, RIGHT, ROW = 330, 660, 24
+FASTER, SLOWER = "#54aeff", "#f0883e"
 
 
 def add_subcommand(subparsers):
@@ -68,10 +68,6 @@ def find(results, suite, section, case):
                   "run the commands in `bench/run chart --help`")
 
 
-def _text(x, y, content, attributes=""):
-    return f'<text x="{x:.0f}" y="{y}" {attributes}>{escape(content)}</text>'
-
-
 def draw(results):
     """Returns the SVG document, given the CSV rows of each suite."""
     groups = [(title, suite, {label: find(results, suite, section, case)
@@ -91,14 +87,14 @@ def draw(results):
     def position(ratio):
         return LEFT + (RIGHT - LEFT) * (math.log2(ratio) - lowest) / (highest - lowest)
 
-    parts = [_text(MARGIN, 30, f"Throughput of Quorate divided by that of {peer.capitalize()}",
-                   'font-size="17" font-weight="bold"'),
-             _text(position(1) - 8, 56, "← slower", 'text-anchor="end"'),
-             _text(position(1) + 8, 56, "faster →")]
+    parts = [text(MARGIN, 30, f"Throughput of Quorate divided by that of {peer.capitalize()}",
+                  'font-size="17" font-weight="bold"'),
+             text(position(1) - 8, 56, "← slower", 'text-anchor="end"'),
+             text(position(1) + 8, 56, "faster →")]
     y = 56
     for title, _, bars in groups:
         y += ROW + 4
-        parts.append(_text(MARGIN, y, title.format(peer=peer_name), 'font-weight="bold"'))
+        parts.append(text(MARGIN, y, title.format(peer=peer_name), 'font-weight="bold"'))
         for power in range(lowest, highest + 1):
             parts.append(f'<path d="M{position(2 ** power):.1f} {y + 8}v{ROW * len(bars)}" '
                          f'stroke="{GRID if power else INK}"/>')
@@ -107,27 +103,21 @@ def draw(results):
             ratio, low, high = (float(row[column]) for column in ("ratio", "min", "max"))
             start, end = sorted((position(1), position(ratio)))
             parts += [
-                _text(MARGIN + 12, y, label),
+                text(MARGIN + 12, y, label),
                 f'<rect x="{start:.1f}" y="{y - 12}" width="{end - start:.1f}" height="16" '
                 f'fill="{FASTER if ratio >= 1 else SLOWER}"/>',
                 f'<path d="M{position(low):.1f} {y - 8}v8m0 -4H{position(high):.1f}m0 -4v8" '
                 f'stroke="{INK}" fill="none"/>',
-                _text(RIGHT + 14, y, f"{ratio:.2f}× ({low:.2f}–{high:.2f})")]
+                text(RIGHT + 14, y, f"{ratio:.2f}× ({low:.2f}–{high:.2f})")]
     y += ROW
-    parts += [_text(position(2 ** power), y, f"{2 ** power:g}×", 'text-anchor="middle"')
+    parts += [text(position(2 ** power), y, f"{2 ** power:g}×", 'text-anchor="middle"')
               for power in range(lowest, highest + 1)]
     settings = {suite: row["settings"] for _, suite, bars in groups for row in bars.values()}
     y += 8
     for line in ["Bars show the median of alternating rounds; whiskers show the minimum and maximum.",
                  f"{binary}, one worker thread per node, against {peer}.",
                  f"All servers and the load generator share one machine with {cores} cores.",
-                 *(f"bench/run {suite}: {text}" for suite, text in settings.items())]:
+                 *(f"bench/run {suite}: {values}" for suite, values in settings.items())]:
         y += 17
-        parts.append(_text(MARGIN, y, line, 'font-size="12"'))
-    height = y + MARGIN
-    # The opaque background keeps the chart readable on light and dark pages.
-    return "\n".join([
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" '
-        f'viewBox="0 0 {WIDTH} {height}" font-family="Helvetica, Arial, sans-serif" '
-        f'font-size="13" fill="{INK}">',
-        f'<rect width="{WIDTH}" height="{height}" rx="8" fill="#ffffff"/>', *parts, "</svg>\n"])
+        parts.append(text(MARGIN, y, line, 'font-size="12"'))
+    return document(parts, y + MARGIN)

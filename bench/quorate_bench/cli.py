@@ -7,7 +7,7 @@ import signal
 import sys
 from pathlib import Path
 
-from . import chart, programs
+from . import chart, hosts, performance, programs
 from .report import Report
 from .servers import Fleet
 from .suite import Bench, Versus, names, numbers, positive
@@ -45,7 +45,8 @@ def build_parser():
             formatter_class=argparse.RawDescriptionHelpFormatter)
         subparser.set_defaults(suite=suite, run=getattr(module, "run", run_sections))
         add_options(subparser.add_argument, name, suite)
-    chart.add_subcommand(subparsers)
+    for module in (performance, hosts, chart):
+        module.add_subcommand(subparsers)
     return parser
 
 

@@ -11,7 +11,7 @@ from .system import REPOSITORY, TARGET, Failure, output_of
 
 @dataclass(frozen=True)
 class Program:
-    """A server binary: Quorate, Redis or Valkey."""
+    """A server binary: Quorate, Redis, Valkey or etcd."""
 
     path: str
     name: str
@@ -53,6 +53,20 @@ def quorate(path):
     if not program.is_quorate:
         raise Failure(f"{path} is {program}, not Quorate: pass other servers to --against")
     return program
+
+
+def etcd():
+    """Returns the etcd on PATH."""
+    if not shutil.which("etcd"):
+        raise Failure("etcd is not on PATH: install it (Debian: etcd-server)")
+    return Program("etcd", "etcd", output_of(["etcd", "--version"], 60).split()[2])
+
+
+def etcd_driver():
+    """Builds the load generator for etcd, and returns its path."""
+    crate = REPOSITORY / "bench/etcd"
+    cargo_build("--manifest-path", crate / "Cargo.toml", "--target-dir", crate / "target")
+    return crate / "target/release/etcd-load"
 
 
 def cargo_build(*arguments):

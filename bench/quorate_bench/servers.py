@@ -243,6 +243,55 @@ class Fleet:
             self._start_redis(server, topology)
         return server
 
+    def start_etcd(self, program):
+        """Starts three members of etcd. The server's first node is the leader."""
+        server = self.new_server(program)
+        ports = [self.reserve_ports("client", "peer") for _ in range(3)]
+        urls = [{name: f"http://127.0.0.1:{port}" for name, port in one.items()} for one in ports]
+        members = ",".join(f"m{n}={url['peer']}" for n, url in enumerate(urls))
+        for n, url in enumerate(urls):
+            server.nodes.append(self.spawn("etcd", [
+                program.path, "--name", f"m{n}", "--data-dir", server.directory / f"data/{n}",
+                "--listen-client-urls", url["client"], "--advertise-client-urls", url["client"],
+                "--listen-peer-urls", url["peer"], "--initial-advertise-peer-urls", url["peer"],
+                "--initial-cluster", members, "--log-level", "error"],
+                {**ports[n], "http": ports[n]["client"]}))
+
+        def put_leader_first():
+            leads = [b"\netcd_server_is_leader 1" in node.http("/metrics") for node in server.nodes]
+            if not any(leads):
+                raise Failure("etcd has no leader")
+            server.nodes.insert(0, server.nodes.pop(leads.index(True)))
+
+        server.nodes[0].wait_ready(put_leader_first)
+        return server
+
+    def start_sentinels(self, server, down_after_ms):
+        """Adds a synced replica to a Redis server, and three Sentinels that can promote it."""
+        program, directory = server.program, server.directory
+        resp.call(server.port, "CONFIG", "SET", "repl-diskless-sync-delay", 0)
+        replica = self.start(program, SYNCED).nodes[0]
+        resp.call(replica.port, "REPLICAOF", "127.0.0.1", server.port)
+        server.nodes.append(replica)
+        wait_until("the replica is in sync", lambda: b"master_link_status:up"
+                   in resp.call(replica.port, "INFO", "replication"))
+        sentinels = []
+        for number in range(3):
+            ports, config = self.reserve_ports("client"), directory / f"sentinel-{number}.conf"
+            config.write_text(f"bind 127.0.0.1\nport {ports['client']}\n"
+                              f"sentinel monitor bench 127.0.0.1 {server.port} 2\n"
+                              f"sentinel down-after-milliseconds bench {down_after_ms}\n"
+                              # After a split vote, Sentinel waits twice this time.
+                              f"sentinel failover-timeout bench {2 * down_after_ms}\n")
+            sentinels.append(self.spawn("sentinel", [program.path, config, "--sentinel"], ports))
+
+        def knows_all(sentinel):
+            if b"slaves=1,sentinels=3" not in resp.call(sentinel.port, "INFO", "sentinel"):
+                raise Failure("it has not found the replica and the other Sentinels")
+
+        for sentinel in sentinels:
+            sentinel.wait_ready(lambda: knows_all(sentinel))
+
     def _start_quorate(self, server, topology, wrapper):
         purposes = ["client", "peer", "http"] + ["tls_client"] * topology.tls
         ports = [self.reserve_ports(*purposes) for _ in range(topology.nodes)]

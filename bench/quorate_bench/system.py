@@ -1,6 +1,7 @@
 """Errors, subprocesses and polling."""
 
 import os
+import shlex
 import subprocess
 import time
 from pathlib import Path
@@ -34,3 +35,15 @@ def wait_until(description, condition, timeout=60):
             raise Failure(f"timed out after {timeout} s waiting until {description}")
         time.sleep(max(0.01, (time.monotonic() - start) / 50))  # keeps the result within 2%
     return time.monotonic() - start
+
+
+def describe_machine(run_script, directory):
+    """Returns a machine's processors, its load, and the file system of `directory`.
+
+    `run_script` runs a shell script on that machine and returns its output.
+    """
+    cores, load, file_system, *model = run_script(
+        f"nproc; cut -d' ' -f1 /proc/loadavg; df -PT {shlex.quote(str(directory))} | "
+        "awk 'NR == 2 { print $2 }'; sed -n 's/^model name[^:]*: //p' /proc/cpuinfo").splitlines()
+    return (f"{cores} cores{f' ({model[0]})' if model else ''}, data on {file_system}, "
+            f"load average {load} at the start")

@@ -45,9 +45,9 @@ def overwrite(bench):
 
         def write(seed, **settings):
             summary = bench.generate(server, replace(load, **settings), seed, allow_errors=True)
-            if summary["errors"]:
-                bench.report.note(f"ignored {summary['errors']} errors: {summary['first_error']}")
-            return (summary["ops"] - summary["errors"]) * item
+            if summary["failed"]:
+                bench.report.note(f"ignored {summary['failed']} errors: {summary['first_error']}")
+            return (summary["ops"] - summary["failed"]) * item
 
         write(1, requests=load.keys, extra=("--prefill",))
         before, acknowledged, peak = _bytes_written(server), 0, 0

@@ -4,25 +4,22 @@ All data is in TMPDIR, which should be on a real disk: a sync on tmpfs costs not
 """
 
 import contextlib
-import json
-import os
 import re
 import shutil
 import time
 from dataclasses import replace
 from functools import partial
 
+from .. import programs
 from ..load import Load, measure, run_generator
-from ..programs import Program, cargo_build
 from ..report import at_least, at_most
 from ..resp import call
 from ..servers import SHARDED_IN_MEMORY, SYNCED, Topology
 from ..suite import Suite, Versus, positive
-from ..system import REPOSITORY, Failure, output_of, wait_until
+from ..system import Failure, output_of, wait_until
 
 ONE_LEADER = Topology(partitions=1)  # node 1, which the clients connect to, leads all keys
 ONE_REPLICA = Topology(nodes=1, replicas=1)
-ETCD_CHANNELS = 20  # HTTP/2 connections that etcd's clients share
 
 suite = Suite(rounds=3, seconds=1.5, keys=100_000)
 suite.option("--large-keys", type=positive(int), default=1_000_000,
@@ -133,50 +130,19 @@ def contention(bench):
     bench.add_runs(str(load), *bench.interleave(*sides))
 
 
-def _start_etcd(fleet, program):
-    """Starts three members. Returns the server and its leader's URL, which suits etcd best."""
-    server = fleet.new_server(program)
-    urls = [{name: f"http://127.0.0.1:{port}" for name, port
-             in fleet.reserve_ports("client", "peer").items()} for _ in range(3)]
-    members = ",".join(f"m{n}={url['peer']}" for n, url in enumerate(urls))
-    for n, url in enumerate(urls):
-        server.nodes.append(fleet.spawn("etcd", [
-            program.path, "--name", f"m{n}", "--data-dir", server.directory / f"data/{n}",
-            "--listen-client-urls", url["client"], "--advertise-client-urls", url["client"],
-            "--listen-peer-urls", url["peer"], "--initial-advertise-peer-urls", url["peer"],
-            "--initial-cluster", members, "--log-level", "error"]))
-
-    def leader():
-        command = ["etcdctl", "--endpoints", ",".join(url["client"] for url in urls),
-                   "endpoint", "status", "-w", "json"]
-        for member in json.loads(output_of(command, 30, env={**os.environ, "ETCDCTL_API": "3"})):
-            if member["Status"].get("leader") == member["Status"]["header"]["member_id"]:
-                return member["Endpoint"]
-        raise Failure("etcd has no leader")
-
-    server.nodes[0].wait_ready(leader)
-    return server, leader()
-
-
 @suite.section(Versus.FIXED)
 def etcd(bench):
     """Synced SET from 1,000 clients, against PUT on three members of etcd."""
-    if not (shutil.which("etcd") and shutil.which("etcdctl")):
-        return bench.report.note("skipped, because etcd or etcdctl is not installed")
-    crate, options = REPOSITORY / "bench/etcd", bench.options
-    driver = crate / "target/release/etcd-load"
-    if not (options.binary and driver.exists()):
-        cargo_build("--manifest-path", crate / "Cargo.toml", "--target-dir", crate / "target")
-    program = Program("etcd", "etcd", output_of(["etcd", "--version"], 60).split()[2])
+    if not shutil.which("etcd"):
+        return bench.report.note("skipped, because etcd is not installed")
+    options, program, driver = bench.options, programs.etcd(), programs.etcd_driver()
     bench.report.set_peer(program)
     for key_size, value_size, goals in [(16, 64, _goals(12, 0.08)), (256, 1024, _goals(8, 0.12))]:
         load = _load(bench, 1000, key_size=key_size, value_size=value_size)
         ours = [bench.side(bench.fleet.start(bench.ours, one), load) for one in (ONE_LEADER, SYNCED)]
-        server, url = _start_etcd(bench.fleet, program)
-        put = [driver, url, load.clients, ETCD_CHANNELS, options.keys, key_size, value_size,
-               round(options.seconds * 1000)]
-        one_leader, spread, theirs = bench.interleave(
-            *ours, lambda seed: measure(server, partial(run_generator, [*put, seed])))
+        server = bench.fleet.start_etcd(program)
+        one_leader, spread, theirs = bench.interleave(*ours, lambda seed: measure(server, partial(
+            run_generator, [driver, *load.arguments(server, options.seconds, seed)])))
         bench.add_runs(f"one leader {key_size}+{value_size} B", one_leader, theirs, goals=goals)
         bench.add_runs(f"leaders spread {key_size}+{value_size} B", spread, theirs)
         bench.fleet.stop_all()

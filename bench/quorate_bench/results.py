@@ -1,0 +1,130 @@
+"""Turns the files that workloads.Measurements saved into charts and results.md."""
+
+import csv
+import json
+import statistics
+
+from . import plots
+from .plots import milliseconds
+from .workloads import FAULT_AFTER, FAULTS, LABELS, WORKLOADS
+
+# A system has not sustained a rate if it completed less than this share of the arrivals.
+SUSTAINED = 0.9
+
+
+def write(directory):
+    """Writes the charts of the measured sections and results.md, and deletes other old charts."""
+    conditions = json.loads((directory / "conditions.json").read_text())
+    runs, seconds = _read(directory / "runs.csv"), _read(directory / "seconds.csv")
+    lines = ["<!-- Written by bench/run from runs.csv and seconds.csv. Do not edit. -->", "",
+             conditions["machines"], "",
+             *_table(["System", "Version and set-up"], conditions["systems"].items())]
+    for section, describe in [("throughput", _throughput), ("latency", _latency),
+                              ("failover", _failover)]:
+        chart = directory / f"{section}.svg"
+        chart.unlink(missing_ok=True)
+        if section in runs:
+            picture, text = describe(runs[section], seconds.get(section), conditions)
+            chart.write_text(picture, encoding="utf-8")
+            lines += text
+    lines.append("The measurements are in [runs.csv](runs.csv) and [seconds.csv](seconds.csv).")
+    (directory / "results.md").write_text("\n".join(lines) + "\n", encoding="utf-8")
+    print(f"the results are in {directory}")
+
+
+def _read(path):
+    """Returns the rows of a CSV file by section, case and system."""
+    groups = {}
+    for row in csv.DictReader(path.read_text().splitlines()):
+        section, case, system, _ = (row.pop(label) for label in LABELS)
+        row = {name: text if name == "invariant_holds" else float(text) for name, text in row.items()}
+        groups.setdefault(section, {}).setdefault(case, {}).setdefault(system, []).append(row)
+    return groups
+
+
+def _table(header, rows):
+    rows = [header, ["---"] * len(header), *rows]
+    return [*(f"| {' | '.join(row)} |" for row in rows), ""]
+
+
+def _median(runs, name):
+    return statistics.median(run[name] for run in runs)
+
+
+def _rates(runs):
+    """Returns the median, minimum and maximum of the successful operations per second."""
+    rates = [run["ok"] / run["seconds"] for run in runs]
+    return statistics.median(rates), min(rates), max(rates)
+
+
+def _failures(runs):
+    """Returns a remark on the runs' failed operations, so that no table hides them."""
+    failed = sum(run["errors"] + run["unknown"] + run["misses"] for run in runs)
+    return f"; **{failed:,.0f} failed**" if failed else ""
+
+
+def _throughput(cases, _seconds, conditions):
+    def cell(runs):
+        return "{:,.0f} ({:,.0f}–{:,.0f})".format(*_rates(runs)) + _failures(runs)
+
+    note = (f"Closed loop with {conditions['clients']} clients. Median and range of "
+            f"{conditions['rounds']} rounds of {conditions['seconds']:g} s.")
+    picture = plots.bars("Operations per second (more is better)", note, {
+        WORKLOADS[case]: {system: _rates(runs) for system, runs in systems.items()}
+        for case, systems in cases.items()})
+    header = ["Workload", *conditions["systems"]]
+    lines = ["### Throughput", "",
+             "![Operations per second of each system, for each workload](throughput.svg)", "",
+             f"Successful operations per second, on {conditions['keys']:,} YCSB records. {note}", "",
+             *_table(header, ([case, *map(cell, systems.values())] for case, systems in cases.items()))]
+    bank = [run for runs in cases.get("bank", {}).values() for run in runs]
+    if bank:
+        held = sum(run["invariant_holds"] == "True" for run in bank)
+        lines += [f"The bank's invariant held after {held} of {len(bank)} runs.", ""]
+    return picture, lines
+
+
+def _latency(cases, _seconds, conditions):
+    def is_sustained(rate, runs):
+        return _rates(runs)[0] >= SUSTAINED * int(rate)
+
+    def cell(rate, runs):
+        if not is_sustained(rate, runs):
+            return f"not sustained: {_rates(runs)[0]:,.0f} per second{_failures(runs)}"
+        return " / ".join(milliseconds(_median(runs, name))
+                          for name in ("p50_us", "p99_us")) + _failures(runs)
+
+    note = (f"YCSB A at a fixed arrival rate, timed from the intended start. Median of "
+            f"{conditions['rounds']} rounds of {conditions['seconds']:g} s.")
+    picture = plots.latencies("Latency (less is better)", note, {
+        f"{int(rate):,} operations per second": {
+            system: [_median(runs, "p50_us"), _median(runs, "p99_us")]
+            if is_sustained(rate, runs) else None for system, runs in systems.items()}
+        for rate, systems in cases.items()})
+    rows = ([f"{int(rate):,}", *(cell(rate, runs) for runs in systems.values())]
+            for rate, systems in cases.items())
+    return picture, ["### Latency", "",
+                     "![Median and 99th percentile of latency at each rate](latency.svg)", "",
+                     f"p50 / p99. {note}", "",
+                     *_table(["Operations per second", *conditions["systems"]], rows)]
+
+
+def _failover(cases, seconds, conditions):
+    def cells(run):
+        return [milliseconds(run["max_us"]),
+                *(f"{run[name]:,.0f}" for name in ("errors", "unknown", "unsent"))]
+
+    rate, duration = conditions["failover_rate"], conditions["failover_seconds"]
+    note = (f"YCSB A at {rate:,} per second. One node fails after {FAULT_AFTER} s and does not "
+            "return. One run each.")
+    panels = {f"Node {fault} ({FAULTS[fault].name})": {
+        system: ("longest wait {}; {} errors, {} unknown, {} unsent".format(*cells(run)),
+                 [(row["ok"], row["max_us"]) for row in seconds[fault][system][:duration]])
+        for system, (run,) in systems.items()} for fault, systems in cases.items()}
+    picture = plots.timelines("Successful operations in each second", note, panels, rate, FAULT_AFTER)
+    rows = ([fault, system, *cells(run)]
+            for fault, systems in cases.items() for system, (run,) in systems.items())
+    header = ["Node", "System", "Longest wait", "Errors", "Unknown outcomes", "Unsent"]
+    return picture, ["### A node fails", "",
+                     "![Successful operations in each second, while a node fails](failover.svg)", "",
+                     note, "", *_table(header, rows)]
