@@ -149,7 +149,12 @@ impl TimelineEntry {
             }
             (Regained { .. }, Regained { .. }) => true,
             // The entry for the start also stands for the return of the node.
-            (Started, Regained { has_restarted, .. }) => return *has_restarted,
+            (Started, Regained { has_restarted, .. }) => {
+                if *has_restarted && self.observers.len() == 1 {
+                    self.event = event.clone();
+                }
+                return *has_restarted;
+            }
             (Regained { has_restarted, .. }, Started) => *has_restarted && age <= OBSERVERS_MS,
             (Started, Started) => age <= ELECTIONS_MS && !self.observers.contains(&observer),
             (Elected(elections), Elected(more)) if age <= ELECTIONS_MS => {

@@ -220,7 +220,9 @@ fn failover_and_restart_are_one_line_each() {
     nodes.record(2, NodeEvent::Lost { node: 3, has_exited: false });
     nodes.lead(20, 2, |partition| 1 + partition % 2);
     nodes.run(20);
-    nodes.start(3);
+    nodes.recorders.insert(3, Recorder::new(3, nodes.clock(3)));
+    nodes.run(1);
+    nodes.link(3, LinkChange::Connected(nodes.now));
     nodes.record(2, NodeEvent::Regained { node: 3, has_restarted: true });
     nodes.run(20);
     nodes.link(2, LinkChange::Suspected);
