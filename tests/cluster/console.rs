@@ -204,6 +204,10 @@ fn browser_pages_through_keys_and_values() {
             assert_eq!(column(&pages.concat()[699], "/text"), last);
         }
     }
+    let job = "j".repeat(100_000);
+    client.pipeline(&vec![format!("RPUSH jobs {job}"); 50]);
+    let jobs = page.pages("key?key=jobs", "rows").concat();
+    assert_eq!(column(&jobs.into(), "/1/truncated"), [true; 50]);
     // The first page would end within a character.
     let long = "a".to_owned() + &"é".repeat(40_000);
     client.query(&["SET", "long", &long]).expect("OK");

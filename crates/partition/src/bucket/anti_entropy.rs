@@ -13,7 +13,7 @@
 //! tombstones are collected only below the watermark.
 
 use super::Bucket;
-use super::replication::{KeyName, REPLY_TIMEOUT_MS, ReplicaPair};
+use super::replication::{OwnedKey, REPLY_TIMEOUT_MS, ReplicaPair};
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
@@ -50,7 +50,7 @@ pub(super) struct RepairRound {
     /// Hash tree nodes whose keys have been requested but have not arrived.
     requested: BTreeSet<u64>,
     /// Keys whose records are not sent yet.
-    pub(super) repairs: BTreeSet<KeyName>,
+    pub(super) repairs: BTreeSet<OwnedKey>,
     /// The monotonic time in ms of the last request or reply. A waiting round is abandoned
     /// `REPLY_TIMEOUT_MS` after it.
     active_at: u64,
@@ -243,7 +243,7 @@ impl<M: StateMachine> Bucket<M> {
         (from, _): ReplicaPair,
         node: u64,
         mut reply: &[u8],
-    ) -> Option<(u64, Vec<KeyName>)> {
+    ) -> Option<(u64, Vec<OwnedKey>)> {
         let node = TreeNode::numbered(node)?;
         let mut theirs: BTreeMap<(u8, &[u8]), u64> = BTreeMap::new();
         while let Some((table, rest)) = reply.split_first() {

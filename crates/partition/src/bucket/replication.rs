@@ -46,7 +46,7 @@ const RETRY_MS: u64 = 100;
 pub(super) const REPLY_TIMEOUT_MS: u64 = 60_000;
 
 /// A table and a key in that table.
-pub(super) type KeyName = (TableIndex, Vec<u8>);
+pub(super) type OwnedKey = (TableIndex, Vec<u8>);
 
 /// A local replica and a remote replica of the same keys.
 pub(super) type ReplicaPair = (PartitionId, PartitionId);
@@ -72,7 +72,7 @@ pub(super) struct HandoffQueue {
     source: Option<ReplicaAddress>,
     /// Deltas of recent writes that have not been sent yet.
     deltas: Vec<Arc<ReplicationDelta>>,
-    keys: BTreeSet<KeyName>,
+    keys: BTreeSet<OwnedKey>,
     sent: Option<UnackedMessage>,
     /// The sequence number of the last message or round.
     number: u64,

@@ -18,10 +18,14 @@ use serde_json::json;
 /// The number of keys or elements that a page aims for.
 const PAGE: usize = 100;
 
-/// The `COUNT` of each `SCAN` during one request. The counts grow while the page is not full, and
-/// their sum bounds the work of a search for a rare prefix.
-const SCAN_COUNTS: [usize; 12] =
-    [100, 100, 200, 400, 800, 1000, 1000, 1000, 1000, 1000, 1000, 1000];
+/// The number of bytes that a page aims not to exceed.
+const PAGE_BYTES: usize = 512 << 10;
+
+/// The largest `COUNT` of a `SCAN`. The count doubles from `PAGE` while the page is not full.
+const SCAN_COUNT_MAX: usize = 5_000;
+
+/// The number of keys after which a search for a rare prefix returns its cursor.
+const VISITED_MAX: usize = 100_000;
 
 /// The number of bytes in a page of a string.
 const STRING_BYTES: usize = 64 << 10;
@@ -53,8 +57,15 @@ pub(super) async fn list(
     let (table, pattern) = (find_table(&site, table)?, pattern(&prefix.unwrap_or_default()));
     let (mut cursor, mut keys) = (Some(number("cursor", cursor)?.to_string()), Vec::new());
     let mut connection = Connection::open(&site, caller.clone(), table).await?;
-    for count in SCAN_COUNTS.map(|count| count.to_string()) {
-        let Some(from) = cursor.as_ref().filter(|_| keys.len() < PAGE) else { break };
+    let mut visited = 0;
+    while let Some(from) = &cursor
+        && keys.len() < PAGE
+        && visited < VISITED_MAX
+        && connection.received() < PAGE_BYTES
+    {
+        let count = visited.clamp(PAGE, SCAN_COUNT_MAX);
+        visited += count;
+        let count = count.to_string();
         let scan = [b"SCAN", from.as_bytes(), b"MATCH", &pattern, b"COUNT", count.as_bytes()];
         let found;
         (cursor, found) = scanned(connection.call(&scan).await?)?;
@@ -80,7 +91,8 @@ pub(super) async fn show(
     let (kind, key) = (site.catalog.kind(table), [key]);
     let mut connection = Connection::open(&site, caller.clone(), table).await?;
     let mut shown = describe(&mut connection, &caller, kind, &key).await?.pop().unwrap_or_default();
-    let mut value = ValueReader { connection, key: &key[0], cursor };
+    let bytes = shown["bytes"].as_u64().unwrap_or(0);
+    let mut value = ValueReader { connection, key: &key[0], bytes, cursor };
     let page = match (shown["type"].as_str().unwrap_or_default(), kind) {
         ("none", _) => return Err(HttpError::new(StatusCode::NOT_FOUND, "no such key")),
         (_, TableKind::Siblings) => value.siblings().await?,
@@ -150,6 +162,8 @@ async fn describe(
 struct ValueReader<'a> {
     connection: Connection,
     key: &'a [u8],
+    /// The memory usage of the value, or 0 if it is unknown.
+    bytes: u64,
     cursor: Option<Vec<u8>>,
 }
 
@@ -175,9 +189,9 @@ impl ValueReader<'_> {
         columns: &'static [&'static str],
     ) -> Result<Page, HttpError> {
         let from = number("cursor", self.cursor.take())?.to_string();
+        let (length, size) = self.measure(count).await?;
         let (cursor, found) =
-            scanned(self.call(scan, &[&from, "COUNT", &PAGE.to_string()]).await?)?;
-        let length = self.length(count).await?;
+            scanned(self.call(scan, &[&from, "COUNT", &size.to_string()]).await?)?;
         Ok(Page { columns, cells: cells(&found), length, cursor, context: None })
     }
 
@@ -199,22 +213,24 @@ impl ValueReader<'_> {
         options: &[&str],
     ) -> Result<(usize, Vec<Vec<u8>>, Page), HttpError> {
         let first = self.offset()?;
-        let (from, to) = (first.to_string(), (first + PAGE - 1).to_string());
+        let (length, size) = self.measure(count).await?;
+        let next = first + size;
+        let (from, to) = (first.to_string(), (next - 1).to_string());
         let reply = self.call(range, &[&[&*from, &*to], options].concat()).await?;
-        let is_full = matches!(&reply, Value::Array(elements) if elements.len() == PAGE);
-        let (length, next) = (self.length(count).await?, first + PAGE);
+        let is_full = matches!(&reply, Value::Array(elements) if elements.len() == size);
         let cursor = (is_full && length != Some(next as i64)).then(|| next.to_string());
         Ok((first, strings(reply), Page { length, cursor, ..Page::default() }))
     }
 
     async fn stream(&mut self) -> Result<Page, HttpError> {
         let from = String::from_utf8_lossy(self.cursor.as_deref().unwrap_or(b"-")).into_owned();
-        let reply = self.call("XRANGE", &[&from, "+", "COUNT", &(PAGE + 1).to_string()]).await?;
+        let (length, size) = self.measure("XLEN").await?;
+        let reply = self.call("XRANGE", &[&from, "+", "COUNT", &(size + 1).to_string()]).await?;
         let Value::Array(entries) = reply else { return Err(HttpError::invalid_reply()) };
         let (mut rows, mut cursor) = (Vec::new(), None);
         for (at, entry) in entries.into_iter().map(strings).enumerate() {
             let Some((id, fields)) = entry.split_first() else { continue };
-            if at == PAGE {
+            if at == size {
                 cursor = Some(String::from_utf8_lossy(id).into_owned());
                 break;
             }
@@ -222,7 +238,7 @@ impl ValueReader<'_> {
                 rows.extend(std::iter::once(id).chain(pair).cloned());
             }
         }
-        let (columns, length) = (&["id", "field", "value"], self.length("XLEN").await?);
+        let columns = &["id", "field", "value"];
         Ok(Page { columns, cells: cells(&rows), length, cursor, context: None })
     }
 
@@ -262,6 +278,13 @@ impl ValueReader<'_> {
     async fn length(&mut self, name: &str) -> Result<Option<i64>, HttpError> {
         let reply = self.connection.call(&[name.as_bytes(), self.key]).await?;
         Ok(if let Value::Int(length) = reply { Some(length) } else { None })
+    }
+
+    /// Returns the collection's length, and the number of its elements that fit in a page.
+    async fn measure(&mut self, count: &str) -> Result<(Option<i64>, usize), HttpError> {
+        let length = self.length(count).await?;
+        let each = self.bytes.checked_div(length.unwrap_or(0).unsigned_abs()).unwrap_or(0);
+        Ok((length, (PAGE_BYTES / each.max(1) as usize).clamp(1, PAGE)))
     }
 
     /// Returns the cursor as an offset. No value is longer than the limit that is applied here.

@@ -91,6 +91,11 @@ impl Connection {
         })
     }
 
+    /// Returns the total size of the replies so far, in bytes.
+    pub(super) fn received(&self) -> usize {
+        self.parsed
+    }
+
     async fn receive(&mut self) -> Result<Value, HttpError> {
         let (mut reader, invalid) =
             (ReplyReader::new(), || unknown("the reply is nested too deeply"));
