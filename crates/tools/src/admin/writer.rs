@@ -524,63 +524,65 @@ mod tests {
         }
     }
 
-    #[test]
-    fn writer_joins_the_epoch_that_another_load_has_begun() {
-        let (mut fence, mut applied) = (8, Vec::new());
-        let mut answer = |_, args: &[Vec<u8>]| {
+    /// Runs `load` against a node with strong tables, whose fence starts at 8. `answer` receives
+    /// each write that the fence admits, and the fence. It returns the reply, or `None` to close
+    /// the connection. Returns the result of the load, and the final fence.
+    fn run_load(
+        mut answer: impl FnMut(&str, &mut u64) -> Option<&'static str> + Send,
+        load: impl FnOnce(&mut Writer<'_>) -> Result<(), String>,
+    ) -> (Result<(), String>, u64) {
+        let mut fence = 8;
+        let mut node = |_, args: &[Vec<u8>]| {
             let line = String::from_utf8(args.join(&b' ')).unwrap();
             let reply = match line.split(' ').collect::<Vec<_>>()[..] {
+                ["SELECT", _] => "+OK".into(),
                 ["CLUSTER", "FENCES"] => format!("*2\r\n:0\r\n:{fence}"),
                 ["CLUSTER", "FENCE", epoch] => {
                     fence = epoch.parse().unwrap();
                     "+OK".into()
                 }
-                ["FENCED", epoch, ..] if epoch.parse::<u64>().unwrap() < fence => {
-                    format!("-{REVOKED}")
-                }
-                ["FENCED", ..] => {
-                    // Another load finishes after the first write.
-                    fence = 10;
-                    applied.push(line.clone());
-                    "+OK".into()
-                }
-                _ => "+OK".into(),
+                [_, epoch, ..] if epoch.parse::<u64>().unwrap() < fence => format!("-{REVOKED}"),
+                _ => answer(&line, &mut fence)?.into(),
             };
             Some(format!("{reply}\r\n").into_bytes())
         };
-        let written = fake::cluster(&mut answer, |cluster| {
+        let loaded = fake::cluster(&mut node, |cluster| {
             let status = serde_json::json!({ "tables": [{ "mode": "strong", "tables": [0] }] });
             let nodes = vec![Node { status: Some(status), ..cluster.nodes[0].clone() }];
             let cluster = Cluster { name: "c".into(), nodes };
             let mut writer = Writer::new(&cluster, Duration::from_secs(60));
             writer.fence()?;
-            ["a", "b", "c"].iter().try_for_each(|key| writer.write(&["SET", key, "v"]))?;
+            load(&mut writer)?;
             writer.fence()
         });
-        assert_eq!((written, fence), (Ok(()), 11));
+        (loaded, fence)
+    }
+
+    #[test]
+    fn writer_joins_the_epoch_that_another_load_has_begun() {
+        let mut applied = Vec::new();
+        let answer = |line: &str, fence: &mut u64| {
+            // Another load finishes after the first write.
+            *fence = 10;
+            applied.push(line.to_owned());
+            Some("+OK")
+        };
+        let loaded = run_load(answer, |writer| {
+            ["a", "b", "c"].iter().try_for_each(|key| writer.write(&["SET", key, "v"]))
+        });
+        assert_eq!(loaded, (Ok(()), 11));
         assert_eq!(applied, ["FENCED 9 SET a v", "FENCED 10 SET b v", "FENCED 10 SET c v"]);
     }
 
     #[test]
     fn revoked_write_does_not_mistake_an_existing_key_for_its_own() {
-        let mut replies = [format!("-{REVOKED}"), "$-1".into()].into_iter();
-        let mut answer = |_, args: &[Vec<u8>]| {
-            let reply = match args {
-                [name, ..] if name == b"FENCED-ADD" => replies.next()?,
-                [_, verb] if verb == b"FENCES" => "*1\r\n:1".into(),
-                _ => "+OK".into(),
-            };
-            Some(format!("{reply}\r\n").into_bytes())
+        let answer = |line: &str, fence: &mut u64| {
+            *fence = 10;
+            Some(if line.contains("new") { "+OK" } else { "$-1" })
         };
-        let written = fake::cluster(&mut answer, |cluster| {
-            let status = serde_json::json!({ "tables": [{ "mode": "strong", "tables": [0] }] });
-            let nodes = vec![Node { status: Some(status), ..cluster.nodes[0].clone() }];
-            let cluster = Cluster { name: "c".into(), nodes };
-            let mut writer = Writer::new(&cluster, Duration::from_secs(60));
-            writer.fence()?;
-            writer.write(&["SET", "a", "v", "NX"])?;
-            writer.fence()
+        let (loaded, _) = run_load(answer, |writer| {
+            ["new", "old"].iter().try_for_each(|key| writer.write(&["SET", key, "v", "NX"]))
         });
-        assert!(written.is_err_and(|error| error.contains(KEY_EXISTS)));
+        assert!(loaded.is_err_and(|error| error.contains(KEY_EXISTS)));
     }
 }
