@@ -229,7 +229,7 @@ struct Lane<'a> {
     bytes_max: usize,
     /// The encoded epoch, which is the first argument of all fenced writes in the batches.
     stamp: Vec<u8>,
-    /// Whether the lane has ever left a connection with unacknowledged writes.
+    /// Whether the lane has ever given up an attempt that may still be executed.
     has_abandoned: bool,
 }
 
@@ -309,17 +309,14 @@ impl<'a> Lane<'a> {
                 // The time for which the lane was idle does not count towards the timeout.
                 self.client.record_progress();
             }
-            let had_sent = self.sent > 0;
             (self.selected, self.sent, is_retry) = (None, 0, true);
-            for write in self.batches.iter_mut().flat_map(|batch| &mut batch.writes) {
-                write.is_retry |= !std::mem::take(&mut write.is_revoked);
-            }
+            let mut writes = self.batches.iter().flat_map(|batch| &batch.writes);
+            self.has_abandoned |= writes.any(|write| write.attempts > 0);
             if reason == REVOKED {
                 // Another load has ended the epoch. The node is healthy, and has sent all replies.
                 let epoch = fence::join_epoch(self.cluster, &mut self.client)?;
                 self.set_epoch(epoch);
             } else {
-                self.has_abandoned |= had_sent;
                 self.client.disconnect();
                 self.client.back_off(&reason)?;
             }
@@ -349,7 +346,9 @@ impl<'a> Lane<'a> {
     fn exchange(&mut self, table: TableIndex, left: usize) -> Result<(), Failure> {
         while self.sent < self.batches.len() {
             self.select(table)?;
-            self.client.send_encoded(&self.batches[self.sent].bytes).map_err(Failure::Transient)?;
+            let batch = &mut self.batches[self.sent];
+            batch.writes.iter_mut().for_each(|write| write.attempts += 1);
+            self.client.send_encoded(&batch.bytes).map_err(Failure::Transient)?;
             self.sent += 1;
         }
         // After a rejection, read all replies, so that no abandoned write is still running.
@@ -379,10 +378,8 @@ struct QueuedWrite {
     bytes: std::ops::Range<usize>,
     /// The writer's position when the write was queued.
     position: u64,
-    /// Whether an earlier attempt may have executed the write.
-    is_retry: bool,
-    /// Whether the current attempt was rejected by the fence, and so had no effect.
-    is_revoked: bool,
+    /// The number of attempts that were sent, except those that are known to have had no effect.
+    attempts: u32,
 }
 
 impl WriteBatch {
@@ -405,12 +402,7 @@ impl WriteBatch {
         name.iter().for_each(|name| request.bulk(name.as_bytes()));
         request.raw(stamp);
         args.iter().for_each(|arg| request.bulk(arg.as_ref()));
-        self.writes.push(QueuedWrite {
-            bytes: start..self.bytes.len(),
-            position,
-            is_retry: false,
-            is_revoked: false,
-        });
+        self.writes.push(QueuedWrite { bytes: start..self.bytes.len(), position, attempts: 0 });
     }
 
     /// Replaces the stamp of each write, which is `old_bytes` long and follows the command's name.
@@ -439,7 +431,7 @@ impl WriteBatch {
                 return true;
             }
             let failure = match client.receive() {
-                Ok(reply) => check_reply(&reply, write.is_retry),
+                Ok(reply) => check_reply(&reply, write.attempts > 1),
                 Err(lost) => {
                     outcome = Err(Failure::Transient(lost));
                     return true;
@@ -448,7 +440,8 @@ impl WriteBatch {
             outcome = match failure {
                 Ok(()) => return false,
                 Err(Failure::Transient(reason)) => {
-                    write.is_revoked = reason == REVOKED;
+                    // No other transient error leaves the write's outcome open.
+                    write.attempts -= u32::from(!reason.starts_with("UNKNOWN"));
                     Ok(Some(reason))
                 }
                 Err(Failure::Permanent(reason)) => {
@@ -584,5 +577,17 @@ mod tests {
             ["new", "old"].iter().try_for_each(|key| writer.write(&["SET", key, "v", "NX"]))
         });
         assert!(loaded.is_err_and(|error| error.contains(KEY_EXISTS)));
+    }
+
+    #[test]
+    fn existing_key_is_accepted_only_if_an_earlier_attempt_may_have_written_it() {
+        let add = |writer: &mut Writer<'_>| writer.write(&["SET", "a", "v", "NX"]);
+        for (first, is_accepted) in
+            [(None, true), (Some("-UNKNOWN lost"), true), (Some("-CLUSTERDOWN no leader"), false)]
+        {
+            let mut replies = [first, Some("-TRYAGAIN"), Some("$-1")].into_iter();
+            let (loaded, _) = run_load(|_, _| replies.next()?, add);
+            assert_eq!(loaded.is_ok(), is_accepted, "{first:?}: {loaded:?}");
+        }
     }
 }
