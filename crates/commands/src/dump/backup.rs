@@ -8,8 +8,8 @@
 //! | Large collection | `RESTORE-NATIVE` for each piece |
 //! | Record of an eventual table | `V.MERGE` |
 //!
-//! Every command is idempotent, also when it arrives after later commands for the same key. The
-//! caller may therefore retry any command whose outcome is unknown.
+//! Every command is idempotent, so the caller may retry any command whose outcome is unknown. It
+//! must revoke the first attempt before the key can expire, or a late piece would recreate the key.
 
 use super::{payload, piece_payload, pieces};
 use crate::VALUE_BYTES_MAX;

@@ -7,7 +7,8 @@
 //!
 //! After a lost connection or a transient error, a lane sends its unacknowledged writes again,
 //! through another node. The first attempt may still be executed, even after later writes. Every
-//! command must therefore be harmless when it is repeated at any later time.
+//! command must therefore be harmless when it is repeated. A command that must follow earlier ones
+//! first revokes their abandoned attempts: a late first piece would recreate a key that has expired.
 //!
 //! A late write must not undo a change that a client makes after the load. Each write to a strong
 //! table therefore carries an epoch, which [`Writer::fence`] ends. Eventual tables have no log
@@ -47,7 +48,7 @@ pub(super) const KEY_EXISTS: &str = "the key already exists";
 pub(super) struct Writer<'a> {
     lanes: Vec<Lane<'a>>,
     tables: ClusterTables,
-    /// Whether a write to an eventual table has been queued.
+    /// Whether an attempt has been abandoned in an eventual table.
     has_unfenced: bool,
     /// The slots of each lane.
     slots: SlotRanges,
@@ -127,11 +128,10 @@ impl<'a> Writer<'a> {
         if is_full { lane.send(table) } else { Ok(()) }
     }
 
-    /// Sends a command once all earlier commands for its key have been acknowledged.
+    /// Sends a command after all earlier commands for its key.
     pub(super) fn write_in_order(&mut self, args: &[impl AsRef<[u8]>]) -> Result<(), String> {
         let (table, position, is_fenced) = (self.table, self.position, self.is_fenced());
-        let lane = self.lane(args);
-        lane.settle(table, 0)?;
+        let lane = self.settled_lane(args)?;
         lane.push(args, position, is_fenced);
         lane.send(table)
     }
@@ -139,7 +139,7 @@ impl<'a> Writer<'a> {
     /// Runs a read-only command on `key` after all earlier writes to it, and returns its reply.
     pub(super) fn query(&mut self, name: &str, key: &[u8]) -> Result<Value, String> {
         let (table, request) = (self.table, vec![name.into(), key.to_vec()]);
-        self.lane(&request).converse(table, &[&[request]])
+        self.settled_lane(&request)?.converse(table, &[&[request]])
     }
 
     /// Deletes `key` such that a late delivery cannot delete what is written afterwards.
@@ -149,7 +149,7 @@ impl<'a> Writer<'a> {
     pub(super) fn delete(&mut self, key: &[u8]) -> Result<(), String> {
         let [watch, unlink] = ["WATCH", "UNLINK"].map(|name| vec![name.into(), key.to_vec()]);
         let table = self.table;
-        let lane = self.lane(&watch);
+        let lane = self.settled_lane(&watch)?;
         lane.converse(table, &[&[watch], &[vec!["MULTI".into()], unlink, vec!["EXEC".into()]]])
             .map(drop)
     }
@@ -161,22 +161,40 @@ impl<'a> Writer<'a> {
         let first = &mut self.lanes[0];
         first.selected = None;
         let epoch = fence::end_epoch(first.cluster, &mut first.client)?;
-        self.lanes.iter_mut().for_each(|lane| lane.set_epoch(epoch));
+        for lane in &mut self.lanes {
+            lane.set_epoch(epoch);
+            lane.has_abandoned = false;
+        }
         Ok(())
     }
 
-    /// Returns whether the next write must carry an epoch, and records it if not.
-    fn is_fenced(&mut self) -> bool {
-        let is_fenced = self.tables.is_strong(self.table);
-        self.has_unfenced |= !is_fenced;
-        is_fenced
+    /// Returns whether the next write must carry an epoch.
+    fn is_fenced(&self) -> bool {
+        self.tables.is_strong(self.table)
+    }
+
+    /// Records whether the lanes have abandoned an attempt that no fence can revoke.
+    fn note_unfenced(&mut self) {
+        self.has_unfenced |= !self.is_fenced() && self.lanes.iter().any(|lane| lane.has_abandoned);
     }
 
     /// Waits until all writes have been acknowledged.
     fn flush(&mut self) -> Result<(), String> {
         let table = self.table;
         self.lanes.iter_mut().try_for_each(|lane| lane.send(table))?;
-        self.lanes.iter_mut().try_for_each(|lane| lane.settle(table, 0))
+        self.lanes.iter_mut().try_for_each(|lane| lane.settle(table, 0))?;
+        self.note_unfenced();
+        Ok(())
+    }
+
+    /// Returns the lane of a command, once none of its earlier writes can still be executed.
+    fn settled_lane(&mut self, args: &[impl AsRef<[u8]>]) -> Result<&mut Lane<'a>, String> {
+        let table = self.table;
+        self.lane(args).settle(table, 0)?;
+        if self.lane(args).has_abandoned {
+            self.fence()?;
+        }
+        Ok(self.lane(args))
     }
 
     fn lane(&mut self, args: &[impl AsRef<[u8]>]) -> &mut Lane<'a> {
@@ -187,7 +205,8 @@ impl<'a> Writer<'a> {
 
 impl Drop for Writer<'_> {
     fn drop(&mut self) {
-        if self.has_unfenced && self.lanes.iter().any(|lane| lane.has_abandoned) {
+        self.note_unfenced();
+        if self.has_unfenced {
             output::eprint_line(
                 "warning: a node may still execute writes to eventual tables, which would undo later \
                  changes: restart any node that was unresponsive before clients write",
@@ -229,7 +248,7 @@ struct Lane<'a> {
     bytes_max: usize,
     /// The encoded epoch, which is the first argument of all fenced writes in the batches.
     stamp: Vec<u8>,
-    /// Whether the lane has ever given up an attempt that may still be executed.
+    /// Whether the lane has given up an attempt since the writer's last fence.
     has_abandoned: bool,
 }
 
@@ -283,7 +302,6 @@ impl<'a> Lane<'a> {
     /// Sends each group of requests after the previous group has succeeded, and returns the last
     /// reply. A failure or an aborted transaction restarts the sequence on a new connection.
     fn converse(&mut self, table: TableIndex, groups: &[&[Request]]) -> Result<Value, String> {
-        self.settle(table, 0)?;
         self.retry(|lane, _| {
             lane.select(table)?;
             groups.iter().try_fold(Value::Nil, |_, group| match lane.call(group)? {
@@ -589,5 +607,21 @@ mod tests {
             let (loaded, _) = run_load(|_, _| replies.next()?, add);
             assert_eq!(loaded.is_ok(), is_accepted, "{first:?}: {loaded:?}");
         }
+    }
+
+    #[test]
+    fn abandoned_piece_is_revoked_before_its_key_can_expire() {
+        let mut received = Vec::new();
+        let answer = |line: &str, _: &mut u64| {
+            received.push(line.to_owned());
+            (received.len() > 1).then_some(":1")
+        };
+        let loaded = run_load(answer, |writer| {
+            writer.write_in_order(&["SETRANGE", "k", "0", "v"])?;
+            writer.write_in_order(&["PEXPIREAT", "k", "1"])
+        });
+        assert_eq!(loaded, (Ok(()), 11));
+        let piece = "FENCED 9 SETRANGE k 0 v";
+        assert_eq!(received, [piece, piece, "FENCED 10 PEXPIREAT k 1"]);
     }
 }
