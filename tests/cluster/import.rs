@@ -329,6 +329,23 @@ fn writes_that_a_paused_node_holds_cannot_undo_changes_made_after_the_import() {
 }
 
 #[test]
+fn import_needs_and_fences_only_the_storage_classes_that_it_writes() {
+    let tables = "tables: [{ index: 1, replicas: 1 }, { index: 2, durability: interval }]\n";
+    let (mut cluster, dir) = (Cluster::start_with(tables), TempDir::new().unwrap());
+    let file = Rdb::new().string("a", "0").select(2).string("b", "2").save(dir.path(), "dump.rdb");
+    cluster.kill(3);
+    admin_ok(&cluster, &["import", &file]);
+    // A resumed import revokes the writes of its predecessor, even if it has nothing left to write.
+    admin_ok(&cluster, &["import", &file, "--from", "2"]);
+    let mut client = cluster.connect(1);
+    for (table, key) in [(0, "a"), (2, "b")] {
+        client.call(&format!("SELECT {table}"));
+        assert_contains(&client.call(&format!("FENCED 3 SET {key} late")), &["REVOKED"]);
+        assert_eq!(client.call(&format!("GET {key}")), format!("\"{table}\""));
+    }
+}
+
+#[test]
 fn fence_only_rises_and_survives_a_flush_and_a_restart() {
     let mut cluster = Cluster::start();
     let mut client = cluster.connect(1);

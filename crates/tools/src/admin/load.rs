@@ -22,7 +22,7 @@ use super::selection::Selection;
 use super::tables::ClusterTables;
 use super::writer::{KEY_EXISTS, Writer};
 use super::{Cluster, show, show_key, unexpected_reply};
-use quorate_base::ids::Millis;
+use quorate_base::ids::{Millis, TableIndex};
 use quorate_commands::dump::{
     RdbError, RdbKey, RdbReader, RdbRecord, ValueEnd, ValuePart, decode_parts,
 };
@@ -97,7 +97,7 @@ pub(super) struct Loader<'a> {
 /// The connections to a cluster, and what is known about it.
 struct Target<'a> {
     writer: Writer<'a>,
-    /// The client for commands that belong to no table.
+    /// The client for commands other than writes of keys.
     client: RetryingClient<'a>,
     tables: ClusterTables,
     /// The length in bytes of the longest key that the cluster has accepted.
@@ -140,9 +140,6 @@ impl<'a> Loader<'a> {
             Some(target) => piece_bytes(&mut target.client)?,
             None => PIECE_BYTES,
         };
-        if let (Purpose::Write(_), Some(target)) = (purpose, &mut target) {
-            target.writer.fence()?;
-        }
         Ok(Loader {
             selection,
             purpose,
@@ -256,7 +253,10 @@ impl<'a> Loader<'a> {
     ) -> Result<(), String> {
         if self.resumed > 0 {
             self.resumed -= 1;
-            return Ok(());
+            // Selecting the table revokes the writes that the earlier run has abandoned there.
+            let table = self.selection.table(key.db).ok().flatten();
+            let table = table.filter(|_| self.selection.matches(&key.name));
+            return self.writer().zip(table).map_or(Ok(()), |(writer, table)| writer.select(table));
         }
         let bytes = self.part_bytes;
         self.load_key(key, &mut |sink| {
@@ -280,7 +280,7 @@ impl<'a> Loader<'a> {
         };
         let selected = self.selection.matches(&key.name).then(|| self.selection.table(key.db));
         let table = match selected {
-            Some(Ok(Some(table))) => self.check_name(&key.name)?.map(|()| table),
+            Some(Ok(Some(table))) => self.check_name(table, &key.name)?.map(|()| table),
             Some(Err(problem)) => Err(problem),
             None | Some(Ok(None)) => {
                 self.report.filtered += 1;
@@ -449,20 +449,22 @@ impl<'a> Loader<'a> {
     }
 
     /// Checks the length of a key. The inner error says that the cluster would reject the key.
-    fn check_name(&mut self, key: &[u8]) -> Result<Result<(), String>, String> {
+    fn check_name(&mut self, table: TableIndex, key: &[u8]) -> Result<Result<(), String>, String> {
         let is_accepted = match &mut self.target {
             None => key.len() <= KEY_BYTES_MAX,
             Some(target) if key.len() <= target.key_bytes => true,
             // The nodes do not publish the limit, but every command enforces it.
-            Some(target) => match target.probe(key)? {
-                Value::Int(_) => {
-                    target.key_bytes = key.len();
-                    true
+            Some(target) => {
+                match target.client.reply_in(table.index() as u64, &[b"EXISTS", key][..])? {
+                    Value::Int(_) => {
+                        target.key_bytes = key.len();
+                        true
+                    }
+                    Value::Error(error) if error.starts_with(KEY_TOO_LONG) => false,
+                    // Any other error is reported when the key is written.
+                    _ => true,
                 }
-                Value::Error(error) if error.starts_with(KEY_TOO_LONG) => false,
-                // Any other error is reported when the key is written.
-                _ => true,
-            },
+            }
         };
         let problem = || format!("cannot store a key of {} bytes: raise limits.key", key.len());
         Ok(is_accepted.then_some(()).ok_or_else(problem))
@@ -473,8 +475,7 @@ impl<'a> Loader<'a> {
         let (Purpose::Write(_), Some(target)) = (self.purpose, &mut self.target) else {
             return Ok(true);
         };
-        target.client.record_progress();
-        match target.client.call(command)? {
+        match target.client.reply_in(0, command)? {
             Value::Bulk(_) => Ok(true),
             Value::Error(error) if error.starts_with("ERR") => {
                 self.skip(&format!("cannot load {name}: {error}")).map(|()| false)
@@ -504,14 +505,6 @@ impl<'a> Loader<'a> {
     fn writer(&mut self) -> Option<&mut Writer<'a>> {
         let target = self.target.as_mut().filter(|_| matches!(self.purpose, Purpose::Write(_)))?;
         Some(&mut target.writer)
-    }
-}
-
-impl Target<'_> {
-    /// Returns the reply to a harmless command on `key`.
-    fn probe(&mut self, key: &[u8]) -> Result<Value, String> {
-        self.client.record_progress();
-        self.client.call(&[b"EXISTS", key][..])
     }
 }
 

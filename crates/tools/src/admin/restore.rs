@@ -12,7 +12,7 @@ use super::replicas::read_replicas;
 use super::retry::{RetryingClient, is_transient};
 use super::tables::{ClusterTables, TablesNeeded};
 use super::writer::Writer;
-use super::{Cluster, functions, settings, show, unexpected_reply, users};
+use super::{Cluster, fence, functions, settings, show, unexpected_reply, users};
 use crate::output;
 use clap::Args;
 use quorate_base::ids::TABLES;
@@ -139,8 +139,7 @@ impl Verified<'_> {
             }
         }
         let mut client = RetryingClient::new(cluster, timeout);
-        let mut writer = Writer::new(cluster, timeout);
-        writer.fence()?;
+        fence::end_all_epochs(cluster, &mut client)?;
         handle_existing_keys(&mut client, held, &self.manifest.skipped_tables)?;
         settings::restore(&mut client, &self.manifest.settings, parts.settings)?;
         if let Some(users) = &self.manifest.users {
@@ -152,7 +151,7 @@ impl Verified<'_> {
         }
         drop(client);
         let mut writer = ItemWriter {
-            writer,
+            writer: Writer::new(cluster, timeout),
             tables,
             piece_bytes,
             skipped: done,

@@ -94,8 +94,20 @@ impl RetryingClient<'_> {
         }
     }
 
-    /// Like [`RetryingClient::call`], but selects `table` first, and fails on any permanent error.
+    /// Like [`RetryingClient::reply_in`], but fails on any permanent error.
     pub(super) fn call_in(
+        &mut self,
+        table: u64,
+        args: &[impl AsRef<[u8]>],
+    ) -> Result<Value, String> {
+        match self.reply_in(table, args)? {
+            Value::Error(error) => Err(error),
+            reply => Ok(reply),
+        }
+    }
+
+    /// Like [`RetryingClient::call`], but selects `table` first.
+    pub(super) fn reply_in(
         &mut self,
         table: u64,
         args: &[impl AsRef<[u8]>],
@@ -108,7 +120,7 @@ impl RetryingClient<'_> {
                 Err(lost) => lost,
                 Ok(mut replies) => match replies.iter().find(|reply| reply.is_error()) {
                     Some(Value::Error(error)) if is_transient(error) => error.clone(),
-                    Some(Value::Error(error)) => return Err(error.clone()),
+                    Some(error) => return Ok(error.clone()),
                     _ => return Ok(replies.pop().unwrap_or(Value::Nil)),
                 },
             };

@@ -102,12 +102,16 @@ pub(super) fn probe(link: &mut Link) -> Result<Json, String> {
 
 /// The kind of each table in a cluster, or `None` if no node has reported it.
 #[derive(Debug)]
-pub(super) struct ClusterTables([Option<TableKind>; TABLES]);
+pub(super) struct ClusterTables {
+    kinds: [Option<TableKind>; TABLES],
+    /// The first table of each table's storage class.
+    classes: [Option<u64>; TABLES],
+}
 
 impl ClusterTables {
     /// Reads the table kinds from the status of the cluster's nodes.
     pub(super) fn of(cluster: &Cluster) -> ClusterTables {
-        let mut kinds = [None; TABLES];
+        let (mut kinds, mut classes) = ([None; TABLES], [None; TABLES]);
         let statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
         for class in statuses.flat_map(|status| status["tables"].as_array()).flatten() {
             let numbers = |name: &str| -> Vec<u64> {
@@ -123,19 +127,20 @@ impl ClusterTables {
                 };
                 if let Some(slot) = kinds.get_mut(table as usize) {
                     *slot = kind;
+                    classes[table as usize] = class["tables"][0].as_u64();
                 }
             }
         }
-        ClusterTables(kinds)
+        ClusterTables { kinds, classes }
     }
 
     fn kind(&self, table: TableIndex) -> Option<TableKind> {
-        *self.0.get(table.index())?
+        *self.kinds.get(table.index())?
     }
 
-    /// Returns whether `table` is known to be strong.
-    pub(super) fn is_strong(&self, table: TableIndex) -> bool {
-        self.kind(table) == Some(TableKind::Strong)
+    /// Returns the first table of the storage class of `table`, if that is known to be strong.
+    pub(super) fn strong_class(&self, table: TableIndex) -> Option<u64> {
+        self.classes[table.index()].filter(|_| self.kind(table) == Some(TableKind::Strong))
     }
 
     /// Returns whether `table` is known to be eventual. Such a table accepts strings, but not in

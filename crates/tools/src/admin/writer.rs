@@ -54,13 +54,15 @@ pub(super) struct Writer<'a> {
     slots: SlotRanges,
     /// The table of all unacknowledged writes.
     table: TableIndex,
+    /// The first table of its storage class, or `None` if it is eventual or was never selected.
+    class: Option<u64>,
     /// The number of items of the caller's input that precede the current item.
     position: u64,
 }
 
 impl<'a> Writer<'a> {
-    /// Creates a writer that fails after `timeout` without progress. Call [`Writer::fence`] before
-    /// the first write and after the last.
+    /// Creates a writer that fails after `timeout` without progress. Call [`Writer::select`]
+    /// before the first write, and [`Writer::fence`] after the last.
     pub(super) fn new(cluster: &'a Cluster, timeout: Duration) -> Writer<'a> {
         let mut statuses = cluster.nodes.iter().filter_map(|node| node.status.as_ref());
         let count = statuses.find_map(|status| status["partitions"].as_u64()).unwrap_or(1);
@@ -76,7 +78,7 @@ impl<'a> Writer<'a> {
                 None => client,
             };
             let share = IN_FLIGHT_BYTES_MAX / usize::from(slots.partitions());
-            Lane::new(cluster, client, share.min(LANE_BYTES_MAX))
+            Lane::new(client, share.min(LANE_BYTES_MAX))
         };
         Writer {
             lanes: (0..slots.partitions()).map(lane).collect(),
@@ -84,13 +86,20 @@ impl<'a> Writer<'a> {
             has_unfenced: false,
             slots,
             table: TableIndex::default(),
+            class: None,
             position: 0,
         }
     }
 
-    /// Sets the table of the following commands.
+    /// Sets the table of the following commands. Each storage class has its own epoch, so a change
+    /// of class ends the epochs of both.
     pub(super) fn select(&mut self, table: TableIndex) -> Result<(), String> {
-        if self.table != table {
+        let class = self.tables.strong_class(table);
+        if self.class != class {
+            self.fence()?;
+            (self.table, self.class) = (table, class);
+            self.fence()?;
+        } else if self.table != table {
             self.flush()?;
             self.table = table;
         }
@@ -155,22 +164,22 @@ impl<'a> Writer<'a> {
     }
 
     /// Waits until all writes have been acknowledged. Then revokes all attempts that this or any
-    /// other writer has abandoned in strong tables.
+    /// other writer has abandoned in the selected storage class, if it is strong.
     pub(super) fn fence(&mut self) -> Result<(), String> {
         self.flush()?;
-        let first = &mut self.lanes[0];
-        first.selected = None;
-        let epoch = fence::end_epoch(first.cluster, &mut first.client)?;
-        for lane in &mut self.lanes {
-            lane.set_epoch(epoch);
-            lane.has_abandoned = false;
+        if let Some(class) = self.class {
+            let first = &mut self.lanes[0];
+            first.selected = None;
+            let epoch = fence::end_epoch(&mut first.client, class)?;
+            self.lanes.iter_mut().for_each(|lane| lane.set_epoch(epoch));
         }
+        self.lanes.iter_mut().for_each(|lane| lane.has_abandoned = false);
         Ok(())
     }
 
     /// Returns whether the next write must carry an epoch.
     fn is_fenced(&self) -> bool {
-        self.tables.is_strong(self.table)
+        self.class.is_some()
     }
 
     /// Records whether the lanes have abandoned an attempt that no fence can revoke.
@@ -235,7 +244,6 @@ impl Failure {
 
 /// A connection, and the writes that it has yet to get acknowledged.
 struct Lane<'a> {
-    cluster: &'a Cluster,
     client: RetryingClient<'a>,
     /// The table that the connection has selected, or `None` without a connection.
     selected: Option<TableIndex>,
@@ -253,9 +261,8 @@ struct Lane<'a> {
 }
 
 impl<'a> Lane<'a> {
-    fn new(cluster: &'a Cluster, client: RetryingClient<'a>, bytes_max: usize) -> Lane<'a> {
+    fn new(client: RetryingClient<'a>, bytes_max: usize) -> Lane<'a> {
         Lane {
-            cluster,
             client,
             selected: None,
             open: WriteBatch::default(),
@@ -296,13 +303,13 @@ impl<'a> Lane<'a> {
         if !self.open.writes.is_empty() {
             self.batches.push_back(std::mem::take(&mut self.open));
         }
-        self.retry(|lane, is_retry| lane.exchange(table, if is_retry { 0 } else { left }))
+        self.retry(table, |lane, is_retry| lane.exchange(table, if is_retry { 0 } else { left }))
     }
 
     /// Sends each group of requests after the previous group has succeeded, and returns the last
     /// reply. A failure or an aborted transaction restarts the sequence on a new connection.
     fn converse(&mut self, table: TableIndex, groups: &[&[Request]]) -> Result<Value, String> {
-        self.retry(|lane, _| {
+        self.retry(table, |lane, _| {
             lane.select(table)?;
             groups.iter().try_fold(Value::Nil, |_, group| match lane.call(group)? {
                 Value::Nil => Err(Failure::Transient("another client has changed the key".into())),
@@ -314,6 +321,7 @@ impl<'a> Lane<'a> {
     /// Repeats `attempt` until it succeeds, fails permanently or times out.
     fn retry<T>(
         &mut self,
+        table: TableIndex,
         attempt: impl Fn(&mut Lane<'a>, bool) -> Result<T, Failure>,
     ) -> Result<T, String> {
         let mut is_retry = false;
@@ -332,7 +340,7 @@ impl<'a> Lane<'a> {
             self.has_abandoned |= writes.any(|write| write.attempts > 0);
             if reason == REVOKED {
                 // Another load has ended the epoch. The node is healthy, and has sent all replies.
-                let epoch = fence::join_epoch(self.cluster, &mut self.client)?;
+                let epoch = fence::join_epoch(&mut self.client, table.index() as u64)?;
                 self.set_epoch(epoch);
             } else {
                 self.client.disconnect();
@@ -562,7 +570,7 @@ mod tests {
             let nodes = vec![Node { status: Some(status), ..cluster.nodes[0].clone() }];
             let cluster = Cluster { name: "c".into(), nodes };
             let mut writer = Writer::new(&cluster, Duration::from_secs(60));
-            writer.fence()?;
+            writer.select(TableIndex::default())?;
             load(&mut writer)?;
             writer.fence()
         });

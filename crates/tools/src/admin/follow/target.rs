@@ -161,7 +161,7 @@ impl<'a> Target<'a> {
     /// Revokes the writes that snapshot loads have sent so far. The load of another shard repeats
     /// them, but that of a replaced follower cannot.
     pub(super) fn revoke_loads(&mut self) -> Result<(), String> {
-        crate::admin::fence::end_epoch(self.cluster, &mut self.client).map(drop)
+        crate::admin::fence::end_all_epochs(self.cluster, &mut self.client)
     }
 
     /// Suspends or resumes expiry and eviction in all strong tables. `verb` is `HOLD` or `UNHOLD`.
