@@ -397,9 +397,11 @@ fn standalone_server_explains_how_to_import_the_file_in_its_directory() {
         &Client::connect(port, Protocol::Resp2).unwrap().call("CLUSTER FENCES"),
         &["[2"],
     );
-    // A comparison finds the server too, and only then rejects the URL.
-    let (code, _, err) = run(&["admin", "--port", &port_text, "compare", "memcached://x"]);
-    assert!(code == Some(2) && err.contains("invalid URL"), "{err}");
+    // The other commands find the server too, and only then reject the URL.
+    for (verb, status) in [("compare", 2), ("copy", 1), ("follow", 1), ("cutover", 1)] {
+        let (code, _, err) = run(&["admin", "--port", &port_text, verb, "memcached://x"]);
+        assert!(code == Some(status) && err.contains("invalid URL"), "{verb}: {err}");
+    }
 }
 
 #[test]

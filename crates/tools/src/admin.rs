@@ -215,7 +215,9 @@ fn serve(admin: &Admin, recover: Recover) -> Result<(), String> {
         _ => None,
     };
     let cluster = match &admin.verb {
-        AdminCommand::Export(_) => Cluster::find_or_standalone(admin)?,
+        AdminCommand::Export(_) | AdminCommand::Follow(_) | AdminCommand::Cutover(_) => {
+            Cluster::find_or_standalone(admin)?
+        }
         _ => Cluster::find(admin)?,
     };
     let seconds = |timeout: &u16| Duration::from_secs((*timeout).into());
