@@ -51,6 +51,7 @@ use quorate_commands::acl::{AclCommand, redacted};
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::blocked::BlockedCall;
 use quorate_commands::client::{Client, SessionAction};
+use quorate_commands::fence;
 use quorate_commands::latency::{SlowArgs, Spelling};
 use quorate_commands::node_query::NodeQuery;
 use quorate_commands::plan::{self, Plan, ReplyLayout, RoutingContext};
@@ -757,6 +758,12 @@ fn request(
     let one = match routed {
         Some(head) => head,
         None => match plan::plan(spec, argv, &place) {
+            Plan::One(_) | Plan::MultiPartition { .. }
+                if fence::is_huge(spec, argv, || worker.micros(Instant::now()) / 1000) =>
+            {
+                reply.error(fence::HUGE_EPOCH);
+                return answered(worker, Some(spec), gathered);
+            }
             Plan::One(head) => head,
             Plan::MultiPartition { work, layout } => {
                 if let Some(refused) = node_query::check_transaction_size(argv, worker) {

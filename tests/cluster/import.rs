@@ -352,6 +352,8 @@ fn fence_only_rises_and_survives_a_flush_and_a_restart() {
     for (line, reply) in [
         ("FENCED 1 SET k v", "REVOKED"),
         ("CLUSTER FENCE 0", "invalid epoch"),
+        ("CLUSTER FENCE 9223372036854775807", "must not exceed"),
+        ("CLUSTER FENCE 9223372036854775000", "must not exceed"),
         ("CLUSTER FENCE 5", "OK"),
         ("CLUSTER FENCE 4", "OK"),
         ("FLUSHALL", "OK"),

@@ -12,6 +12,7 @@
 //! checked when a write is applied, so all replicas decide alike. A partition without a fence
 //! accepts no epoch, because it may have lost its fence in a restart.
 
+use super::argv::Argv;
 use super::spec::{self, ADMIN, CommandGroup, DENYOOM, Data, Doc, GROWS_VALUES, Keys};
 use super::spec::{NO_MULTI, NOSCRIPT, Spec, Split, WRITE, data};
 use super::{Call, events, strings};
@@ -26,6 +27,9 @@ pub(crate) const CODE: OpCode = OpCode(491);
 pub const REVOKED: &str = "REVOKED the epoch of this write has ended";
 
 const INVALID_EPOCH: &str = "ERR invalid epoch: expected a positive integer";
+
+/// The error for a request for which [`is_huge`] holds.
+pub const HUGE_EPOCH: &str = "ERR invalid epoch: it must not exceed the Unix time in milliseconds";
 
 const GAP: &str = "ERR the start of the value was evicted or changed while it was loaded";
 
@@ -48,6 +52,14 @@ pub(super) const COMMANDS: &[Spec] = &[
 /// Returns the partition's fence, or 0 if it has none.
 fn stored(tables: &Tables) -> i64 {
     tables.content(tables.key(TableIndex::CATALOG, KEY)).try_into().map_or(0, i64::from_le_bytes)
+}
+
+/// Returns whether a request is a `CLUSTER FENCE` that could use up the epochs, because a fence
+/// never falls. The limit is the Unix time, so a next epoch always becomes available. The session
+/// checks it, so the effect of a log entry depends on no clock.
+#[inline]
+pub fn is_huge(spec: &Spec, argv: Argv<'_>, now_ms: impl FnOnce() -> u64) -> bool {
+    spec.name == "fence" && parse_int(argv.get(2)).is_some_and(|epoch| epoch > now_ms() as i64)
 }
 
 pub(super) fn raise(call: &mut Call<'_>) {
