@@ -166,6 +166,31 @@ fn real_servers_load_every_type_and_encoding() {
     assert_moves(&["XADD", "s", "1-1", &short, &long], "XRANGE s - +", &own);
     let (_, _, err) = admin(&cluster, &["export", "--force", fetched.to_str().unwrap()]);
     assert!(err.contains("(\"s\" in table 0): Redis 8.8, Valkey 9.1 and later crash"), "{err}");
+    // Without a target, each server either reads the stream or rejects it.
+    run_all(&mut client, &["XGROUP CREATE s g 0", "XREADGROUP GROUP g c STREAMS s >"]);
+    let mut assert_reads = |server: &mut Client| {
+        for read in ["XRANGE s - +", "XREVRANGE s + -", "XPENDING s g"] {
+            assert!(server.call(read) == client.call(read), "{read}");
+        }
+    };
+    assert!(fetch(cluster.ports(1).client, "--rdb", &fetched));
+    assert_reads(&mut Source::load(REDIS_8, &fetched).connect());
+    let connect =
+        |port| redis::Client::open(("127.0.0.1", port)).unwrap().get_connection().unwrap();
+    let payload: Vec<u8> =
+        redis::cmd("DUMP").arg("s").query(&mut connect(cluster.ports(1).client)).unwrap();
+    let restore = |port| {
+        redis::cmd("RESTORE").arg(("s", 0, &payload, "REPLACE")).query::<()>(&mut connect(port))
+    };
+    restore(cluster.ports(1).client).unwrap();
+    for program in [REDIS_7, REDIS_8, VALKEY] {
+        let source = Source::start(program);
+        let restored = restore(source.port);
+        assert_eq!(restored.is_ok(), program == REDIS_8, "{program}: {restored:?}");
+        if restored.is_ok() {
+            assert_reads(&mut source.connect());
+        }
+    }
 
     assert!(fetch(cluster.ports(1).client, "--functions-rdb", &fetched));
     let functions = Source::load(REDIS_7, &fetched);

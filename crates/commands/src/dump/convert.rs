@@ -4,7 +4,6 @@ use super::code;
 use super::input::VALKEY_VERSION;
 use super::part::decode;
 use super::payload::PayloadWriter;
-use super::stream::has_disputed_entry;
 use super::target::RdbTarget;
 use super::write::{dump_with, write_value};
 use quorate_base::ids::Millis;
@@ -19,13 +18,11 @@ use quorate_store::value::Value;
 /// without that feature rejects the payload.
 ///
 /// # Errors
-/// Fails if the value could crash an unknown target.
+/// Fails if the target is unknown and the value has no format that suits all servers.
 pub fn convert(payload: Vec<u8>, target: Option<RdbTarget>) -> Result<Vec<u8>, String> {
     let may_differ = match (payload.first().copied(), target) {
         (Some(code::STREAM_3), Some(target)) if !target.has_active_time() => true,
-        (Some(code::STREAM_2 | code::STREAM_3), _) => {
-            target.is_none_or(RdbTarget::has_short_lengths)
-        }
+        (Some(code::STREAM_5), _) => true,
         (Some(code::HASH_EXPIRING), Some(target)) => {
             target.is_valkey() && target.has_field_expiry()
         }
@@ -39,10 +36,9 @@ pub fn convert(payload: Vec<u8>, target: Option<RdbTarget>) -> Result<Vec<u8>, S
     let frame = (Thresholds::default(), Millis(0));
     let write = |out: &mut PayloadWriter, target| write_value(out, value.borrow(), frame, target);
     match (value.borrow(), target) {
-        (Value::Large(Large::Stream(stream)), None) if has_disputed_entry(stream) => {
+        (_, None) => {
             Err("its encoding depends on the target's version, which INFO does not reveal".into())
         }
-        (_, None) => Ok(payload),
         (Value::Large(Large::Stream(_)), Some(target)) => Ok(dump_with(|out| write(out, target))),
         (_, Some(target)) => {
             let mut hash = PayloadWriter::default();

@@ -36,6 +36,8 @@ enum LossKind {
     Siblings,
     /// A stream entry in a form that Redis 8.8 and Valkey 9.1 cannot read.
     Portability,
+    /// The same streams if the reader is unknown. They get a type that older servers reject.
+    OlderServers,
     /// A function library that uses Valkey's name for the API.
     ValkeyApi,
 }
@@ -106,11 +108,16 @@ impl RdbWriter {
                 self.record_loss(LossKind::FieldExpiry, item);
             }
             Value::Large(Large::Stream(stream)) => {
-                if !target.has_active_time() && needs_active_time(stream) {
-                    self.record_loss(LossKind::ActiveTime, item);
-                }
-                if !target.has_short_lengths() && has_disputed_entry(stream) {
-                    self.record_loss(LossKind::Portability, item);
+                let is_disputed = !target.has_short_lengths() && has_disputed_entry(stream);
+                if is_disputed && target.is_unknown() {
+                    self.record_loss(LossKind::OlderServers, item);
+                } else {
+                    if !target.has_active_time() && needs_active_time(stream) {
+                        self.record_loss(LossKind::ActiveTime, item);
+                    }
+                    if is_disputed {
+                        self.record_loss(LossKind::Portability, item);
+                    }
                 }
             }
             _ => {}
@@ -239,6 +246,10 @@ impl fmt::Display for Loss {
                 "stream fields of 16,378, 2,097,146 or 268,435,450 bytes portably",
                 "Redis 8.8, Valkey 9.1 and later crash on this file; for them, export with \
                  --target redis-8.8 or valkey-9.1",
+            ),
+            LossKind::OlderServers => (
+                "stream fields of 16,378, 2,097,146 or 268,435,450 bytes portably",
+                "only Redis 8.8 and later load this file; for others, run admin export --target",
             ),
             LossKind::ValkeyApi => (
                 "Valkey's name `server` for the Lua API",

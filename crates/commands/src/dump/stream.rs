@@ -35,6 +35,9 @@ pub(super) const UNOWNED: u32 = u32::MAX;
 /// Redis's hard limit on the size of a block in bytes, which applies when no lower limit is
 /// configured.
 const BLOCK_BYTES_MAX: usize = 1 << 30;
+/// The state of a stream that has never had an `XADD IDMP`: Redis's default duration and size of
+/// the records, no producers, and two counters.
+const NO_PRODUCERS: [u64; 5] = [100, 100, 0, 0, 0];
 
 /// A stream decoded from a payload.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -241,8 +244,14 @@ pub(super) fn write_stream(
     thresholds: Thresholds,
     target: RdbTarget,
 ) -> u8 {
-    let has_active = target.has_active_time() && needs_active_time(stream);
-    let has_short_lengths = target.has_short_lengths();
+    // An unknown server may crash on either form of a disputed entry. Only servers that expect the
+    // short form know the latest type, and the others reject it.
+    let code = match () {
+        () if target.is_unknown() && has_disputed_entry(stream) => code::STREAM_5,
+        () if target.has_active_time() && needs_active_time(stream) => code::STREAM_3,
+        () => code::STREAM_2,
+    };
+    let has_short_lengths = target.has_short_lengths() || code == code::STREAM_5;
     let limits = (thresholds.stream_block_bytes, thresholds.stream_block_entries);
     let mut writer = BlocksWriter { limits, has_short_lengths, blocks: Vec::new(), open: None };
     let log = stream.log();
@@ -259,8 +268,11 @@ pub(super) fn write_stream(
     write_id(out, log.max_removed_id());
     out.length(log.added());
     out.length(stream.groups_len() as u64);
-    stream.groups().for_each(|group| write_group(out, group, has_active));
-    if has_active { code::STREAM_3 } else { code::STREAM_2 }
+    stream.groups().for_each(|group| write_group(out, group, code));
+    if code == code::STREAM_5 {
+        NO_PRODUCERS.into_iter().for_each(|number| out.length(number));
+    }
+    code
 }
 
 /// Encodes an id in big-endian form, so that byte order equals id order.
@@ -273,7 +285,7 @@ fn write_id(payload: &mut PayloadWriter, id: EntryId) {
     payload.length(id.seq);
 }
 
-fn write_group(payload: &mut PayloadWriter, group: GroupRef<'_>, has_active: bool) {
+fn write_group(payload: &mut PayloadWriter, group: GroupRef<'_>, code: u8) {
     let info = group.state();
     payload.string(group.name());
     write_id(payload, info.last);
@@ -288,10 +300,14 @@ fn write_group(payload: &mut PayloadWriter, group: GroupRef<'_>, has_active: boo
     for consumer in group.consumers() {
         payload.string(consumer.name());
         payload.raw(&consumer.seen().0.to_le_bytes());
-        if has_active {
+        if code != code::STREAM_2 {
             payload.raw(&consumer.active().map_or(UNKNOWN, |time| time.0).to_le_bytes());
         }
         payload.length(consumer.pending_len() as u64);
         consumer.pending(EntryId::MIN).for_each(|pending| payload.raw(&id_bytes(pending.id)));
+    }
+    if code == code::STREAM_5 {
+        // The number of entries that `XNACK` has released.
+        payload.length(0);
     }
 }

@@ -19,9 +19,9 @@ pub enum RdbTarget {
     Valkey9,
     /// The format of Valkey 9.0, with the changed listpacks of Valkey 9.1.
     Valkey91,
-    /// The format of Redis 7.0, except that a hash with expiring fields has that of Redis 7.4. An
-    /// older server refuses only a file with such a hash. This suits a client that cannot state its
-    /// version.
+    /// The format of Redis 7.0, except that a hash with expiring fields has that of Redis 7.4, and
+    /// a stream with a disputed listpack entry that of Redis 8.8. An older server refuses only a
+    /// file with such a value. This suits a client that cannot state its version.
     Unstated,
     /// The oldest format of Redis that represents a value completely, for `DUMP`.
     Lossless,
@@ -88,6 +88,11 @@ impl RdbTarget {
     /// Returns whether listpacks have the shorter of the two forms of a trailing length.
     pub(super) fn has_short_lengths(self) -> bool {
         matches!(self, RdbTarget::Redis88 | RdbTarget::Valkey91)
+    }
+
+    /// Returns whether any server may be the reader.
+    pub(super) fn is_unknown(self) -> bool {
+        matches!(self, RdbTarget::Unstated | RdbTarget::Lossless)
     }
 
     pub(super) fn is_valkey(self) -> bool {

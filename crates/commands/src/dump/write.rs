@@ -7,7 +7,9 @@
 use super::code;
 use super::intset::write_intset;
 use super::listpack::{Listpack, is_disputed};
-use super::payload::{PayloadWriter, VERSION, VERSION_WITH_ACTIVE_TIME, VERSION_WITH_EXPIRY};
+use super::payload::{
+    PayloadWriter, VERSION, VERSION_WITH_ACTIVE_TIME, VERSION_WITH_EXPIRY, VERSION_WITH_RELEASED,
+};
 use super::stream::write_stream;
 use super::target::RdbTarget;
 use crate::double;
@@ -31,6 +33,7 @@ pub(super) fn dump_with(write: impl FnOnce(&mut PayloadWriter) -> u8) -> Vec<u8>
     let version = match payload.typed(write) {
         code::STREAM_3 => VERSION_WITH_ACTIVE_TIME,
         code::HASH_EXPIRING => VERSION_WITH_EXPIRY,
+        code::STREAM_5 => VERSION_WITH_RELEASED,
         _ => VERSION,
     };
     payload.finish_as(version)
