@@ -153,7 +153,7 @@ pub struct ForcedReplica {
 }
 
 /// Returns the partitions of a stopped node that have no majority without the `lost` nodes. Changes
-/// nothing in the data directory.
+/// nothing in the data directory. `progress` receives the bytes of log read and their total.
 ///
 /// # Errors
 /// When the data directory is in use or cannot be read, or when the cluster was never formed.
@@ -161,6 +161,7 @@ pub fn plan_new_cluster(
     config: &Config,
     node: NodeId,
     lost: &[NodeId],
+    progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Vec<ForcedReplica>> {
     let (disk, owner) = (ReadOnlyDisk, owner(config, node));
     let directory = Directory::open(disk, &config.data_dir(node), owner.clone(), &layout(config))?;
@@ -171,13 +172,14 @@ pub fn plan_new_cluster(
         synced: Some(directory.synced_file()),
         ..Options::new(owner)
     };
-    let groups = SegmentLog::read_contents(&disk, &directory.log_dir(), &options)?.groups;
+    let groups = SegmentLog::read_contents(&disk, &directory.log_dir(), &options, progress)?.groups;
     check_snapshots(&latest, &groups, &directory.snapshots_dir())?;
     plan_forced_replicas(config, node, lost, &directory, (&snapshots, &latest), groups)
 }
 
 /// Runs unsafe recovery on a stopped node: makes its replicas the only voters of the partitions
-/// that have no majority without the `lost` nodes. Returns these partitions.
+/// that have no majority without the `lost` nodes. Returns these partitions. `progress` receives
+/// the number of replicas read and their total.
 ///
 /// # Errors
 /// As [`plan_new_cluster`], or when the data directory is not writable.
@@ -187,12 +189,15 @@ pub fn force_new_cluster(
     lost: &[NodeId],
     boot: &str,
     clock: Millis,
+    progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Vec<ForcedReplica>> {
     let RecoveredState { mut directory, mut log, snapshots, latest, mut groups, .. } =
         open(config, node, boot, clock)?;
     // Opening leaves the entries on disk. The forced changes must follow them, not replace them.
-    for (id, group) in &mut groups {
+    let total = groups.len() as u64;
+    for (done, (id, group)) in (1..).zip(&mut groups) {
         group.entries = log.read_entries(*id, group.covered + 1, u64::MAX, usize::MAX)?;
+        progress(done, total);
     }
     let all = plan_forced_replicas(config, node, lost, &directory, (&snapshots, &latest), groups)?;
     let mut records = Records::default();

@@ -7,6 +7,7 @@ use crate::cli::run::boot_id;
 use quorate_base::ids::NodeId;
 use quorate_config::Config;
 use quorate_sys::clock::wall_clock;
+use quorate_tools::admin::progress::{Unit, reporter};
 use std::io::Write;
 use std::path::Path;
 
@@ -43,11 +44,18 @@ pub(crate) fn force_recovery(
     if !path.join("identity").is_file() {
         return Err(format!("{} holds no data of node {node}", path.display()));
     }
-    let mut alone =
-        recovery::plan_new_cluster(&config, node, &lost).map_err(|error| error.to_string())?;
+    let mut alone = recovery::plan_new_cluster(
+        &config,
+        node,
+        &lost,
+        &mut reporter("reading the log", Unit::Bytes),
+    )
+    .map_err(|error| error.to_string())?;
     if accepted && !alone.is_empty() {
-        alone = recovery::force_new_cluster(&config, node, &lost, &boot_id(), wall_clock())
-            .map_err(|error| error.to_string())?;
+        let progress = &mut reporter("recovering", Unit::Replicas);
+        alone =
+            recovery::force_new_cluster(&config, node, &lost, &boot_id(), wall_clock(), progress)
+                .map_err(|error| error.to_string())?;
     }
     let text = format_report(node, &lost, &alone, accepted);
     // The work is already done, so a failure to print is not an error.

@@ -17,7 +17,7 @@ mod image;
 mod import;
 mod load;
 mod manifest;
-pub(crate) mod progress;
+pub mod progress;
 mod replicas;
 mod report;
 mod restore;

@@ -213,7 +213,8 @@ impl<D: Disk> SegmentLog<D> {
         }
         let opened = options.synced.as_ref().map(|path| SyncMarker::open(&disk, path));
         let (sync_marker, synced) = opened.transpose()?.unzip();
-        let reading = recovery::read(&disk, dir, &options, synced.flatten(), Load::States)?;
+        let reading =
+            recovery::read(&disk, dir, &options, synced.flatten(), Load::States, &mut |_, _| {})?;
         let last = reading.segments.iter().next_back();
         let (current, previous_end) = last.map_or((0, 0), |(number, last)| (*number, last.end));
         let first = reading.segments.keys().next();
@@ -240,13 +241,18 @@ impl<D: Disk> SegmentLog<D> {
     }
 
     /// Returns the contents of the log in `dir` without opening it for appends. With a read-only
-    /// `disk`, no file is changed.
+    /// `disk`, no file is changed. `progress` receives the bytes read and their total.
     ///
     /// # Errors
     /// As [`SegmentLog::open`].
-    pub fn read_contents(disk: &D, dir: &Path, options: &Options) -> Result<Recovered> {
+    pub fn read_contents(
+        disk: &D,
+        dir: &Path,
+        options: &Options,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<Recovered> {
         let synced = options.synced.as_ref().map(|path| SyncedTo::read(disk, path)).transpose()?;
-        Ok(recovery::read(disk, dir, options, synced.flatten(), Load::Entries)?.recovered)
+        Ok(recovery::read(disk, dir, options, synced.flatten(), Load::Entries, progress)?.recovered)
     }
 
     /// Appends the records as one batch, or as several if they exceed 16 MiB. Each batch is

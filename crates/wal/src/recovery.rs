@@ -125,13 +125,14 @@ pub(super) struct Segment<F> {
 }
 
 /// Recovers the log in `dir`. `synced` is the sync marker's position: unreadable data before it is
-/// corruption, not a torn tail.
+/// corruption, not a torn tail. `progress` receives the bytes read and their total.
 pub(super) fn read<D: Disk>(
     disk: &D,
     dir: &Path,
     options: &Options,
     synced: Option<SyncedTo>,
     load: Load,
+    progress: &mut dyn FnMut(u64, u64),
 ) -> Result<RecoveryScan<D::File>> {
     let mut reading = RecoveryScan {
         recovered: Recovered::default(),
@@ -145,6 +146,7 @@ pub(super) fn read<D: Disk>(
         let missing = segment::path(dir, newest);
         return Err(corrupt(&missing, 0, "the file is missing, but contained log records"));
     }
+    let (mut done, total) = (0, reading.segments.values().map(|segment| segment.length).sum());
     for (&number, segment) in &mut reading.segments {
         let path = segment::path(dir, number);
         if Some(number) == last {
@@ -181,6 +183,8 @@ pub(super) fn read<D: Disk>(
         }
         reading.recovered.bytes += at;
         reading.recovered.segments += 1;
+        done += segment.length;
+        progress(done, total);
     }
     if let Some(first) = reading.segments.keys().next().filter(|first| **first > oldest.max(1)) {
         let missing = segment::path(dir, first - 1);

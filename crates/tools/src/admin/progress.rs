@@ -1,14 +1,14 @@
 //! The progress of a long command, on standard error. This is the only module that uses
 //! `indicatif`.
 //!
-//! A terminal gets a bar, which is erased when the [`Progress`] is dropped. A file or a pipe gets
+//! A terminal gets a bar, which is erased when its phase has ended. A file or a pipe gets
 //! a plain line every second:
 //!
 //! ```text
 //! restoring: 412,000 of 2,000,000 keys (20%), 205,113 keys/s, 8 seconds left
 //! ```
 //!
-//! The functions of [`output`] print above the bars, so other code needs no special care.
+//! The functions of `output` print above the bars, so other code needs no special care.
 
 use crate::output;
 use indicatif::{
@@ -26,11 +26,14 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 /// The bars on the terminal. Unset until a command reports progress.
 static BARS: OnceLock<MultiProgress> = OnceLock::new();
 
-/// The quantity that a [`Progress`] counts.
+/// The quantity that a progress report counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Unit {
+pub enum Unit {
+    /// Bytes of a file or a stream.
     Bytes,
+    /// Keys of any type.
     Keys,
+    /// Replicas of partitions.
     Replicas,
 }
 
@@ -106,6 +109,15 @@ impl Progress {
             let figures = self.unit.describe(bar.position(), bar.length(), bar.per_sec());
             output::eprint_line(&format!("{}: {figures}{}", bar.prefix(), bar.message()));
         }
+    }
+}
+
+/// Returns a function that shows a position and a total. The phase ends when it is dropped.
+pub fn reporter(action: &str, unit: Unit) -> impl FnMut(u64, u64) {
+    let progress = Progress::new(action, unit, Some(0));
+    move |position, total| {
+        progress.bar.set_length(total);
+        progress.set_position(position);
     }
 }
 

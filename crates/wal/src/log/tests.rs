@@ -125,6 +125,22 @@ fn rejected_direct_io_falls_back_to_page_cache() {
 }
 
 #[test]
+fn reading_reports_progress_after_each_segment() {
+    let disk = FaultyDisk::new(1);
+    let (mut log, _) = open(&disk).expect("opened");
+    for index in 1..=40 {
+        log.write(&entry(BUSY, index, &[7; 1_000])).expect("written");
+    }
+    log.sync().expect("synced");
+    let mut reports = Vec::new();
+    let mut progress = |done, total| reports.push((done, total));
+    let found =
+        SegmentLog::read_contents(&disk, Path::new(DIR), &options(), &mut progress).expect("read");
+    assert!(found.segments > 1 && reports.len() == found.segments, "{reports:?}");
+    assert!(reports.is_sorted() && reports.last().is_some_and(|(done, total)| done == total));
+}
+
+#[test]
 fn one_idle_group_pins_nothing() {
     let disk = FaultyDisk::new(1);
     let (mut log, _) = open(&disk).expect("a log");
