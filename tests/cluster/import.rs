@@ -382,6 +382,31 @@ fn fence_only_rises_and_survives_a_flush_and_a_restart() {
 }
 
 #[test]
+fn source_with_an_unknown_issuer_names_the_option_for_its_authority() {
+    const TOKEN: &str = "a-token-that-is-long-enough";
+    let mut cluster = Cluster::new(3);
+    let yaml = cluster.yaml(cluster.name(), 1);
+    let file = cluster.write("cluster.yaml", &yaml);
+    let [own, other] = ["own", "other"].map(|name| file.with_file_name(name));
+    for dir in [&own, &other] {
+        let made = run(&["certs", dir.to_str().unwrap(), "--config", file.to_str().unwrap()]);
+        assert_eq!(made.0, Some(0), "{made:?}");
+    }
+    let tls = "clients: optional, client_certificates: false, http: false";
+    cluster.write(
+        "cluster.yaml",
+        &format!("{yaml}tls: {{ dir: {own:?}, {tls} }}\nhttp_token: {TOKEN}\n"),
+    );
+    cluster.start_all();
+    let url = format!("rediss://127.0.0.1:{}", cluster.ports(1).client);
+    let (ca, token) = (other.join("ca.crt"), cluster.write("token", TOKEN));
+    let [ca, token] = [&ca, &token].map(|path| path.to_str().unwrap());
+    let (_, _, err) =
+        admin(&cluster, &["copy", &url, "--source-cacert", ca, "--token-file", token]);
+    assert_contains(&err, &["invalid peer certificate", "as --source-cacert"]);
+}
+
+#[test]
 fn standalone_server_explains_how_to_import_the_file_in_its_directory() {
     let (dir, port) = (TempDir::new().unwrap(), free_port());
     Rdb::new().string("greeting", "hello").save(dir.path(), "dump.rdb");

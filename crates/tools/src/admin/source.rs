@@ -110,20 +110,29 @@ impl fmt::Display for Source {
     }
 }
 
+/// Adds the remedy to the error for a certificate that no trusted authority has signed.
+fn with_remedy(error: String) -> String {
+    // The signature is bad if another authority of the same name is trusted.
+    match error.ends_with("UnknownIssuer") || error.ends_with("BadSignature") {
+        true => format!("{error}; pass the certificate of the server's CA as --source-cacert"),
+        false => error,
+    }
+}
+
 impl Source {
     /// Connects and logs in. The connection starts in database 0. `timeout` applies to each read
     /// and write.
     pub(super) fn link(&self, timeout: Duration) -> Result<Link, String> {
         let mut link =
             Link::new(self.host.clone(), self.port, self.dialler.clone()).with_timeout(timeout);
-        link.connect().map_err(|error| error.to_string())?;
+        link.connect().map_err(|error| with_remedy(error.to_string()))?;
         Ok(link)
     }
 
     /// Connects and logs in like [`Source::link`], but returns the unbuffered byte stream.
     pub(super) fn channel(&self, timeout: Duration) -> Result<Channel<TcpStream>, String> {
         let channel = self.dialler.log_in(&self.host, self.port, timeout);
-        channel.map_err(|error| format!("Could not connect to {self}: {error}"))
+        channel.map_err(|error| with_remedy(format!("Could not connect to {self}: {error}")))
     }
 
     /// Returns the server as a cluster of one node, for a [`super::retry::RetryingClient`].
