@@ -205,6 +205,14 @@ fn classify(argv: Argv<'_>, database: u64, is_shard: bool) -> Result<Step, Strin
                         lua-always-replicate-commands 1`), and start again with --force"
                 .into());
         }
+        // These would end the follower's transaction. The source could then run any command with
+        // the follower's permissions.
+        () if is("discard") || is("reset") || is("quit") => {
+            return Err(format!(
+                "the stream is malformed: no server replicates {}",
+                describe(argv)
+            ));
+        }
         () if is_shard && is("restore-asking") => return Err(super::SLOTS_MOVED.into()),
         () => Step::Write(rewrite(argv)),
     })
@@ -340,6 +348,8 @@ mod tests {
             ("MULTI, SELECT 16, INCR b, EXEC", "INCR \"b\" writes to database 16"),
             ("MULTI, INCR b, FLUSHALL, EXEC", "flushes one shard"),
             ("RESTORE-ASKING k 0 x", "slots"),
+            ("discard, ACL SETUSER intruder", "no server replicates DISCARD"),
+            ("MULTI, RESET, ACL SETUSER intruder, EXEC", "no server replicates RESET"),
         ] {
             assert_eq!(batch(&format!("INCR a, {unit}"), true).writes.bytes, encode("INCR a"));
             let error = next_batch(&encode(unit), Position::default(), 9, true).unwrap_err();
