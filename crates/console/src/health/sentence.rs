@@ -125,25 +125,22 @@ fn is_single(layout: &TableLayout) -> bool {
     layout.kind == ReplicationKind::Failover || layout.ranges.iter().all(|range| range.len() == 1)
 }
 
-/// Describes how many nodes may fail, with the best protected tables first.
+/// Describes how many nodes may fail. Tables that survive more failures follow in parentheses.
 fn margin(findings: &Findings, more: &str) -> String {
     let mut groups: BTreeMap<usize, Vec<u8>> = BTreeMap::new();
     findings.may_fail.iter().for_each(|(table, n)| groups.entry(*n).or_default().push(*table));
-    let (best, tables) = groups.pop_last().unwrap_or_default();
-    let first = match best {
+    let (least, _) = groups.pop_first().unwrap_or_default();
+    let first = match least {
         0 if more.is_empty() => "no node may fail".to_owned(),
         0 => "no more nodes may fail".to_owned(),
         1 => format!("1 {more}node may fail"),
-        _ => format!("{best} {more}nodes may fail"),
+        _ => format!("{least} {more}nodes may fail"),
     };
     if groups.is_empty() {
         return first;
     }
-    let others = groups.into_iter().rev().map(|(count, tables)| match count {
-        0 => format!("none for {}", numbered("table", tables)),
-        _ => format!("{count} for {}", numbered("table", tables)),
-    });
-    format!("{first} for {}, but {}", numbered("table", tables), list(others.collect()))
+    let describe = |(count, tables)| format!("{count} for {}", numbered("table", tables));
+    format!("{first} ({})", list(groups.into_iter().map(describe).collect()))
 }
 
 fn ids(seen: &Observations<'_>, is_selected: impl Fn(u16) -> bool) -> Vec<u16> {

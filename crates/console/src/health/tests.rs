@@ -164,7 +164,7 @@ fn unreplicated_table_has_its_own_margin() {
     let cluster = Fixture::new(3, &[(Strong, 3, true), (Strong, 1, false)]);
     cluster.says(
         "Healthy: all 3 nodes are up; no replicated data is at risk, but each key of table 1 has \
-         a single copy, in memory; 1 node may fail for table 0, but none for table 1.",
+         a single copy, in memory; no node may fail (1 for table 0).",
     );
     assert_eq!(cluster.health().may_fail, 0);
     cluster.kill(3).elect().says(
@@ -187,13 +187,10 @@ fn cache_with_failover_stays_available() {
 #[test]
 fn mixed_replica_counts_are_listed_by_table() {
     let cluster = Fixture::new(5, &[(Strong, 3, true), (Strong, 5, true)]);
-    cluster.says(
-        "Healthy: all 5 nodes are up; no data is at risk; 2 nodes may fail for table 1, but 1 for \
-         table 0.",
-    );
+    cluster
+        .says("Healthy: all 5 nodes are up; no data is at risk; 1 node may fail (2 for table 1).");
     cluster.kill(1).elect().says(
-        "Degraded: node 1 is down; no data is at risk; 1 more node may fail for table 1, but none \
-         for table 0.",
+        "Degraded: node 1 is down; no data is at risk; no more nodes may fail (1 for table 1).",
     );
 }
 
