@@ -138,9 +138,10 @@ export class Chart {
     ctx.save();
     ctx.scale(uPlot.pxRatio, uPlot.pxRatio);
     Object.assign(ctx, { font: `600 ${font(11)}`, textAlign: "left", textBaseline: "middle" });
-    // Labels are placed from the newest to the oldest, and omitted where they would overlap.
-    let free = left + width;
-    for (const { second, label, tone } of this.#marks.toSorted((a, b) => b.second - a.second)) {
+    // Where labels would overlap, failures take precedence, and then newer events.
+    const order = (a, b) => (b.tone === "bad") - (a.tone === "bad") || b.second - a.second;
+    const taken = [];
+    for (const { second, label, tone } of this.#marks.toSorted(order)) {
       const x = Math.round(left + plot.valToPos(second, "x")) + 0.5;
       if (x < left || x > left + width + 1) continue;
       ctx.fillStyle = ctx.strokeStyle = css(`--${tone ?? "muted"}`);
@@ -152,10 +153,11 @@ export class Chart {
       ctx.setLineDash([3, 3]);
       ctx.stroke(new Path2D(`M${x} ${top - 4}v${height + 4}`));
       const length = ctx.measureText(label).width;
-      const start = Math.min(x - length / 2, free - length);
-      if (this.#options.hasLabels && start + length > x - 4) {
+      const start = Math.max(0, Math.min(x - length / 2, left + width - length));
+      const isFree = taken.every(([from, to]) => start > to + 8 || start + length < from - 8);
+      if (this.#options.hasLabels && isFree) {
         ctx.fillText(label, start, top - LABEL_HEIGHT / 2 - 3);
-        free = start - 10;
+        taken.push([start, start + length]);
       }
     }
     ctx.restore();

@@ -29,7 +29,8 @@ export function loginForm(login, start, draw) {
   }
 
   const field = (label, attributes) => h("label", { key: label }, label, h("input", attributes));
-  const secret = { id: "secret", type: "password", autocomplete: "current-password" };
+  const autocomplete = login.usesToken ? "off" : "current-password";
+  const secret = { id: "secret", type: "password", autocomplete };
   const user = { id: "user", placeholder: "default", autocomplete: "username" };
   return h(
     "form.card.login",

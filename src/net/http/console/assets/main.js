@@ -216,6 +216,16 @@ function viewContents() {
     viewError &&
       !app.failure &&
       banner("warn", { key: "error" }, h("p", `This view is not up to date. ${viewError.message}`)),
-    view.contents() ?? empty(viewError ? "No data." : "Loading…"),
+    describe(view) ?? empty(viewError ? "No data." : "Loading…"),
   ];
+}
+
+/** Keeps the frame updating if a view fails, as it can when the node is upgraded under the page. */
+function describe(view) {
+  try {
+    return view.contents();
+  } catch (error) {
+    reportError(error);
+    return banner("bad", {}, h("p", "This view cannot show the node's data. Reload the page."));
+  }
 }

@@ -14,8 +14,8 @@ const CORRECTED_SECONDS = 5;
 /** The waits that add to a command's latency. */
 const WAITS = {
   wal_sync_p99_us: "WAL sync",
-  peer_rtt_p99_us: "peer round trip",
-  lock_wait_p99_us: "lock wait",
+  peer_rtt_p99_us: "Peer round trip",
+  lock_wait_p99_us: "Lock wait",
 };
 
 /** Latency has risen if it exceeds its usual value both by this factor and by this much. */
@@ -105,28 +105,23 @@ function changesDuring(points, during, rank, rise) {
       some.map((point) => point.nodes[id]?.[name]),
       rank,
     );
-  const worst = (candidates) => candidates.toSorted((a, b) => b.growth - a.growth)[0];
+  const calm = points.filter((point) => point.cluster.p99_us < rise / 2);
 
   const waits = Object.entries(WAITS).flatMap(([name, label]) => {
-    const grown = ids.flatMap((id) => {
-      const high = level(during, id, name, rank);
-      // A wait that was measured only during the rise is new.
-      const usual = level(
-        points.filter((p) => p.cluster.p99_us < rise / 2),
-        id,
-        name,
-        0.5,
-      );
-      const text = `${format.capitalised(label)} took ${format.micros(high)} on node ${id}`;
-      return high >= 2 * usual && high - usual >= rise / 4 ? [{ text, growth: high - usual }] : [];
-    });
-    return worst(grown) ?? [];
+    const hasGrown = (id) => {
+      const [usual, high] = [level(calm, id, name, 0.5), level(during, id, name, rank)];
+      return high >= 2 * usual && high - usual >= rise / 4;
+    };
+    const grown = ids.filter(hasGrown);
+    if (!grown.length) return [];
+    const worst = Math.max(...grown.map((id) => level(during, id, name, rank)));
+    return { worst, text: `${label} reached ${format.micros(worst)} on ${format.nodeList(grown)}` };
   });
   const saturated = ids.filter(
     (id) => level(during, id, "busy_percent", rank) >= SATURATED_PERCENT,
   );
   return [
-    ...waits.toSorted((a, b) => b.growth - a.growth).map((wait) => wait.text),
+    ...waits.toSorted((a, b) => b.worst - a.worst).map((wait) => wait.text),
     ...(saturated.length ? [`A worker thread was saturated on ${format.nodeList(saturated)}`] : []),
   ];
 }

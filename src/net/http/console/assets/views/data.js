@@ -112,13 +112,14 @@ export class Data {
   /** Describes the end of a list: its length, and a button if there is more. */
   #listFooter(list, summary) {
     const isFull = list.rows.length >= ROWS_MAX;
+    const status = list.error?.message ?? (list.isLoading ? "Loading…" : summary);
     const more = () => {
       this.#loadMore(list);
       this.#app.draw();
     };
     return h(
       "footer.controls",
-      h("span", { role: "status" }, list.error?.message ?? (list.isLoading ? "Loading…" : summary)),
+      h("span", { role: "status", class: list.error && "bad" }, status),
       list.cursor && isFull && h("span", "The console shows no more."),
       list.cursor && !isFull && h("button", { onclick: more }, "Load more"),
     );

@@ -54,7 +54,7 @@ function panel(title, data, describe) {
   );
 }
 
-const identifyKey = (item) => `${item.table} ${item.key_base64}`;
+const identifyKey = (item) => `${item.table} ${item.key.id}`;
 const identifyOnNode = (item) => `${item.node} ${item.id}`;
 
 /** Returns a cell that shows a share, with a bar that is full for the largest share in `rows`. */
@@ -66,11 +66,9 @@ const KEY_COLUMNS = [
   ["Table", "number optional muted", (item) => item.table],
 ];
 
-function keyLink({ table, key, key_base64, truncated }) {
-  if (truncated) return untrusted(`${key}…`);
-  const encode = (byte) => `%${byte.charCodeAt(0).toString(16).padStart(2, "0")}`;
-  const id = atob(key_base64).replace(/[^\w.~-]/g, (byte) => encode(byte).toUpperCase());
-  return h("a", { href: keyAddress(table, id) }, untrusted(key));
+function keyLink({ table, key, truncated }) {
+  if (truncated) return untrusted(`${key.text}…`);
+  return h("a", { href: keyAddress(table, key.id) }, untrusted(key.text));
 }
 
 const hotKeys = ({ rows }) => ({
@@ -90,7 +88,7 @@ const commandRates = ({ rows }) => ({
   none: "No command has run yet.",
   key: (item) => item.name,
   columns: [
-    ["Command", "fill", (item) => untrusted(item.name.toUpperCase())],
+    ["Command", "fill", (item) => untrusted(item.name.toUpperCase().replace("|", " "))],
     ["Calls", "number optional muted", (item) => format.compact(item.calls)],
     ["Errors", "number optional", (item) => format.rate(item.errors_per_second)],
     ["Rate", "number", (item) => format.rate(item.per_second)],
@@ -100,7 +98,7 @@ const commandRates = ({ rows }) => ({
 });
 
 const contendedKeys = ({ rows, waiting, waits_per_second }) => ({
-  hint: `${format.rate(waits_per_second)} in all, and ${format.count(waiting)} waiting now.`,
+  hint: `${format.compact(waits_per_second)} waits per second; ${waiting} waiting now.`,
   none: "No request waited for a lock recently.",
   key: identifyKey,
   columns: [
@@ -149,9 +147,9 @@ const clientList = ({ connected, blocked }) => ({
     ["Name", "optional", (item) => (item.name ? untrusted(item.name) : format.UNKNOWN)],
     ["User", "optional", (item) => untrusted(item.user)],
     ["Library", "optional", (item) => (item.library ? untrusted(item.library) : format.UNKNOWN)],
+    ["Last command", "", lastCommand],
     ["Node", "number optional", (item) => item.node],
     ["Table", "number optional", (item) => item.table],
-    ["Last command", "", lastCommand],
     ["Commands", "number optional", (item) => format.compact(item.commands)],
     ["Output", "number optional", (item) => format.bytes(item.output_bytes)],
     ["Age", "number optional", (item) => format.duration(item.age_s)],
