@@ -147,7 +147,9 @@ impl Console {
         workload: Option<NodeWorkload>,
         ctx: &mut Context<Self>,
     ) {
-        let report = NodeReport { workload, ..self.recorder.report(request, self.now()) };
+        let mut report = NodeReport { workload, ..self.recorder.report(request, self.now()) };
+        // The rest of the status can be a second old, but a failure must show at once.
+        report.status.unreachable = self.collector.unreachable();
         self.send(to, ConsoleMessage::Report(Box::new(report)), ctx);
     }
 }

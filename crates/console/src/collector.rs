@@ -231,6 +231,11 @@ impl Collector {
         self.nodes.keys().copied().filter(|id| self.status(*id, now).is_none()).collect()
     }
 
+    /// Returns the nodes to which this node has no working link.
+    pub fn unreachable(&self) -> Vec<u16> {
+        self.nodes.iter().filter(|(_, node)| !node.is_linked()).map(|(id, _)| *id).collect()
+    }
+
     fn begin_round(&mut self, now: u64, wants_workload: bool) -> Vec<(u16, ReportRequest)> {
         let (mut requests, mut awaited) = (Vec::new(), BTreeSet::new());
         for (id, node) in self.nodes.iter_mut().filter(|(_, node)| node.is_linked()) {

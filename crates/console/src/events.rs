@@ -22,6 +22,9 @@ const ELECTIONS_MS: u64 = 3_000;
 /// The time in ms within which observations of several nodes count as one occurrence.
 const OBSERVERS_MS: u64 = 10_000;
 
+/// The time in ms within which two running nodes both notice that their link is broken.
+const BOTH_ENDS_MS: u64 = 2_000;
+
 /// An occurrence that a node has observed. It never contains a key or a secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeEvent {
@@ -107,12 +110,31 @@ pub(crate) fn merge(mut events: Vec<(u64, u16, &NodeEvent)>) -> Vec<TimelineEntr
                 continue;
             }
         }
+        if is_repetition(&timeline, time, observer, &event) {
+            continue;
+        }
         let related = timeline.iter_mut().rfind(|entry| entry.has_subject_of(&event, observer));
         if !related.is_some_and(|entry| entry.absorb(time, observer, &event)) {
             timeline.push(TimelineEntry { time, event, observers: BTreeSet::from([observer]) });
         }
     }
     timeline.split_off(timeline.len().saturating_sub(EVENTS_MAX))
+}
+
+/// Returns whether an event about a link adds nothing. For example, a paused node finds its links
+/// broken when it resumes, long after the other nodes have reported the same links.
+fn is_repetition(timeline: &[TimelineEntry], time: u64, observer: u16, event: &NodeEvent) -> bool {
+    let outage = |of: u16| {
+        let lost = NodeEvent::Lost { node: of, has_exited: false };
+        let latest = timeline.iter().rfind(|entry| entry.has_subject_of(&lost, observer));
+        latest.filter(|entry| matches!(entry.event, NodeEvent::Lost { .. }))
+    };
+    match *event {
+        NodeEvent::Lost { node, has_exited: false } => outage(observer)
+            .is_some_and(|own| own.observers.contains(&node) && time - own.time > BOTH_ENDS_MS),
+        NodeEvent::Regained { node, has_restarted: false } => outage(node).is_none(),
+        _ => false,
+    }
 }
 
 impl TimelineEntry {
@@ -127,7 +149,8 @@ impl TimelineEntry {
             ) => node == other,
             (Lost { node, .. } | Regained { node, .. }, Started) => *node == observer,
             (Started, Regained { node, .. }) => self.observers.contains(node),
-            (Started, Started) | (Elected(_), Elected(_)) => true,
+            // Elections that follow a failure must not join an entry from before it.
+            (Started, Started) | (Elected(_) | Lost { .. }, Elected(_)) => true,
             (AlarmChanged { alarm, .. }, AlarmChanged { alarm: other, .. }) => alarm == other,
             (
                 SettingChanged { revision, name, value },

@@ -213,8 +213,10 @@ fn round_serves_a_bounded_number_of_views() {
 #[test]
 fn failover_and_restart_are_one_line_each() {
     let mut nodes = Nodes::new();
-    nodes.lead(20, 1, |_| 3);
     nodes.run(20);
+    nodes.lead(20, 1, |_| 3);
+    nodes.run(1);
+    nodes.now += 10;
     nodes.poll(ClusterView::Overview);
     nodes.kill(3);
     nodes.record(2, NodeEvent::Lost { node: 3, has_exited: false });
@@ -227,7 +229,10 @@ fn failover_and_restart_are_one_line_each() {
     nodes.run(20);
     nodes.link(2, LinkChange::Suspected);
     nodes.record(3, NodeEvent::Lost { node: 2, has_exited: false });
-    nodes.run(1);
+    nodes.run(3);
+    nodes.record(2, NodeEvent::Lost { node: 1, has_exited: false });
+    nodes.now += 10;
+    nodes.record(2, NodeEvent::Regained { node: 1, has_restarted: false });
     nodes.link(2, LinkChange::Trusted);
     nodes.record(3, NodeEvent::Regained { node: 2, has_restarted: false });
     let expected = [

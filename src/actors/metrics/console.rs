@@ -46,11 +46,6 @@ impl Metrics {
         if ms < INTERVAL_MIN_MS {
             return;
         }
-        let is_away = |node: &&_| {
-            !details.met.contains(node)
-                || details.unreachable.contains(node)
-                || details.suspected.contains(node)
-        };
         let status = NodeStatus {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             phase: match readiness {
@@ -68,7 +63,6 @@ impl Metrics {
             has_memory_alarm: self.router.memory_alarm.is_raised(now),
             is_disk_stalled: self.router.is_disk_stalled.load(Ordering::Relaxed),
             has_expired_certificate: self.health(details, readiness).has_expired_certificate,
-            unreachable: self.router.peers.keys().filter(is_away).map(|node| node.0).collect(),
             replicas: details.partitions.iter().map(|one| self.replica(one, ms)).collect(),
             ..NodeStatus::default()
         };
