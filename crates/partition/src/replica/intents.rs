@@ -437,8 +437,12 @@ impl<M: StateMachine> Replica<M> {
     /// Runs only the writes among `ops` and discards their replies, which were computed separately
     /// or are not needed on this replica.
     fn run_writes(&mut self, ops: BatchRef<'_>, timestamp: Millis) {
-        self.prefetch(ops, 0);
-        ops.iter().for_each(|op| self.run_write(&op, timestamp));
+        for (index, op) in ops.iter().enumerate() {
+            if index % PREFETCHED_OPS == 0 {
+                self.prefetch(ops, index);
+            }
+            self.run_write(&op, timestamp);
+        }
     }
 
     fn run_write(&mut self, op: &Op<'_>, timestamp: Millis) {
