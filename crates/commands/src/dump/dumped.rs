@@ -385,14 +385,20 @@ struct ElementRows {
 
 impl ElementRows {
     fn new(kind: RowKind) -> ElementRows {
-        ElementRows { kind, strings: Strings::default(), scores: Vec::new(), moments: Vec::new() }
+        ElementRows {
+            kind,
+            strings: Strings::preallocated(),
+            scores: Vec::new(),
+            moments: Vec::new(),
+        }
     }
 
     /// Removes all rows and returns them as a part.
     fn take(&mut self) -> Dumped {
-        let ElementRows { kind, strings, scores, moments } =
-            std::mem::replace(self, ElementRows::new(self.kind));
-        match kind {
+        use std::mem::take;
+        let (strings, scores, moments) =
+            (take(&mut self.strings), take(&mut self.scores), take(&mut self.moments));
+        match self.kind {
             RowKind::List => Dumped::List(strings),
             RowKind::Set => Dumped::Set(strings),
             RowKind::Hash => Dumped::Hash(strings),

@@ -10,6 +10,11 @@ pub(crate) struct Strings {
 }
 
 impl Strings {
+    /// Creates an empty list with room for a small collection.
+    pub(super) fn preallocated() -> Strings {
+        Strings { bytes: Vec::with_capacity(256), ends: Vec::with_capacity(16) }
+    }
+
     /// Returns the number of strings.
     pub(crate) fn len(&self) -> usize {
         self.ends.len()
