@@ -7,6 +7,7 @@
 //! connection's commands therefore take effect in the order sent.
 
 mod acl;
+mod admission;
 mod blocked;
 mod catalog;
 mod cluster_mode;
@@ -26,9 +27,11 @@ mod scripts;
 mod sentinel;
 mod transaction;
 
+pub use self::admission::RequestBudget;
 pub use self::console::serve_console;
 pub use self::http::{admit, run};
 
+use self::admission::Admission;
 use self::guard::{Denied, Guard};
 use self::node_query::killed;
 use self::pipeline::{
@@ -176,7 +179,11 @@ struct Session {
     settings: u64,
     limits: Limits,
     input: Vec<u8>,
+    /// Whether the last read left no room in `input`.
+    has_filled_input: bool,
     requests: RequestParser,
+    /// The share of the node's budget that a large request holds.
+    admission: Option<Admission>,
     gathered: Gathered,
     /// The state of the in-flight batch for each destination.
     in_flight: Vec<BatchState>,
@@ -322,7 +329,9 @@ impl Session {
             settings: 0,
             limits,
             input: Vec::with_capacity(READ_BYTES),
+            has_filled_input: false,
             requests: RequestParser::new(),
+            admission: None,
             gathered: Gathered { in_flight: pending, transactions: Vec::new(), calls: None },
             in_flight: (0..destinations).map(|_| BatchState::Here).collect(),
             transactions: Vec::new(),
@@ -457,6 +466,9 @@ impl Session {
                     self.end_reads();
                 }
             }
+            if self.needs_admission() {
+                Box::pin(self.admit()).await;
+            }
         }
         self.finish().await
     }
@@ -489,6 +501,7 @@ impl Session {
         .await;
         entry.awaits_request.set(false);
         let read = read?;
+        self.has_filled_input = self.input.len() == self.input.capacity();
         self.worker.counters.borrow_mut().bytes_in += read as u64;
         self.state.client.usage.received += read as u64;
         self.state.client.usage.reads += 1;

@@ -42,6 +42,7 @@ use crate::actors::metrics::Metrics;
 use crate::actors::node_memory::NodeMemory;
 use crate::actors::router::Router;
 use crate::actors::runner::RunnerPool;
+use crate::actors::session::RequestBudget;
 use crate::actors::submission::SubmissionQueue;
 use crate::actors::users;
 use crate::metrics::Counters;
@@ -95,6 +96,8 @@ pub struct WorkerSetup {
     pub slow: Arc<AtomicU64>,
     /// The memory usage of the node's tables, as last measured by its Buckets.
     pub memory: Arc<NodeMemory>,
+    /// The limit on the large requests that the node processes at once.
+    pub request_budget: Arc<RequestBudget>,
     /// Whether each partition has a log.
     pub logged: Arc<[bool]>,
     /// The partition that stores scripts, functions and ACL users.

@@ -1,7 +1,7 @@
 //! The `server` role, settings from the environment, the Unix socket, and the memory limits.
 
 use crate::harness::{
-    Client, Cluster, Process, Protocol, TIMEOUT, eventually, free_port, http, run,
+    Client, Cluster, Process, Protocol, TIMEOUT, dial, eventually, free_port, http, run, show,
 };
 use std::fs;
 use std::io::{Read, Write};
@@ -138,6 +138,26 @@ fn follower_that_is_short_of_memory_stops_the_leaders_writes() {
         (client.call(&format!("SET {tag} v")) == "OK").then_some(())
     });
     cluster.wait_log(1, &["memory alarm has ended"]);
+}
+
+#[test]
+fn burst_of_large_writes_fits_in_a_small_node_and_a_stalled_one_blocks_nobody() {
+    let cluster = Cluster::start_with("process_memory: 256mb\n");
+    let value = "x".repeat(1_000_000);
+    // This request alone takes the whole budget, and never ends.
+    let mut stalled = dial(cluster.ports(1).client);
+    stalled.write_all(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9000000\r\nx").unwrap();
+
+    let mut clients: Vec<Client> = (0..96).map(|_| cluster.connect(1)).collect();
+    std::thread::scope(|scope| {
+        for (number, client) in clients.iter_mut().enumerate() {
+            let request = ["SET".into(), format!("k{}", number % 8), value.clone()];
+            scope.spawn(move || assert_eq!(show(&client.query(&request)), "OK"));
+        }
+    });
+    for id in cluster.ids() {
+        assert!(!cluster.log(id).contains("memory alarm"), "{}", cluster.log(id));
+    }
 }
 
 #[test]

@@ -36,7 +36,7 @@ const TRANSACTION: u16 = MUTE - 2;
 const MUTE: u16 = 1 << 15;
 
 /// The capacity in bytes above which a connection's buffer is freed instead of reused.
-pub const KEEP_BYTES_MAX: usize = 1 << 20;
+pub const KEEP_BYTES_MAX: usize = 128 << 10;
 
 /// Returns the hash that identifies a key and its table in a `Pipeline`.
 pub fn pipeline_key(hasher: KeyHasher, table: TableIndex, key: &[u8]) -> u64 {

@@ -29,7 +29,7 @@ pub struct Replication {
 
 impl Replication {
     /// Shrinks the log sizes for a node with less than 2 GiB of `memory`, unless one of them is
-    /// configured. A starting node reads its whole log into memory.
+    /// configured. A starting node reads a whole segment into memory.
     pub(crate) fn fitted_to(self, memory: u64) -> Replication {
         let sizes = |of: Replication| (of.segment, of.snapshot_after, of.retain);
         if memory == 0 || sizes(self) != sizes(Replication::default()) {

@@ -121,7 +121,7 @@ pub(crate) fn dialect(entry: &[u8]) -> Dialect {
 }
 
 /// The capacity in bytes that each of a writer's buffers retains for the next entry.
-const BUFFER_BYTES_RETAINED: usize = 1 << 20;
+const BUFFER_BYTES_RETAINED: usize = 128 << 10;
 
 impl EntryWriter {
     /// Creates an empty writer.

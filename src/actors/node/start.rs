@@ -14,6 +14,7 @@ use crate::actors::recovery::{self, RecoveredState, is_logged};
 use crate::actors::router::Router;
 use crate::actors::runner::RunnerPool;
 use crate::actors::sentinel::Sentinel;
+use crate::actors::session::RequestBudget;
 use crate::actors::snapshot_store::{self, SnapshotStore};
 use crate::actors::users::{self, UserStore};
 use crate::actors::wal_writer::{self as disk, Stop, WalWriter};
@@ -311,6 +312,7 @@ fn setup(
         clients_max: Arc::new(AtomicUsize::new(users.settings().size("maxclients"))),
         slow: Arc::default(),
         memory: Arc::default(),
+        request_budget: Arc::new(RequestBudget::new(config.process_memory)),
         revocations: Arc::default(),
     }
 }

@@ -93,6 +93,11 @@ impl Guard {
         if self.user.is_some() { worker.setup.limits.pipeline } else { UNAUTHENTICATED_PIPELINE }
     }
 
+    /// Returns whether the client is logged in.
+    pub(super) fn is_logged_in(&self) -> bool {
+        self.user.is_some()
+    }
+
     /// Returns the size limits for the client's requests.
     pub(super) fn limits(&self, worker: &WorkerState) -> Limits {
         if self.user.is_some() { node_query::limits(worker) } else { UNAUTHENTICATED_LIMITS }
