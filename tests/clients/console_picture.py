@@ -3,7 +3,8 @@
     tests/install.sh clients
     QUORATE_BINARY=target/release/quorate target/clients/venv/bin/python tests/clients/console_picture.py
 
-Needs Chromium, its driver and pngquant. The picture uses the Inter font if it is installed.
+Further arguments go to the benchmark, such as --rate=1000. Needs Chromium, its driver and pngquant.
+The picture uses the Inter font if it is installed.
 """
 
 import contextlib
@@ -38,7 +39,7 @@ def main():
         page.driver.get(f"http://127.0.0.1:{cluster.http_ports[0]}/")
         page.find(".choices button").click()
 
-        # The clients use the two nodes that survive. Arguments of this script go to the benchmark.
+        # The clients use the two nodes that survive.
         targets = [f"--target=127.0.0.1:{port}" for port in cluster.client_ports[:2]]
         options = ["--clients=16", "--keys=50000", "--mix=get:75,set:20,multiput:5", "--duration=5m"]
         bench = [os.environ["QUORATE_BINARY"], "--role", "bench", *targets, *options, *sys.argv[1:]]
