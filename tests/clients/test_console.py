@@ -185,7 +185,7 @@ def check_killed_node_is_shown(page, cluster):
         "partitions": ("tbody tr", "Under-replicated"),
         "workload": ("[aria-label=Commands]", "GET"),
         "data": ("[aria-label=Keys]", "load:"),
-        "events": ("tbody tr", "Node 3 is down"),
+        "events": ("tbody tr", "Node down"),
     }
     for view in VIEWS:
         page.open(view)
@@ -193,6 +193,8 @@ def check_killed_node_is_shown(page, cluster):
         if view != "data":
             page.expect("#missing", "No data from node 3")
         page.check_layout(view)
+    # The survivors cannot always prove that the process has exited.
+    assert any(text.endswith(("Node 3 is down", "lost contact with node 3")) for text in page.texts("td"))
 
 
 def check_latency_is_explained(page):
