@@ -751,7 +751,7 @@ fn request(
             // As in Redis, the time spent waiting does not count.
             note_untimed(spec, argv, client, worker);
             client.written.record(spec, argv, client.table);
-            worker.sample_requests(client.table, 1, |_| (spec, argv));
+            worker.sample_request(client.table, spec, argv);
             state.entry.login.ongoing.replace(argv.from(0).collect());
             return Some(Next::Block(call, ms));
         }
@@ -771,9 +771,7 @@ fn request(
     let one = match routed {
         Some(head) => head,
         None => match plan::plan(spec, argv, &place) {
-            Plan::One(_) | Plan::MultiPartition { .. }
-                if fence::is_huge(spec, argv, || worker.micros(Instant::now()) / 1000) =>
-            {
+            Plan::One(_) | Plan::MultiPartition { .. } if is_huge_fence(spec, argv, worker) => {
                 reply.error(fence::HUGE_EPOCH);
                 return answered(worker, Some(spec), gathered);
             }
@@ -887,6 +885,12 @@ fn request(
         false => counters.reads += 1,
     }
     None
+}
+
+/// Returns whether a request is a `CLUSTER FENCE` with an epoch that is too high.
+#[inline(never)]
+fn is_huge_fence(spec: &Spec, argv: Argv<'_>, worker: &WorkerState) -> bool {
+    fence::is_huge(spec, argv, || worker.micros(Instant::now()) / 1000)
 }
 
 /// Applies cluster mode and tracking to a request. Breaks with the request's action if it takes

@@ -220,7 +220,7 @@ fn begin(
         worker.feed_monitors(client, argv);
     }
     worker.count_call(spec);
-    worker.sample_requests(client.table, 1, |_| (spec, argv));
+    worker.sample_request(client.table, spec, argv);
     let head = match plan::plan(spec, argv, &place(client, worker)) {
         Plan::One(head) => head,
         Plan::Rejected(reason) => return Err(reason),

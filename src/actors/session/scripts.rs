@@ -79,6 +79,7 @@ impl Calls {
 }
 
 /// Returns whether a request is a valid, permitted script call.
+#[inline(never)]
 pub(super) fn is_call(argv: Argv<'_>, guard: &Guard) -> bool {
     spec::lookup(argv.name()).is_some_and(|spec| {
         spec.callee().is_some() && spec.accepts_arity(argv.len()) && guard.allows(spec, argv)
@@ -403,7 +404,7 @@ impl Session {
         list.report_commands(worker.has_monitors());
         for (spec, args) in queue.into_commands() {
             let (argv, place, next) = (args.argv(), place(&client, &worker), list.ops().len());
-            worker.sample_requests(client.table, 1, |_| (spec, argv));
+            worker.sample_request(client.table, spec, argv);
             let mut known = Vec::new();
             let mut reply = Reply::new(&mut known, client.resp3);
             match spec.run {

@@ -62,6 +62,13 @@ impl WorkerState {
         });
     }
 
+    /// Samples the keys of one request.
+    // Inlining would make the Session store every request's arguments on the stack.
+    #[inline(never)]
+    pub fn sample_request(&self, table: TableIndex, spec: &Spec, argv: Argv<'_>) {
+        self.sample_requests(table, 1, |_| (spec, argv));
+    }
+
     /// Returns this thread's hot keys, slow commands and clients.
     pub fn workload(&self) -> NodeWorkload {
         let (log, thresholds) = (self.slow.rounds.borrow(), self.thresholds.get());
