@@ -327,7 +327,14 @@ fn console_applies_the_rules_of_its_user() {
     let bearer = open();
     assert_eq!(bearer.keys("prefix=").len(), 3);
     assert_eq!((bearer.status("overview"), &*bearer.prompt("SET a 1")), (200, "OK"));
-    for line in ["ACL SETUSER mine on nopass +@all", "CONFIG GET *", "FLUSHALL", "SHUTDOWN"] {
+    for line in [
+        "ACL SETUSER mine on nopass +@all",
+        "CONFIG GET *",
+        "FLUSHALL",
+        "SHUTDOWN",
+        "FUNCTION LOAD REPLACE code",
+        "FUNCTION FLUSH",
+    ] {
         assert!(bearer.prompt(line).starts_with("(error) NOPERM"), "{line}");
     }
 }

@@ -48,9 +48,10 @@ pub async fn admit(admit: Admit, worker: Rc<WorkerState>) {
 }
 
 /// Returns the permissions of the HTTP token in the console: all keys, but no administration.
+/// `@write` includes `FUNCTION LOAD`, whose code would run with the permissions of its callers.
 fn token_user() -> Arc<User> {
     static USER: LazyLock<Arc<User>> = LazyLock::new(|| {
-        let rules = b"on ~* +@read +@write -@dangerous +info +ping";
+        let rules = b"on ~* +@read +@write -@dangerous -@scripting +info +ping";
         Arc::new(User::parse(b"(token)", rules).unwrap_or_default())
     });
     USER.clone()
