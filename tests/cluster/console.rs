@@ -1,11 +1,13 @@
 //! Tests of the web console's API. Responses are also validated against `/openapi.json`.
 
-use crate::harness::{Cluster, TIMEOUT, eventually};
+use crate::harness::{Cluster, TIMEOUT, dial, eventually};
 use crate::http::{Api, HttpReply, request};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::io::Write;
+use std::net::TcpStream;
 
 const CONSOLE: (&str, &str) = ("quorate-console", "1");
 
@@ -79,6 +81,19 @@ impl Page {
     fn keys(&self, query: &str) -> Vec<Value> {
         column(&self.pages(&format!("keys?{query}"), "keys").concat().into(), "/key/text")
     }
+}
+
+/// Sends a command to the prompt of node 1, and does not wait for the response.
+fn begin_prompt(cluster: &Cluster, page: &Page, line: &str) -> TcpStream {
+    let (mut stream, body) = (dial(cluster.ports(1).http), json!({ "line": line }).to_string());
+    let request = format!(
+        "POST /api/command HTTP/1.1\r\nHost: localhost\r\nQuorate-Console: 1\r\n\
+         Authorization: {}\r\nContent-Length: {}\r\n\r\n{body}",
+        page.authorization,
+        body.len()
+    );
+    stream.write_all(request.as_bytes()).expect("writes");
+    stream
 }
 
 /// Returns the value at `pointer` in each element of an array.
@@ -292,6 +307,7 @@ fn console_applies_the_rules_of_its_user() {
     for line in [
         "MSET shop:1 a secret:1 b drop:1 c",
         "ACL SETUSER shop on >pw ~shop:* %W~drop:* +@all -info",
+        "ACL SETUSER admin on >pw ~* +@all",
         "ACL SETUSER watcher on >pw +info",
         "CONFIG SET slowlog-max-len 77",
     ] {
@@ -323,6 +339,22 @@ fn console_applies_the_rules_of_its_user() {
     assert_eq!((watcher.status("overview"), watcher.status("keys")), (200, 403));
     assert_eq!(client.call("ACL DELUSER watcher"), "1");
     assert_eq!(watcher.status("overview"), 401);
+
+    let mut wait_for_sessions = |count: usize| {
+        eventually("the console has the expected Sessions", TIMEOUT, || {
+            (client.call("CLIENT LIST").matches("name=console").count() == count).then_some(())
+        });
+    };
+    // A command that has not started is dropped with its request.
+    let admin = open().logged_in("admin", "pw");
+    assert_eq!(admin.prompt("CLIENT PAUSE 3600000 WRITE"), "OK");
+    wait_for_sessions(0);
+    let requests = [(); 3].map(|()| begin_prompt(&cluster, &shop, "INCR shop:count"));
+    wait_for_sessions(3);
+    drop(requests);
+    wait_for_sessions(0);
+    assert_eq!(admin.prompt("CLIENT UNPAUSE"), "OK");
+    assert_eq!(shop.prompt("GET shop:count"), "(nil)");
 
     let bearer = open();
     assert_eq!(bearer.keys("prefix=").len(), 3);

@@ -23,7 +23,7 @@ pub async fn serve_console(request: SessionRequest, id: u64, worker: Rc<WorkerSt
 }
 
 async fn run(request: SessionRequest, id: u64, worker: Rc<WorkerState>) -> io::Result<()> {
-    let SessionRequest { caller, table, stream } = request;
+    let SessionRequest { caller, table, stream, ended, permit: _permit } = request;
     let (stream, half) = Stream::Plain(TcpStream::from_std(stream)?).split();
     let client = Client {
         name: "console".to_owned(),
@@ -43,7 +43,17 @@ async fn run(request: SessionRequest, id: u64, worker: Rc<WorkerState>) -> io::R
     }
     worker.log_in(&place.entry, Some(caller.acl), None);
     let mut session = Session::new(stream, output.clone(), client, worker, place.entry.clone());
-    let served = output.flush_during(session.run()).await;
+    // A Session that waits, as during `CLIENT PAUSE`, does not notice that its socket has closed.
+    let kill_when_ended = async {
+        let _ = ended.await;
+        place.entry.signal.kill();
+        std::future::pending().await
+    };
+    let served = tokio::select! {
+        biased;
+        never = kill_when_ended => never,
+        served = output.flush_during(session.run()) => served,
+    };
     forget_watched(&mut session.state, &session.worker);
     forget_topics(&mut session.state, &session.worker);
     served

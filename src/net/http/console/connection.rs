@@ -12,7 +12,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 /// The maximum number of concurrent console Sessions of a node. Further requests wait.
@@ -33,6 +33,10 @@ pub struct SessionRequest {
     pub table: TableIndex,
     /// The Session's end of the connection.
     pub stream: LooseStream,
+    /// Completes when the HTTP request has ended, with or without a response.
+    pub ended: oneshot::Receiver<()>,
+    /// The Session's place among the [`SESSIONS_MAX`], which it keeps until it has ended.
+    pub permit: OwnedSemaphorePermit,
 }
 
 /// A RESP3 connection to a Session.
@@ -42,7 +46,8 @@ pub(super) struct Connection {
     /// The bytes of all replies so far, of which the first `parsed` have been decoded.
     input: Vec<u8>,
     parsed: usize,
-    _permit: OwnedSemaphorePermit,
+    /// Ends the Session when it is dropped.
+    _end: oneshot::Sender<()>,
 }
 
 impl Connection {
@@ -54,14 +59,15 @@ impl Connection {
     ) -> Result<Connection, HttpError> {
         let deadline = Instant::now() + TIMEOUT;
         let permit = timeout_at(deadline, site.sessions.clone().acquire_owned()).await;
-        let Ok(Ok(_permit)) = permit else {
+        let Ok(Ok(permit)) = permit else {
             return Err(unavailable("TRYAGAIN the console is running too many commands"));
         };
         let (stream, other) = socket_pair()
             .map_err(|error| unavailable(&format!("TRYAGAIN cannot open a socket: {error}")))?;
-        let request = NodeRequest::Session(SessionRequest { caller, table, stream: other });
-        site.node_requests.send(request).await.map_err(|_| silent())?;
-        Ok(Connection { stream, deadline, input: Vec::new(), parsed: 0, _permit })
+        let (_end, ended) = oneshot::channel();
+        let request = SessionRequest { caller, table, stream: other, ended, permit };
+        site.node_requests.send(NodeRequest::Session(request)).await.map_err(|_| silent())?;
+        Ok(Connection { stream, deadline, input: Vec::new(), parsed: 0, _end })
     }
 
     /// Executes a command. An error reply is returned as a value.
