@@ -24,6 +24,7 @@ pub use self::keys::{Catalog, Command, TableKind};
 
 use self::admission::Remote;
 use self::budget::BodyBudget;
+use self::console::SessionPermits;
 use self::stream::WriteTimeoutStream;
 use crate::metrics::{Sample, csv};
 use crate::net::credentials::LatestCredentials;
@@ -51,7 +52,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 
 /// The maximum number of concurrent connections. The API is meant for operators and tools, not for
@@ -138,7 +139,7 @@ pub async fn serve(
         router = router.route(path, methods);
     }
     let held = BodyBudget::new(catalog.held_bytes_max);
-    let sessions = Arc::new(Semaphore::new(SESSIONS_MAX));
+    let sessions = SessionPermits::new();
     let site = HttpState { node_requests, held, sessions, catalog: Arc::new(catalog) };
     let router = router.fallback(not_found).method_not_allowed_fallback(not_allowed);
     let router = router
@@ -154,8 +155,7 @@ struct HttpState {
     node_requests: mpsc::Sender<NodeRequest>,
     catalog: Arc<Catalog>,
     held: BodyBudget,
-    /// The permits for the console's Sessions.
-    sessions: Arc<Semaphore>,
+    sessions: SessionPermits,
 }
 
 impl FromRef<HttpState> for mpsc::Sender<NodeRequest> {

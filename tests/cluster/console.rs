@@ -306,7 +306,7 @@ fn console_applies_the_rules_of_its_user() {
     let mut client = cluster.connect(1);
     for line in [
         "MSET shop:1 a secret:1 b drop:1 c",
-        "ACL SETUSER shop on >pw ~shop:* %W~drop:* +@all -info",
+        "ACL SETUSER shop on >pw ~shop:* %W~drop:* +@all -info -acl",
         "ACL SETUSER admin on >pw ~* +@all",
         "ACL SETUSER watcher on >pw +info",
         "CONFIG SET slowlog-max-len 77",
@@ -349,8 +349,10 @@ fn console_applies_the_rules_of_its_user() {
     let admin = open().logged_in("admin", "pw");
     assert_eq!(admin.prompt("CLIENT PAUSE 3600000 WRITE"), "OK");
     wait_for_sessions(0);
-    let requests = [(); 3].map(|()| begin_prompt(&cluster, &shop, "INCR shop:count"));
-    wait_for_sessions(3);
+    // The user's requests cannot occupy the Sessions that the administrator needs.
+    let requests = [(); 12].map(|()| begin_prompt(&cluster, &shop, "INCR shop:count"));
+    wait_for_sessions(6);
+    assert_eq!(admin.prompt("PING"), "PONG");
     drop(requests);
     wait_for_sessions(0);
     assert_eq!(admin.prompt("CLIENT UNPAUSE"), "OK");

@@ -9,6 +9,7 @@ mod browser;
 mod connection;
 mod prompt;
 
+pub(super) use self::connection::SessionPermits;
 pub use self::connection::{SESSIONS_MAX, SessionRequest};
 
 use super::keys::read_query;

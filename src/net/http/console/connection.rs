@@ -10,19 +10,49 @@ use quorate_resp::{ReplyReader, encode_request};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 /// The maximum number of concurrent console Sessions of a node. Further requests wait.
 pub const SESSIONS_MAX: usize = 8;
+
+/// The number of Sessions that are reserved for users who may run `ACL SETUSER`. They can then
+/// disable a user whose slow commands occupy the other Sessions.
+const RESERVED_SESSIONS: usize = 2;
 
 /// The time limit for all commands of one request, including the wait for a Session.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maximum total size of the replies to one request, in bytes.
 const REPLY_BYTES_MAX: usize = 4 << 20;
+
+/// The permits for the console's Sessions.
+#[derive(Clone)]
+pub(in crate::net::http) struct SessionPermits {
+    shared: Arc<Semaphore>,
+    reserved: Arc<Semaphore>,
+}
+
+impl SessionPermits {
+    pub(in crate::net::http) fn new() -> SessionPermits {
+        SessionPermits {
+            shared: Arc::new(Semaphore::new(SESSIONS_MAX - RESERVED_SESSIONS)),
+            reserved: Arc::new(Semaphore::new(RESERVED_SESSIONS)),
+        }
+    }
+
+    async fn acquire(&self, caller: &Caller) -> Option<OwnedSemaphorePermit> {
+        let is_admin = caller.may(&["acl", "setuser", "name"]);
+        tokio::select! {
+            biased;
+            permit = self.shared.clone().acquire_owned() => permit.ok(),
+            permit = self.reserved.clone().acquire_owned(), if is_admin => permit.ok(),
+        }
+    }
+}
 
 /// A request to the node to serve a socket with a Session that is already logged in.
 #[derive(Debug)]
@@ -58,8 +88,7 @@ impl Connection {
         table: TableIndex,
     ) -> Result<Connection, HttpError> {
         let deadline = Instant::now() + TIMEOUT;
-        let permit = timeout_at(deadline, site.sessions.clone().acquire_owned()).await;
-        let Ok(Ok(permit)) = permit else {
+        let Ok(Some(permit)) = timeout_at(deadline, site.sessions.acquire(&caller)).await else {
             return Err(unavailable("TRYAGAIN the console is running too many commands"));
         };
         let (stream, other) = socket_pair()
