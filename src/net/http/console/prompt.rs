@@ -24,6 +24,9 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 /// The number of bytes of a formatted reply that are returned.
 const OUTPUT_BYTES_MAX: usize = 256 << 10;
 
+/// The number of bytes that formatting adds to each element of a reply, at least.
+const ELEMENT_BYTES_MIN: usize = 6;
+
 /// The longest timeout of a blocking command, in seconds. The command must end before the request
 /// does, or it could pop an element that nobody receives.
 const BLOCK_SECONDS_MAX: f64 = 10.0;
@@ -114,20 +117,46 @@ pub(super) async fn run(
         Some(()) => refusal(args.argv(), caller.acl.rights()),
     };
     let (command, begun) = (args.argv().from(0).collect::<Vec<_>>(), Instant::now());
-    let reply = match refusal {
+    let mut reply = match refusal {
         Some(error) => Value::Error(error),
         None => Connection::open(&site, caller, table).await?.call(&command).await?,
     };
     let took_us = begun.elapsed().as_micros() as u64;
+    // Formatting runs on a worker thread, and can make a reply 50 times larger.
+    let mut budget = OUTPUT_BYTES_MAX;
+    shorten(&mut reply, &mut budget);
     // Without the command, an error from `INFO` is labelled like any other.
     let output = format_reply(&reply, if reply.is_error() { &[] } else { &command });
     let shown = prefix(&output, OUTPUT_BYTES_MAX);
     Ok(Json(json!({
         "output": String::from_utf8_lossy(shown).trim_end(),
         "error": reply.is_error(),
-        "truncated": shown.len() < output.len(),
+        "truncated": budget == 0 || shown.len() < output.len(),
         "took_us": took_us,
     })))
+}
+
+/// Removes the end of a reply, from the point at which its text would exceed `budget` bytes.
+/// Returns false if none of the reply fits.
+fn shorten(reply: &mut Value, budget: &mut usize) -> bool {
+    if *budget == 0 {
+        return false;
+    }
+    *budget = budget.saturating_sub(ELEMENT_BYTES_MIN);
+    match reply {
+        Value::Bulk(bytes) | Value::Verbatim(_, bytes) => {
+            bytes.truncate(*budget);
+            *budget -= bytes.len();
+        }
+        Value::Array(elements) | Value::Set(elements) | Value::Push(elements) => {
+            elements.retain_mut(|element| shorten(element, budget));
+        }
+        Value::Map(pairs) => {
+            pairs.retain_mut(|(key, value)| shorten(key, budget) && shorten(value, budget));
+        }
+        _ => {}
+    }
+    true
 }
 
 /// Returns the error for a command that the prompt does not run. The Session checks all else.
@@ -189,6 +218,21 @@ mod tests {
     fn refused(rules: &str, line: &str) -> Option<String> {
         let user = User::parse(b"user", rules.as_bytes()).unwrap();
         refusal(line.split(' ').collect::<ArgvBuf>().argv(), user.rights())
+    }
+
+    #[test]
+    fn only_the_shown_part_of_a_reply_is_formatted() {
+        let shortened = |mut reply: Value| {
+            let mut budget = 100;
+            shorten(&mut reply, &mut budget);
+            (reply, budget == 0)
+        };
+        let nested = |count| Value::Array(vec![Value::Array(vec![Value::Int(1); count])]);
+        assert_eq!(shortened(nested(3)), (nested(3), false));
+        assert_eq!(shortened(nested(1000)), (nested(15), true));
+        let pairs = |count| Value::Map(vec![(Value::Nil, Value::Nil); count]);
+        assert_eq!(shortened(pairs(1000)), (pairs(8), true));
+        assert_eq!(shortened(Value::Bulk(vec![0; 1000])), (Value::Bulk(vec![0; 94]), true));
     }
 
     #[test]
