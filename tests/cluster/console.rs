@@ -330,7 +330,16 @@ fn console_applies_the_rules_of_its_user() {
     assert_eq!(shop.status("key?key=secret:none"), 403);
     assert_eq!(shop.keys("prefix="), ["shop:1"]);
     assert_eq!(shop.prompt("GET shop:1"), "\"a\"");
-    for line in ["GET secret:1", "KEYS *", "SCAN 0", "RANDOMKEY", "SLOWLOG GET", "INFO"] {
+    for line in [
+        "GET secret:1",
+        "KEYS *",
+        "SCAN 0",
+        "RANDOMKEY",
+        "SLOWLOG GET",
+        "FUNCTION STATS",
+        "PUBSUB CHANNELS",
+        "INFO",
+    ] {
         assert!(shop.prompt(line).starts_with("(error) NOPERM"), "{line}");
     }
 

@@ -70,7 +70,7 @@ const STREAMING: &[&str] = &[
 ];
 
 /// The commands whose replies may name keys regardless of the user's key patterns. A script can
-/// call some of the others.
+/// call some of the others, and the channel of a keyspace notification contains its key.
 const NAMING_KEYS: &[&str] = &[
     "acl|log",
     "cluster|getkeysinslot",
@@ -82,7 +82,9 @@ const NAMING_KEYS: &[&str] = &[
     "evalsha_ro",
     "fcall",
     "fcall_ro",
+    "function|stats",
     "keys",
+    "pubsub|channels",
     "randomkey",
     "scan",
     "slowlog|get",
