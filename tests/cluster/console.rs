@@ -223,6 +223,14 @@ fn browser_pages_through_keys_and_values() {
     client.pipeline(&vec![format!("RPUSH jobs {job}"); 50]);
     let jobs = page.pages("key?key=jobs", "rows").concat();
     assert_eq!(column(&jobs.into(), "/1/truncated"), [true; 50]);
+    // The average size hides that the first 100 elements exceed the limit.
+    client.pipeline(&[format!("RPUSH jobs {}", "j ".repeat(20_000).trim())]);
+    assert_eq!(page.get("key?key=jobs")["rows"][0][1]["truncated"], true);
+    client.call("SELECT 1");
+    let names = (0..100).map(|n| format!("SET {{a}}{n}{} 1", &job[..60_000]));
+    client.pipeline(&names.collect::<Vec<_>>());
+    client.call("SELECT 0");
+    assert_eq!(page.keys("table=1").len(), 100);
     // The first page would end within a character.
     let long = "a".to_owned() + &"é".repeat(40_000);
     client.query(&["SET", "long", &long]).expect("OK");

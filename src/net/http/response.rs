@@ -16,7 +16,7 @@ pub(super) use quorate_resp::Value;
 const MULTIPART: &str = "multipart/mixed";
 
 /// An error response: an HTTP status and a message.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub(super) struct HttpError {
     status: StatusCode,
     text: String,

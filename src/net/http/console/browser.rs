@@ -3,7 +3,7 @@
 //! `SCAN` ignores a user's key patterns, as in Redis. The browser therefore removes the keys that
 //! the user may not read.
 
-use super::connection::Connection;
+use super::connection::{Connection, reply_too_large};
 use super::{ApiResult, Site, number};
 use crate::net::http::keys::{TableKind, read_query};
 use crate::net::http::response::{HttpError, Value};
@@ -21,11 +21,11 @@ const PAGE: usize = 100;
 /// The number of bytes that a page aims not to exceed.
 const PAGE_BYTES: usize = 512 << 10;
 
-/// The largest `COUNT` of a `SCAN`. The count doubles from `PAGE` while the page is not full.
-const SCAN_COUNT_MAX: usize = 5_000;
+/// The largest `COUNT` of a `SCAN`, in pages. The count doubles while the page is not full.
+const SCANNED_PAGES_MAX: usize = 50;
 
-/// The number of keys after which a search for a rare prefix returns its cursor.
-const VISITED_MAX: usize = 100_000;
+/// The number of pages of keys after which a search for a rare prefix returns its cursor.
+const VISITED_PAGES_MAX: usize = 1_000;
 
 /// The number of bytes in a page of a string.
 const STRING_BYTES: usize = 64 << 10;
@@ -53,17 +53,41 @@ pub(super) async fn list(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> ApiResult {
-    let [table, prefix, cursor] = read_query(&uri, ["table", "prefix", "cursor"])?;
-    let (table, pattern) = (find_table(&site, table)?, pattern(&prefix.unwrap_or_default()));
+    fit_page(|size| list_page(&site, &caller, &uri, size)).await
+}
+
+/// Handles `GET /api/key`.
+pub(super) async fn show(
+    State(site): Site,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> ApiResult {
+    fit_page(|size| show_page(&site, &caller, &uri, size)).await
+}
+
+/// Reads a page of `PAGE` keys or elements, or a smaller page if their size exceeds the limit.
+async fn fit_page<F: Future<Output = ApiResult>>(read: impl Fn(usize) -> F) -> ApiResult {
+    for size in [PAGE, PAGE / 10] {
+        match read(size).await {
+            Err(error) if error == reply_too_large() => {}
+            result => return result,
+        }
+    }
+    read(1).await
+}
+
+async fn list_page(site: &HttpState, caller: &Caller, uri: &Uri, size: usize) -> ApiResult {
+    let [table, prefix, cursor] = read_query(uri, ["table", "prefix", "cursor"])?;
+    let (table, pattern) = (find_table(site, table)?, pattern(&prefix.unwrap_or_default()));
     let (mut cursor, mut keys) = (Some(number("cursor", cursor)?.to_string()), Vec::new());
-    let mut connection = Connection::open(&site, caller.clone(), table).await?;
+    let mut connection = Connection::open(site, caller.clone(), table).await?;
     let mut visited = 0;
     while let Some(from) = &cursor
-        && keys.len() < PAGE
-        && visited < VISITED_MAX
+        && keys.len() < size
+        && visited < size * VISITED_PAGES_MAX
         && connection.received() < PAGE_BYTES
     {
-        let count = visited.clamp(PAGE, SCAN_COUNT_MAX);
+        let count = visited.clamp(size, size * SCANNED_PAGES_MAX);
         visited += count;
         let count = count.to_string();
         let scan = [b"SCAN", from.as_bytes(), b"MATCH", &pattern, b"COUNT", count.as_bytes()];
@@ -73,26 +97,21 @@ pub(super) async fn list(
     }
     keys.sort_unstable();
     keys.dedup();
-    let mut described = describe(&mut connection, &caller, site.catalog.kind(table), &keys).await?;
+    let mut described = describe(&mut connection, caller, site.catalog.kind(table), &keys).await?;
     described.retain(|key| key["type"] != "none");
     Ok(Json(json!({ "keys": described, "cursor": cursor })))
 }
 
-/// Handles `GET /api/key`.
-pub(super) async fn show(
-    State(site): Site,
-    Extension(caller): Extension<Caller>,
-    uri: Uri,
-) -> ApiResult {
-    let [table, key, cursor] = read_query(&uri, ["table", "key", "cursor"])?;
+async fn show_page(site: &HttpState, caller: &Caller, uri: &Uri, size: usize) -> ApiResult {
+    let [table, key, cursor] = read_query(uri, ["table", "key", "cursor"])?;
     let key = key.ok_or_else(|| HttpError::bad_request("missing key: use /api/key?key=K"))?;
-    let table = find_table(&site, table)?;
+    let table = find_table(site, table)?;
     caller.check(&[b"type", &key[..]]).map_err(HttpError::from_command_error)?;
     let (kind, key) = (site.catalog.kind(table), [key]);
-    let mut connection = Connection::open(&site, caller.clone(), table).await?;
-    let mut shown = describe(&mut connection, &caller, kind, &key).await?.pop().unwrap_or_default();
+    let mut connection = Connection::open(site, caller.clone(), table).await?;
+    let mut shown = describe(&mut connection, caller, kind, &key).await?.pop().unwrap_or_default();
     let bytes = shown["bytes"].as_u64().unwrap_or(0);
-    let mut value = ValueReader { connection, key: &key[0], bytes, cursor };
+    let mut value = ValueReader { connection, key: &key[0], bytes, size, cursor };
     let page = match (shown["type"].as_str().unwrap_or_default(), kind) {
         ("none", _) => return Err(HttpError::new(StatusCode::NOT_FOUND, "no such key")),
         (_, TableKind::Siblings) => value.siblings().await?,
@@ -164,6 +183,8 @@ struct ValueReader<'a> {
     key: &'a [u8],
     /// The memory usage of the value, or 0 if it is unknown.
     bytes: u64,
+    /// The maximum number of elements in the page.
+    size: usize,
     cursor: Option<Vec<u8>>,
 }
 
@@ -284,7 +305,7 @@ impl ValueReader<'_> {
     async fn measure(&mut self, count: &str) -> Result<(Option<i64>, usize), HttpError> {
         let length = self.length(count).await?;
         let each = self.bytes.checked_div(length.unwrap_or(0).unsigned_abs()).unwrap_or(0);
-        Ok((length, (PAGE_BYTES / each.max(1) as usize).clamp(1, PAGE)))
+        Ok((length, (PAGE_BYTES / each.max(1) as usize).clamp(1, self.size)))
     }
 
     /// Returns the cursor as an offset. No value is longer than the limit that is applied here.

@@ -136,11 +136,7 @@ impl Connection {
             (ReplyReader::new(), || unknown("the reply is nested too deeply"));
         while reader.next(&self.input[self.parsed..]).map_err(|_| invalid())?.is_none() {
             if self.input.len() >= REPLY_BYTES_MAX {
-                let mib = REPLY_BYTES_MAX >> 20;
-                return Err(HttpError::bad_request(format!(
-                    "the command was executed, but its reply exceeds the console's limit of {mib} \
-                     MiB: use a Redis client"
-                )));
+                return Err(reply_too_large());
             }
             self.input.reserve(16 << 10);
             if !matches!(self.stream.read_buf(&mut self.input).await, Ok(1..)) {
@@ -160,6 +156,15 @@ fn socket_pair() -> io::Result<(TcpStream, LooseStream)> {
         |end: UnixStream| end.set_nonblocking(true).map(|()| LooseStream::from(OwnedFd::from(end)));
     let (own, other) = UnixStream::pair()?;
     Ok((TcpStream::from_std(convert(own)?)?, convert(other)?))
+}
+
+/// Returns the error for replies above [`REPLY_BYTES_MAX`]. The connection is then unusable.
+pub(super) fn reply_too_large() -> HttpError {
+    let mib = REPLY_BYTES_MAX >> 20;
+    HttpError::bad_request(format!(
+        "the command was executed, but its reply exceeds the console's limit of {mib} MiB: use a \
+         Redis client"
+    ))
 }
 
 fn unavailable(text: &str) -> HttpError {
