@@ -83,6 +83,17 @@ fn status_reports_leaders_and_followers() {
 
     cluster.spawn(3);
     eventually("the cluster is healthy again", TIMEOUT, || healthy(&cluster));
+
+    // Nodes 2 and 3 may have been the only ones with the latest writes.
+    cluster.kill(2);
+    cluster.kill(3);
+    std::fs::remove_dir_all(cluster.data(3)).expect("the data directory");
+    cluster.spawn(3);
+    let sentence =
+        "Unavailable: node 2 is down, and 12 partitions cannot be served; data is at risk";
+    eventually("an empty node does not count as a copy", TIMEOUT, || {
+        admin(&cluster, &["status"]).1.starts_with(sentence).then_some(())
+    });
 }
 
 #[test]

@@ -116,6 +116,9 @@ pub struct ReplicaObservation {
     pub serving: bool,
     /// The leader's node, as known to the replica.
     pub leader: Option<u16>,
+    /// Whether the replica is not a voter in its own configuration, because it replaces a replica
+    /// that has lost data. `voters` cannot show this, because it lists nodes.
+    pub rebuilding: bool,
     /// The Raft term.
     pub term: u64,
     /// The nodes of the voting replicas.
@@ -369,7 +372,9 @@ impl<'a> Observations<'a> {
         let leader = serving.max_by_key(|(_, replica)| replica.term);
         // The members differ from the configured replicas while a replica is being replaced.
         let quorum = leader.map_or(range.len(), |(_, leader)| leader.voters.len()) / 2 + 1;
-        let sound = reports().map(|(node, _)| node).filter(|node| self.is_sound(*node));
+        let is_rebuilding = |node: u16| reports().any(|(at, one)| at == node && one.rebuilding);
+        let sound = reports().map(|(node, _)| node);
+        let sound = sound.filter(|node| self.is_sound(*node) && !is_rebuilding(*node));
         let (is_available, current): (bool, BTreeSet<u16>) = match leader {
             Some((from, leader)) => {
                 let can_vote = |node: u16| {
@@ -390,16 +395,19 @@ impl<'a> Observations<'a> {
                 (reports().filter(follows_missing_node).count() + 1 >= quorum, sound.collect())
             }
         };
-        let lost = range.iter().filter(|place| !self.is_running(place.node)).count();
-        let risk = if lost > range.len() / 2 {
+        let running = || range.iter().map(|place| place.node).filter(|node| self.is_running(*node));
+        // A lagging voter has all writes that it has acknowledged, but a new replica has none.
+        let has_copy = |node: &u16| {
+            !is_rebuilding(*node) && leader.is_none_or(|(_, leader)| leader.has_copy(*node))
+        };
+        let (missing, copies) =
+            (range.len() - running().count(), running().filter(has_copy).count());
+        // A leader has all acknowledged writes. Without one, any majority may have had the latest.
+        let suspects = if leader.is_some() { missing } else { range.len() - copies };
+        let risk = if missing > 0 && suspects > range.len() / 2 {
             Some(DataRisk::RecentWrites)
         } else {
-            // A lagging voter has all writes that it has acknowledged, but a new replica has none.
-            let voters = leader.map_or(range.len(), |(_, leader)| {
-                let nodes = range.iter().map(|place| place.node);
-                nodes.filter(|node| self.is_running(*node) && leader.has_copy(*node)).count()
-            });
-            (voters <= range.len() / 2).then_some(DataRisk::FewCopies)
+            (copies <= range.len() / 2).then_some(DataRisk::FewCopies)
         };
         RangeHealth { is_available, may_fail: current.len().saturating_sub(quorum), current, risk }
     }

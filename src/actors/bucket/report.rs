@@ -66,6 +66,8 @@ pub struct PartitionReport {
     pub serving: bool,
     /// The leader's node, as known to this replica.
     pub leader: Option<u16>,
+    /// Whether this replica replaces one that has lost data, and does not vote yet.
+    pub rebuilding: bool,
     /// The preferred leader's node.
     pub preferred: Option<u16>,
     /// The current raft term.
@@ -199,6 +201,7 @@ impl PartitionReport {
             role: "leader",
             serving: partition.is_led_here(),
             leader: Some(partition.node().0),
+            rebuilding: false,
             preferred,
             term: partition.term().0,
             voters: vec![partition.node().0],
@@ -232,6 +235,7 @@ impl PartitionReport {
             Role::Candidate => "candidate",
         };
         report.leader = group.leader().map(|leader| leader.node().0);
+        report.rebuilding = !group.members().votes(group.id());
         report.term = group.term();
         let nodes = |list: &[quorate_consensus::ReplicaId]| {
             list.iter().map(|id| id.node().0).collect::<Vec<u16>>()

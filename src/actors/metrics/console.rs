@@ -115,6 +115,7 @@ pub(super) fn observation(report: &PartitionReport) -> ReplicaObservation {
         id: report.id,
         serving: report.serving,
         leader: report.leader,
+        rebuilding: report.rebuilding,
         term: report.term,
         voters: report.voters.clone(),
         learners: report.learners.clone(),

@@ -231,6 +231,25 @@ fn replica_that_is_catching_up_does_not_count() {
 }
 
 #[test]
+fn empty_data_directory_is_not_a_copy() {
+    let wipe = |mut cluster: Fixture, id| {
+        cluster.node(id).replicas.iter_mut().for_each(|replica| replica.rebuilding = true);
+        cluster
+    };
+    let leaderless = |mut cluster: Fixture| {
+        cluster.replicas().for_each(|replica| (replica.serving, replica.leader) = (false, None));
+        cluster
+    };
+    // The leaders still list the node as a voter.
+    wipe(three(), 3).says("Degraded: node 3 is catching up; no data is at risk; no node may fail.");
+    leaderless(wipe(three().kill(2), 3)).says(
+        "Unavailable: node 2 is down, and 3 partitions cannot be served; data is at risk, because \
+         recent writes may exist only on missing nodes; no more nodes may fail.",
+    );
+    assert!(leaderless(wipe(wipe(three(), 2), 3)).health().data_at_risk);
+}
+
+#[test]
 fn entries_in_flight_are_not_lag() {
     assert_eq!(three().follower(2, |one| one.lag = 200).health().level, HealthLevel::Healthy);
     let between_heartbeats = three().follower(2, |one| (one.active, one.lag) = (false, 3));
