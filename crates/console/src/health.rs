@@ -11,7 +11,9 @@
 //! | Tables | A range is available if | Nodes that may fail |
 //! | --- | --- | --- |
 //! | Strong, or a cache with `failover` | its leader serves, and reaches a majority | up-to-date replicas, less a majority |
-//! | Eventual | its read and write quorums are up | replicas that are up, less the larger quorum |
+//! | Eventual | a replica reaches its read and write quorums | replicas that are up, less the larger quorum |
+//!
+//! If links are broken, only the replicas that the worst connected replica can reach are counted.
 //!
 //! Doubt counts against the cluster: a node that sends no report contributes no replica.
 
@@ -325,6 +327,16 @@ impl<'a> Observations<'a> {
         self.responding().any(|other| self.are_linked(node, other))
     }
 
+    /// Returns, for each of `nodes`, the number of them that it can reach, including itself.
+    fn reach<'b>(&'b self, nodes: &'b BTreeSet<u16>) -> impl Iterator<Item = usize> + 'b {
+        nodes.iter().map(|from| nodes.iter().filter(|to| self.are_linked(*from, **to)).count())
+    }
+
+    /// Returns how many of `nodes` may fail such that each survivor still reaches a quorum.
+    fn margin(&self, nodes: &BTreeSet<u16>, quorum: usize) -> usize {
+        self.reach(nodes).min().unwrap_or(0).saturating_sub(quorum)
+    }
+
     fn judge(&self, layout: &TableLayout, range: &[ReplicaPlace]) -> RangeHealth {
         match (range, layout.kind) {
             ([only], _) => self.judge_single(only.node, layout.is_on_disk),
@@ -355,15 +367,16 @@ impl<'a> Observations<'a> {
             peers.filter(|peer| peer.lag_ms > LAG_MS_MAX).filter_map(|peer| peer.node).collect();
         let sound = || nodes().filter(|node| self.is_sound(*node));
         let current: BTreeSet<u16> = sound().filter(|node| !lagging.contains(node)).collect();
-        let running = nodes().filter(|node| self.is_running(*node)).count();
-        let risk = if range.len() - running >= write {
+        let running: BTreeSet<u16> = nodes().filter(|node| self.is_running(*node)).collect();
+        let risk = if range.len() - running.len() >= write {
             Some(DataRisk::RecentWrites)
         } else {
             (write == 1 && !lagging.is_empty() && current.len() < 2).then_some(DataRisk::FewCopies)
         };
         let quorum = read.max(write);
-        let may_fail = sound().count().saturating_sub(quorum);
-        RangeHealth { is_available: running >= quorum, current, may_fail, risk }
+        let may_fail = self.margin(&sound().collect(), quorum);
+        let is_available = self.reach(&running).any(|count| count >= quorum);
+        RangeHealth { is_available, current, may_fail, risk }
     }
 
     fn judge_group(&self, range: &[ReplicaPlace]) -> RangeHealth {
@@ -409,7 +422,7 @@ impl<'a> Observations<'a> {
         } else {
             (copies <= range.len() / 2).then_some(DataRisk::FewCopies)
         };
-        RangeHealth { is_available, may_fail: current.len().saturating_sub(quorum), current, risk }
+        RangeHealth { is_available, may_fail: self.margin(&current, quorum), current, risk }
     }
 }
 

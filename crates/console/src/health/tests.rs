@@ -160,6 +160,23 @@ fn broken_links_are_named() {
 }
 
 #[test]
+fn link_between_followers_is_part_of_the_margin() {
+    // Node 1 leads every partition and reaches both followers, but they cannot replace it.
+    let mut cluster = three();
+    cluster.replicas().for_each(|replica| replica.voters.sort_unstable());
+    cluster.elect().cut(2, 3).says(
+        "Degraded: nodes 2-3 are cut off from other nodes; no data is at risk; no node may fail.",
+    );
+}
+
+#[test]
+fn eventual_quorum_needs_links() {
+    let cluster = Fixture::new(3, &[(Eventual { read: 2, write: 2 }, 3, true)]).cut(1, 2).cut(1, 3);
+    assert_eq!((cluster.health().level, cluster.health().may_fail), (HealthLevel::Degraded, 0));
+    assert_eq!(cluster.cut(2, 3).health().level, HealthLevel::Unavailable);
+}
+
+#[test]
 fn unreplicated_table_has_its_own_margin() {
     let cluster = Fixture::new(3, &[(Strong, 3, true), (Strong, 1, false)]);
     cluster.says(
