@@ -141,6 +141,8 @@ struct NodeDetails {
     error_counts: ErrorCounts,
     timings: Timings,
     clients_max: u64,
+    /// Whether the tables are at their memory limit, and eviction cannot make room.
+    is_full: bool,
     /// The Unix second in which the cluster's last complete backup finished, or 0.
     last_backup: u64,
     /// The number of paused or blocked clients.
@@ -529,6 +531,7 @@ impl Metrics {
             "used": snapshot.table_bytes,
             "limit": snapshot.memory_limit,
             "resident": (self.env.usage)().map(|usage| usage.resident),
+            "full": details.is_full,
             "alarm": self.router.memory_alarm.is_raised(now.mono),
         });
         let never_connected = self.router.peers.keys().filter(|node| !details.met.contains(node));
@@ -694,6 +697,7 @@ async fn collect(
         timings.busy.push(report.busy);
         (details.clients_max, details.last_backup) =
             (report.clients_max as u64, report.last_backup);
+        details.is_full |= report.is_full;
         details.blocked += stats.blocked;
         details.messages.add(&stats.messages);
         details.met.extend(report.met);

@@ -84,6 +84,21 @@ fn status_reports_leaders_and_followers() {
     cluster.spawn(3);
     eventually("the cluster is healthy again", TIMEOUT, || healthy(&cluster));
 
+    let set = |client: &mut crate::harness::Client, setting: &str| {
+        let line = format!("CONFIG SET {setting}");
+        eventually(&line, TIMEOUT, || (client.call(&line) == "OK").then_some(()));
+    };
+    set(&mut client, "maxmemory 2mb");
+    let mut number = 0;
+    let sentence = "Degraded: nodes 1-3 are rejecting writes for lack of memory;";
+    eventually("the status reports full tables", TIMEOUT, || {
+        number += 1;
+        client.call(&format!("SET large{number} {}", "x".repeat(500_000)));
+        admin(&cluster, &["status"]).1.starts_with(sentence).then_some(())
+    });
+    set(&mut client, "maxmemory-policy allkeys-lru");
+    eventually("a full cache is healthy", TIMEOUT, || healthy(&cluster));
+
     // Nodes 2 and 3 may have been the only ones with the latest writes.
     cluster.kill(2);
     cluster.kill(3);

@@ -102,8 +102,8 @@ pub enum NodeCondition {
     Stopping,
     /// The node's log is waiting for the disk.
     DiskStalled,
-    /// The node rejects writes because its process is short of memory.
-    MemoryAlarm,
+    /// The node rejects writes because its tables are full, or because of a memory alarm.
+    OutOfMemory,
     /// The node's certificate has expired, so new connections fail.
     CertificateExpired,
 }
@@ -311,8 +311,8 @@ impl<'a> Observations<'a> {
 
     /// Returns whether the node's replicas can be relied on to survive another node's failure.
     fn is_sound(&self, node: u16) -> bool {
-        use NodeCondition::{CertificateExpired, MemoryAlarm, Up};
-        matches!(self.condition(node), Up | MemoryAlarm | CertificateExpired)
+        use NodeCondition::{CertificateExpired, OutOfMemory, Up};
+        matches!(self.condition(node), Up | OutOfMemory | CertificateExpired)
     }
 
     /// Returns whether neither node reports that the link between them is broken.

@@ -71,6 +71,8 @@ pub struct NodeStatus {
     pub memory: MemoryStatus,
     /// Whether the memory alarm rejects writes.
     pub has_memory_alarm: bool,
+    /// Whether the tables are at their memory limit, and eviction cannot make room.
+    pub is_full: bool,
     /// Whether the disk of the write-ahead log is stalled.
     pub is_disk_stalled: bool,
     /// Whether the node's certificate has expired.

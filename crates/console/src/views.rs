@@ -213,7 +213,9 @@ impl CurrentReports<'_> {
                     NodePhase::Starting => NodeCondition::Starting,
                     NodePhase::Stopping => NodeCondition::Stopping,
                     NodePhase::Serving if status.is_disk_stalled => NodeCondition::DiskStalled,
-                    NodePhase::Serving if status.has_memory_alarm => NodeCondition::MemoryAlarm,
+                    NodePhase::Serving if status.has_memory_alarm || status.is_full => {
+                        NodeCondition::OutOfMemory
+                    }
                     NodePhase::Serving if status.has_expired_certificate => {
                         NodeCondition::CertificateExpired
                     }

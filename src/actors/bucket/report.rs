@@ -33,6 +33,8 @@ pub struct Report {
     pub bytes: usize,
     /// The memory limit of the node's tables in bytes, or 0 for no limit.
     pub memory_limit: usize,
+    /// Whether the node's data that cannot be evicted is within 1% of that limit, or above it.
+    pub is_full: bool,
     /// The connection limit of the node.
     pub clients_max: usize,
     /// The Unix second in which the cluster's last complete backup finished, or 0.
@@ -267,6 +269,10 @@ impl Handler<Observe> for Bucket {
         if let Some(worker) = &self.worker {
             report.counts = worker.session_stats();
             report.memory_limit = worker.stats().settings.size("maxmemory");
+            let (usage, limit) =
+                (worker.setup.memory.without(&Default::default()), report.memory_limit);
+            let pinned = usage.total - usage.garbage - usage.evictable();
+            report.is_full = limit > 0 && pinned >= limit - limit / 100;
             report.clients_max = worker.stats().settings.size("maxclients");
             report.last_backup = worker.users().last_backup();
         }

@@ -61,6 +61,7 @@ impl Metrics {
                 available: self.config.process_memory,
             },
             has_memory_alarm: self.router.memory_alarm.is_raised(now),
+            is_full: details.is_full,
             is_disk_stalled: self.router.is_disk_stalled.load(Ordering::Relaxed),
             has_expired_certificate: self.health(details, readiness).has_expired_certificate,
             replicas: details.partitions.iter().map(|one| self.replica(one, ms)).collect(),

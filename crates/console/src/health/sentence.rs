@@ -59,7 +59,7 @@ fn problems(seen: &Observations<'_>, findings: &Findings) -> String {
         (NodeCondition::Starting, "starting"),
         (NodeCondition::Stopping, "stopping"),
         (NodeCondition::DiskStalled, "waiting for a stalled disk"),
-        (NodeCondition::MemoryAlarm, "rejecting writes for lack of memory"),
+        (NodeCondition::OutOfMemory, "rejecting writes for lack of memory"),
         (NodeCondition::CertificateExpired, "using an expired certificate"),
     ] {
         add(ids(seen, |node| seen.condition(node) == condition), state);

@@ -69,7 +69,9 @@ fn observe(node: &Node) -> NodeObservation {
             Some("stopping") => NodeCondition::Stopping,
             Some("disk_stalled") => NodeCondition::DiskStalled,
             Some("certificate_expired") => NodeCondition::CertificateExpired,
-            _ if status["memory"]["alarm"] == true => NodeCondition::MemoryAlarm,
+            _ if status["memory"]["alarm"] == true || status["memory"]["full"] == true => {
+                NodeCondition::OutOfMemory
+            }
             _ => NodeCondition::Up,
         },
         unreachable: ["unreachable", "suspected", "never_connected"].map(ids).concat(),
