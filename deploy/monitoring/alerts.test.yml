@@ -6,6 +6,40 @@ tests:
   - interval: 1m
     input_series:
       - series: up{job="quorate",instance="a"}
+        values: 0+0x60
+      - series: up{job="quorate",instance="b"}
+        values: 1+0x29 0+0x30
+      - series: up{job="other",instance="c"}
+        values: 0+0x60
+    alert_rule_test:
+      - { alertname: QuorateClusterDown, eval_time: 30m, exp_alerts: [] }
+      - alertname: QuorateClusterDown
+        eval_time: 31m
+        exp_alerts:
+          - exp_labels: { job: quorate, severity: critical }
+            exp_annotations:
+              summary: Prometheus cannot scrape any node of quorate.
+              runbook_url: docs/operating/runbooks.md#no-node-can-be-scraped
+
+  - interval: 1m
+    input_series:
+      - series: process_start_time_seconds{job="quorate",instance="a"}
+        values: 0+0x29 60+60x30
+      - series: process_start_time_seconds{job="other",instance="c"}
+        values: 0+60x60
+    alert_rule_test:
+      - { alertname: QuorateNodeRestarting, eval_time: 31m, exp_alerts: [] }
+      - alertname: QuorateNodeRestarting
+        eval_time: 32m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: a, severity: warning }
+            exp_annotations:
+              summary: a has restarted more than twice in 15 minutes.
+              runbook_url: docs/operating/runbooks.md#leaders-keep-changing
+
+  - interval: 1m
+    input_series:
+      - series: up{job="quorate",instance="a"}
         values: 1+0x29 0+0x30
       - series: up{job="other",instance="c"}
         values: 0+0x60

@@ -12,6 +12,23 @@ groups:
           summary: Prometheus cannot scrape {{ $labels.instance }}.
           runbook_url: docs/operating/runbooks.md#a-node-is-down
 
+      # The other critical alerts need the metrics of at least one node.
+      - alert: QuorateClusterDown
+        expr: max by (job) (up{job=~"quorate.*"}) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Prometheus cannot scrape any node of {{ $labels.job }}.
+          runbook_url: docs/operating/runbooks.md#no-node-can-be-scraped
+
+      # A node that restarts at once is never down for long enough to raise QuorateNodeDown.
+      - alert: QuorateNodeRestarting
+        expr: changes(process_start_time_seconds{job=~"quorate.*"}[15m]) > 2
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.instance }} has restarted more than twice in 15 minutes.'
+          runbook_url: docs/operating/runbooks.md#leaders-keep-changing
+
       # Only for peers that Prometheus can scrape. QuorateNodeDown covers the others.
       - alert: QuoratePeerUnreachable
         expr: |
