@@ -191,7 +191,7 @@ tests:
         exp_alerts:
           - exp_labels: { job: quorate, severity: critical }
             exp_annotations:
-              summary: More than 1% of the commands fail with UNKNOWN, CLUSTERDOWN or TRYAGAIN.
+              summary: More than 1% of the commands fail with UNKNOWN, CLUSTERDOWN, TRYAGAIN or NOREPLICAS.
               runbook_url: docs/operating/runbooks.md#commands-fail
 
   - interval: 1m

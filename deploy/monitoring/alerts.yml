@@ -93,12 +93,12 @@ groups:
 
       - alert: QuorateCommandsFailing
         expr: |
-          sum by (job) (rate(quorate_errors_total{kind=~"UNKNOWN|CLUSTERDOWN|TRYAGAIN"}[5m]))
+          sum by (job) (rate(quorate_errors_total{kind=~"UNKNOWN|CLUSTERDOWN|TRYAGAIN|NOREPLICAS"}[5m]))
           > 0.01 * sum by (job) (rate(quorate_commands_total[5m]))
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: More than 1% of the commands fail with UNKNOWN, CLUSTERDOWN or TRYAGAIN.
+          summary: More than 1% of the commands fail with UNKNOWN, CLUSTERDOWN, TRYAGAIN or NOREPLICAS.
           runbook_url: docs/operating/runbooks.md#commands-fail
 
       - alert: QuorateCommandsSlow

@@ -1,7 +1,7 @@
 //! Counts of error replies by kind. The kinds are fixed, because a script can return any code.
 
 /// The error codes that are counted separately, followed by the name for all other codes.
-const KINDS: [&str; 16] = [
+const KINDS: [&str; 17] = [
     "BUSY",
     "CLUSTERDOWN",
     "CROSSSLOT",
@@ -11,6 +11,7 @@ const KINDS: [&str; 16] = [
     "MOVED",
     "NOAUTH",
     "NOPERM",
+    "NOREPLICAS",
     "NOSCRIPT",
     "OOM",
     "TRYAGAIN",

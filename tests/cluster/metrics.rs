@@ -137,6 +137,10 @@ fn traffic_moves_the_metrics_and_no_command_resets_them() {
     }
 
     assert_used_metrics_exist(&after);
+    let kinds = ALERTS.split("kind=~\"").skip(1).filter_map(|rest| rest.split('"').next());
+    for kind in kinds.flat_map(|pattern| pattern.split('|')) {
+        assert!(after.contains_key(&format!("quorate_errors_total{{kind=\"{kind}\"}}")), "{kind}");
+    }
 }
 
 /// Asserts that a node has every metric that the rules, the dashboard and their manual pages name.
