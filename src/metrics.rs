@@ -25,7 +25,7 @@ pub struct Counters {
     pub reads: u64,
     /// Commands that may write and run as one operation in one partition.
     pub writes: u64,
-    /// Transactions started on the Coordinator, for example for commands that span partitions.
+    /// Calls of `EXEC`, and commands that span partitions.
     pub transactions: u64,
     /// Calls of scripts and functions.
     pub scripts: u64,

@@ -89,6 +89,11 @@ fn traffic_moves_the_metrics_and_no_command_resets_them() {
     let pairs = keys.iter().flat_map(|key| [format!("SET {key} a"), format!("GET {key}")]);
     client.pipeline(&pairs.chain(["GET missing".into()]).collect::<Vec<_>>());
     client.mset_all(&keys, "b").unwrap();
+    for line in ["DBSIZE", "SCAN 0"] {
+        client.call(line);
+    }
+    let across = ["EVAL", "return redis.call('mget', KEYS[1], KEYS[2])", "2", &keys[0], &keys[5]];
+    client.query(&across).unwrap();
     for number in 0..200 {
         let script = "return redis.error_reply(ARGV[1] .. ' invented')";
         assert!(client.query(&["EVAL", script, "0", &format!("CODE{number}")]).is_err());
@@ -98,7 +103,7 @@ fn traffic_moves_the_metrics_and_no_command_resets_them() {
     let after = scrape(&cluster, 1);
     assert!(after.keys().eq(before.keys()), "traffic adds no series");
     let increase = |series: &str| after[series] - before[series];
-    for (class, count) in [("read", 7.0), ("write", 7.0), ("transaction", 1.0), ("script", 200.0)] {
+    for (class, count) in [("read", 7.0), ("write", 7.0), ("transaction", 3.0), ("script", 201.0)] {
         let timed = format!("quorate_command_duration_seconds_count{{class=\"{class}\"}}");
         assert_eq!(increase(&timed), count, "{class}");
         assert_eq!(increase(&format!("quorate_commands_total{{class=\"{class}\"}}")), count);

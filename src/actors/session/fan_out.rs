@@ -22,6 +22,7 @@ impl Session {
         batches: Vec<(PartitionId, Batch)>,
         layout: ReplyLayout,
     ) -> io::Result<()> {
+        self.worker.counters.borrow_mut().transactions += 1;
         let mut out = std::mem::take(&mut self.out);
         self.fan_out_into(batches, layout, &mut out).await?;
         self.out = out;
@@ -63,6 +64,7 @@ impl Session {
 
     /// Runs a command that visits partitions in sequence, and writes the reply.
     pub(super) async fn scan(&mut self, mut scan: ClusterScan) -> io::Result<()> {
+        self.worker.counters.borrow_mut().transactions += 1;
         if self.state.client.is_cluster_mode {
             scan.restrict(cluster_mode::share(&self.worker));
         }

@@ -218,7 +218,6 @@ impl BatchDriver<'_> {
         let Some(events) = self.event_sender.take() else {
             return self.request_step(NextStep::Extend(parts)).await;
         };
-        self.worker.counters.borrow_mut().transactions += 1;
         let (parts, fails_fast) = (parts.into_iter().collect(), self.job.fails_fast());
         self.worker.router.coordinator.do_send(BeginInteractive { parts, fails_fast, events });
         self.events.recv().await

@@ -437,6 +437,7 @@ impl Session {
             }
             steps.push(if known.is_empty() { From::Call(next) } else { From::Known(known) });
         }
+        worker.counters.borrow_mut().transactions += 1;
         let result =
             script_batch::run(&worker, list, Some(self.state.watching.watched().collect()), true)
                 .await;
