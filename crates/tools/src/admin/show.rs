@@ -123,7 +123,7 @@ fn describe(
         false => troubled.clone().take(LISTED_MAX).collect(),
     };
     if !listed.is_empty() {
-        let mut text = partition_table(&listed, health, &leaders);
+        let mut text = partition_table(cluster, &listed, health, &leaders);
         if let omitted @ 1.. = troubled.count().saturating_sub(listed.len()) {
             text += &format!("\n... and {omitted} more with a problem; --partitions lists all");
         }
@@ -197,7 +197,14 @@ fn class_table(
     align("TABLES MODE DURABILITY >REPLICAS >KEYS >SIZE", classes.map(row))
 }
 
-fn partition_table(ids: &[u16], health: &ClusterHealth, leaders: &BTreeMap<u16, &Json>) -> String {
+fn partition_table(
+    cluster: &Cluster,
+    ids: &[u16],
+    health: &ClusterHealth,
+    leaders: &BTreeMap<u16, &Json>,
+) -> String {
+    let unreachable: BTreeMap<u64, Vec<u16>> =
+        cluster.nodes.iter().map(|node| (node.id.into(), observe(node).unreachable)).collect();
     let is_displaced = |leader: &Json| leader["preferred"] != leader["leader"];
     let row = |id: &u16| {
         let state = match (health.unavailable.contains(id), health.under_replicated.contains(id)) {
@@ -210,6 +217,7 @@ fn partition_table(ids: &[u16], health: &ClusterHealth, leaders: &BTreeMap<u16, 
             cells.push("none".into());
             return cells;
         };
+        let lost = unreachable.get(&number(&leader["leader"])).map_or(&[][..], Vec::as_slice);
         cells.extend([
             format!("{}{}", leader["leader"], if is_displaced(leader) { "*" } else { "" }),
             leader["term"].to_string(),
@@ -217,7 +225,10 @@ fn partition_table(ids: &[u16], health: &ClusterHealth, leaders: &BTreeMap<u16, 
             count(number(&leader["applied"])),
             human_bytes(number(&leader["log_bytes"])),
             count(number(&leader["items"])),
-            array(&leader["followers"]).map(follower).collect::<Vec<_>>().join(", "),
+            array(&leader["followers"])
+                .map(|one| follower(one, lost))
+                .collect::<Vec<_>>()
+                .join(", "),
         ]);
         cells
     };
@@ -233,12 +244,14 @@ fn partition_table(ids: &[u16], health: &ClusterHealth, leaders: &BTreeMap<u16, 
     text
 }
 
-/// Formats a follower, for example `2`, `3 (12 behind)` or `1 (lost, 5 behind)`.
-fn follower(one: &Json) -> String {
-    let (node, lag) = (&one["node"], number(&one["lag"]));
-    match (one["active"].as_bool(), one["awaits_snapshot"].as_bool()) {
-        (Some(false), _) => format!("{node} (lost, {lag} behind)"),
-        (_, Some(true)) => format!("{node} (receiving a snapshot)"),
+/// Formats a follower, for example `2`, `3 (12 behind)` or `1 (lost, 5 behind)`. `lost` lists the
+/// nodes that its leader cannot reach. The field `active` would not do, because Raft clears it for
+/// every follower once per election timeout.
+fn follower(one: &Json, lost: &[u16]) -> String {
+    let (node, lag) = (number(&one["node"]) as u16, number(&one["lag"]));
+    match (lost.contains(&node), one["awaits_snapshot"] == true) {
+        (true, _) => format!("{node} (lost, {lag} behind)"),
+        (_, true) => format!("{node} (receiving a snapshot)"),
         _ if lag > 0 => format!("{node} ({lag} behind)"),
         _ => node.to_string(),
     }
@@ -330,6 +343,12 @@ mod tests {
         assert!(check(2, "shop", json!([{ "id": 1 }])).is_err());
         assert!(check(1, "test", json!([{ "id": 1 }])).is_err());
         assert!(check(1, "shop", json!([{ "id": 1 }, { "id": 2 }])).is_err());
+    }
+
+    #[test]
+    fn follower_between_heartbeats_is_not_lost() {
+        let one = json!({ "node": 2, "lag": 0, "active": false, "awaits_snapshot": false });
+        assert_eq!([follower(&one, &[3]), follower(&one, &[2])], ["2", "2 (lost, 0 behind)"]);
     }
 
     #[test]
