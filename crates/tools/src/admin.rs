@@ -327,7 +327,7 @@ impl Cluster {
             }
             None => Cluster::from_config(admin)?,
         };
-        cluster.nodes.iter_mut().for_each(Node::refresh_status);
+        cluster.refresh_statuses();
         match cluster.nodes.iter().any(|node| node.status.is_some()) {
             true => {
                 cluster
@@ -349,6 +349,15 @@ impl Cluster {
                 }))
             }
         }
+    }
+
+    /// Queries all nodes at once, so that a frozen node does not delay the reports of the others.
+    fn refresh_statuses(&mut self) {
+        std::thread::scope(|scope| {
+            for node in &mut self.nodes {
+                scope.spawn(move || node.refresh_status());
+            }
+        });
     }
 
     /// Finds a cluster, or a standalone server whose client port is `--port`. The status of such a

@@ -38,7 +38,7 @@ pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Re
             break;
         }
         std::thread::sleep(RETRY_DELAY);
-        cluster.nodes.iter_mut().for_each(Node::refresh_status);
+        cluster.refresh_statuses();
         health = judge(&cluster.nodes);
     }
     if as_json {
