@@ -288,7 +288,7 @@ fn run_into(args: &[&str], out: impl Into<Stdio>) -> (Option<i32>, String) {
 /// Returns command lines for the roles that print to standard output. Each normally exits with
 /// status 0.
 fn printing_roles(cluster: &Cluster) -> Vec<Vec<String>> {
-    let file = cluster.write("sound.yaml", &cluster.yaml("sound", 12));
+    let file = cluster.write("sound.yaml", &cluster.yaml(cluster.name(), 12));
     let file = file.to_str().expect("a UTF-8 path").to_owned();
     let (first, file) = (cluster.ports(1).client.to_string(), file.as_str());
     let load = ["bench", "--port", &first, "--clients", "1", "--keys", "10"];
