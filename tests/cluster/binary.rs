@@ -15,7 +15,7 @@ use tempfile::TempDir;
 fn first_log_lines_identify_the_node() {
     let cluster = Cluster::start_in_memory();
     cluster.wait_log(2, &["data directory: "]);
-    let first = cluster.log(2).lines().take(3).collect::<Vec<_>>().join("\n");
+    let first = cluster.log(2).lines().take(4).collect::<Vec<_>>().join("\n");
     let ports = cluster.ports(2);
     for expected in [
         format!("Quorate {} (commit ", env!("CARGO_PKG_VERSION")),
