@@ -375,7 +375,7 @@ impl WorkerState {
             }
             WorkerRequest::SlowLog => WorkerResponse::SlowLog(self.slow.rounds.borrow().entries()),
             WorkerRequest::ResetSlowLog => {
-                self.slow.rounds.borrow_mut().clear();
+                self.slow.clear_log();
                 WorkerResponse::Done
             }
             WorkerRequest::Spikes => WorkerResponse::Spikes(self.slow.events.borrow().all()),
@@ -413,7 +413,7 @@ impl WorkerState {
         self.shrink_tracked_keys();
         self.setup.clients_max.store(settings.size("maxclients"), Ordering::Relaxed);
         if thresholds.slow_len == 0 {
-            self.slow.rounds.borrow_mut().clear();
+            self.slow.clear_log();
         }
         self.stats.replace(Arc::new(stats));
         self.changes.set(self.changes.get() + 1);

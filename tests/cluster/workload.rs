@@ -104,6 +104,9 @@ fn panels_span_all_nodes_and_show_only_permitted_keys() {
     // There are enough keys for a scan of several steps.
     client.pipeline(&(0..3000).map(|key| format!("SET small{key} 1")).collect::<Vec<_>>());
     assert_eq!(client.call(&format!("RPUSH app:list {}", "element ".repeat(2000).trim())), "2000");
+    for _ in 0..130 {
+        client.call("GET small0");
+    }
     for (key, offset) in [(&long, 900_000), (&secret, 800_000), (&open, 700_000)] {
         client.call(&format!("SETRANGE {key} {offset} secret"));
     }
@@ -119,6 +122,12 @@ fn panels_span_all_nodes_and_show_only_permitted_keys() {
     assert_eq!((&loader["node"], &loader["last_command"]), (&json!(2), &json!("setrange")));
     let slow = json!(["SETRANGE", open, "700000", "secret"]);
     assert_eq!(rows(&admin, "slow_log")[0]["args"], slow);
+    // The GETs have pushed RPUSH out of the slow log.
+    assert!(rows(&admin, "slow_log").iter().all(|row| row["args"][0] != "RPUSH"));
+    let slowest = admin["slow_log"]["slowest"].as_array().unwrap();
+    for command in ["RPUSH", "GET", "SETRANGE"] {
+        assert_eq!(slowest.iter().filter(|row| row["args"][0] == command).count(), 1, "{admin}");
+    }
 
     let app = view(&cluster, "app");
     assert!(!app.to_string().contains("secret"), "{app}");

@@ -48,6 +48,8 @@ pub struct NodeWorkload {
     pub slow_threshold_us: Option<u64>,
     /// The slow log, newest first.
     pub slow_log: Vec<SlowCommand>,
+    /// The slowest recent call of each command, slowest first.
+    pub slowest: Vec<SlowCommand>,
     /// The number of connected clients.
     pub connected: u64,
     /// The number of blocked or paused clients.
@@ -193,7 +195,7 @@ impl NodeWorkload {
     /// Converts the times of a report that has just arrived to the local clock.
     pub(crate) fn rebase(&mut self, now: u64) {
         let sent_at = std::mem::replace(&mut self.now_ms, now);
-        for entry in &mut self.slow_log {
+        for entry in self.slow_log.iter_mut().chain(&mut self.slowest) {
             entry.at_ms = now.saturating_sub(sent_at.saturating_sub(entry.at_ms));
         }
     }
@@ -219,6 +221,17 @@ impl NodeWorkload {
         self.slow_threshold_us = self.slow_threshold_us.or(other.slow_threshold_us);
         self.slow_log.extend(other.slow_log);
         keep_top(&mut self.slow_log, LISTED_MAX, |one| (one.at_ms, one.id));
+        self.slowest.extend(other.slowest);
+        combine(
+            &mut self.slowest,
+            |one| one.args.first().map(|name| name.to_ascii_lowercase()),
+            |kept, one| {
+                if one.duration_us > kept.duration_us {
+                    kept.clone_from(one);
+                }
+            },
+        );
+        keep_top(&mut self.slowest, LISTED_MAX, |one| one.duration_us);
         self.connected = self.connected.saturating_add(other.connected);
         self.blocked = self.blocked.saturating_add(other.blocked);
         self.clients.extend(other.clients);

@@ -73,10 +73,12 @@ impl WorkerState {
     pub fn workload(&self) -> NodeWorkload {
         let (log, thresholds) = (self.slow.rounds.borrow(), self.thresholds.get());
         let clients = self.clients.most_active(LISTED_MAX);
+        let slowest = self.slow.slowest((self.setup.clock)().wall);
         NodeWorkload {
             hot_keys: self.hot_keys.borrow_mut().report(),
             slow_threshold_us: thresholds.slow.filter(|_| thresholds.slow_len > 0),
             slow_log: log.newest().take(LISTED_MAX).map(|entry| self.slow_command(entry)).collect(),
+            slowest: slowest.iter().take(LISTED_MAX).map(|call| self.slow_command(call)).collect(),
             connected: self.clients.count() as u64,
             blocked: self.pauses.blocked() + self.blocked.waiting(),
             clients: clients.iter().map(|client| self.client_summary(client)).collect(),

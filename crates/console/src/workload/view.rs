@@ -55,8 +55,14 @@ pub fn render(cluster: &ClusterWorkload, access: &WorkloadAccess<'_>) -> Json {
             panel
         }),
         "slow_log": panel(SLOWLOG_GET, &|| {
-            let rows = workload.slow_log.iter().map(|entry| slow_command(entry, access));
-            json!({ "threshold_us": workload.slow_threshold_us, "rows": rows.collect::<Json>() })
+            let rows = |calls: &[SlowCommand]| -> Json {
+                calls.iter().map(|call| slow_command(call, access)).collect()
+            };
+            json!({
+                "threshold_us": workload.slow_threshold_us,
+                "rows": rows(&workload.slow_log),
+                "slowest": rows(&workload.slowest),
+            })
         }),
         "clients": panel(CLIENT_LIST, &|| {
             let NodeWorkload { connected, blocked, clients, .. } = workload;

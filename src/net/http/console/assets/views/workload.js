@@ -34,6 +34,7 @@ export class Workload {
         panel("Lock contention", contention, contendedKeys),
         panel("Large keys", large_keys, largeKeys),
       ),
+      panel("Slowest calls", { ...slow_log, rows: slow_log.slowest }, slowestCalls),
       panel("Slow log", slow_log, slowLog),
       panel("Clients", clients, clientList),
     ];
@@ -131,6 +132,11 @@ const slowLog = ({ threshold_us }) => ({
     ["Client", "optional", (item) => untrusted(item.name || item.address)],
     ["Command", "fill", slowCommand],
   ],
+});
+
+const slowestCalls = (data) => ({
+  ...slowLog(data),
+  hint: "One for each command, kept for 5 minutes. A long command also delays others.",
 });
 
 function slowCommand({ args, args_hidden }) {
