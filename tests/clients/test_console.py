@@ -207,6 +207,8 @@ def check_latency_is_explained(page):
             const nodes = { 1: usual, 2: isSlow ? { ...usual, ...slowNode } : usual };
             return { second, cluster: { p99_us: isSlow ? 50000 : 1000 }, nodes };
         });
+        // One lock wait while latency is low must not become the usual lock wait.
+        points[10].nodes[2] = { ...usual, lock_wait_p99_us: 30000 };
         import('./assets/series.js').then((series) => done(series.explainLatency(points, events)));
     """
 
@@ -219,7 +221,13 @@ def check_latency_is_explained(page):
         "causes": ["WAL sync reached 48 ms on node 2"],
     }
     busy = explanation([30], {"lock_wait_p99_us": 30000, "peer_rtt_p99_us": 900, "busy_percent": 99})
-    assert busy["causes"] == ["Lock wait reached 30 ms on node 2", "A worker thread was saturated on node 2"]
+    assert busy["causes"] == ["A worker thread was up to 99% busy on node 2", "Lock wait reached 30 ms on node 2"]
+    # A long command does not saturate its thread, but delays the replies to other nodes.
+    assert explanation([30], {"peer_rtt_p99_us": 40000, "busy_percent": 50})["causes"] == [
+        "A worker thread was up to 50% busy on node 2",
+        "Peer round trip reached 40 ms on node 2, which includes waits for that thread",
+    ]
+    assert explanation([0, 1], {}) is None, "a slow start is not a rise"
     events = [{"time_ms": 29_500, "text": "Node 3 is down"}, {"time_ms": 5_000, "text": "Too early"}]
     assert explanation([30], {}, events)["causes"] == ["Node 3 is down"]
 

@@ -11,10 +11,13 @@ export const HISTORY_SECONDS = 900;
 /** The latest points are requested again, because a slow node's data arrives late. */
 const CORRECTED_SECONDS = 5;
 
+const BUSY = "busy_percent";
+const ROUND_TRIP = "peer_rtt_p99_us";
+
 /** The waits that add to a command's latency. */
 const WAITS = {
   wal_sync_p99_us: "WAL sync",
-  peer_rtt_p99_us: "Peer round trip",
+  [ROUND_TRIP]: "Peer round trip",
   lock_wait_p99_us: "Lock wait",
 };
 
@@ -24,6 +27,9 @@ const RISE_MIN_US = 2000;
 
 /** A worker thread that is busier than this makes commands queue. */
 const SATURATED_PERCENT = 85;
+
+/** So does one that runs a long command, which raises its busy share by at least this much. */
+const BUSY_RISE_PERCENT = 20;
 
 export class History {
   #points = new Map();
@@ -70,7 +76,9 @@ export function explainLatency(points, events) {
 
   const recent = points.slice(-5);
   const now = quantile(recent.map(latency), 0.5);
-  const peak = measured.reduce((a, b) => (latency(b) >= latency(a) ? b : a));
+  // Latency that was high from the start, as during a bulk load, has not risen.
+  const sinceCalm = measured.slice(measured.findIndex((point) => !hasRisen(latency(point))));
+  const peak = sinceCalm.reduce((a, b) => (latency(b) >= latency(a) ? b : a));
   const isCurrent = hasRisen(now);
   const high = isCurrent ? now : latency(peak);
   if (!hasRisen(high)) return null;
@@ -97,32 +105,34 @@ function eventsDuring(events, from, to) {
     .map((event) => event.text);
 }
 
-/** Describes the waits that grew enough to explain part of a `rise`, and the saturated threads. */
+/** Describes the busy threads, and the waits that grew enough to explain part of a `rise`. */
 function changesDuring(points, during, rank, rise) {
   const ids = Object.keys(points.at(-1).nodes);
-  const level = (some, id, name, rank) =>
-    quantile(
-      some.map((point) => point.nodes[id]?.[name]),
-      rank,
-    );
   const calm = points.filter((point) => point.cluster.p99_us < rise / 2);
+  const values = (some, id, name) => some.map((point) => point.nodes[id]?.[name]);
+  // A calm second in which nothing waited has no value, and counts as zero.
+  const usual = (id, name) => quantile(values(calm, id, name).map((value) => value ?? 0), 0.5);
+  const high = (id, name) => quantile(values(during, id, name), rank);
+  const worst = (some, name) => Math.max(...some.map((id) => high(id, name)));
+  const growth = (id, name) => high(id, name) - usual(id, name);
 
-  const waits = Object.entries(WAITS).flatMap(([name, label]) => {
-    const hasGrown = (id) => {
-      const [usual, high] = [level(calm, id, name, 0.5), level(during, id, name, rank)];
-      return high >= 2 * usual && high - usual >= rise / 4;
-    };
-    const grown = ids.filter(hasGrown);
-    if (!grown.length) return [];
-    const worst = Math.max(...grown.map((id) => level(during, id, name, rank)));
-    return { worst, text: `${label} reached ${format.micros(worst)} on ${format.nodeList(grown)}` };
-  });
-  const saturated = ids.filter(
-    (id) => level(during, id, "busy_percent", rank) >= SATURATED_PERCENT,
+  const busy = ids.filter(
+    (id) => high(id, BUSY) >= SATURATED_PERCENT || growth(id, BUSY) >= BUSY_RISE_PERCENT,
   );
+  const waits = Object.entries(WAITS).flatMap(([name, label]) => {
+    const grown = ids.filter((id) => growth(id, name) >= Math.max(usual(id, name), rise / 4));
+    if (!grown.length) return [];
+    const time = worst(grown, name);
+    const remark = name === ROUND_TRIP && busy.length ? ", which includes waits for that thread" : "";
+    return {
+      time,
+      text: `${label} reached ${format.micros(time)} on ${format.nodeList(grown)}${remark}`,
+    };
+  });
+  const share = format.percent(worst(busy, BUSY) / 100);
   return [
-    ...waits.toSorted((a, b) => b.worst - a.worst).map((wait) => wait.text),
-    ...(saturated.length ? [`A worker thread was saturated on ${format.nodeList(saturated)}`] : []),
+    ...(busy.length ? [`A worker thread was up to ${share} busy on ${format.nodeList(busy)}`] : []),
+    ...waits.toSorted((a, b) => b.time - a.time).map((wait) => wait.text),
   ];
 }
 

@@ -44,7 +44,7 @@ export class Overview {
   /** The charts with one line per node, by the name of their measurement. */
   #causes = {
     wal_sync_p99_us: waitChart("WAL sync", "p99, disk"),
-    peer_rtt_p99_us: waitChart("Peer round trip", "p99, network"),
+    peer_rtt_p99_us: waitChart("Peer round trip", "p99, network or busy peer"),
     lock_wait_p99_us: waitChart("Lock wait", "p99, contended keys"),
     busy_percent: new Chart({
       title: "Worker busy",
