@@ -5,11 +5,11 @@ export const UNKNOWN = "–";
 const known = (format) => (value) => (Number.isFinite(value) ? format(value) : UNKNOWN);
 const digits = (value) => String(Number(value.toPrecision(3)));
 
-/** Divides by `step` until the value has at most three digits, and appends the unit. */
+/** Divides by `step` until the value is below it, and appends the unit. */
 function scaled(value, step, units) {
   let unit = 0;
-  for (; value >= 999.5 && unit < units.length - 1; unit++) value /= step;
-  return digits(value) + units[unit];
+  for (; value >= step - 0.5 && unit < units.length - 1; unit++) value /= step;
+  return (value >= 999.5 ? Math.round(value) : digits(value)) + units[unit];
 }
 
 /** 1234567 becomes "1,234,567". */

@@ -90,7 +90,7 @@ const commandRates = ({ rows }) => ({
   key: (item) => item.name,
   columns: [
     ["Command", "fill", (item) => untrusted(item.name.toUpperCase().replace("|", " "))],
-    ["Calls", "number optional muted", (item) => format.compact(item.calls)],
+    ["Total calls", "number optional muted", (item) => format.compact(item.calls)],
     ["Errors", "number optional", (item) => format.rate(item.errors_per_second)],
     ["Rate", "number", (item) => format.rate(item.per_second)],
     ["Mean", "number", (item) => format.micros(item.per_second ? item.mean_us : null)],
