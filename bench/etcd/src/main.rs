@@ -170,7 +170,7 @@ impl Run {
                 current.unsent += schedule.admit(now.min(end));
                 let due = schedule.take();
                 if now >= end {
-                    current.unsent += schedule.clear();
+                    schedule.abandon(now).for_each(|wait| current.record_abandoned(wait));
                 }
                 if due.is_some() || now >= end {
                     // Pass the signal on, because more arrivals may be due.

@@ -59,9 +59,9 @@ impl Schedule {
         self.backlog.pop_front()
     }
 
-    /// Empties the backlog, and returns the number of arrivals that it held.
-    pub(crate) fn clear(&mut self) -> u64 {
-        self.backlog.drain(..).len() as u64
+    /// Empties the backlog, and returns the time for which each arrival has waited.
+    pub(crate) fn abandon(&mut self, now: Duration) -> impl Iterator<Item = Duration> {
+        self.backlog.drain(..).map(move |due| now.saturating_sub(due))
     }
 
     /// Returns the time from `now` to the next arrival.
@@ -93,7 +93,8 @@ mod tests {
         assert_eq!([schedule.take(), schedule.take()], [Some(Duration::ZERO), Some(10 * MS)]);
         assert_eq!((schedule.take(), schedule.until_next(45 * MS)), (None, 5 * MS));
         assert_eq!(schedule.admit(61 * MS), 0);
-        assert_eq!((schedule.take(), schedule.clear()), (Some(50 * MS), 1));
+        assert_eq!(schedule.take(), Some(50 * MS));
+        assert_eq!(schedule.abandon(65 * MS).collect::<Vec<_>>(), [5 * MS]);
     }
 
     #[test]

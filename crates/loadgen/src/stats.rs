@@ -60,6 +60,13 @@ impl LoadStats {
         self.latency.saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
     }
 
+    /// Records a request that was still waiting for a connection at the end. Its wait counts as
+    /// latency, because otherwise a server that never recovers would look fast.
+    pub fn record_abandoned(&mut self, wait: Duration) {
+        self.unsent += 1;
+        self.record(ByKind::default(), wait);
+    }
+
     /// Marks recorded requests as failed. Keeps `text` if it describes the first failure.
     pub fn record_failures(&mut self, errors: u32, unknown: u32, text: Option<String>) {
         self.errors += u64::from(errors);

@@ -238,6 +238,19 @@ fn fixed_rate_counts_the_backlog_as_latency_and_reports_the_rest_as_unsent() {
 }
 
 #[test]
+fn outage_that_outlasts_the_run_counts_as_latency() {
+    let (listener, address) = listen();
+    let mut load = sets(address, 1, Until::Elapsed(Duration::from_millis(500)));
+    (load.rate, load.workload.pipeline) = (Some(Rate { per_second: 200, backlog: 100 }), 1);
+    let stats = thread::scope(|scope| {
+        scope.spawn(move || drop(listener.accept()));
+        run(&load).expect("the outage is shorter than the limit").stats
+    });
+    assert_eq!((stats.succeeded(), stats.operations() + stats.unsent), (0, 100));
+    assert!(stats.latency_micros(0.5) >= 200_000, "half of the arrivals waited for 250 ms");
+}
+
+#[test]
 fn too_many_replies_end_the_load() {
     let (listener, address) = listen();
     let unasked = thread::scope(|scope| {

@@ -277,8 +277,11 @@ impl<'a> Worker<'a> {
             self.idle.pop_front();
             self.start(index, due_at, now);
         }
-        if self.plan.is_over(now) {
-            unsent += self.plan.schedule.as_mut().map_or(0, Schedule::clear);
+        if self.plan.is_over(now)
+            && let Some(schedule) = &mut self.plan.schedule
+        {
+            let waits = schedule.abandon(now - self.plan.start);
+            waits.for_each(|wait| self.stats.record_abandoned(wait));
         }
         if now >= self.plan.origin {
             self.stats.unsent += unsent;
