@@ -59,6 +59,12 @@ fn workloads_write_what_they_report_and_the_bank_survives_a_kill() {
     });
     assert!(code == 1 && output.contains("hold 10001 of 10000"), "{output}");
 
+    summary(&cluster, "--workload bank --keys 10 --prefill --requests 1");
+    client.query(&["ACL", "SETUSER", "default", "-set"]).unwrap();
+    let (code, _, err) = run(&words(&command(&cluster, "--workload bank --keys 10 --requests 9")));
+    assert!(code == Some(1) && err.contains("every transfer failed"), "{err}");
+    client.query(&["ACL", "SETUSER", "default", "+set"]).unwrap();
+
     let (code, output) = disturbed_bank(&mut cluster, |cluster| cluster.kill(1));
     assert!(code == 0 && output.contains("\"invariant_holds\":true"), "{output}");
     assert!(output.contains("connections broke") && output.contains("were retried"), "{output}");

@@ -282,6 +282,7 @@ enum BenchError {
     Accounts(u64),
     BankNotFilled(Audit),
     InvariantViolated(Audit),
+    NoTransfer,
     File(PathBuf, io::Error),
     Chart(PathBuf, String),
     Output(io::Error),
@@ -323,6 +324,7 @@ impl std::fmt::Display for BenchError {
             Self::InvariantViolated(audit) => {
                 write!(f, "the bank's invariant is violated: {audit}")
             }
+            Self::NoTransfer => f.write_str("every transfer failed, so the audit proves nothing"),
             Self::File(path, error) => write!(f, "cannot write {}: {error}", path.display()),
             Self::Chart(path, error) => write!(f, "cannot draw {}: {error}", path.display()),
             Self::Output(error) => write!(f, "cannot write the report: {error}"),
@@ -374,9 +376,11 @@ impl Bench {
                 .map_err(|error| BenchError::Chart(path.clone(), error.to_string()))?;
         }
         let (outcome, audit) = (outcome.map_err(BenchError::Load)?, audit()?);
+        let all_failed = outcome.stats.operations() > 0 && outcome.stats.succeeded() == 0;
         let reported = self.report(&Summary::new(&outcome, audit)).map_err(BenchError::Output);
         match audit {
             Some(audit) if !audit.holds() => Err(BenchError::InvariantViolated(audit)),
+            Some(_) if all_failed => Err(BenchError::NoTransfer),
             _ => reported,
         }
     }
