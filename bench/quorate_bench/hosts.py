@@ -225,8 +225,9 @@ def run(options, build):
             machines.append(f"{host}: {describe_machine(lambda text: hosts.run(host, text), '.')}.")
         if measurements.has_steady_sections:
             measurements.steady([_start_cluster(hosts, nodes, "steady", load_host)])
-        for fault in measurements.faults:
-            measurements.failover(_start_cluster(hosts, nodes, fault, load_host), fault)
+        for fault, number in measurements.faults:
+            cluster = _start_cluster(hosts, nodes, f"{fault}-{number}", load_host)
+            measurements.failover(cluster, fault, number)
     places = ", ".join(host for _, host, _ in nodes)
     measurements.save(options.output, {"Quorate": f"{quorate.version}; nodes on {places}"},
                       " ".join([f"The load generator runs on {load_host}.", *machines]))

@@ -1,7 +1,7 @@
 """Measures the manual's performance page: Quorate beside Redis, Valkey and etcd.
 
 Runs the YCSB and bank workloads, fixed arrival rates and node failures on this machine, and writes
-CSV files, charts and results.md. The default run takes about five minutes. All data is in TMPDIR,
+CSV files, charts and results.md. The default run takes about ten minutes. All data is in TMPDIR,
 which must be on a real disk. docs/performance/overview.md describes the method.
 """
 
@@ -92,10 +92,10 @@ def measure(options, build):
                                    fleet.directory)
         if measurements.has_steady_sections:
             measurements.steady([start(fleet, program, False) for program in chosen])
-        for fault in measurements.faults:
+        for fault, number in measurements.faults:
             for program in chosen:
                 fleet.stop_all()
-                measurements.failover(start(fleet, program, True), fault)
+                measurements.failover(start(fleet, program, True), fault, number)
     systems = {SYSTEMS[one.name]: f"{one.version}; {SET_UPS[one.name]}" for one in chosen}
     measurements.save(options.output, systems,
                       f"All servers and the load generator share one machine: {machine}.")

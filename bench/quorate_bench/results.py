@@ -6,10 +6,11 @@ import statistics
 
 from . import plots
 from .plots import milliseconds
-from .workloads import FAULT_AFTER, FAULTS, LABELS, WORKLOADS
+from .workloads import FAULT_AFTER, FAULTS, WORKLOADS
 
 # A system has not sustained a rate if it completed less than this share of the arrivals.
 SUSTAINED = 0.9
+FAILED = ["errors", "unknown", "unsent"]
 
 
 def write(directory):
@@ -36,7 +37,7 @@ def _read(path):
     """Returns the rows of a CSV file by section, case and system."""
     groups = {}
     for row in csv.DictReader(path.read_text().splitlines()):
-        section, case, system, _ = (row.pop(label) for label in LABELS)
+        section, case, system = (row.pop(label) for label in ("section", "case", "system"))
         row = {name: text if name == "invariant_holds" else float(text) for name, text in row.items()}
         groups.setdefault(section, {}).setdefault(case, {}).setdefault(system, []).append(row)
     return groups
@@ -110,21 +111,27 @@ def _latency(cases, _seconds, conditions):
 
 
 def _failover(cases, seconds, conditions):
-    def cells(run):
-        return [milliseconds(run["max_us"]),
-                *(f"{run[name]:,.0f}" for name in ("errors", "unknown", "unsent"))]
+    def timeline(runs, rows):
+        worst = max(runs, key=lambda run: run["max_us"])
+        counts = (f"{worst[name]:,.0f} {name}" for name in FAILED)
+        return (f"longest wait {milliseconds(worst['max_us'])}; {', '.join(counts)}",
+                [(row["ok"], row["max_us"]) for row in rows
+                 if row["round"] == worst["round"] and row["time"] <= duration])
+
+    def cells(runs):
+        return [", ".join(milliseconds(run["max_us"]) for run in runs),
+                *(", ".join(f"{run[name]:.0f}" for run in runs) for name in FAILED)]
 
     rate, duration = conditions["failover_rate"], conditions["failover_seconds"]
     note = (f"YCSB A at {rate:,} per second. One node fails after {FAULT_AFTER} s and does not "
-            "return. One run each.")
+            f"return. The chart shows the worst of {conditions['rounds']} runs.")
     panels = {f"Node {fault} ({FAULTS[fault].name})": {
-        system: ("longest wait {}; {} errors, {} unknown, {} unsent".format(*cells(run)),
-                 [(row["ok"], row["max_us"]) for row in seconds[fault][system][:duration]])
-        for system, (run,) in systems.items()} for fault, systems in cases.items()}
+        system: timeline(runs, seconds[fault][system]) for system, runs in systems.items()}
+        for fault, systems in cases.items()}
     picture = plots.timelines("Successful operations in each second", note, panels, rate, FAULT_AFTER)
-    rows = ([fault, system, *cells(run)]
-            for fault, systems in cases.items() for system, (run,) in systems.items())
+    rows = ([fault, system, *cells(runs)]
+            for fault, systems in cases.items() for system, runs in systems.items())
     header = ["Node", "System", "Longest wait", "Errors", "Unknown outcomes", "Unsent"]
     return picture, ["### A node fails", "",
                      "![Successful operations in each second, while a node fails](failover.svg)", "",
-                     note, "", *_table(header, rows)]
+                     f"{note} The table lists every run.", "", *_table(header, rows)]

@@ -82,7 +82,9 @@ class Measurements:
 
     @property
     def faults(self):
-        return FAULTS if "failover" in self.options.only else {}
+        """The fault and the round of each run with a failure."""
+        rounds = range(1, self.options.rounds + 1) if "failover" in self.options.only else []
+        return [(fault, number) for fault in FAULTS for number in rounds]
 
     def steady(self, subjects):
         """Runs the sections without a failure. The subjects take turns in every round."""
@@ -103,7 +105,7 @@ class Measurements:
                     if seed:
                         self._add((section, case, subject.name, seed), *run)
 
-    def failover(self, subject, fault):
+    def failover(self, subject, fault, number):
         """Runs a fixed rate on a new system, one of whose nodes fails after FAULT_AFTER seconds."""
         options, keys = self.options, min(self.options.keys, SMALL_KEYS)
 
@@ -115,7 +117,9 @@ class Measurements:
         run = self._generate(subject, RATE_WORKLOAD, keys, options.failover_seconds,
                              f"--rate={options.failover_rate}",
                              f"--timeout={FAILOVER_TIMEOUT_MS}ms", on_second=inject)
-        self._add(("failover", fault, subject.name, 1), *run)
+        if not run[0]["disconnects"]:
+            raise Failure(f"{subject.name} lost no client, so its node did not fail")
+        self._add(("failover", fault, subject.name, number), *run)
 
     def _generate(self, subject, workload, keys, seconds, *arguments, on_second=lambda _: None):
         """Runs a generator to its end. Returns its summary and its CSV rows."""

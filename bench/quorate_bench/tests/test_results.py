@@ -19,8 +19,8 @@ class Results(unittest.TestCase):
         """Saves (section, case, system, summary, seconds) for each run, and returns results.md."""
         measurements = Measurements(cli.build_parser().parse_args(["performance"]))
         with contextlib.redirect_stdout(io.StringIO()):
-            for *labels, summary, seconds in runs:
-                measurements._add((*labels, 1), summary, seconds)
+            for number, (*labels, summary, seconds) in enumerate(runs):
+                measurements._add((*labels, number), summary, seconds)
             measurements.save(directory, {"Quorate": "1", "etcd": "2"}, "One machine.")
             results.write(directory)
         return (directory / "results.md").read_text()
@@ -35,6 +35,7 @@ class Results(unittest.TestCase):
              figures(ok=10, unknown=2, misses=1, invariant_holds=True), []),
             ("latency", 1000, "Quorate", figures(ok=2000), []),
             ("latency", 1000, "etcd", figures(ok=1200, unsent=800), []),
+            ("failover", "silent", "Quorate", figures(max_us=30_000), [figures(time=1, ok=1000)]),
             ("failover", "silent", "Quorate", figures(max_us=1_200_000, errors=3, unknown=4), dip)]
         with tempfile.TemporaryDirectory() as name:
             directory = Path(name)
@@ -42,7 +43,7 @@ class Results(unittest.TestCase):
             for line in ["| bank | 2,000 (1,000–4,500) | 5 (5–5); **3 failed** |",
                          "held after 4 of 4 runs",
                          "| 1,000 | 0.25 ms / 4.2 ms | not sustained: 600 per second |",
-                         "| silent | Quorate | 1,200 ms | 3 | 4 | 0 |"]:
+                         "| silent | Quorate | 30 ms, 1,200 ms | 0, 3 | 0, 4 | 0, 0 |"]:
                 self.assertIn(line, page)
             charts = {path.stem: ElementTree.parse(path) for path in directory.glob("*.svg")}
             self.assertEqual(set(charts), {"throughput", "latency", "failover"})
