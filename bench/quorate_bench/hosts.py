@@ -198,6 +198,11 @@ def _start_cluster(hosts, nodes, phase, load_host):
     return Subject("Quorate", spawn, signal_node, options.threads)
 
 
+def _without_authority_key(member):
+    """Omits the key with which `quorate --role certs` signs. No host needs it."""
+    return None if Path(member.name).name == "ca.key" else member
+
+
 def _pack(archive, options, binary):
     with tarfile.open(fileobj=archive, mode="w", dereference=True) as files:
         files.add(binary, "quorate")
@@ -205,7 +210,7 @@ def _pack(archive, options, binary):
         for path in map(Path, options.copy):
             if path.is_absolute() or ".." in path.parts:
                 raise Failure(f"--copy {path} must be a relative path below {options.config.parent}")
-            files.add(options.config.parent / path, path)
+            files.add(options.config.parent / path, path, filter=_without_authority_key)
     archive.flush()
 
 

@@ -9,11 +9,13 @@ import os
 import shutil
 import subprocess
 import sys
+import tarfile
 import tempfile
 import unittest
 from pathlib import Path
+from types import SimpleNamespace
 
-from ..hosts import parse_nodes
+from ..hosts import _pack, parse_nodes
 from ..system import REPOSITORY, Failure, output_of, wait_until
 
 BINARY = os.environ.get("QUORATE_BINARY")
@@ -48,6 +50,19 @@ users: [{ id: 9 }]
     def test_rejects_an_incomplete_list(self):
         for text in ("cluster: a\n", "nodes: [{ id: 1, host: a, client: 1 }, { id: 2 }]"):
             self.assertRaises(Failure, parse_nodes, text)
+
+
+class Archive(unittest.TestCase):
+    def test_omits_the_key_of_the_certificate_authority(self):
+        with tempfile.TemporaryDirectory() as name, tempfile.TemporaryFile() as archive:
+            certs, config = Path(name, "certs"), Path(name, "bench.yaml")
+            certs.mkdir()
+            for file in (config, certs / "ca.crt", certs / "ca.key"):
+                file.touch()
+            _pack(archive, SimpleNamespace(config=config, copy=["certs"]), config)
+            archive.seek(0)
+            self.assertEqual(tarfile.open(fileobj=archive).getnames(),
+                             ["quorate", "cluster.yaml", "certs", "certs/ca.crt"])
 
 
 def namespace_of(pid):
