@@ -254,7 +254,9 @@ class Fleet:
                 program.path, "--name", f"m{n}", "--data-dir", server.directory / f"data/{n}",
                 "--listen-client-urls", url["client"], "--advertise-client-urls", url["client"],
                 "--listen-peer-urls", url["peer"], "--initial-advertise-peer-urls", url["peer"],
-                "--initial-cluster", members, "--log-level", "error"],
+                "--initial-cluster", members, "--log-level", "error",
+                # etcd keeps every revision, and rejects writes at its default quota of 2 GiB.
+                "--quota-backend-bytes", 8 << 30],
                 {**ports[n], "http": ports[n]["client"]}))
 
         def put_leader_first():
