@@ -38,10 +38,12 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_base::ids::TABLES;
 use quorate_config::{Config, Secret};
+use quorate_console::health::numbered;
 use quorate_resp::Value;
 use quorate_transport::dial::Dialler;
 use restore::{ExistingKeys, OptionalParts};
 use serde_json::Value as Json;
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -328,6 +330,7 @@ impl Cluster {
             None => Cluster::from_config(admin)?,
         };
         cluster.refresh_statuses();
+        cluster.nodes.iter().try_for_each(|node| cluster.check_identity(node))?;
         match cluster.nodes.iter().any(|node| node.status.is_some()) {
             true => {
                 cluster
@@ -349,6 +352,25 @@ impl Cluster {
                 }))
             }
         }
+    }
+
+    /// Checks that the responding process is the expected node, and has the same list of nodes.
+    /// Otherwise a command could describe or overwrite another cluster.
+    fn check_identity(&self, node: &Node) -> Result<(), String> {
+        let Some(status) = &node.status else { return Ok(()) };
+        let describe = |id: u16, name: &str, members: BTreeSet<u16>| {
+            format!("node {id} of cluster '{name}' with {}", numbered("node", members))
+        };
+        let expected = describe(node.id, &self.name, self.nodes.iter().map(|one| one.id).collect());
+        let id = |id: &Json| id.as_u64().unwrap_or_default() as u16;
+        let members = status["nodes"].as_array().into_iter().flatten().map(|one| id(&one["id"]));
+        let name = status["cluster"].as_str().unwrap_or_default();
+        let found = describe(id(&status["node"]), name, members.collect());
+        if found == expected {
+            return Ok(());
+        }
+        let Node { host, http, .. } = node;
+        Err(format!("{host}:{http} is {found}, not {expected}: check the configuration file"))
     }
 
     /// Queries all nodes at once, so that a frozen node does not delay the reports of the others.
@@ -589,6 +611,20 @@ fn fetch_status(node: &Node) -> std::io::Result<Json> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn node_of_another_cluster_is_rejected() {
+        let check = |id: u16, name: &str, members: Json| {
+            let status = Some(json!({ "node": id, "cluster": name, "nodes": members }));
+            let node = Node { id: 1, status, ..Node::default() };
+            Cluster { name: "shop".into(), nodes: vec![node.clone()] }.check_identity(&node)
+        };
+        assert_eq!(check(1, "shop", json!([{ "id": 1 }])), Ok(()));
+        assert!(check(2, "shop", json!([{ "id": 1 }])).is_err());
+        assert!(check(1, "test", json!([{ "id": 1 }])).is_err());
+        assert!(check(1, "shop", json!([{ "id": 1 }, { "id": 2 }])).is_err());
+    }
 
     #[test]
     fn timeout_accepts_its_old_name() {

@@ -7,7 +7,6 @@ use indicatif::HumanCount;
 use quorate_commands::stats::{format_partition_count, runs};
 use quorate_console::health::{
     ClusterHealth, HealthLevel, NodeCondition, NodeObservation, ReplicaPlace, TableLayout, assess,
-    numbered,
 };
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
@@ -26,7 +25,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Prints the cluster's status. Fails unless the cluster is healthy, so that a script can wait for
 /// the exit code 0 before it stops a node.
 pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Result<(), String> {
-    cluster.nodes.iter().try_for_each(|node| check_identity(&cluster, node))?;
     let layout = statuses(&cluster).find_map(|status| Vec::deserialize(&status["layout"]).ok());
     let layout: Vec<TableLayout> =
         layout.ok_or("the nodes run another version of Quorate: use their binary")?;
@@ -56,24 +54,6 @@ pub(super) fn status(mut cluster: Cluster, as_json: bool, lists_all: bool) -> Re
         HealthLevel::Healthy => Ok(()),
         _ => Err("the cluster is not healthy".into()),
     }
-}
-
-/// Checks that the responding process is the expected node, and has the same list of nodes.
-/// Otherwise the sentence would describe another cluster, or only a part of this one.
-fn check_identity(cluster: &Cluster, node: &Node) -> Result<(), String> {
-    let Some(status) = &node.status else { return Ok(()) };
-    let describe = |id: u64, name: &str, members: BTreeSet<u16>| {
-        format!("node {id} of cluster '{name}' with {}", numbered("node", members))
-    };
-    let members = cluster.nodes.iter().map(|one| one.id);
-    let expected = describe(node.id.into(), &cluster.name, members.collect());
-    let members = array(&status["nodes"]).map(|one| number(&one["id"]) as u16);
-    let found = describe(number(&status["node"]), &text(&status["cluster"]), members.collect());
-    if found == expected {
-        return Ok(());
-    }
-    let Node { host, http, .. } = node;
-    Err(format!("{host}:{http} is {found}, not {expected}: check the configuration file"))
 }
 
 /// Extracts the facts that decide the cluster's health from a node's status.
@@ -330,19 +310,6 @@ mod tests {
             "3      up           1,000",
         ];
         assert_eq!(align("NODE STATE >KEYS", rows), lines.join("\n"));
-    }
-
-    #[test]
-    fn node_of_another_cluster_is_rejected() {
-        let check = |id: u16, name: &str, members: Json| {
-            let status = Some(json!({ "node": id, "cluster": name, "nodes": members }));
-            let node = Node { id: 1, status, ..Node::default() };
-            check_identity(&Cluster { name: "shop".into(), nodes: vec![node.clone()] }, &node)
-        };
-        assert_eq!(check(1, "shop", json!([{ "id": 1 }])), Ok(()));
-        assert!(check(2, "shop", json!([{ "id": 1 }])).is_err());
-        assert!(check(1, "test", json!([{ "id": 1 }])).is_err());
-        assert!(check(1, "shop", json!([{ "id": 1 }, { "id": 2 }])).is_err());
     }
 
     #[test]
