@@ -52,7 +52,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 
 /// The maximum number of concurrent connections. The API is meant for operators and tools, not for
@@ -140,7 +140,9 @@ pub async fn serve(
     }
     let held = BodyBudget::new(catalog.held_bytes_max);
     let sessions = SessionPermits::new();
-    let site = HttpState { node_requests, held, sessions, catalog: Arc::new(catalog) };
+    let key_requests = Arc::new(Semaphore::new(connections_max - connections_max / 4));
+    let site =
+        HttpState { node_requests, held, sessions, key_requests, catalog: Arc::new(catalog) };
     let router = router.fallback(not_found).method_not_allowed_fallback(not_allowed);
     let router = router
         .layer(axum::middleware::from_fn_with_state(site.clone(), admission::admit))
@@ -156,6 +158,9 @@ struct HttpState {
     catalog: Arc<Catalog>,
     held: BodyBudget,
     sessions: SessionPermits,
+    /// One permit for each request that may access keys or the console. The other connections stay
+    /// available for health checks and metrics.
+    key_requests: Arc<Semaphore>,
 }
 
 impl FromRef<HttpState> for mpsc::Sender<NodeRequest> {
@@ -560,6 +565,33 @@ mod tests {
                 while get(address, "/nothing").await == overloaded {
                     tokio::task::yield_now().await;
                 }
+            },
+        );
+    }
+
+    #[test]
+    fn slow_requests_for_keys_leave_connections_for_other_requests() {
+        let mut waiting = Vec::new();
+        let (sender, mut receiver) = mpsc::unbounded_channel();
+        with_node(
+            |request| match request {
+                NodeRequest::Status(reply) => drop(reply.send(json!({}))),
+                request => {
+                    waiting.push(request);
+                    let _ = sender.send(());
+                }
+            },
+            async |address| {
+                let mut busy = Vec::new();
+                for _ in 0..CONNECTIONS_MAX / 4 * 3 {
+                    let mut stream = TcpStream::connect(address).await.expect("connects");
+                    let request = b"GET /get?key=k HTTP/1.1\r\nhost: x\r\n\r\n";
+                    stream.write_all(request).await.expect("writes");
+                    receiver.recv().await.expect("the node receives a request");
+                    busy.push(stream);
+                }
+                assert_eq!(get(address, "/get?key=k").await.0, "503 Service Unavailable");
+                assert_eq!(get(address, "/status").await.0, "200 OK");
             },
         );
     }

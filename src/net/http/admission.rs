@@ -147,6 +147,11 @@ pub(super) async fn admit(
              or an IP address",
         ));
     }
+    let permit = is_for_keys.then(|| site.key_requests.try_acquire()).transpose();
+    let _permit = permit.map_err(|_| {
+        let text = "too many requests for keys are in progress: retry later";
+        HttpError::new(StatusCode::SERVICE_UNAVAILABLE, text)
+    })?;
     is_busy.store(true, Ordering::Relaxed);
     is_admitted.store(true, Ordering::Relaxed);
     request.extensions_mut().insert(caller);
