@@ -164,7 +164,9 @@ fn real_servers_load_every_type_and_encoding() {
     assert_moves(&["RPUSH", "l", "1", &short, &long, "b"], "LRANGE l 0 -1", &all);
     let own = [("redis-7.0", REDIS_7), ("redis-8.8", REDIS_8), ("valkey-9.1", VALKEY)];
     assert_moves(&["XADD", "s", "1-1", &short, &long], "XRANGE s - +", &own);
-    let (_, _, err) = admin(&cluster, &["export", "--force", fetched.to_str().unwrap()]);
+    let refused = fetched.with_file_name("refused.rdb");
+    let (code, _, err) = admin(&cluster, &["export", "--accept-loss", refused.to_str().unwrap()]);
+    assert!(code == Some(1) && err.contains("with --target\n") && !refused.exists(), "{err}");
     assert!(err.contains("(\"s\" in table 0): Redis 8.8, Valkey 9.1 and later crash"), "{err}");
     // Without a target, each server either reads the stream or rejects it.
     run_all(&mut client, &["XGROUP CREATE s g 0", "XREADGROUP GROUP g c STREAMS s >"]);

@@ -229,6 +229,11 @@ impl Loss {
     pub fn needs_consent(&self) -> bool {
         matches!(self.kind, LossKind::FieldExpiry | LossKind::Siblings)
     }
+
+    /// Returns whether the file crashes some servers that are newer than its target.
+    pub fn crashes_newer_servers(&self) -> bool {
+        self.kind == LossKind::Portability
+    }
 }
 
 impl fmt::Display for Loss {

@@ -26,9 +26,9 @@ use tempfile::NamedTempFile;
 pub(super) struct ExportArgs {
     /// RDB file to create
     file: PathBuf,
-    /// Oldest server that must load the file; Valkey also loads redis-7.0
-    #[arg(long, value_name = "SERVER", default_value = "redis-7.0", value_parser = target_parser())]
-    target: RdbTarget,
+    /// Oldest server that must load the file; Valkey also loads the default, redis-7.0
+    #[arg(long, value_name = "SERVER", value_parser = target_parser())]
+    target: Option<RdbTarget>,
     /// Write the file even if the target cannot represent some data, such as field expiry
     #[arg(long)]
     accept_loss: bool,
@@ -51,7 +51,7 @@ fn target_parser() -> impl TypedValueParser<Value = RdbTarget> {
 
 /// Exports the cluster.
 pub(super) fn run(cluster: &Cluster, args: &ExportArgs) -> Result<(), String> {
-    let (path, target) = (args.file.display(), args.target);
+    let (path, target) = (args.file.display(), args.target());
     match args.file.symlink_metadata() {
         Ok(found) if !found.is_file() => return Err(format!("{path} is not a regular file")),
         Ok(_) if !args.force => return Err(format!("{path} exists: use --force to replace it")),
@@ -64,6 +64,12 @@ pub(super) fn run(cluster: &Cluster, args: &ExportArgs) -> Result<(), String> {
     for loss in export.losses() {
         let label = if loss.needs_consent() { "data loss" } else { "note" };
         output::eprint_line(&format!("{label}: {target} {loss}"));
+    }
+    if args.target.is_none() && export.losses().any(Loss::crashes_newer_servers) {
+        return Err(format!(
+            "{path} was not written, because it could crash the server that loads it: choose that \
+             server's version with --target"
+        ));
     }
     if export.losses().any(Loss::needs_consent) && !args.accept_loss {
         return Err(format!(
@@ -87,7 +93,7 @@ fn convert(
     let libraries = libraries.map_err(|error| format!("functions: {error}"))?;
     let keys = images.iter().map(|image| image.keys).sum();
     let source = ExportSource { images, libraries, created: wall_clock() };
-    let (mut export, mut chunk) = (Export::new(source, args.target), Vec::new());
+    let (mut export, mut chunk) = (Export::new(source, args.target()), Vec::new());
     let progress = Progress::new("exporting", Unit::Keys, Some(keys));
     loop {
         match export.step(&chunk, clocks().mono)? {
@@ -110,6 +116,10 @@ fn convert(
 }
 
 impl ExportArgs {
+    fn target(&self) -> RdbTarget {
+        self.target.unwrap_or(RdbTarget::Redis70)
+    }
+
     fn directory(&self) -> &Path {
         self.file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
     }
