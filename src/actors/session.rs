@@ -202,6 +202,8 @@ struct State {
     info_changed: bool,
     /// The commands queued since `MULTI`.
     queue: Option<Queue>,
+    /// The round in which the last `MULTI` ran.
+    multi_round: u64,
     watching: WatchedKeys,
     /// The client's permissions.
     guard: Guard,
@@ -310,6 +312,7 @@ impl Session {
                 client,
                 info_changed: false,
                 queue: None,
+                multi_round: 0,
                 watching: WatchedKeys::default(),
                 guard: Guard::default(),
                 entry: entry.clone(),

@@ -144,17 +144,42 @@ fn follower_that_is_short_of_memory_stops_the_leaders_writes() {
 fn burst_of_large_writes_fits_in_a_small_node_and_a_stalled_one_blocks_nobody() {
     let cluster = Cluster::start_with("process_memory: 256mb\n");
     let value = "x".repeat(1_000_000);
-    // This request alone takes the whole budget, and never ends.
-    let mut stalled = dial(cluster.ports(1).client);
-    stalled.write_all(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9000000\r\nx").unwrap();
+    // Each of these requests alone needs the whole budget, and never ends. If each kept its share
+    // until the share expired, the other clients would time out.
+    let stall = |_| {
+        let mut stalled = dial(cluster.ports(1).client);
+        stalled.write_all(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9000000\r\n").unwrap();
+        stalled.write_all(&value.as_bytes()[..17_000]).unwrap();
+        stalled
+    };
+    let mut stalled: Vec<_> = (0..TIMEOUT.as_secs() * 5).map(stall).collect();
 
+    // The three forms of a large request: one value, many arguments, and pipelined transactions.
     let mut clients: Vec<Client> = (0..96).map(|_| cluster.connect(1)).collect();
+    stalled.iter_mut().for_each(|stalled| stalled.write_all(b"x").unwrap());
+    let bulk = |bytes: usize| format!("${bytes}\r\n{}\r\n", &value[..bytes]);
+    let many = format!("*501\r\n$4\r\nMSET\r\n{}", (bulk(1) + &bulk(4_000)).repeat(250));
+    let set = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n{}", bulk(500_000));
+    let transactions = format!("MULTI\r\n{set}EXEC\r\n").repeat(3);
     std::thread::scope(|scope| {
         for (number, client) in clients.iter_mut().enumerate() {
             let request = ["SET".into(), format!("k{}", number % 8), value.clone()];
             scope.spawn(move || assert_eq!(show(&client.query(&request)), "OK"));
         }
     });
+    let committed = "+OK\r\n+QUEUED\r\n*1\r\n+OK\r\n".repeat(3);
+    for (clients, request, expected) in [(200, &many, "+OK\r\n"), (64, &transactions, &committed)] {
+        std::thread::scope(|scope| {
+            for mut client in (0..clients).map(|_| dial(cluster.ports(1).client)) {
+                scope.spawn(move || {
+                    client.write_all(request.as_bytes()).unwrap();
+                    let mut reply = vec![0; expected.len()];
+                    client.read_exact(&mut reply).unwrap();
+                    assert_eq!(String::from_utf8_lossy(&reply), expected);
+                });
+            }
+        });
+    }
     for id in cluster.ids() {
         assert!(!cluster.log(id).contains("memory alarm"), "{}", cluster.log(id));
     }

@@ -9,8 +9,8 @@
 //! their bytes in the kernel's socket buffers. Small requests never wait: a deep pipeline of them
 //! is read in large pieces if a share is free, and otherwise in ordinary ones.
 //!
-//! A share expires after [`LEASE`], so a slow sender or a request for an unavailable partition
-//! delays other clients only briefly.
+//! A client that sends too slowly loses its share, and waits for another when more input has
+//! arrived. A share also expires after [`LEASE`], for example if a partition is unavailable.
 
 use super::pipeline::HELD_BYTES_MAX;
 use super::{READ_BYTES, Session};
@@ -21,11 +21,19 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// The size in bytes above which a request needs admission. The commands since `MULTI` count as one
 /// request.
-const LARGE_BYTES: usize = 32 << 10;
+const LARGE_BYTES: usize = READ_BYTES;
+
+/// The minimum size in bytes of the next share of a request that has outgrown its share. The size of
+/// a request with many arguments is unknown until its end. With small steps, all such requests would
+/// grow in turn, and be in memory at once.
+const OPEN_ENDED_BYTES: usize = 4 << 20;
+
+/// The average rate at which a client must send to keep its share.
+const BYTES_PER_MS_MIN: u64 = 4 << 10;
 
 /// The size in bytes of the reads from a client that sends more than fits in the ordinary buffer.
 /// Each read becomes one log entry per partition, so a bulk load needs fewer syncs and packets.
@@ -57,6 +65,11 @@ impl RequestBudget {
         RequestBudget { free: Arc::new(Semaphore::new(bytes as usize)), bytes }
     }
 
+    /// Returns whether a share of `share` bytes suffices for a request of `bytes`.
+    fn covers(&self, share: usize, bytes: usize) -> bool {
+        bytes.min(self.bytes as usize) <= share
+    }
+
     /// Waits for a share of `bytes`, or for the whole budget if that is smaller. Dropping the result
     /// returns the share.
     async fn acquire(
@@ -82,9 +95,13 @@ impl RequestBudget {
 /// The share of an admitted request.
 pub(super) struct Admission {
     bytes: usize,
-    /// The number of rounds that the Session had executed before the request.
-    rounds: u64,
-    _share: oneshot::Sender<()>,
+    /// The request's [`Session::request_round`].
+    round: u64,
+    /// The time of admission, and the number of bytes that the Session had received by then.
+    since: Instant,
+    received: u64,
+    /// Closed once the share has expired.
+    share: oneshot::Sender<()>,
 }
 
 impl Session {
@@ -99,19 +116,23 @@ impl Session {
     pub(super) async fn admit(&mut self) {
         let is_deep_pipeline = self.has_filled_input && !self.input.is_empty();
         let read_bytes = if is_deep_pipeline { PIPELINE_READ_BYTES } else { READ_BYTES };
-        let (mut bytes, rounds) =
-            (self.request_bytes().max(read_bytes), self.state.client.usage.rounds);
+        let (mut bytes, round) = (self.request_bytes().max(read_bytes), self.request_round());
         if let Some(admission) = self.admission.take() {
-            if admission.rounds != rounds && self.state.queue.is_none() {
+            if admission.round != round {
                 // Large buffers exist only under admission.
                 self.input.shrink_to(READ_BYTES);
                 self.gathered.in_flight = InFlight::new(self.in_flight.len(), HELD_BYTES_MAX);
-            } else if bytes <= admission.bytes {
+            } else if !self.worker.setup.request_budget.covers(admission.bytes, bytes) {
+                bytes = bytes.max(2 * admission.bytes).max(OPEN_ENDED_BYTES);
+            } else if self.keeps_pace(&admission).await {
                 self.admission = Some(admission);
                 return;
             } else {
-                // The size of a request with many arguments is unknown until its end.
-                bytes = bytes.max(2 * admission.bytes);
+                bytes = bytes.max(admission.bytes);
+                // Growing the buffer later would copy its unused part too, and make it resident.
+                if self.input.len() < self.input.capacity() / 4 {
+                    self.input.shrink_to(READ_BYTES);
+                }
             }
         }
         // Before login, requests are short and are never copied.
@@ -119,6 +140,11 @@ impl Session {
             return;
         }
         let (worker, is_large) = (self.worker.clone(), self.request_bytes() > LARGE_BYTES);
+        if is_large {
+            // An option or `EXEC` after a large value must not need another share.
+            bytes = bytes.max(self.request_bytes() + LARGE_BYTES);
+            self.await_input().await;
+        }
         let is_alarmed = move || worker.router.memory_alarm.is_raised((worker.setup.clock)().mono);
         let gives_up = poll_fn(|context| match !is_large || self.entry.signal.poll(context) {
             true => Poll::Ready(()),
@@ -126,11 +152,41 @@ impl Session {
         });
         tokio::select! {
             biased;
-            _share = self.worker.setup.request_budget.acquire(bytes, is_alarmed) => {
-                self.admission = Some(Admission { bytes, rounds, _share });
+            share = self.worker.setup.request_budget.acquire(bytes, is_alarmed) => {
+                let (since, received) = (Instant::now(), self.state.client.usage.received);
+                self.admission = Some(Admission { bytes, round, since, received, share });
                 self.input.reserve_exact(read_bytes.saturating_sub(self.input.len()));
             }
             () = gives_up => {}
+        }
+    }
+
+    /// Waits for more of an admitted request. Returns false if the client is too slow to keep its
+    /// share, or if the share has expired.
+    async fn keeps_pace(&mut self, admission: &Admission) -> bool {
+        let received = self.state.client.usage.received - admission.received;
+        let allowance = Duration::from_millis(received / BYTES_PER_MS_MIN);
+        timeout_at(admission.since + allowance, self.await_input()).await.is_ok()
+            && !admission.share.is_closed()
+    }
+
+    /// Waits until a read would not block, or the Session must close.
+    async fn await_input(&mut self) {
+        self.update_info();
+        self.entry.awaits_request.set(true);
+        poll_fn(|context| match self.entry.signal.poll(context) {
+            true => Poll::Ready(()),
+            false => self.stream.poll_input(context).map(drop),
+        })
+        .await;
+        self.entry.awaits_request.set(false);
+    }
+
+    /// Returns a number that changes when the incomplete request has been executed.
+    fn request_round(&self) -> u64 {
+        match self.state.queue {
+            Some(_) => self.state.multi_round,
+            None => self.state.client.usage.rounds,
         }
     }
 

@@ -224,6 +224,7 @@ pub(super) fn control_transaction(
         Control::Multi if state.queue.is_some() => reply.error("ERR MULTI calls can not be nested"),
         Control::Multi => {
             state.queue = Some(Queue::default());
+            state.multi_round = state.client.usage.rounds;
             reply.ok();
         }
         Control::Discard if state.queue.is_none() => reply.error("ERR DISCARD without MULTI"),
