@@ -108,6 +108,11 @@ const UNSUPPORTED_FORMATS: [&str; 3] = ["1", "2", "3"];
 const IDENTITY: &str = "identity";
 /// An empty file that marks the directory as a stale copy. The node does not start while it exists.
 const STALE: &str = "stale";
+/// One node with the directory of another cluster of the same name can make all intact directories
+/// appear stale. Replacing them would lose the cluster's data.
+const STALE_REMEDY: &str = "if a majority of the nodes is healthy, move it away and restart the \
+    node to rejoin with new replicas; otherwise keep it, because another node may have started \
+    with the wrong directory, and see \"Replace a data directory\" in the runbooks";
 /// The number of earlier incarnations that the identity file keeps.
 const PAST_INCARNATIONS_MAX: usize = 64;
 const LOCK: &str = "lock";
@@ -366,8 +371,7 @@ impl<D: Disk> Directory<D> {
             };
             return Err(Error::Directory(format!(
                 "data directory {shown} of {owner} is a stale copy (its {counter} is {own}, but \
-                 node {by} has seen {newer}); move it away and restart the node to rejoin with \
-                 new replicas"
+                 node {by} has seen {newer}); {STALE_REMEDY}"
             )));
         }
         let late = seen.generation > self.latest_replica();
@@ -492,8 +496,7 @@ fn load<D: Disk>(
     let is_new = !names.iter().any(|name| name == IDENTITY);
     if names.iter().any(|name| name == STALE) {
         return Err(Error::Directory(format!(
-            "data directory {shown} is a stale copy (see its file `{STALE}`); move it away and \
-             restart the node to rejoin with new replicas"
+            "data directory {shown} is a stale copy (see its file `{STALE}`); {STALE_REMEDY}"
         )));
     }
     let layout: Vec<(String, String)> =

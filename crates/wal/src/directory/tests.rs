@@ -332,6 +332,7 @@ fn new_directory_bumps_incarnation_and_old_copy_is_rejected() {
     let refused = directory.bump_incarnation(NodeId(1), seen(600, 1)).expect_err("a stale copy");
     let text = refused.to_string();
     assert!(text.contains("node 1 has seen") && text.contains("600"), "{text}");
+    assert!(text.contains("otherwise keep it"), "the peer may have the wrong directory: {text}");
 }
 
 #[test]
