@@ -330,7 +330,7 @@ impl Cluster {
             None => Cluster::from_config(admin)?,
         };
         cluster.refresh_statuses();
-        cluster.nodes.iter().try_for_each(|node| cluster.check_identity(node))?;
+        cluster.exclude_foreign_nodes()?;
         match cluster.nodes.iter().any(|node| node.status.is_some()) {
             true => {
                 cluster
@@ -352,6 +352,24 @@ impl Cluster {
                 }))
             }
         }
+    }
+
+    /// Treats the nodes that fail [`Cluster::check_identity`] as down. Fails unless they are a
+    /// minority of the responding nodes, because the file then describes another cluster.
+    fn exclude_foreign_nodes(&mut self) -> Result<(), String> {
+        let checks: Vec<_> = self.nodes.iter().map(|node| self.check_identity(node)).collect();
+        let responding = self.nodes.iter().filter(|node| node.status.is_some()).count();
+        let is_minority = 2 * checks.iter().filter(|check| check.is_err()).count() < responding;
+        for (node, check) in self.nodes.iter_mut().zip(checks) {
+            let Err(problem) = check else { continue };
+            if !is_minority {
+                return Err(problem);
+            }
+            output::eprint_line(&format!("warning: {problem}"));
+            // No later request may reach that process.
+            (node.status, node.client, node.http) = (None, 0, 0);
+        }
+        Ok(())
     }
 
     /// Checks that the responding process is the expected node, and has the same list of nodes.
@@ -612,6 +630,23 @@ fn fetch_status(node: &Node) -> std::io::Result<Json> {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn minority_of_foreign_nodes_counts_as_down() {
+        let ports = |names: [&str; 3]| {
+            let members = json!([{ "id": 1 }, { "id": 2 }, { "id": 3 }]);
+            let node = |(id, name): (u16, &str)| {
+                let status = Some(json!({ "node": id, "cluster": name, "nodes": members }));
+                Node { id, client: 7000 + id, status, ..Node::default() }
+            };
+            let nodes = (1..).zip(names).map(node).collect();
+            let mut cluster = Cluster { name: "shop".into(), nodes };
+            cluster.exclude_foreign_nodes().ok()?;
+            Some(cluster.nodes.iter().map(|node| node.client).collect::<Vec<_>>())
+        };
+        assert_eq!(ports(["shop", "test", "shop"]), Some(vec![7001, 0, 7003]));
+        assert_eq!(ports(["shop", "test", "test"]), None);
+    }
 
     #[test]
     fn node_of_another_cluster_is_rejected() {
