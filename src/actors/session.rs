@@ -492,7 +492,10 @@ impl Session {
                 self.input = Vec::new();
             }
         }
-        self.input.reserve(missing_bytes.clamp(least, GATHER_BYTES_MAX));
+        // Growing the buffer copies its unused part too, and makes it resident.
+        if self.input.capacity() - self.input.len() < 4 * READ_BYTES {
+            self.input.reserve(missing_bytes.clamp(least, GATHER_BYTES_MAX));
+        }
         let Session { stream, input, entry, .. } = self;
         entry.awaits_request.set(true);
         let read = poll_fn(|context| {

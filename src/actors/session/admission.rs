@@ -129,10 +129,6 @@ impl Session {
                 return;
             } else {
                 bytes = bytes.max(admission.bytes);
-                // Growing the buffer later would copy its unused part too, and make it resident.
-                if self.input.len() < self.input.capacity() / 4 {
-                    self.input.shrink_to(READ_BYTES);
-                }
             }
         }
         // Before login, requests are short and are never copied.
