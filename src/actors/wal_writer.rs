@@ -319,11 +319,15 @@ impl WalWriter {
 
     /// Syncs the log, and records the duration if there was anything to sync.
     fn timed_sync(&mut self) -> Result<()> {
-        let (syncs, begun) = (self.log.usage().syncs, Instant::now());
+        let (syncs, begun) = (self.log.syncs(), Instant::now());
         self.log.sync()?;
         let took = begun.elapsed();
-        if self.log.usage().syncs > syncs {
-            self.counts.sync_durations.send_modify(|durations| durations.record(took, 1));
+        if self.log.syncs() > syncs {
+            // The reader samples the value, so a notification would be wasted.
+            self.counts.sync_durations.send_if_modified(|durations| {
+                durations.record(took, 1);
+                false
+            });
         }
         Ok(())
     }

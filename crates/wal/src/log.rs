@@ -467,6 +467,11 @@ impl<D: Disk> SegmentLog<D> {
         }
     }
 
+    /// Returns the number of syncs so far, which is cheaper than [`SegmentLog::usage`].
+    pub fn syncs(&self) -> u64 {
+        self.usage.syncs
+    }
+
     fn usable(&self) -> Result<()> {
         match &self.broken {
             None => Ok(()),
