@@ -185,7 +185,15 @@ impl TestPartition {
         };
         let Some(original) = original else { return };
         let mutated = sealed(mutation.apply(&original[..original.len() - 10]), 12);
-        if self.run(&[name, b"mutated", b"0", &mutated]) == OK {
+        if self.run(&[name, b"mutated", b"0", &mutated]) != OK {
+            return;
+        }
+        // A native payload may hold a score of -0, as backups of earlier builds do. `RESTORE` turns
+        // it into 0 by design, so such a value is outside the invariant.
+        let scores = self.run_line("zrange mutated 0 -1 withscores");
+        if scores.split("\r\n").skip(4).step_by(4).any(|score| score == "-0") {
+            self.run_line("del mutated");
+        } else {
             self.run(&[&b"rename"[..], b"mutated", key]);
         }
     }
@@ -386,6 +394,16 @@ fn every_write_command_is_generated() {
             && !exempt.contains(&spec.name);
         assert!(!needs_template || templates.iter().any(|line| line.starts_with(&name)), "{name}");
     }
+}
+
+#[test]
+fn mutation_to_a_score_of_minus_zero_is_discarded() {
+    let mut partition = TestPartition::new(None);
+    partition.run_line("zadd z 1.5 ");
+    let mutation = PayloadMutation { at: 36, number: (-0.0_f64).to_bits(), form: 2 };
+    partition.restore_mutated(b"z", true, mutation);
+    assert_eq!(partition.run_line("zscore z "), "$3\r\n1.5\r\n");
+    partition.assert_survives();
 }
 
 #[test]
