@@ -31,7 +31,7 @@ fn every_command_and_setting_is_supported_or_names_an_alternative() {
         assert!(settings.len() > 150);
         settings.retain(|name, value| {
             let result = Settings::default().validate(&[(name.as_bytes(), value.as_bytes())]);
-            result.is_err_and(|error| error.starts_with(b"ERR Unknown option"))
+            result.is_err_and(|error| error.as_ref().starts_with(b"ERR Unknown option"))
         });
         assert!(settings.is_empty(), "unknown settings of {program}: {settings:?}");
     }

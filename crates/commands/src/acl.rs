@@ -3,6 +3,7 @@
 
 use super::argv::Argv;
 use super::client::{Client, SessionAction};
+use super::error::SYNTAX;
 use super::reply::Reply;
 use super::spec::{ADMIN, CommandGroup, Doc, LOADING, NO_KEYS, NOSCRIPT, Run, STALE, Spec};
 use super::stats::NodeStats;
@@ -103,7 +104,7 @@ impl AclCommand {
     pub fn check_arity(self, argv: Argv<'_>, reply: &mut Reply<'_>) -> bool {
         match self {
             _ if argv.len() <= 3 => return true,
-            AclCommand::Auth => reply.error(super::SYNTAX),
+            AclCommand::Auth => reply.error(&SYNTAX),
             AclCommand::GeneratePassword
             | AclCommand::Log
             | AclCommand::Query(AclQuery::Categories) => {

@@ -1,7 +1,9 @@
 //! Operator commands, such as `TIME`, `MEMORY`, `MONITOR`, `SHUTDOWN` and `WAIT`.
 
 use super::argv::{Argv, ArgvBuf};
+use super::call::Call;
 use super::client::{Client, SessionAction};
+use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::node_query::{NodeQuery, NodeReplyFormat, ShutdownMode, WorkerRequest};
 use super::reply::Reply;
 use super::spec::{
@@ -9,7 +11,7 @@ use super::spec::{
     LOADING, NO_KEYS, NO_MULTI, NOSCRIPT, READONLY, Run, STALE, Spec, Split, data,
 };
 use super::stats::{NodeStats, REDIS_VERSION};
-use super::{Call, NOT_AN_INTEGER, SYNTAX, unsupported};
+use super::{codes, unsupported};
 use quorate_store::number::parse_int;
 
 const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
@@ -55,7 +57,7 @@ const MEMORY: &[Spec] = &[
         doc: doc("4.0.0", "Returns the free memory that this node's workers cache to the operating system.", "") },
     Spec { name: "stats", arity: 2, flags: 0, keys: NO_KEYS, run: Run::Node(memory_stats),
         doc: doc("4.0.0", "Returns the memory usage of this node's tables.", "") },
-    Spec { name: "usage", arity: -3, flags: READONLY, keys: SECOND, run: data(90, memory_usage, Split::Single),
+    Spec { name: "usage", arity: -3, flags: READONLY, keys: SECOND, run: data(codes::MEMORY_USAGE, memory_usage, Split::Single),
         doc: doc("4.0.0", "Returns the memory usage of a key and its value.", "key [SAMPLES count]") },
 ];
 
@@ -93,7 +95,7 @@ fn no_modules(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>)
 fn lolwut(_: &mut Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
     let has_version = argv.len() >= 3 && argv.get(1).eq_ignore_ascii_case(b"version");
     if has_version && parse_int(argv.get(2)).is_none() {
-        reply.error(NOT_AN_INTEGER);
+        reply.error(&NOT_AN_INTEGER);
     } else {
         let version = env!("CARGO_PKG_VERSION");
         let text = format!("Quorate {version}, compatible with Redis ver. {REDIS_VERSION}\n");
@@ -123,7 +125,7 @@ fn shutdown(
     }
     if !argv.from(1).all(is_known) || no_save && save || abort && (no_save || save || now || force)
     {
-        reply.error(SYNTAX);
+        reply.error(&SYNTAX);
         return None;
     }
     let unlogged = stats.unlogged_tables();
@@ -165,8 +167,8 @@ fn wait(
     reply: &mut Reply<'_>,
 ) -> SessionAction {
     match (parse_int(argv.get(1)), timeout(argv.get(2))) {
-        (None, _) => reply.error(NOT_AN_INTEGER),
-        (_, Err(error)) => reply.error(error),
+        (None, _) => reply.error(&NOT_AN_INTEGER),
+        (_, Err(error)) => reply.error(&error),
         (Some(_), Ok(())) => {
             reply.int(client.written.guarantee(client.table, stats).followers.into());
         }
@@ -174,10 +176,10 @@ fn wait(
     SessionAction::Continue
 }
 
-fn timeout(arg: &[u8]) -> Result<(), &'static str> {
+fn timeout(arg: &[u8]) -> CommandResult {
     match parse_int(arg) {
-        None => Err("ERR timeout is not an integer or out of range"),
-        Some(..0) => Err("ERR timeout is negative"),
+        None => Err("ERR timeout is not an integer or out of range".into()),
+        Some(..0) => Err("ERR timeout is negative".into()),
         Some(0..) => Ok(()),
     }
 }
@@ -194,13 +196,13 @@ fn wait_aof(
     let guarantee = client.written.guarantee(client.table, stats);
     let counts = [parse_int(argv.get(1)), parse_int(argv.get(2))];
     match (counts, timeout(argv.get(3))) {
-        ([None, _], _) => reply.error(NOT_AN_INTEGER),
+        ([None, _], _) => reply.error(&NOT_AN_INTEGER),
         ([Some(local), _], _) if !(0..=1).contains(&local) => {
             reply.error("ERR value is out of range, value must between 0 and 1");
         }
-        ([_, None], _) => reply.error(NOT_AN_INTEGER),
+        ([_, None], _) => reply.error(&NOT_AN_INTEGER),
         ([_, Some(..0)], _) => reply.error("ERR value is out of range, must be positive"),
-        (_, Err(error)) => reply.error(error),
+        (_, Err(error)) => reply.error(&error),
         ([Some(1), _], _) if !guarantee.is_logged => reply
             .error("ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled."),
         (_, Ok(())) => {
@@ -237,7 +239,7 @@ fn debug(_: &Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> Op
                     NodeReplyFormat::Ok,
                 ));
             }
-            None => reply.error(NOT_AN_INTEGER),
+            None => reply.error(&NOT_AN_INTEGER),
         },
         () => match unsupported::debug(name) {
             Some(error) => reply.error(&error),
@@ -266,15 +268,15 @@ fn debug_help(reply: &mut Reply<'_>) {
     lines.iter().for_each(|line| reply.simple(line));
 }
 
-fn memory_usage(call: &mut Call<'_>) {
+fn memory_usage(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     // `SAMPLES` is validated but ignored: an item's size is known without sampling.
     for at in (2..args.len()).step_by(2) {
         let samples = args.get(at).eq_ignore_ascii_case(b"samples") && at + 1 < args.len();
         match parse_int(args.get(at + 1)) {
-            _ if !samples => return call.reply.error(SYNTAX),
-            None => return call.reply.error(NOT_AN_INTEGER),
-            Some(..0) => return call.reply.error(SYNTAX),
+            _ if !samples => return Err(SYNTAX),
+            None => return Err(NOT_AN_INTEGER),
+            Some(..0) => return Err(SYNTAX),
             Some(0..) => {}
         }
     }
@@ -283,6 +285,7 @@ fn memory_usage(call: &mut Call<'_>) {
         Some(bytes) => call.reply.count(bytes + SLOT_BYTES),
         None => call.reply.nil(),
     }
+    Ok(())
 }
 
 /// The per-key overhead of a hash table in bytes, which `MEMORY USAGE` adds to the size of the item

@@ -1,15 +1,17 @@
 //! Bitmap commands, which treat a string as an array of bits. Bit 0 is the most significant bit of
 //! the first byte.
 
+use super::call::{Call, VALUE_BYTES_MAX};
+use super::codes;
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::spec::{
     CommandGroup, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, Keys, READONLY, SCANS_VALUES, Spec, Split,
     WRITE, data,
 };
-use super::{Call, NOT_AN_INTEGER, SYNTAX, VALUE_BYTES_MAX, WRONG_TYPE};
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::tables::{Encoding, Expires};
-use quorate_store::value::{Value, WrongType};
+use quorate_store::value::Value;
 
 const fn doc(
     since: &'static str,
@@ -25,27 +27,30 @@ const BITOP_KEYS: Keys = Keys { first: 2, last: -1, step: 1 };
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "bitcount", arity: -2, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(23, bitcount, Split::Single),
+    Spec { name: "bitcount", arity: -2, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(codes::BITCOUNT, bitcount, Split::Single),
         doc: doc("2.6.0", "O(N), where N is the length counted", "Counts the 1 bits in a string or a range of it.", "key [start end [BYTE | BIT]]") },
-    Spec { name: "bitfield", arity: -2, flags: WRITE | DENYOOM | GROWS_VALUES, keys: KEY, run: data(24, bitfield, Split::Single),
+    Spec { name: "bitfield", arity: -2, flags: WRITE | DENYOOM | GROWS_VALUES, keys: KEY, run: data(codes::BITFIELD, bitfield, Split::Single),
         doc: doc("3.2.0", "O(N), where N is the number of subcommands", "Reads and writes integer fields at bit offsets in a string.",
             "key [GET encoding offset | [OVERFLOW WRAP | SAT | FAIL] SET encoding offset value | INCRBY encoding offset increment ...]") },
-    Spec { name: "bitfield_ro", arity: -2, flags: READONLY | FAST, keys: KEY, run: data(25, bitfield_ro, Split::Single),
+    Spec { name: "bitfield_ro", arity: -2, flags: READONLY | FAST, keys: KEY, run: data(codes::BITFIELD_RO, bitfield_ro, Split::Single),
         doc: doc("6.0.0", "O(N), where N is the number of subcommands", "Reads integer fields at bit offsets in a string.", "key [GET encoding offset ...]") },
-    Spec { name: "bitop", arity: -4, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES, keys: BITOP_KEYS, run: data(26, bitop, Split::Gather),
+    Spec { name: "bitop", arity: -4, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES, keys: BITOP_KEYS, run: data(codes::BITOP, bitop, Split::Gather),
         doc: doc("2.6.0", "O(N), where N is the length of the strings", "Applies a bitwise operation to strings and stores the result.", "AND | OR | XOR | NOT | DIFF | DIFF1 | ANDOR | ONE destkey key [key ...]") },
-    Spec { name: "bitpos", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(27, bitpos, Split::Single),
+    Spec { name: "bitpos", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(codes::BITPOS, bitpos, Split::Single),
         doc: doc("2.8.7", "O(N), where N is the length searched", "Returns the position of the first 1 or 0 bit in a string.", "key bit [start [end [BYTE | BIT]]]") },
-    Spec { name: "getbit", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(28, getbit, Split::Single),
+    Spec { name: "getbit", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(codes::GETBIT, getbit, Split::Single),
         doc: doc("2.2.0", "O(1)", "Returns the bit at an offset in a string.", "key offset") },
-    Spec { name: "setbit", arity: 4, flags: WRITE | DENYOOM | GROWS_VALUES, keys: KEY, run: data(29, setbit, Split::Single),
+    Spec { name: "setbit", arity: 4, flags: WRITE | DENYOOM | GROWS_VALUES, keys: KEY, run: data(codes::SETBIT, setbit, Split::Single),
         doc: doc("2.2.0", "O(1)", "Sets the bit at an offset in a string, padding with zero bytes if needed.", "key offset value") },
 ];
 
-const BAD_OFFSET: &str = "ERR bit offset is not an integer or out of range";
-const BAD_BIT: &str = "ERR bit is not an integer or out of range";
-const BAD_TYPE: &str = "ERR Invalid bitfield type. Use something like i16 u8. \
-                        Note that u64 is not supported but i64 is.";
+const BAD_OFFSET: CommandError =
+    CommandError::new(&"ERR bit offset is not an integer or out of range");
+const BAD_BIT: CommandError = CommandError::new(&"ERR bit is not an integer or out of range");
+const BAD_TYPE: CommandError = CommandError::new(
+    &"ERR Invalid bitfield type. Use something like i16 u8. \
+                        Note that u64 is not supported but i64 is.",
+);
 
 /// Parses a bit offset. If `width` is given, `#3` means the offset of the fourth integer of that
 /// width.
@@ -68,14 +73,14 @@ fn put_bit(value: &mut [u8], bit: u64, set: bool) {
     *byte = if set { *byte | mask } else { *byte & !mask };
 }
 
-fn getbit(call: &mut Call<'_>) {
-    let Some(bit) = offset(call.args.get(1), None) else { return call.reply.error(BAD_OFFSET) };
-    let set = match call.get().map(|item| item.value().string()) {
+fn getbit(call: &mut Call<'_>) -> CommandResult {
+    let bit = offset(call.args.get(1), None).ok_or(BAD_OFFSET)?;
+    let set = match call.get() {
         None => false,
-        Some(Ok(value)) => bit_of(value, bit),
-        Some(Err(WrongType)) => return call.reply.error(WRONG_TYPE),
+        Some(item) => bit_of(item.value().string()?, bit),
     };
     call.reply.int(i64::from(set));
+    Ok(())
 }
 
 /// Returns the minimum length in bytes of the value after this `SETBIT` or `BITFIELD`, so that its
@@ -89,14 +94,14 @@ pub(super) fn required_len(args: Args<'_>) -> usize {
     fields(args).map_or(0, |fields| required_len_of(&fields))
 }
 
-fn setbit(call: &mut Call<'_>) {
-    let Some(bit) = offset(call.args.get(1), None) else { return call.reply.error(BAD_OFFSET) };
+fn setbit(call: &mut Call<'_>) -> CommandResult {
+    let bit = offset(call.args.get(1), None).ok_or(BAD_OFFSET)?;
     let set = match call.args.get(2) {
         b"0" => false,
         b"1" => true,
-        _ => return call.reply.error(BAD_BIT),
+        _ => return Err(BAD_BIT),
     };
-    let Some(held) = call.string_len() else { return };
+    let held = call.string_len()?;
     let length = held.max((bit / 8) as usize + 1);
     let key = call.args.get(0);
     // Skip the write if the bit is unchanged, so that `WATCH` does not see a modification.
@@ -105,12 +110,14 @@ fn setbit(call: &mut Call<'_>) {
         && bit_of(value, bit) == set
     {
         call.tables.set_encoding(call.table, call.hash, key, Encoding::Raw);
-        return call.reply.int(i64::from(set));
+        call.reply.int(i64::from(set));
+        return Ok(());
     }
     let value = call.tables.value_mut(call.table, call.hash, key, length);
     let before = bit_of(value, bit);
     put_bit(value, bit, set);
     call.reply.int(i64::from(before));
+    Ok(())
 }
 
 /// Parses the unit of a range: `true` for `BIT`, `false` for `BYTE`, and `None` otherwise.
@@ -152,26 +159,25 @@ fn masked(
     })
 }
 
-fn bitcount(call: &mut Call<'_>) {
+fn bitcount(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let (start, end, bits) = match args.len() {
         1 => (0, -1, false),
         3 | 4 => {
             let (Some(start), Some(end)) = (parse_int(args.get(1)), parse_int(args.get(2))) else {
-                return call.reply.error(NOT_AN_INTEGER);
+                return Err(NOT_AN_INTEGER);
             };
             let bits = if args.len() == 4 { counts_bits(args.get(3)) } else { Some(false) };
-            let Some(bits) = bits else { return call.reply.error(SYNTAX) };
+            let bits = bits.ok_or(SYNTAX)?;
             (start, end, bits)
         }
-        _ => return call.reply.error(SYNTAX),
+        _ => return Err(SYNTAX),
     };
     let item = call.tables.get(call.table, call.hash, args.get(0));
-    let Ok(value) = item.map_or(Ok(&[][..]), |item| item.value().string()) else {
-        return call.reply.error(WRONG_TYPE);
-    };
+    let value = item.map_or(Ok(&[][..]), |item| item.value().string())?;
     if start < 0 && end < 0 && start > end {
-        return call.reply.int(0);
+        call.reply.int(0);
+        return Ok(());
     }
     let range = bits_between(value.len(), start, end, bits);
     let set: i64 = match range.start.is_multiple_of(8) && range.end.is_multiple_of(8) {
@@ -184,38 +190,39 @@ fn bitcount(call: &mut Call<'_>) {
         false => masked(value, range, 0).map(|(_, byte)| i64::from(byte.count_ones())).sum(),
     };
     call.reply.int(set);
+    Ok(())
 }
 
-fn bitpos(call: &mut Call<'_>) {
+fn bitpos(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let set = match parse_int(args.get(1)) {
         Some(0) => false,
         Some(1) => true,
-        Some(_) => return call.reply.error("ERR The bit argument must be 1 or 0."),
-        None => return call.reply.error(NOT_AN_INTEGER),
+        Some(_) => return Err("ERR The bit argument must be 1 or 0.".into()),
+        None => return Err(NOT_AN_INTEGER),
     };
     let (start, end, bits) = match args.len() {
         2 => (0, -1, false),
         3..=5 => {
-            let Some(start) = parse_int(args.get(2)) else {
-                return call.reply.error(NOT_AN_INTEGER);
-            };
+            let start = parse_int(args.get(2)).ok_or(NOT_AN_INTEGER)?;
             let bits = if args.len() == 5 { counts_bits(args.get(4)) } else { Some(false) };
-            let Some(bits) = bits else { return call.reply.error(SYNTAX) };
+            let bits = bits.ok_or(SYNTAX)?;
             let end = if args.len() > 3 { parse_int(args.get(3)) } else { Some(-1) };
-            let Some(end) = end else { return call.reply.error(NOT_AN_INTEGER) };
+            let end = end.ok_or(NOT_AN_INTEGER)?;
             (start, end, bits)
         }
-        _ => return call.reply.error(SYNTAX),
+        _ => return Err(SYNTAX),
     };
     // A missing key counts as an infinite sequence of zeros.
     let Some(item) = call.tables.get(call.table, call.hash, args.get(0)) else {
-        return call.reply.int(if set { -1 } else { 0 });
+        call.reply.int(if set { -1 } else { 0 });
+        return Ok(());
     };
-    let Ok(value) = item.value().string() else { return call.reply.error(WRONG_TYPE) };
+    let value = item.value().string()?;
     let range = bits_between(value.len(), start, end, bits);
     if range.is_empty() {
-        return call.reply.int(-1);
+        call.reply.int(-1);
+        return Ok(());
     }
     let end_given = args.len() > 3;
     // Fill the bits outside the range with the opposite of the searched bit.
@@ -228,6 +235,7 @@ fn bitpos(call: &mut Call<'_>) {
         None => -1,
     };
     call.reply.int(position);
+    Ok(())
 }
 
 /// The bitwise operation of `BITOP`.
@@ -253,7 +261,7 @@ fn fold(result: &mut Vec<u8>, value: &[u8], combine: impl Fn(u8, u8) -> u8) {
     result.iter_mut().zip(value).for_each(|(byte, other)| *byte = combine(*byte, *other));
 }
 
-fn bitop(call: &mut Call<'_>) {
+fn bitop(call: &mut Call<'_>) -> CommandResult {
     use BitOperation::{And, AndOr, Diff, Diff1, Not, One, Or, Xor};
     let args = call.args;
     let is = |name: &[u8]| args.get(0).eq_ignore_ascii_case(name);
@@ -262,21 +270,22 @@ fn bitop(call: &mut Call<'_>) {
         () if is(b"or") => Or,
         () if is(b"xor") => Xor,
         () if is(b"not") => Not,
-        () if call.is_redis_7_0() => return call.reply.error(SYNTAX),
+        () if call.is_redis_7_0() => return Err(SYNTAX),
         () if is(b"diff") => Diff,
         () if is(b"diff1") => Diff1,
         () if is(b"andor") => AndOr,
         () if is(b"one") => One,
-        () => return call.reply.error(SYNTAX),
+        () => return Err(SYNTAX),
     };
     if operation == Not && args.len() != 3 {
-        return call.reply.error("ERR BITOP NOT must be called with a single source key.");
+        return Err("ERR BITOP NOT must be called with a single source key.".into());
     }
     if matches!(operation, Diff | Diff1 | AndOr) && args.len() < 4 {
         let name = args.get(0).to_ascii_uppercase();
         let name = name.escape_ascii();
-        let error = format!("ERR BITOP {name} must be called with at least two source keys.");
-        return call.reply.error(&error);
+        return Err(
+            format!("ERR BITOP {name} must be called with at least two source keys.").into()
+        );
     }
     // For `ONE`, `others` holds the bits that were seen more than once. For `DIFF`, `DIFF1` and
     // `ANDOR`, it holds the union of the sources after the first.
@@ -286,9 +295,7 @@ fn bitop(call: &mut Call<'_>) {
     for (index, count) in call.distinct_keys(2..args.len()) {
         let hash = call.tables.hasher().hash(args.get(index));
         let item = call.tables.get(call.table, hash, args.get(index));
-        let Ok(value) = item.map_or(Ok(&[][..]), |item| item.value().string()) else {
-            return call.reply.error(WRONG_TYPE);
-        };
+        let value = item.map_or(Ok(&[][..]), |item| item.value().string())?;
         shortest = shortest.min(value.len());
         if count > 1 && matches!(operation, Diff | Diff1 | AndOr | One) {
             fold(&mut others, value, |a, b| a | b);
@@ -330,6 +337,7 @@ fn bitop(call: &mut Call<'_>) {
         }
     }
     call.reply.count(result.len());
+    Ok(())
 }
 
 /// The integer type of a `BITFIELD` field: signed with up to 64 bits, or unsigned with up to 63.
@@ -408,7 +416,7 @@ enum Action {
 
 type BitfieldPart = (BitfieldType, u64, Action);
 
-fn fields(args: Args<'_>) -> Result<Vec<BitfieldPart>, &'static str> {
+fn fields(args: Args<'_>) -> CommandResult<Vec<BitfieldPart>> {
     let mut fields = Vec::new();
     let mut overflow = Overflow::Wrap;
     let mut at = 1;
@@ -422,7 +430,7 @@ fn fields(args: Args<'_>) -> Result<Vec<BitfieldPart>, &'static str> {
                 () if arg.eq_ignore_ascii_case(b"wrap") => Overflow::Wrap,
                 () if arg.eq_ignore_ascii_case(b"sat") => Overflow::Saturate,
                 () if arg.eq_ignore_ascii_case(b"fail") => Overflow::Fail,
-                () => return Err("ERR Invalid OVERFLOW type specified"),
+                () => return Err("ERR Invalid OVERFLOW type specified".into()),
             };
             at += 2;
             continue;
@@ -447,22 +455,18 @@ fn fields(args: Args<'_>) -> Result<Vec<BitfieldPart>, &'static str> {
     Ok(fields)
 }
 
-fn bitfield_ro(call: &mut Call<'_>) {
-    let fields = match fields(call.args) {
-        Ok(fields) => fields,
-        Err(error) => return call.reply.error(error),
-    };
+fn bitfield_ro(call: &mut Call<'_>) -> CommandResult {
+    let fields = fields(call.args)?;
     if fields.iter().any(|(.., action)| !matches!(action, Action::Get)) {
-        return call.reply.error("ERR BITFIELD_RO only supports the GET subcommand");
+        return Err("ERR BITFIELD_RO only supports the GET subcommand".into());
     }
     let item = call.tables.get(call.table, call.hash, call.args.get(0));
-    let Ok(value) = item.map_or(Ok(&[][..]), |item| item.value().string()) else {
-        return call.reply.error(WRONG_TYPE);
-    };
+    let value = item.map_or(Ok(&[][..]), |item| item.value().string())?;
     call.reply.array(fields.len());
     for (width, bit, _) in fields {
         call.reply.int(width.read(value, bit));
     }
+    Ok(())
 }
 
 /// Returns the string length in bytes that the written fields need, or 0 if no field is written.
@@ -472,16 +476,13 @@ fn required_len_of(fields: &[BitfieldPart]) -> usize {
     ends.max().unwrap_or(0) as usize
 }
 
-fn bitfield(call: &mut Call<'_>) {
-    let fields = match fields(call.args) {
-        Ok(fields) => fields,
-        Err(error) => return call.reply.error(error),
-    };
+fn bitfield(call: &mut Call<'_>) -> CommandResult {
+    let fields = fields(call.args)?;
     let required_len = required_len_of(&fields);
     if required_len == 0 {
         return bitfield_ro(call);
     }
-    let Some(length) = call.string_len() else { return };
+    let length = call.string_len()?;
     if length >= required_len {
         // Skip the write if no field changes, so that `WATCH` does not see a modification.
         let item = call.tables.get(call.table, call.hash, call.args.get(0));
@@ -503,7 +504,8 @@ fn bitfield(call: &mut Call<'_>) {
                 }
             }
             let key = call.args.get(0);
-            return call.tables.set_encoding(call.table, call.hash, key, Encoding::Raw);
+            call.tables.set_encoding(call.table, call.hash, key, Encoding::Raw);
+            return Ok(());
         }
     }
     let length = length.max(required_len);
@@ -520,6 +522,7 @@ fn bitfield(call: &mut Call<'_>) {
         }
         call.reply.int(if matches!(action, Action::Set(..)) { before } else { after });
     }
+    Ok(())
 }
 
 impl Action {

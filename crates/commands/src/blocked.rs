@@ -34,11 +34,13 @@
 
 use super::argv::{Argv, ArgvBuf};
 use super::blocking::{BlockingArgs, on_one_key, parse_blocking_args};
+use super::codes;
+use super::error::{CommandError, SYNTAX};
 use super::plan::{Plan, ReplyLayout, RoutingContext, all_or_nothing, plan};
 use super::spec::Spec;
 use super::streams::read::XreadRequest;
 use super::waits::{
-    GUARD, KeyStatus, NOT_EMPTY, QueueStep, WaitCondition, decode_condition, parse_wait_reply, push,
+    KeyStatus, NOT_EMPTY, QueueStep, WaitCondition, decode_condition, parse_wait_reply, push,
 };
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_batch::{Batch, OpHead, OpResult, Replies};
@@ -182,7 +184,7 @@ pub enum Pop {
     /// A transaction, which may span several partitions.
     Transaction(TxnRequest, ReplyLayout),
     /// The command is rejected with this error.
-    Rejected(String),
+    Rejected(CommandError),
 }
 
 impl BlockedCall {
@@ -223,7 +225,7 @@ impl BlockedCall {
         let head_of = |arg_index: usize| {
             let key = argv.get(arg_index);
             let (partition, hash) = (place.partition_of(key), place.hasher.hash(key));
-            OpHead { code: GUARD, partition, table: place.table, resp3: false, hash }
+            OpHead { code: codes::GUARD, partition, table: place.table, resp3: false, hash }
         };
         let destination =
             matches!(spec.name, "blmove" | "brpoplpush").then(|| head_of(DESTINATION_WORD));
@@ -596,7 +598,7 @@ impl BlockedCall {
             // key, so no guards are needed.
             Plan::MultiPartition { work, layout } => Pop::Transaction(work, layout),
             Plan::Rejected(error) => Pop::Rejected(error),
-            _ => Pop::Rejected(super::SYNTAX.into()),
+            _ => Pop::Rejected(SYNTAX),
         }
     }
 

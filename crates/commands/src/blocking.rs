@@ -6,6 +6,9 @@
 
 use super::argv::{Argv, ArgvBuf};
 use super::blocked::AWAITED_KEYS_MAX;
+use super::call::Call;
+use super::codes;
+use super::error::{CommandError, CommandResult};
 use super::float::{Float, is_infinite};
 use super::lists::{self, MultiPop, list_end, move_one, pop_some, steps};
 use super::sorted_sets::{self, PopOptions, ScoreEnd, reply_popped};
@@ -13,9 +16,9 @@ use super::spec::{
     BLOCKING, CommandGroup, DENYOOM, Doc, FAST, Keys, MOVABLE_KEYS, NO_KEYS, RETURNS_VALUES, Spec,
     Split, TWO_KEYS, WRITE, counted, counted_keys, data, data_with_keys, in_steps,
 };
-use super::streams::{parse_id, read::XreadRequest};
+use super::streams::parse_id;
+use super::streams::read::XreadRequest;
 use super::waits::WaitCondition;
-use super::{Call, CommandError, CommandResult, fallible};
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::{Batch, OpCode, OpHead};
 use quorate_store::list::ListEnd;
@@ -39,21 +42,21 @@ const POPS_MANY: u32 = WRITE | BLOCKING | MOVABLE_KEYS | RETURNS_VALUES;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "blpop", arity: -3, flags: POPS, keys: KEYS_AND_TIMEOUT, run: in_steps(data(360, fallible!(blpop), Split::Gather), &steps::TAKE_FIRST),
+    Spec { name: "blpop", arity: -3, flags: POPS, keys: KEYS_AND_TIMEOUT, run: in_steps(data(codes::BLPOP, blpop, Split::Gather), &steps::TAKE_FIRST),
         doc: doc(CommandGroup::List, "2.0.0", "Pops the head of the first non-empty list, blocking while all are empty.", "key [key ...] timeout") },
-    Spec { name: "brpop", arity: -3, flags: POPS, keys: KEYS_AND_TIMEOUT, run: in_steps(data(361, fallible!(brpop), Split::Gather), &steps::TAKE_LAST),
+    Spec { name: "brpop", arity: -3, flags: POPS, keys: KEYS_AND_TIMEOUT, run: in_steps(data(codes::BRPOP, brpop, Split::Gather), &steps::TAKE_LAST),
         doc: doc(CommandGroup::List, "2.0.0", "Pops the tail of the first non-empty list, blocking while all are empty.", "key [key ...] timeout") },
-    Spec { name: "blmove", arity: 6, flags: POPS | DENYOOM, keys: TWO_KEYS, run: in_steps(data(362, fallible!(blmove), Split::Gather), &steps::MOVE),
+    Spec { name: "blmove", arity: 6, flags: POPS | DENYOOM, keys: TWO_KEYS, run: in_steps(data(codes::BLMOVE, blmove, Split::Gather), &steps::MOVE),
         doc: doc(CommandGroup::List, "6.2.0", "Moves an element between the ends of two lists, blocking while the source is empty.", "source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout") },
-    Spec { name: "brpoplpush", arity: 4, flags: POPS | DENYOOM, keys: TWO_KEYS, run: in_steps(data(363, fallible!(brpoplpush), Split::Gather), &steps::POP_AND_PUSH),
+    Spec { name: "brpoplpush", arity: 4, flags: POPS | DENYOOM, keys: TWO_KEYS, run: in_steps(data(codes::BRPOPLPUSH, brpoplpush, Split::Gather), &steps::POP_AND_PUSH),
         doc: doc(CommandGroup::List, "2.2.0", "Moves the tail of one list to the head of another, blocking while the source is empty.", "source destination timeout") },
-    Spec { name: "blmpop", arity: -5, flags: POPS_MANY, keys: NO_KEYS, run: in_steps(data_with_keys(364, fallible!(blmpop), Split::Gather, counted::<1>), &steps::POP_FIRST_BLOCKING),
+    Spec { name: "blmpop", arity: -5, flags: POPS_MANY, keys: NO_KEYS, run: in_steps(data_with_keys(codes::BLMPOP, blmpop, Split::Gather, counted::<1>), &steps::POP_FIRST_BLOCKING),
         doc: doc(CommandGroup::List, "7.0.0", "Pops elements from the first non-empty list, blocking while all are empty.", "timeout numkeys key [key ...] <LEFT | RIGHT> [COUNT count]") },
-    Spec { name: "bzpopmin", arity: -3, flags: POPS | FAST, keys: KEYS_AND_TIMEOUT, run: data(365, fallible!(bzpopmin), Split::Gather),
+    Spec { name: "bzpopmin", arity: -3, flags: POPS | FAST, keys: KEYS_AND_TIMEOUT, run: data(codes::BZPOPMIN, bzpopmin, Split::Gather),
         doc: doc(CommandGroup::SortedSet, "5.0.0", "Pops the lowest-scoring member of the first non-empty sorted set, blocking while all are empty.", "key [key ...] timeout") },
-    Spec { name: "bzpopmax", arity: -3, flags: POPS | FAST, keys: KEYS_AND_TIMEOUT, run: data(366, fallible!(bzpopmax), Split::Gather),
+    Spec { name: "bzpopmax", arity: -3, flags: POPS | FAST, keys: KEYS_AND_TIMEOUT, run: data(codes::BZPOPMAX, bzpopmax, Split::Gather),
         doc: doc(CommandGroup::SortedSet, "5.0.0", "Pops the highest-scoring member of the first non-empty sorted set, blocking while all are empty.", "key [key ...] timeout") },
-    Spec { name: "bzmpop", arity: -5, flags: POPS_MANY, keys: NO_KEYS, run: data_with_keys(367, fallible!(bzmpop), Split::Gather, counted::<1>),
+    Spec { name: "bzmpop", arity: -5, flags: POPS_MANY, keys: NO_KEYS, run: data_with_keys(codes::BZMPOP, bzmpop, Split::Gather, counted::<1>),
         doc: doc(CommandGroup::SortedSet, "7.0.0", "Pops members from the first non-empty sorted set, blocking while all are empty.", "timeout numkeys key [key ...] <MIN | MAX> [COUNT count]") },
 ];
 
@@ -182,9 +185,9 @@ fn arguments(argv: Argv<'_>) -> Batch {
 }
 
 /// Parses a timeout in seconds, and returns it in milliseconds, rounded up.
-fn timeout(arg: &[u8]) -> Result<u64, CommandError> {
-    const NEGATIVE: &str = "ERR timeout is negative";
-    const OUT_OF_RANGE: &str = "ERR timeout is out of range";
+fn timeout(arg: &[u8]) -> CommandResult<u64> {
+    const NEGATIVE: CommandError = CommandError::new(&"ERR timeout is negative");
+    const OUT_OF_RANGE: CommandError = CommandError::new(&"ERR timeout is out of range");
     let error = if arg.starts_with(b"-") { NEGATIVE } else { OUT_OF_RANGE };
     if is_infinite(arg) {
         return Err(error.into());

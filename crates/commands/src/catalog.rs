@@ -4,21 +4,20 @@
 //! storage class, so it is logged, replicated and snapshotted like any other table. Every request
 //! is safe to retry.
 
+use super::call::Call;
+use super::error::CommandResult;
 use super::spec::{NO_KEYS, SCRIPTING, Spec, Split, WRITE, data};
-use super::{Call, scripts};
+use super::{codes, scripts};
 use quorate_base::ids::{PartitionId, TableIndex};
-use quorate_batch::{Batch, OpCode, OpHead};
+use quorate_batch::{Batch, OpHead};
 use quorate_lua::Sha;
 use quorate_store::tables::{Expires, Tables};
 
-const READ: OpCode = OpCode(475);
-const CHANGE: OpCode = OpCode(476);
-
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
-    Spec { name: "(read catalog)", arity: 4, flags: SCRIPTING, keys: NO_KEYS, run: data(READ.0, read, Split::Partition),
+    Spec { name: "(read catalog)", arity: 4, flags: SCRIPTING, keys: NO_KEYS, run: data(codes::READ_CATALOG, read, Split::Partition),
         doc: scripts::doc("7.0.0", "Reads scripts or libraries from the catalog.", "") },
-    Spec { name: "(change catalog)", arity: 4, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data(CHANGE.0, change, Split::Partition),
+    Spec { name: "(change catalog)", arity: 4, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data(codes::CHANGE_CATALOG, change, Split::Partition),
         doc: scripts::doc("7.0.0", "Updates scripts or libraries in the catalog.", "") },
 ];
 
@@ -95,15 +94,21 @@ impl CatalogQuery<'_> {
             Sha(std::array::from_fn(|at| *revision.to_le_bytes().get(at).unwrap_or(&0)))
         };
         let (code, verb, digest, content): (_, &[u8], _, &[u8]) = match self {
-            CatalogQuery::Libraries(version) => (READ, b"libraries", version, b""),
-            CatalogQuery::Source(sha) => (READ, b"source", sha, b""),
-            CatalogQuery::Exists(digests) => (READ, b"exists", NO_LIBRARIES, digests),
-            CatalogQuery::Load(sha, source) => (CHANGE, b"load", sha, source),
-            CatalogQuery::Cache(sha, source) => (CHANGE, b"remember", sha, source),
-            CatalogQuery::Flush => (CHANGE, b"flush", NO_LIBRARIES, b""),
-            CatalogQuery::Swap(version, libraries) => (CHANGE, b"swap", version, libraries),
-            CatalogQuery::Users(revision) => (READ, USERS, padded(revision), b""),
-            CatalogQuery::PutUsers(revision, text) => (CHANGE, USERS, padded(revision), text),
+            CatalogQuery::Libraries(version) => (codes::READ_CATALOG, b"libraries", version, b""),
+            CatalogQuery::Source(sha) => (codes::READ_CATALOG, b"source", sha, b""),
+            CatalogQuery::Exists(digests) => {
+                (codes::READ_CATALOG, b"exists", NO_LIBRARIES, digests)
+            }
+            CatalogQuery::Load(sha, source) => (codes::CHANGE_CATALOG, b"load", sha, source),
+            CatalogQuery::Cache(sha, source) => (codes::CHANGE_CATALOG, b"remember", sha, source),
+            CatalogQuery::Flush => (codes::CHANGE_CATALOG, b"flush", NO_LIBRARIES, b""),
+            CatalogQuery::Swap(version, libraries) => {
+                (codes::CHANGE_CATALOG, b"swap", version, libraries)
+            }
+            CatalogQuery::Users(revision) => (codes::READ_CATALOG, USERS, padded(revision), b""),
+            CatalogQuery::PutUsers(revision, text) => {
+                (codes::CHANGE_CATALOG, USERS, padded(revision), text)
+            }
         };
         let mut batch = Batch::new();
         batch.push(OpHead::without_keys(code, partition), [verb, &digest.0, content]);
@@ -126,7 +131,7 @@ impl CatalogReply {
     }
 }
 
-fn read(call: &mut Call<'_>) {
+fn read(call: &mut Call<'_>) -> CommandResult {
     let (catalog, digest) = (Catalog(call.tables), call.args.get(1));
     let content = match call.args.get(0) {
         b"libraries" if catalog.version().0 != digest => Some(catalog.get(LIBRARIES).to_vec()),
@@ -139,9 +144,10 @@ fn read(call: &mut Call<'_>) {
         _ => None,
     };
     write_reply(call, content.as_deref());
+    Ok(())
 }
 
-fn change(call: &mut Call<'_>) {
+fn change(call: &mut Call<'_>) -> CommandResult {
     let (mut catalog, digest, content) = (Catalog(call.tables), call.args.get(1), call.args.get(2));
     let mut is_done = digest.len() == DIGEST_BYTES;
     match call.args.get(0) {
@@ -158,11 +164,13 @@ fn change(call: &mut Call<'_>) {
                 catalog.put(REVISION, &revision(digest).to_le_bytes());
             }
             let stored = catalog.get(USERS).to_vec();
-            return write_reply(call, Some(&stored));
+            write_reply(call, Some(&stored));
+            return Ok(());
         }
         _ => is_done = false,
     }
     write_reply(call, is_done.then_some(b""));
+    Ok(())
 }
 
 fn revision(padded: &[u8]) -> u64 {

@@ -15,13 +15,12 @@
 //! A checkpoint is a key of the catalog table, so `FLUSHALL`, `SWAPDB`, `SCAN` and backups ignore
 //! it. It is stored in the partitions of table 0, and is as durable as that table.
 
-use super::Call;
+use super::call::Call;
+use super::error::{CommandResult, SYNTAX};
 use quorate_base::ids::TableIndex;
-use quorate_batch::{Args, OpCode};
+use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::tables::Expires;
-
-pub(crate) const CODE: OpCode = OpCode(490);
 
 /// The error for a failed comparison.
 pub const STALE: &str = "STALE the checkpoint does not have the expected value";
@@ -42,24 +41,25 @@ pub(crate) fn visit_keys(_: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(Ta
 }
 
 /// Returns or replaces a checkpoint. A checkpoint that was never set is the empty string.
-pub(crate) fn run(call: &mut Call<'_>) {
+pub(crate) fn run(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let Some(name) = key(args) else {
         let last = CHECKPOINTS - 1;
-        return call.reply.error(&format!("ERR invalid checkpoint: expected 0 to {last}"));
+        return Err(format!("ERR invalid checkpoint: expected 0 to {last}").into());
     };
     let (table, hash) = (TableIndex::CATALOG, call.tables.hasher().hash(name));
     let stored = call.tables.content(call.tables.key(table, name));
     match args.len() {
         2 => call.reply.bulk(stored),
         4 if args.get(3).len() > VALUE_BYTES_MAX => {
-            call.reply.error(&format!("ERR a checkpoint has at most {VALUE_BYTES_MAX} bytes"));
+            return Err(format!("ERR a checkpoint has at most {VALUE_BYTES_MAX} bytes").into());
         }
-        4 if stored != args.get(2) => call.reply.error(STALE),
+        4 if stored != args.get(2) => return Err(STALE.into()),
         4 => {
             call.tables.put(table, hash, name, args.get(3), Expires::Never);
             call.reply.ok();
         }
-        _ => call.reply.error("ERR syntax error"),
+        _ => return Err(SYNTAX),
     }
+    Ok(())
 }

@@ -6,10 +6,9 @@
 //! statistics, because a client that follows `MOVED` expects the map to agree at once.
 
 use super::argv::{Argv, ArgvBuf};
-use super::checkpoint;
+use super::call::Call;
 use super::client::{Client, SessionAction};
-use super::fence;
-use super::holds;
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::node_query::{NodeQuery, NodeReplyFormat, StatsFn, WorkerRequest};
 use super::rename::table_index;
 use super::reply::Reply;
@@ -18,7 +17,7 @@ use super::spec::{
     NOSCRIPT, READONLY, Run, STALE, Spec, Split, TableScope, WRITE, data, data_with_keys,
 };
 use super::stats::{NodeInfo, NodeStats, PartitionInfo};
-use super::{Call, NOT_AN_INTEGER, SYNTAX};
+use super::{checkpoint, codes, fence, holds};
 use quorate_base::ids::{NodeId, PartitionId, Slot, TABLES, TableSet};
 use quorate_cluster::slots::slot_of;
 use quorate_store::number::parse_int;
@@ -52,29 +51,29 @@ const LIST_HOLDS: Split =
 
 #[rustfmt::skip]
 const CLUSTER: &[Spec] = &[
-    Spec { name: "checkpoint", arity: -3, flags: WRITE | ADMIN | NOSCRIPT, keys: NO_KEYS, run: data_with_keys(checkpoint::CODE.0, checkpoint::run, Split::Gather, checkpoint::visit_keys),
+    Spec { name: "checkpoint", arity: -3, flags: WRITE | ADMIN | NOSCRIPT, keys: NO_KEYS, run: data_with_keys(codes::CLUSTER_CHECKPOINT, checkpoint::run, Split::Gather, checkpoint::visit_keys),
         doc: Doc { complexity: "O(1)", ..doc("7.0.0", "Returns or conditionally replaces a position of admin follow. Makes a transaction roll back on any error.", "number [expected new]") } },
-    Spec { name: "countkeysinslot", arity: 3, flags: READONLY | STALE, keys: NO_KEYS, run: data(91, count_keys, Split::Slot),
+    Spec { name: "countkeysinslot", arity: 3, flags: READONLY | STALE, keys: NO_KEYS, run: data(codes::CLUSTER_COUNTKEYSINSLOT, count_keys, Split::Slot),
         doc: doc("3.0.0", "Counts the selected table's keys in a slot.", "slot") },
-    Spec { name: "getkeysinslot", arity: 4, flags: READONLY | STALE, keys: NO_KEYS, run: data(92, get_keys, Split::Slot),
+    Spec { name: "getkeysinslot", arity: 4, flags: READONLY | STALE, keys: NO_KEYS, run: data(codes::CLUSTER_GETKEYSINSLOT, get_keys, Split::Slot),
         doc: doc("3.0.0", "Lists up to count of the selected table's keys in a slot.", "slot count") },
-    Spec { name: "backup", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(94, begin_backup, Split::AllPartitions { merge: Merge::Array, locked: true, over: TableScope::AllButSkipped }),
+    Spec { name: "backup", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(codes::CLUSTER_BACKUP, begin_backup, Split::AllPartitions { merge: Merge::Array, locked: true, over: TableScope::AllButSkipped }),
         doc: doc("7.0.0", "Starts a point-in-time backup and returns each partition's token, key count and number.", "name [SKIP table [table ...]]") },
-    Spec { name: "image", arity: 5, flags: BACKUP, keys: NO_KEYS, run: data(93, image, Split::Partition),
+    Spec { name: "image", arity: 5, flags: BACKUP, keys: NO_KEYS, run: data(codes::CLUSTER_IMAGE, image, Split::Partition),
         doc: doc("7.0.0", "Returns the chunk of a partition's backup at a position, or an empty chunk at the end.", "partition token position") },
-    Spec { name: "release", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(95, release_backup, Split::AllPartitions { merge: Merge::Status, locked: false, over: TableScope::AllButSkipped }),
+    Spec { name: "release", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(codes::CLUSTER_RELEASE, release_backup, Split::AllPartitions { merge: Merge::Status, locked: false, over: TableScope::AllButSkipped }),
         doc: doc("7.0.0", "Releases the snapshots held by the named backup.", "name [SKIP table [table ...]]") },
     Spec { name: "backupdone", arity: 2, flags: ADMIN | DANGEROUS | NOSCRIPT | NO_MULTI, keys: NO_KEYS, run: Run::Node(|_, _, _, _| Some(NodeQuery::RecordBackup)),
         doc: doc("7.0.0", "Records the current time as that of the last complete backup, for monitoring.", "") },
-    Spec { name: "hold", arity: 3, flags: WRITE | MIGRATION, keys: NO_KEYS, run: data(97, holds::hold, CHANGE_CLASS),
+    Spec { name: "hold", arity: 3, flags: WRITE | MIGRATION, keys: NO_KEYS, run: data(codes::CLUSTER_HOLD, holds::hold, CHANGE_CLASS),
         doc: doc("7.0.0", "Suspends expiry and eviction in the selected table's storage class, until the named hold is removed.", "name") },
-    Spec { name: "unhold", arity: -2, flags: WRITE | MIGRATION, keys: NO_KEYS, run: data(98, holds::unhold, CHANGE_CLASS),
+    Spec { name: "unhold", arity: -2, flags: WRITE | MIGRATION, keys: NO_KEYS, run: data(codes::CLUSTER_UNHOLD, holds::unhold, CHANGE_CLASS),
         doc: doc("7.0.0", "Removes one hold, or all, from the selected table's storage class.", "[name]") },
-    Spec { name: "holds", arity: 2, flags: READONLY | MIGRATION, keys: NO_KEYS, run: data(99, holds::list, LIST_HOLDS),
+    Spec { name: "holds", arity: 2, flags: READONLY | MIGRATION, keys: NO_KEYS, run: data(codes::CLUSTER_HOLDS, holds::list, LIST_HOLDS),
         doc: doc("7.0.0", "Lists the holds on the selected table's storage class.", "") },
-    Spec { name: "fence", arity: 3, flags: WRITE | MIGRATION, keys: NO_KEYS, run: data(492, fence::raise, CHANGE_CLASS),
+    Spec { name: "fence", arity: 3, flags: WRITE | MIGRATION, keys: NO_KEYS, run: data(codes::CLUSTER_FENCE, fence::raise, CHANGE_CLASS),
         doc: doc("7.0.0", "Makes the selected table's storage class reject FENCED writes of all lower epochs.", "epoch") },
-    Spec { name: "fences", arity: 2, flags: READONLY | MIGRATION, keys: NO_KEYS, run: data(493, fence::list, LIST_FENCES),
+    Spec { name: "fences", arity: 2, flags: READONLY | MIGRATION, keys: NO_KEYS, run: data(codes::CLUSTER_FENCES, fence::list, LIST_FENCES),
         doc: doc("7.0.0", "Returns the lowest epoch that each partition of the selected table accepts, or 0 for none.", "") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "Lists the subcommands.", "") },
@@ -92,7 +91,7 @@ const CLUSTER: &[Spec] = &[
         doc: doc("7.0.0", "Triggers snapshots of this node's partitions and returns their count.", "") },
     Spec { name: "transfer", arity: 4, flags: ADMIN | DANGEROUS, keys: NO_KEYS, run: Run::Node(transfer),
         doc: doc("7.0.0", "Requests a leadership transfer to a node and returns whether this node handed over the partition.", "partition node") },
-    Spec { name: "verify", arity: 4, flags: WRITE | ADMIN | NO_MULTI, keys: NO_KEYS, run: data(96, verify, Split::Partition),
+    Spec { name: "verify", arity: 4, flags: WRITE | ADMIN | NO_MULTI, keys: NO_KEYS, run: data(codes::CLUSTER_VERIFY, verify, Split::Partition),
         doc: doc("7.0.0", "Makes every replica of a partition compute a digest of its data at the same log index.", "partition token") },
     Spec { name: "slots", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _, _, _| collect(slots)),
         doc: doc("3.0.0", "Returns the leader of each slot range.", "") },
@@ -119,36 +118,36 @@ fn visit(call: &Call<'_>, slot: Slot, max: usize, visit: &mut dyn FnMut(&[u8])) 
 
 /// Starts computing a digest of the partition. Each replica does so when it applies this operation,
 /// so all digests cover the same log position.
-fn verify(call: &mut Call<'_>) {
-    match name(call.args.get(2)) {
-        Some(token) => {
-            call.tables.begin_verification(token);
-            call.reply.ok();
-        }
-        None => call.reply.error("ERR invalid token: expected 16 hexadecimal digits"),
-    }
+fn verify(call: &mut Call<'_>) -> CommandResult {
+    let token =
+        name(call.args.get(2)).ok_or("ERR invalid token: expected 16 hexadecimal digits")?;
+    call.tables.begin_verification(token);
+    call.reply.ok();
+    Ok(())
 }
 
 fn parse_slot(call: &Call<'_>) -> Option<Slot> {
     parse_int(call.args.get(1)).and_then(|slot| u16::try_from(slot).ok()).map(Slot)
 }
 
-fn count_keys(call: &mut Call<'_>) {
-    let Some(slot) = parse_slot(call) else { return call.reply.error("ERR Invalid slot") };
+fn count_keys(call: &mut Call<'_>) -> CommandResult {
+    let slot = parse_slot(call).ok_or("ERR Invalid slot")?;
     let mut count = 0;
     visit(call, slot, usize::MAX, &mut |_| count += 1);
     call.reply.count(count);
+    Ok(())
 }
 
-fn get_keys(call: &mut Call<'_>) {
-    let Some(max) = parse_int(call.args.get(2)) else { return call.reply.error(NOT_AN_INTEGER) };
+fn get_keys(call: &mut Call<'_>) -> CommandResult {
+    let max = parse_int(call.args.get(2)).ok_or(NOT_AN_INTEGER)?;
     let (Some(slot), Ok(max)) = (parse_slot(call), usize::try_from(max)) else {
-        return call.reply.error("ERR Invalid slot or number of keys");
+        return Err("ERR Invalid slot or number of keys".into());
     };
     let mut keys: Vec<Vec<u8>> = Vec::new();
     visit(call, slot, max, &mut |key| keys.push(key.to_vec()));
     call.reply.array(keys.len());
     keys.iter().for_each(|key| call.reply.bulk(key));
+    Ok(())
 }
 
 /// Parses an opaque identifier of 16 hexadecimal digits, such as a backup name or a token.
@@ -157,13 +156,14 @@ fn name(arg: &[u8]) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok()
 }
 
-const NO_NAME: &str = "ERR invalid backup name: expected 16 hexadecimal digits";
+const NO_NAME: CommandError =
+    CommandError::new(&"ERR invalid backup name: expected 16 hexadecimal digits");
 
 /// Parses the optional arguments `SKIP table [table ...]`, which exclude tables from a backup.
 /// Fails if the list is empty or names all tables.
 pub(super) fn skipped_tables<'a>(
     mut args: impl Iterator<Item = &'a [u8]>,
-) -> Result<TableSet, &'static str> {
+) -> CommandResult<TableSet> {
     let mut skipped = TableSet::default();
     let Some(keyword) = args.next() else { return Ok(skipped) };
     if !keyword.eq_ignore_ascii_case(b"skip") {
@@ -174,52 +174,48 @@ pub(super) fn skipped_tables<'a>(
     }
     match skipped.iter().count() {
         0 => Err(SYNTAX),
-        TABLES => Err("ERR a backup cannot skip all tables"),
+        TABLES => Err("ERR a backup cannot skip all tables".into()),
         _ => Ok(skipped),
     }
 }
 
-fn begin_backup(call: &mut Call<'_>) {
-    let Some(name) = name(call.args.get(1)) else { return call.reply.error(NO_NAME) };
-    let skipped = match skipped_tables(call.args.iter().skip(2)) {
-        Ok(skipped) => skipped,
-        Err(error) => return call.reply.error(error),
-    };
-    match call.tables.begin_partial_backup(name, skipped) {
-        Some(begun) => {
-            call.reply.array(1);
-            call.reply.array(4);
-            call.reply.bulk(format!("{:016x}", begun.token).as_bytes());
-            call.reply.int(begun.items as i64);
-            call.reply.int(call.partition.0.into());
-            let now = call.expiry_time();
-            call.reply.int(now.0.cast_signed());
-        }
-        None => call.reply.error(&format!(
-            "TRYAGAIN another backup is in progress in partition {}",
-            call.partition
-        )),
-    }
+fn begin_backup(call: &mut Call<'_>) -> CommandResult {
+    let name = name(call.args.get(1)).ok_or(NO_NAME)?;
+    let skipped = skipped_tables(call.args.iter().skip(2))?;
+    let begun = call.tables.begin_partial_backup(name, skipped).ok_or_else(|| {
+        format!("TRYAGAIN another backup is in progress in partition {}", call.partition)
+    })?;
+    call.reply.array(1);
+    call.reply.array(4);
+    call.reply.bulk(format!("{:016x}", begun.token).as_bytes());
+    call.reply.int(begun.items as i64);
+    call.reply.int(call.partition.0.into());
+    let now = call.expiry_time();
+    call.reply.int(now.0.cast_signed());
+    Ok(())
 }
 
-fn image(call: &mut Call<'_>) {
+fn image(call: &mut Call<'_>) -> CommandResult {
     let position = parse_int(call.args.get(3)).and_then(|position| u64::try_from(position).ok());
     let (Some(token), Some(position)) = (name(call.args.get(2)), position) else {
-        return call.reply.error(NOT_AN_INTEGER);
+        return Err(NOT_AN_INTEGER);
     };
-    match call.tables.backup_piece(token, position) {
-        Some(piece) => call.reply.bulk(piece),
-        None => call.reply.error(&format!(
-            "NOSNAPSHOT partition {} no longer has this backup's snapshot: the leader changed, the client was idle too long, or the snapshot exceeded limits.backup",
+    let piece = call.tables.backup_piece(token, position).ok_or_else(|| {
+        format!(
+            "NOSNAPSHOT partition {} no longer has this backup's snapshot: the leader changed, the \
+             client was idle too long, or the snapshot exceeded limits.backup",
             call.partition
-        )),
-    }
+        )
+    })?;
+    call.reply.bulk(piece);
+    Ok(())
 }
 
-fn release_backup(call: &mut Call<'_>) {
-    let Some(name) = name(call.args.get(1)) else { return call.reply.error(NO_NAME) };
+fn release_backup(call: &mut Call<'_>) -> CommandResult {
+    let name = name(call.args.get(1)).ok_or(NO_NAME)?;
     call.tables.release_backup(name);
     call.reply.ok();
+    Ok(())
 }
 
 fn transfer(
@@ -230,7 +226,7 @@ fn transfer(
 ) -> Option<NodeQuery> {
     let number = |at| parse_int(argv.get(at)).and_then(|number| u16::try_from(number).ok());
     let (Some(partition), Some(node)) = (number(2), number(3)) else {
-        reply.error(NOT_AN_INTEGER);
+        reply.error(&NOT_AN_INTEGER);
         return None;
     };
     if !stats.cluster.iter().any(|one| one.node == node) {

@@ -3,6 +3,7 @@
 use super::acl::AclCommand;
 use super::argv::Argv;
 use super::client::{Client, ReplyMode, SessionAction, is_valid_name, text};
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, clip};
 use super::node_query::{ClientFilter, ClientType, NodeQuery, NodeReplyFormat, WorkerRequest};
 use super::pubsub::PubSubCall;
 use super::reply::Reply;
@@ -11,7 +12,7 @@ use super::spec::{
     Spec,
 };
 use super::stats::{NodeStats, REDIS_VERSION};
-use super::{NOT_AN_INTEGER, SYNTAX, clip, tracking, unsupported};
+use super::{tracking, unsupported};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_store::number::parse_int;
 
@@ -124,7 +125,7 @@ fn select(
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> SessionAction {
-    let Some(index) = parse_int(argv.get(1)) else { return reply_error(reply, NOT_AN_INTEGER) };
+    let Some(index) = parse_int(argv.get(1)) else { return reply_error(reply, &NOT_AN_INTEGER) };
     if i32::try_from(index).is_err() {
         // Redis reads the index as a C int.
         let (min, max) = (i32::MIN, i32::MAX);
@@ -141,8 +142,8 @@ fn select(
     SessionAction::Continue
 }
 
-const INVALID_NAME: &str =
-    "ERR Client names cannot contain spaces, newlines or special characters.";
+const INVALID_NAME: CommandError =
+    CommandError::new(&"ERR Client names cannot contain spaces, newlines or special characters.");
 
 /// The parsed arguments of `HELLO`.
 #[derive(Default)]
@@ -159,7 +160,7 @@ impl HelloOptions<'_> {
     /// # Errors
     ///
     /// Returns the error message for the client if the protocol version or an option is invalid.
-    pub fn read(argv: Argv<'_>) -> Result<HelloOptions<'_>, Vec<u8>> {
+    pub fn read(argv: Argv<'_>) -> CommandResult<HelloOptions<'_>> {
         let resp3 = match parse_int(argv.get(1)) {
             _ if argv.len() == 1 => None,
             Some(version @ (2 | 3)) => Some(version == 3),
@@ -174,15 +175,15 @@ impl HelloOptions<'_> {
                 at += 3;
             } else if option.eq_ignore_ascii_case(b"setname") && more >= 1 {
                 if !is_valid_name(argv.get(at + 1)) {
-                    return Err(INVALID_NAME.into());
+                    return Err(INVALID_NAME);
                 }
                 options.name = Some(text(argv, at + 1));
                 at += 2;
             } else {
                 let shown = clip(option, usize::MAX);
-                return Err(
-                    [b"ERR Syntax error in HELLO option '".as_slice(), shown, b"'"].concat()
-                );
+                return Err([b"ERR Syntax error in HELLO option '".as_slice(), shown, b"'"]
+                    .concat()
+                    .into());
             }
         }
         Ok(options)
@@ -218,7 +219,7 @@ pub fn hello(client: &mut Client, options: HelloOptions<'_>, reply: &mut Reply<'
     reply.array(0);
 }
 
-fn reply_error(reply: &mut Reply<'_>, error: &str) -> SessionAction {
+fn reply_error(reply: &mut Reply<'_>, error: &(impl AsRef<[u8]> + ?Sized)) -> SessionAction {
     reply.error(error);
     SessionAction::Continue
 }
@@ -251,7 +252,7 @@ fn client_setname(
     reply: &mut Reply<'_>,
 ) -> SessionAction {
     if !is_valid_name(argv.get(2)) {
-        return reply_error(reply, INVALID_NAME);
+        return reply_error(reply, &INVALID_NAME);
     }
     client.name = text(argv, 2);
     reply.ok();
@@ -313,12 +314,17 @@ fn client_list(
             ids.sort_unstable();
             selection.ids = Some(ids);
         }
-        _ => return reject(reply, unsupported::client_filter(argv.from(2)).unwrap_or(SYNTAX)),
+        _ => {
+            return reject(
+                reply,
+                &unsupported::client_filter(argv.from(2)).map_or(SYNTAX, Into::into),
+            );
+        }
     }
     Some(NodeQuery::Broadcast(WorkerRequest::Clients, NodeReplyFormat::Clients(selection)))
 }
 
-fn reject(reply: &mut Reply<'_>, error: &str) -> Option<NodeQuery> {
+fn reject(reply: &mut Reply<'_>, error: &(impl AsRef<[u8]> + ?Sized)) -> Option<NodeQuery> {
     reply.error(error);
     None
 }
@@ -348,7 +354,7 @@ fn client_kill(
         ));
     }
     if !argv.len().is_multiple_of(2) {
-        return reject(reply, SYNTAX);
+        return reject(reply, &SYNTAX);
     }
     selection.except = Some(client.id);
     for at in (2..argv.len()).step_by(2) {
@@ -375,8 +381,13 @@ fn client_kill(
                 selection.except = Some(client.id);
             }
             () if is("skipme") && value.eq_ignore_ascii_case(b"no") => selection.except = None,
-            () if is("skipme") => return reject(reply, SYNTAX),
-            () => return reject(reply, unsupported::client_filter([option]).unwrap_or(SYNTAX)),
+            () if is("skipme") => return reject(reply, &SYNTAX),
+            () => {
+                return reject(
+                    reply,
+                    &unsupported::client_filter([option]).map_or(SYNTAX, Into::into),
+                );
+            }
         }
     }
     Some(NodeQuery::Broadcast(WorkerRequest::Kill(Box::new(selection)), NodeReplyFormat::Sum))
@@ -428,7 +439,7 @@ fn client_no_touch(
              TYPE, TTL and OBJECT, which do not count as accesses",
         ),
         Some(false) => reply.ok(),
-        None => reply.error(SYNTAX),
+        None => reply.error(&SYNTAX),
     }
     SessionAction::Continue
 }
@@ -440,7 +451,7 @@ fn client_no_evict(
     argv: Argv<'_>,
     reply: &mut Reply<'_>,
 ) -> SessionAction {
-    let Some(is_on) = switch(argv.get(2)) else { return reply_error(reply, SYNTAX) };
+    let Some(is_on) = switch(argv.get(2)) else { return reply_error(reply, &SYNTAX) };
     client.no_evict = is_on;
     reply.ok();
     SessionAction::Continue
@@ -470,7 +481,7 @@ fn client_reply(
                 client.reply_mode = ReplyMode::SkipNext;
             }
         }
-        () => reply.error(SYNTAX),
+        () => reply.error(&SYNTAX),
     }
     SessionAction::Continue
 }
@@ -489,7 +500,7 @@ fn client_unblock(
         {
             reject(reply, "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
         }
-        None => reject(reply, NOT_AN_INTEGER),
+        None => reject(reply, &NOT_AN_INTEGER),
         Some(id) => {
             // Client ids start at 1, so 0 matches no client.
             let client = u64::try_from(id).unwrap_or(0);

@@ -45,12 +45,13 @@ mod target;
 mod tests;
 mod write;
 
-use super::Call;
+use super::call::Call;
+use super::codes;
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::spec::{
     ADMIN, CommandGroup, DANGEROUS, DENYOOM, Doc, GROWS_VALUES, KEY, READONLY, RETURNS_VALUES,
     SCANS_VALUES, Spec, Split, WRITE, data,
 };
-use super::{NOT_AN_INTEGER, SYNTAX};
 use build::build;
 pub use convert::convert;
 use dumped::{Dumped, unpacked_bytes};
@@ -81,14 +82,14 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "dump", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(68, dump, Split::Single),
+    Spec { name: "dump", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::DUMP, dump, Split::Single),
         doc: doc("2.6.0", "Serializes a key's value, with a version and a checksum.", "key") },
-    Spec { name: "restore", arity: -4, flags: WRITE | DENYOOM | DANGEROUS | GROWS_VALUES | SCANS_VALUES, keys: KEY, run: data(70, restore, Split::Single),
+    Spec { name: "restore", arity: -4, flags: WRITE | DENYOOM | DANGEROUS | GROWS_VALUES | SCANS_VALUES, keys: KEY, run: data(codes::RESTORE, restore, Split::Single),
         doc: doc("2.6.0", "Creates a key from a value serialized by DUMP.",
             "key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]") },
-    // Code 69 was `RESTORE` when that command accepted all formats. Logs from that time replay
+    // This opcode was `RESTORE` when that command accepted all formats. Logs from that time replay
     // through this spec.
-    Spec { name: "restore-native", arity: -4, flags: WRITE | DENYOOM | ADMIN, keys: KEY, run: data(69, restore_native, Split::Single),
+    Spec { name: "restore-native", arity: -4, flags: WRITE | DENYOOM | ADMIN, keys: KEY, run: data(codes::RESTORE_NATIVE, restore_native, Split::Single),
         doc: Doc { group: CommandGroup::Cluster, ..doc("7.0.0", "Creates a key from a value in a backup.",
             "key ttl payload [MORE payload ...] [REPLACE] [ABSTTL]") } },
 ];
@@ -111,8 +112,9 @@ const PIECE: u8 = 0xf1;
 const STREAM_PART: u8 = 0xf2;
 
 /// The errors for an invalid payload.
-const BAD_FOOTER: &str = "ERR DUMP payload version or checksum are wrong";
-const BAD_DATA: &str = "ERR Bad data format";
+const BAD_FOOTER: CommandError =
+    CommandError::new(&"ERR DUMP payload version or checksum are wrong");
+const BAD_DATA: CommandError = CommandError::new(&"ERR Bad data format");
 
 /// Serialises a value in its internal encoding, as a payload for `RESTORE-NATIVE`. Redis cannot
 /// read this payload.
@@ -185,7 +187,7 @@ pub(super) fn joined(args: Args<'_>, first: usize) -> (Cow<'_, [u8]>, usize) {
 
 /// Restores one piece of a large collection. Returns `None` if the payload is not a piece or has an
 /// invalid footer.
-fn restore_piece(call: &mut Call<'_>, payload: &[u8]) -> Option<Result<(), &'static str>> {
+fn restore_piece(call: &mut Call<'_>, payload: &[u8]) -> Option<CommandResult> {
     payload.first().filter(|code| matches!(**code, PIECE | STREAM_PART))?;
     let mut payload = PayloadReader::open(payload).ok()?;
     let code = payload.byte()?;
@@ -204,11 +206,7 @@ fn restore_piece(call: &mut Call<'_>, payload: &[u8]) -> Option<Result<(), &'sta
 
 /// Validates a payload and decodes its value. Fails if the footer or data is invalid, or if the
 /// payload is native and `formats` allows only Redis's.
-fn deserialise(
-    payload: &[u8],
-    formats: Formats,
-    tables: &Tables,
-) -> Result<ValueBuf, &'static str> {
+fn deserialise(payload: &[u8], formats: Formats, tables: &Tables) -> CommandResult<ValueBuf> {
     let mut payload = PayloadReader::open(payload)?;
     // Older log entries must fail as they did when the later formats were unknown.
     let is_old = tables.dialect() <= Dialect::Rdb12;
@@ -257,10 +255,11 @@ pub(super) fn expanded_len(args: Args<'_>) -> usize {
     unpacked.filter(|length| expanded_range.contains(length)).unwrap_or(0)
 }
 
-fn dump(call: &mut Call<'_>) {
+fn dump(call: &mut Call<'_>) -> CommandResult {
     let frame = (call.tables.thresholds(), call.expiry_time());
     let payload = call.get().map(|item| dump_value(item.value(), frame));
     call.reply.bulk_or_nil(payload.as_deref());
+    Ok(())
 }
 
 /// The options of `RESTORE`.
@@ -272,7 +271,7 @@ struct RestoreOptions {
     freq: Option<u8>,
 }
 
-fn options(call: &Call<'_>, mut at: usize) -> Result<RestoreOptions, &'static str> {
+fn options(call: &Call<'_>, mut at: usize) -> CommandResult<RestoreOptions> {
     let args = call.args;
     let mut options = RestoreOptions::default();
     while at < args.len() {
@@ -300,47 +299,37 @@ fn options(call: &Call<'_>, mut at: usize) -> Result<RestoreOptions, &'static st
     Ok(options)
 }
 
-fn restore(call: &mut Call<'_>) {
-    restore_from(call, Formats::Redis);
+fn restore(call: &mut Call<'_>) -> CommandResult {
+    restore_from(call, Formats::Redis)
 }
 
-fn restore_native(call: &mut Call<'_>) {
-    restore_from(call, Formats::RedisAndNative);
+fn restore_native(call: &mut Call<'_>) -> CommandResult {
+    restore_from(call, Formats::RedisAndNative)
 }
 
-fn restore_from(call: &mut Call<'_>, formats: Formats) {
+fn restore_from(call: &mut Call<'_>, formats: Formats) -> CommandResult {
     let (payload, first_option) = match formats {
         Formats::Redis => (Cow::Borrowed(call.args.get(2)), 3),
         Formats::RedisAndNative => joined(call.args, 2),
     };
-    let options = match options(call, first_option) {
-        Ok(options) => options,
-        Err(error) => return call.reply.error(error),
-    };
+    let options = options(call, first_option)?;
     if !options.replace && call.get().is_some() {
-        return call.reply.error("BUSYKEY Target key name already exists.");
+        return Err("BUSYKEY Target key name already exists.".into());
     }
-    let Some(ttl) = parse_int(call.args.get(1)) else { return call.reply.error(NOT_AN_INTEGER) };
-    let Ok(ttl) = u64::try_from(ttl) else {
-        return call.reply.error("ERR Invalid TTL value, must be >= 0");
-    };
+    let ttl = parse_int(call.args.get(1)).ok_or(NOT_AN_INTEGER)?;
+    let ttl = u64::try_from(ttl).map_err(|_| "ERR Invalid TTL value, must be >= 0")?;
     let base = if options.absolute { 0 } else { call.now.0 };
     let expires = match ttl.saturating_add(base) {
         _ if ttl == 0 => Expires::Never,
         moment if moment <= Millis::LATEST.0 => Expires::At(Millis(moment)),
-        _ => return call.reply.error("ERR invalid expire time in 'restore' command"),
+        _ => return Err("ERR invalid expire time in 'restore' command".into()),
     };
-    if formats == Formats::RedisAndNative {
-        match restore_piece(call, &payload) {
-            None => {}
-            Some(Ok(())) => return call.reply.ok(),
-            Some(Err(error)) => return call.reply.error(error),
-        }
+    if formats == Formats::RedisAndNative
+        && let Some(restored) = restore_piece(call, &payload)
+    {
+        return restored.map(|()| call.reply.ok());
     }
-    let value = match deserialise(&payload, formats, call.tables) {
-        Ok(value) => value,
-        Err(error) => return call.reply.error(error),
-    };
+    let value = deserialise(&payload, formats, call.tables)?;
     match expires {
         Expires::At(moment) if moment <= call.expiry_time() => drop(call.remove()),
         expires => call.tables.put_value(call.key(), value, expires),
@@ -350,4 +339,5 @@ fn restore_from(call: &mut Call<'_>, formats: Formats) {
         item.set_access_stats(AccessStats::restored((call.now.0 / 1000) as u32, idle, freq));
     }
     call.reply.ok();
+    Ok(())
 }

@@ -14,20 +14,16 @@
 //! | timestamp, 8 | POSTPONE |  key | milliseconds, 8 | applies to the key itself, 1 | hash fields ..
 //! ```
 
+use super::call::Call;
+use super::error::CommandResult;
 use super::spec::{self, DENYOOM, NO_KEYS, SCRIPTING, Spec, Split, WRITE, data_with_keys};
-use super::{Call, Redis, scripts};
+use super::{Redis, codes, scripts};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Args, Batch, Op, OpCode, OpHead};
 use quorate_store::key_state::{HeldValue, KeyState};
 use quorate_store::tables::{Access, KeyRef};
 use quorate_store::value::{Encoding, ValueBuf};
-
-/// The opcode of a script's logged write that is accepted even when memory is exhausted.
-pub(super) const EFFECT: OpCode = OpCode(470);
-/// The opcode of a script's logged write that is subject to the memory limit. Its script is
-/// rejected when memory is exhausted.
-pub(super) const GROWING_EFFECT: OpCode = OpCode(471);
 
 /// A pseudo-opcode inside an effect that installs the complete state of a key instead of replaying
 /// a command.
@@ -37,14 +33,14 @@ const POSTPONE: OpCode = OpCode(u16::MAX);
 
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
-    Spec { name: "(effect)", arity: -1, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data_with_keys(EFFECT.0, apply, Split::Gather, visit_effect_keys),
+    Spec { name: "(effect)", arity: -1, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data_with_keys(codes::EFFECT, apply, Split::Gather, visit_effect_keys),
         doc: scripts::doc("7.0.0", "Applies a write made by a script.", "") },
-    Spec { name: "(growing effect)", arity: -1, flags: WRITE | DENYOOM | SCRIPTING, keys: NO_KEYS, run: data_with_keys(GROWING_EFFECT.0, apply, Split::Gather, visit_effect_keys),
+    Spec { name: "(growing effect)", arity: -1, flags: WRITE | DENYOOM | SCRIPTING, keys: NO_KEYS, run: data_with_keys(codes::GROWING_EFFECT, apply, Split::Gather, visit_effect_keys),
         doc: scripts::doc("7.0.0", "Applies a write made by a script, if enough memory is available.", "") },
 ];
 
-/// Appends the effect of a command that ran at `timestamp`; `kind` is [`EFFECT`] or
-/// [`GROWING_EFFECT`].
+/// Appends the effect of a command that ran at `timestamp`. `kind` is [`codes::GROWING_EFFECT`]
+/// if the script must be rejected when memory is exhausted, and otherwise [`codes::EFFECT`].
 pub(super) fn push<'a>(
     effects: &mut Batch,
     kind: OpCode,
@@ -90,14 +86,14 @@ pub(super) fn push_postponement(
     let head = OpHead { code: POSTPONE, partition, table: key.table, resp3: false, hash: key.hash };
     let (ms, whole_key) = (ms.to_le_bytes(), [u8::from(whole_key)]);
     let args = [key.name, &ms, &whole_key].into_iter().chain(fields.iter().copied());
-    push(effects, EFFECT, (head, timestamp), args);
+    push(effects, codes::EFFECT, (head, timestamp), args);
 }
 
 /// Returns a batch with one no-op effect. A read-only script waits for this effect when its reads
 /// must be confirmed through the log.
 pub fn noop(partition: PartitionId) -> Batch {
     let mut batch = Batch::new();
-    batch.push(OpHead::without_keys(EFFECT, partition), []);
+    batch.push(OpHead::without_keys(codes::EFFECT, partition), []);
     batch
 }
 
@@ -117,10 +113,10 @@ pub(super) fn command<'a>(effect: &Op<'a>) -> Option<(Millis, Op<'a>)> {
     Some((timestamp, Op { head: OpHead { code, ..effect.head }, args }))
 }
 
-/// Returns the command inside a [`GROWING_EFFECT`], or `None` for any other operation. The effect's
-/// growth is estimated from that command.
+/// Returns the command inside a [`codes::GROWING_EFFECT`], or `None` for any other operation. The
+/// effect's growth is estimated from that command.
 pub(super) fn growing_command<'a>(effect: &Op<'a>) -> Option<Op<'a>> {
-    Some((effect.head.code == GROWING_EFFECT).then(|| command(effect))??.1)
+    Some((effect.head.code == codes::GROWING_EFFECT).then(|| command(effect))??.1)
 }
 
 fn read_state(table: TableIndex, args: Args<'_>) -> Option<KeyState> {
@@ -147,18 +143,21 @@ fn visit_effect_keys(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(Ta
 
 /// Applies an effect. The reply is empty, because the script has already produced the client's
 /// reply.
-fn apply(call: &mut Call<'_>) {
-    let Some((timestamp, code, args)) = read(call.args) else { return };
+fn apply(call: &mut Call<'_>) -> CommandResult {
+    let Some((timestamp, code, args)) = read(call.args) else { return Ok(()) };
     call.tables.begin(timestamp, Access::Write);
     if code == STATE {
-        return read_state(call.table, args).into_iter().for_each(|one| call.tables.install(one));
+        read_state(call.table, args).into_iter().for_each(|one| call.tables.install(one));
+        return Ok(());
     }
     if code == POSTPONE {
-        return postpone(call, args);
+        postpone(call, args);
+        return Ok(());
     }
     let Call { partition, table, hash, .. } = *call;
     let op = Op { head: OpHead { code, partition, table, resp3: false, hash }, args };
     call.reply.discard(|reply| Redis::run(&op, call.tables, timestamp, reply));
+    Ok(())
 }
 
 #[cold]

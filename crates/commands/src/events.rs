@@ -5,8 +5,8 @@
 //! `del` event follows it if the key became empty. [`special_events`] handles the commands whose
 //! events depend on their arguments or differ between keys.
 
-use super::Call;
-use super::checkpoint;
+use super::call::Call;
+use super::codes;
 use super::spec::{self, CODES, Data, READONLY, Spec};
 use super::strings::{self, msetex};
 use quorate_base::ids::TableIndex;
@@ -177,7 +177,7 @@ pub(super) fn run_with_events(
         // A script effect records its events when it runs the command that it wraps.
         return run(call);
     }
-    if matches!(data.code, checkpoint::CODE | super::fence::CODE) {
+    if matches!(data.code, codes::CLUSTER_CHECKPOINT | codes::FENCED) {
         // A checkpoint has no events, and `FENCED` records those of the command that it wraps.
         return run(call);
     }

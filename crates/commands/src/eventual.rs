@@ -8,11 +8,14 @@
 //! seen. `V.SET` and `V.DEL` take a context and replace only the siblings that it covers.
 
 use super::argv::Argv;
+use super::call::Call;
+use super::codes;
+use super::error::{CommandError, CommandResult, SYNTAX};
 use super::reply::Reply;
 use super::spec::{
-    ADMIN, CommandGroup, DENYOOM, Data, Doc, FAST, KEY, NO_KEYS, READONLY, Spec, Split, WRITE, data,
+    ADMIN, CommandGroup, DENYOOM, Data, Doc, FAST, KEY, NO_KEYS, READONLY, SCRIPTING, Spec, Split,
+    WRITE, data,
 };
-use super::{Call, CommandError, CommandResult, SYNTAX, fallible};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::Quorum;
@@ -26,7 +29,6 @@ use quorate_store::number::parse_int;
 use quorate_store::tables::{Access, Expires, KeyHasher, KeyRef, Tables};
 use quorate_store::value::{Encoding, Value};
 use quorate_store::varint::put_bytes;
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 mod merging;
@@ -40,34 +42,34 @@ const SIBLINGS: &str = "O(N), where N is the number of values";
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "v.get", arity: -2, flags: READONLY, keys: KEY, run: data(450, fallible!(v_get), Split::Quorum),
+    Spec { name: "v.get", arity: -2, flags: READONLY, keys: KEY, run: data(codes::V_GET, v_get, Split::Quorum),
         doc: doc(SIBLINGS, "Returns all concurrent values of a key in an eventual table, with their causal context.", "key [READ replicas]") },
-    Spec { name: "v.set", arity: -4, flags: WRITE | DENYOOM, keys: KEY, run: data(451, fallible!(v_set), Split::Quorum),
+    Spec { name: "v.set", arity: -4, flags: WRITE | DENYOOM, keys: KEY, run: data(codes::V_SET, v_set, Split::Quorum),
         doc: doc(SIBLINGS, "Writes a value that supersedes the values covered by a causal context.", "key context value [WRITE replicas]") },
-    Spec { name: "v.del", arity: -3, flags: WRITE, keys: KEY, run: data(452, fallible!(v_del), Split::Quorum),
+    Spec { name: "v.del", arity: -3, flags: WRITE, keys: KEY, run: data(codes::V_DEL, v_del, Split::Quorum),
         doc: doc(SIBLINGS, "Deletes the values covered by a causal context.", "key context [WRITE replicas]") },
-    Spec { name: "v.merge", arity: -3, flags: WRITE | DENYOOM | ADMIN, keys: KEY, run: data(459, fallible!(v_add), Split::Single),
+    Spec { name: "v.merge", arity: -3, flags: WRITE | DENYOOM | ADMIN, keys: KEY, run: data(codes::V_MERGE, v_add, Split::Single),
         doc: Doc { group: CommandGroup::Cluster, ..doc(SIBLINGS, "Merges a backup record into a key of an eventual table.", "key record [MORE record ...] [PIECES]") } },
 ];
 
 /// Internal operations for replication, anti-entropy and log replay. Clients cannot call them.
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
-    Spec { name: "(merge)", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(453, fallible!(v_merge), Split::Single),
+    Spec { name: "(merge)", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::MERGE, v_merge, Split::Single),
         doc: doc(SIBLINGS, "Merges another replica's record of a key.", "key record [envelope]") },
-    Spec { name: "(collect)", arity: 3, flags: WRITE | FAST, keys: KEY, run: data(460, fallible!(v_collect), Split::Single),
+    Spec { name: "(collect)", arity: 3, flags: WRITE | FAST, keys: KEY, run: data(codes::COLLECT, v_collect, Split::Single),
         doc: doc(SIBLINGS, "Removes a deleted or expired key that the watermark covers.", "key horizon") },
-    Spec { name: "(summary)", arity: 3, flags: WRITE | FAST, keys: NO_KEYS, run: data(461, fallible!(v_summary), Split::Scan),
+    Spec { name: "(summary)", arity: 3, flags: WRITE | FAST, keys: NO_KEYS, run: data(codes::SUMMARY, v_summary, Split::Scan),
         doc: doc("O(1)", "Advances a replica's watermark.", "summary envelope") },
-    Spec { name: "(old v.merge)", arity: -3, flags: WRITE, keys: KEY, run: data(458, fallible!(v_add_with_dots), Split::Single),
+    Spec { name: "(old v.merge)", arity: -3, flags: WRITE, keys: KEY, run: data(codes::OLD_V_MERGE, v_add_with_dots, Split::Single),
         doc: doc(SIBLINGS, "Replays a V.MERGE from the log of an earlier version.", "key record [PIECES]") },
-    Spec { name: "(forget)", arity: 3, flags: WRITE | FAST, keys: KEY, run: data(454, fallible!(v_forget), Split::Single),
+    Spec { name: "(forget)", arity: 3, flags: WRITE | FAST, keys: KEY, run: data(codes::FORGET, v_forget, Split::Single),
         doc: doc(SIBLINGS, "Replays the removal of a tombstone from the log of an earlier version.", "key digest") },
-    Spec { name: "(leaves)", arity: 2, flags: READONLY, keys: NO_KEYS, run: data(455, fallible!(v_leaves), Split::Scan),
+    Spec { name: "(leaves)", arity: 2, flags: READONLY, keys: NO_KEYS, run: data(codes::LEAVES, v_leaves, Split::Scan),
         doc: doc("O(1)", "Returns the leaves of a replica's hash tree.", "digest") },
-    Spec { name: "(leaf)", arity: 2, flags: READONLY, keys: NO_KEYS, run: data(456, fallible!(v_leaf), Split::Scan),
+    Spec { name: "(leaf)", arity: 2, flags: READONLY, keys: NO_KEYS, run: data(codes::KEYS_BELOW, v_leaf, Split::Scan),
         doc: doc("O(N), where N is the number of keys in the subtree", "Returns the keys below a node of a replica's hash tree.", "node") },
-    Spec { name: "(held)", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(457, fallible!(v_held), Split::Single),
+    Spec { name: "(held)", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::HELD, v_held, Split::Single),
         doc: doc(SIBLINGS, "Returns a replica's record of a key.", "key") },
 ];
 
@@ -125,7 +127,9 @@ fn is_blind(spec: &Spec, args: Args<'_>) -> bool {
 /// compete with concurrent writes.
 const ALWAYS_WRITES: &[&str] = &["set", "setex", "psetex", "getset", "mset"];
 
-const CONFLICT: &str = "CONFLICT the key has several concurrent values: read them with V.GET, or replace them with SET or V.SET";
+const CONFLICT: CommandError = CommandError::new(
+    &"CONFLICT the key has several concurrent values: read them with V.GET, or replace them with SET or V.SET",
+);
 
 /// The error for a transaction that touches an eventual table.
 pub(super) const NO_TRANSACTION: &str =
@@ -133,7 +137,10 @@ pub(super) const NO_TRANSACTION: &str =
 
 /// Returns an error message if eventual tables do not support the command with these arguments,
 /// such as `LPUSH` or `SET` with `NX`, which need totally ordered writes.
-pub(super) fn refusal<'a>(spec: &Spec, args: impl Iterator<Item = &'a [u8]>) -> Option<String> {
+pub(super) fn refusal<'a>(
+    spec: &Spec,
+    args: impl Iterator<Item = &'a [u8]>,
+) -> Option<CommandError> {
     let is_conditional = spec.name == "set" && args.skip(2).any(super::strings::is_condition);
     let is_known = ORDINARY.contains(&spec.name) || merging::MERGING.contains(&spec.name);
     (is_conditional || !is_known && !spec.name.starts_with("v.")).then(|| {
@@ -141,6 +148,7 @@ pub(super) fn refusal<'a>(spec: &Spec, args: impl Iterator<Item = &'a [u8]>) -> 
         format!(
             "ERR {name} is not supported on eventual tables: it requires totally ordered writes"
         )
+        .into()
     })
 }
 
@@ -148,7 +156,7 @@ pub(super) fn refusal<'a>(spec: &Spec, args: impl Iterator<Item = &'a [u8]>) -> 
 ///
 /// This check belongs to planning, not to the handler: the log may hold such commands from earlier
 /// versions, and they must replay unchanged.
-pub(super) fn quorum_refusal(spec: &Spec, argv: Argv<'_>, replicas: u8) -> Option<String> {
+pub(super) fn quorum_refusal(spec: &Spec, argv: Argv<'_>, replicas: u8) -> Option<CommandError> {
     let (at, option) = match spec.name {
         "v.get" => (2, "READ"),
         "v.set" => (4, "WRITE"),
@@ -159,9 +167,12 @@ pub(super) fn quorum_refusal(spec: &Spec, argv: Argv<'_>, replicas: u8) -> Optio
         return None;
     }
     let wanted = parse_int(argv.get(at + 1)).filter(|wanted| *wanted > i64::from(replicas))?;
-    Some(format!(
-        "ERR {option} {wanted} exceeds the table's replica count: expected at most {replicas}"
-    ))
+    Some(
+        format!(
+            "ERR {option} {wanted} exceeds the table's replica count: expected at most {replicas}"
+        )
+        .into(),
+    )
 }
 
 /// Returns the read and write quorums of an operation. `V.GET key READ n`,
@@ -196,25 +207,30 @@ pub(super) fn quorum(spec: &Spec, op: &Op<'_>, usual: Quorum) -> Quorum {
 
 /// Validates the optional `READ n` or `WRITE n` suffix at argument index `at`. `arg` is the
 /// expected keyword.
-fn check_quorum(call: &Call<'_>, at: usize, arg: &[u8]) -> Result<(), &'static str> {
+fn check_quorum(call: &Call<'_>, at: usize, arg: &[u8]) -> CommandResult {
     let args = call.args;
     match args.len().saturating_sub(at) {
         0 => Ok(()),
         2 if args.get(at).eq_ignore_ascii_case(arg) => match parse_int(args.get(at + 1)) {
             Some(1..=7) => Ok(()),
-            _ => Err("ERR replica count is out of range: expected 1 to 7"),
+            _ => Err("ERR replica count is out of range: expected 1 to 7".into()),
         },
         _ => Err(SYNTAX),
     }
 }
 
 /// Runs a command on an eventual table.
-pub(super) fn run(spec: &'static Spec, data: &Data, call: &mut Call<'_>, rule: SiblingRule) {
-    if (450..=461).contains(&data.code.0) || spec.flags & super::spec::SCRIPTING != 0 {
+pub(super) fn run(
+    spec: &'static Spec,
+    data: &Data,
+    call: &mut Call<'_>,
+    rule: SiblingRule,
+) -> CommandResult {
+    if (codes::V_GET.0..=codes::SUMMARY.0).contains(&data.code.0) || spec.flags & SCRIPTING != 0 {
         return (data.run)(call);
     }
     if rule != SiblingRule::Merged && try_fast_path(spec, call) {
-        return;
+        return Ok(());
     }
     let positions = spec.keys.positions(call.args.len() + 1).map(|at| at - 1);
     let keys: BTreeSet<usize> = positions.collect();
@@ -222,25 +238,26 @@ pub(super) fn run(spec: &'static Spec, data: &Data, call: &mut Call<'_>, rule: S
         return (data.run)(call);
     }
     if let Some(reason) = refusal(spec, call.args.iter()) {
-        return call.reply.error(&reason);
+        return Err(reason);
     }
     if rule != SiblingRule::Merged && merging::MERGING.contains(&spec.name) {
         let name = spec.name.to_uppercase();
-        return call.reply.error(&format!(
+        return Err(format!(
             "ERR {name} is not supported on eventual tables without `conflict: merge`"
-        ));
+        )
+        .into());
     }
-    let Some(mut copy) = call.tables.eventual_mut().take() else { return };
+    let Some(mut copy) = call.tables.eventual_mut().take() else { return Ok(()) };
     let done = match rule {
         SiblingRule::Merged => merging::run(spec, data, call, &keys, &mut copy),
         _ => run_on_values(spec, data, call, (&keys, rule), &mut copy),
     };
-    if let Err(error) = done {
+    if done.is_err() {
         copy.scratch_tables.begin(call.now, Access::Write);
         copy.scratch_tables.clear(call.table);
-        call.reply.error(&error);
     }
     *call.tables.eventual_mut() = Some(copy);
+    done
 }
 
 fn run_on_values(
@@ -249,7 +266,7 @@ fn run_on_values(
     call: &mut Call<'_>,
     (keys, rule): (&BTreeSet<usize>, SiblingRule),
     copy: &mut EventualReplica,
-) -> Result<(), Cow<'static, str>> {
+) -> CommandResult {
     let (now, hasher) = (call.now, call.tables.hasher());
     copy.scratch_tables.begin(now, Access::Write);
     let writes = spec.access() == Access::Write;
@@ -269,7 +286,7 @@ fn run_on_values(
                 copy.scratch_tables.put(key.table, key.hash, name, &value.value, expires);
             }
             Ok(None) => {}
-            Err(_) => return Err(CONFLICT.into()),
+            Err(_) => return Err(CONFLICT),
         }
         let value = copy.scratch_tables.peek(key.table, key.hash, name).map(|item| value_of(&item));
         before.push((key, record, value));
@@ -279,7 +296,7 @@ fn run_on_values(
     let reply = Reply::new(&mut answer, call.reply.resp3());
     let mut inner =
         Call { args, table, hash, partition, now, tables: &mut copy.scratch_tables, reply };
-    (data.run)(&mut inner);
+    inner.run(data.run);
     let failed = answer.first() == Some(&b'-');
     let is_written = ALWAYS_WRITES.contains(&spec.name);
     for (key, mut record, value) in before {
@@ -321,7 +338,7 @@ fn try_fast_path(spec: &Spec, call: &mut Call<'_>) -> bool {
             Record::write_over(held, call.args.get(1), (copy.replica, call.now), &mut record);
             match write_bytes(call, &mut copy, key, (&record, None), RECORD_BYTES_MAX) {
                 Ok(()) => call.reply.ok(),
-                Err(reason) => call.reply.error(reason),
+                Err(error) => call.reply.error(&error),
             }
             if record.capacity() <= SCRATCH_BYTES_MAX {
                 copy.scratch = record;
@@ -360,8 +377,9 @@ pub const VALUES_BYTES_MAX: usize = 64 << 20;
 /// The maximum size in bytes of a record after a client write: its values plus their metadata.
 const RECORD_BYTES_MAX: usize = VALUES_BYTES_MAX + (64 << 10);
 
-const TOO_LONG: &str =
-    "ERR the values of a key in an eventual table are limited to 64 MiB in total";
+const TOO_LONG: CommandError = CommandError::new(
+    &"ERR the values of a key in an eventual table are limited to 64 MiB in total",
+);
 
 /// An encoded record, and the time at which its last value expires, or `None` if it never does.
 type RecordBytes<'a> = (&'a [u8], Option<Millis>);
@@ -378,7 +396,7 @@ fn put(
     key: KeyRef<'_>,
     (record, expires): RecordBytes<'_>,
     most: usize,
-) -> Result<(), &'static str> {
+) -> CommandResult {
     if record.len() > most {
         return Err(TOO_LONG);
     }
@@ -398,10 +416,10 @@ fn write_bytes(
     key: KeyRef<'_>,
     record: RecordBytes<'_>,
     most: usize,
-) -> Result<(), &'static str> {
+) -> CommandResult {
     // Such a record could not be read back from a snapshot.
     if !Record::is_in_range(record.0) {
-        return Err("ERR the key's version counter is exhausted: delete the key");
+        return Err("ERR the key's version counter is exhausted: delete the key".into());
     }
     put(call, copy, key, record, most)?;
     copy.delta.write(key, record.0);
@@ -414,7 +432,7 @@ fn write(
     copy: &mut EventualReplica,
     key: KeyRef<'_>,
     record: &Record,
-) -> Result<(), &'static str> {
+) -> CommandResult {
     let (bytes, expires) = bytes_of(copy, key, record);
     write_bytes(call, copy, key, (&bytes, expires), RECORD_BYTES_MAX)
 }
@@ -431,8 +449,8 @@ fn bytes_of(copy: &EventualReplica, key: KeyRef<'_>, record: &Record) -> (Vec<u8
 /// can be borrowed. Fails if the table is not eventual.
 fn with_copy<R>(
     call: &mut Call<'_>,
-    run: impl FnOnce(&mut Call<'_>, &mut EventualReplica) -> Result<R, CommandError>,
-) -> Result<R, CommandError> {
+    run: impl FnOnce(&mut Call<'_>, &mut EventualReplica) -> CommandResult<R>,
+) -> CommandResult<R> {
     call.tables.rule(call.table).ok_or(STRONG)?;
     let mut copy = call.tables.eventual_mut().take().ok_or(STRONG)?;
     let result = run(call, &mut copy);
@@ -456,9 +474,10 @@ fn encode_context(context: &Context, key: KeyRef<'_>, hasher: KeyHasher) -> Vec<
 }
 
 /// Parses and validates a context from a client. An empty string is the empty context.
-fn context(arg: &[u8], key: KeyRef<'_>, hasher: KeyHasher) -> Result<Context, &'static str> {
-    const NONE: &str =
-        "ERR invalid context for this key: pass the context returned by V.GET, or an empty string";
+fn context(arg: &[u8], key: KeyRef<'_>, hasher: KeyHasher) -> CommandResult<Context> {
+    const NONE: CommandError = CommandError::new(
+        &"ERR invalid context for this key: pass the context returned by V.GET, or an empty string",
+    );
     if arg.is_empty() {
         return Ok(Context::default());
     }
@@ -474,14 +493,16 @@ fn context(arg: &[u8], key: KeyRef<'_>, hasher: KeyHasher) -> Result<Context, &'
     context.filter(|_| content.is_empty()).ok_or(NONE)
 }
 
-const MERGES: &str =
-    "ERR the table merges concurrent writes, so each key has one value: use the ordinary commands";
+const MERGES: CommandError = CommandError::new(
+    &"ERR the table merges concurrent writes, so each key has one value: use the ordinary commands",
+);
 
-const STRONG: &str = "ERR the table is strong, so each key has one value: use GET and SET";
+const STRONG: CommandError =
+    CommandError::new(&"ERR the table is strong, so each key has one value: use GET and SET");
 
 fn v_get(call: &mut Call<'_>) -> CommandResult {
     if call.tables.rule(call.table).ok_or(STRONG)? == SiblingRule::Merged {
-        return Err(MERGES.into());
+        return Err(MERGES);
     }
     check_quorum(call, 1, b"read")?;
     let (key, now, hasher) = (call.key(), call.now, call.tables.hasher());
@@ -511,7 +532,7 @@ fn v_del(call: &mut Call<'_>) -> CommandResult {
 /// that the client has not read.
 fn replace(call: &mut Call<'_>, value: Option<Vec<u8>>) -> CommandResult {
     if call.tables.rule(call.table) == Some(SiblingRule::Merged) {
-        return Err(MERGES.into());
+        return Err(MERGES);
     }
     let (key, hasher) = (call.key(), call.tables.hasher());
     let read = context(call.args.get(1), key, hasher)?;
@@ -537,7 +558,7 @@ fn admit(
     reply: &mut Reply<'_>,
     copy: &mut EventualReplica,
     envelope: &[u8],
-) -> Result<Option<ReplicationEnvelope>, &'static str> {
+) -> CommandResult<Option<ReplicationEnvelope>> {
     let envelope = ReplicationEnvelope::read(envelope).ok_or("ERR invalid envelope")?;
     if envelope.to != copy.address() {
         let mut address = Vec::new();
@@ -546,7 +567,7 @@ fn admit(
         return Ok(None);
     }
     if copy.progress.is_retired(envelope.from) && enabled(Rule::RetiredWritersAreRejected) {
-        return Err("ERR the sender has been replaced by a newer replica on its node");
+        return Err("ERR the sender has been replaced by a newer replica on its node".into());
     }
     copy.progress.add_writer(envelope.from);
     Ok(Some(envelope))
@@ -664,7 +685,7 @@ fn add_from_backup(
     let merges = match call.args.len() - next {
         0 => false,
         1 if call.args.get(next).eq_ignore_ascii_case(b"pieces") => true,
-        _ => return Err(SYNTAX.into()),
+        _ => return Err(SYNTAX),
     };
     if merges != (rule == SiblingRule::Merged) {
         return Err("ERR the table and the backup disagree on `conflict: merge`".into());

@@ -13,38 +13,40 @@
 //! accepts no epoch, because it may have lost its fence in a restart.
 
 use super::argv::Argv;
-use super::spec::{self, ADMIN, CommandGroup, DENYOOM, Data, Doc, GROWS_VALUES, Keys};
-use super::spec::{NO_MULTI, NOSCRIPT, Spec, Split, WRITE, data};
-use super::{Call, events, strings};
+use super::call::Call;
+use super::error::{CommandError, CommandResult};
+use super::spec::{
+    self, ADMIN, CommandGroup, DENYOOM, Data, Doc, GROWS_VALUES, Keys, NO_MULTI, NOSCRIPT, Spec,
+    Split, WRITE, data,
+};
+use super::{codes, events};
 use quorate_base::ids::TableIndex;
-use quorate_batch::{Args, Op, OpCode, OpHead};
+use quorate_batch::{Args, Op, OpHead};
 use quorate_store::number::parse_int;
 use quorate_store::tables::{Expires, Tables};
-
-pub(crate) const CODE: OpCode = OpCode(491);
 
 /// The error for a write whose epoch is below the fence.
 pub const REVOKED: &str = "REVOKED the epoch of this write has ended";
 
-const INVALID_EPOCH: &str = "ERR invalid epoch: expected a positive integer";
+const INVALID_EPOCH: CommandError =
+    CommandError::new(&"ERR invalid epoch: expected a positive integer");
 
 /// The error for a request for which [`is_huge`] holds.
 pub const HUGE_EPOCH: &str = "ERR invalid epoch: it must not exceed the Unix time in milliseconds";
 
-const GAP: &str = "ERR the start of the value was evicted or changed while it was loaded";
-
-const SETRANGE: u16 = 19;
+const GAP: CommandError =
+    CommandError::new(&"ERR the start of the value was evicted or changed while it was loaded");
 
 /// The catalog key of the fence.
 const KEY: &[u8] = b"fence";
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "fenced", arity: -5, flags: WRITE | DENYOOM | GROWS_VALUES | ADMIN | NOSCRIPT | NO_MULTI, keys: Keys { first: 3, last: 3, step: 1 }, run: data(CODE.0, fenced, Split::Single),
+    Spec { name: "fenced", arity: -5, flags: WRITE | DENYOOM | GROWS_VALUES | ADMIN | NOSCRIPT | NO_MULTI, keys: Keys { first: 3, last: 3, step: 1 }, run: data(codes::FENCED, fenced, Split::Single),
         doc: Doc { group: CommandGroup::Cluster, since: "7.0.0", complexity: "That of the command",
             summary: "Runs a write of a bulk load, unless CLUSTER FENCE has ended its epoch.",
             syntax: "epoch command key arg [arg ...]" } },
-    Spec { name: "fenced-add", arity: 4, flags: WRITE | DENYOOM | ADMIN | NOSCRIPT | NO_MULTI, keys: Keys { first: 2, last: 2, step: 1 }, run: data(494, add, Split::Single),
+    Spec { name: "fenced-add", arity: 4, flags: WRITE | DENYOOM | ADMIN | NOSCRIPT | NO_MULTI, keys: Keys { first: 2, last: 2, step: 1 }, run: data(codes::FENCED_ADD, add, Split::Single),
         doc: Doc { group: CommandGroup::Cluster, since: "7.0.0", complexity: "O(1)",
             summary: "Is a short form of FENCED epoch SET key value NX.", syntax: "epoch key value" } },
 ];
@@ -62,18 +64,20 @@ pub fn is_huge(spec: &Spec, argv: Argv<'_>, now_ms: impl FnOnce() -> u64) -> boo
     spec.name == "fence" && parse_int(argv.get(2)).is_some_and(|epoch| epoch > now_ms() as i64)
 }
 
-pub(super) fn raise(call: &mut Call<'_>) {
+pub(super) fn raise(call: &mut Call<'_>) -> CommandResult {
     let Some(epoch @ 1..) = parse_int(call.args.get(1)) else {
-        return call.reply.error(INVALID_EPOCH);
+        return Err(INVALID_EPOCH);
     };
     let (fence, hash) = (epoch.max(stored(call.tables)), call.tables.hasher().hash(KEY));
     call.tables.put(TableIndex::CATALOG, hash, KEY, &fence.to_le_bytes(), Expires::Never);
     call.reply.ok();
+    Ok(())
 }
 
-pub(super) fn list(call: &mut Call<'_>) {
+pub(super) fn list(call: &mut Call<'_>) -> CommandResult {
     call.reply.array(1);
     call.reply.int(stored(call.tables));
+    Ok(())
 }
 
 /// Returns the command inside `FENCED` and its arguments, if it is one that a load uses. None of
@@ -83,13 +87,13 @@ fn command(args: Args<'_>) -> Option<(&'static Spec, Data, Args<'_>)> {
     let is_get = |at| args.get(at).eq_ignore_ascii_case(b"get");
     // This runs for every key of a load, and is cheaper than a lookup by name.
     let code = match args.get(1) {
-        b"SET" if !(4..args.len()).any(is_get) => strings::SET,
-        b"SETRANGE" => SETRANGE,
-        b"PEXPIREAT" => 47,
-        b"RESTORE-NATIVE" => 69,
+        b"SET" if !(4..args.len()).any(is_get) => codes::SET,
+        b"SETRANGE" => codes::SETRANGE,
+        b"PEXPIREAT" => codes::PEXPIREAT,
+        b"RESTORE-NATIVE" => codes::RESTORE_NATIVE,
         _ => return None,
     };
-    let (spec, data) = spec::by_code(OpCode(code))?;
+    let (spec, data) = spec::by_code(code)?;
     spec.accepts_arity(args.len() - 1).then(|| (spec, data, args.tail(2)))
 }
 
@@ -101,39 +105,35 @@ pub(super) fn setrange_args(args: Args<'_>) -> Option<Args<'_>> {
 
 /// Checks the epoch in the first argument.
 #[inline]
-fn check(call: &Call<'_>) -> Result<(), &'static str> {
+fn check(call: &Call<'_>) -> CommandResult {
     let Some(epoch @ 1..) = parse_int(call.args.get(0)) else { return Err(INVALID_EPOCH) };
-    if (1..=epoch).contains(&stored(call.tables)) { Ok(()) } else { Err(REVOKED) }
+    if (1..=epoch).contains(&stored(call.tables)) { Ok(()) } else { Err(REVOKED.into()) }
 }
 
 /// Runs the most common write of an import. Two more arguments would cost a tenth of its time.
-fn add(call: &mut Call<'_>) {
-    if let Err(error) = check(call) {
-        return call.reply.error(error);
-    }
+fn add(call: &mut Call<'_>) -> CommandResult {
+    check(call)?;
     let (key, value) = (call.args.get(1), call.args.get(2));
     if call.tables.get(call.table, call.hash, key).is_some() {
-        return call.reply.bulk_or_nil(None);
+        call.reply.bulk_or_nil(None);
+        return Ok(());
     }
     call.tables.put(call.table, call.hash, key, value, Expires::Never);
     call.reply.ok();
+    Ok(())
 }
 
-fn fenced(call: &mut Call<'_>) {
-    let Some((spec, data, args)) = command(call.args) else {
-        return call.reply.error(
-            "ERR FENCED expects SET (without GET), SETRANGE, PEXPIREAT or RESTORE-NATIVE, in capitals",
-        );
-    };
-    if let Err(error) = check(call) {
-        return call.reply.error(error);
-    }
+fn fenced(call: &mut Call<'_>) -> CommandResult {
+    let (spec, data, args) = command(call.args).ok_or(
+        "ERR FENCED expects SET (without GET), SETRANGE, PEXPIREAT or RESTORE-NATIVE, in capitals",
+    )?;
+    check(call)?;
     call.args = args;
-    if data.code == OpCode(SETRANGE) {
+    if data.code == codes::SETRANGE {
         // Padding would hide the loss of earlier pieces, for example by eviction.
-        let Some(length) = call.string_len() else { return };
+        let length = call.string_len()?;
         if parse_int(args.get(1)).is_some_and(|offset| offset > length as i64) {
-            return call.reply.error(GAP);
+            return Err(GAP);
         }
     }
     if !call.tables.is_recording_events() {
@@ -141,5 +141,6 @@ fn fenced(call: &mut Call<'_>) {
     }
     let Call { partition, table, hash, .. } = *call;
     let head = OpHead { code: data.code, partition, table, resp3: call.reply.resp3(), hash };
-    events::run_with_events(spec, &data, &Op { head, args }, call, data.run);
+    events::run_with_events(spec, &data, &Op { head, args }, call, |call| call.run(data.run));
+    Ok(())
 }

@@ -5,14 +5,15 @@
 
 mod geohash;
 
-use super::double;
+use super::call::Call;
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::reply::Reply;
 use super::sorted_sets::{NOT_A_FLOAT, ZaddOptions, add, store_at};
 use super::spec::{
     CommandGroup, DENYOOM, Doc, KEY, MOVABLE_KEYS, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec,
     Split, TWO_KEYS, WRITE, data, data_with_keys,
 };
-use super::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, fallible, unsupported};
+use super::{codes, double, unsupported};
 use geohash::{GeoPoint, GeoShape, SearchArea};
 use quorate_base::ids::TableIndex;
 use quorate_batch::Args;
@@ -40,41 +41,41 @@ const NEAR: &str =
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "geoadd", arity: -5, flags: WRITE | DENYOOM, keys: KEY, run: data(330, fallible!(geoadd), Split::Single),
+    Spec { name: "geoadd", arity: -5, flags: WRITE | DENYOOM, keys: KEY, run: data(codes::GEOADD, geoadd, Split::Single),
         doc: doc("3.2.0", "O(log(N)) for each member, where N is the number of members", "Sets the coordinates of members in a geospatial index.",
             "key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]") },
-    Spec { name: "geodist", arity: -4, flags: READONLY, keys: KEY, run: data(331, fallible!(geodist), Split::Single),
+    Spec { name: "geodist", arity: -4, flags: READONLY, keys: KEY, run: data(codes::GEODIST, geodist, Split::Single),
         doc: doc("3.2.0", "O(1)", "Returns the distance between two members of a geospatial index.", "key member1 member2 [M | KM | FT | MI]") },
-    Spec { name: "geohash", arity: -2, flags: READONLY, keys: KEY, run: data(332, fallible!(geohash_of), Split::Single),
+    Spec { name: "geohash", arity: -2, flags: READONLY, keys: KEY, run: data(codes::GEOHASH, geohash_of, Split::Single),
         doc: doc("3.2.0", EACH, "Returns the geohashes of members.", "key [member [member ...]]") },
-    Spec { name: "geopos", arity: -2, flags: READONLY, keys: KEY, run: data(333, fallible!(geopos), Split::Single),
+    Spec { name: "geopos", arity: -2, flags: READONLY, keys: KEY, run: data(codes::GEOPOS, geopos, Split::Single),
         doc: doc("3.2.0", EACH, "Returns the coordinates of members.", "key [member [member ...]]") },
-    Spec { name: "georadius", arity: -6, flags: MAY_STORE, keys: KEY, run: data_with_keys(334, fallible!(georadius), Split::Gather, visit_radius_keys::<5>),
+    Spec { name: "georadius", arity: -6, flags: MAY_STORE, keys: KEY, run: data_with_keys(codes::GEORADIUS, georadius, Split::Gather, visit_radius_keys::<5>),
         doc: doc("3.2.0", NEAR, "Lists or stores the members within a radius of a point.",
             "key longitude latitude radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]") },
-    Spec { name: "georadius_ro", arity: -6, flags: SEARCHES, keys: KEY, run: data(335, fallible!(georadius_ro), Split::Single),
+    Spec { name: "georadius_ro", arity: -6, flags: SEARCHES, keys: KEY, run: data(codes::GEORADIUS_RO, georadius_ro, Split::Single),
         doc: doc("3.2.10", NEAR, "Lists the members within a radius of a point.",
             "key longitude latitude radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC]") },
-    Spec { name: "georadiusbymember", arity: -5, flags: MAY_STORE, keys: KEY, run: data_with_keys(336, fallible!(georadiusbymember), Split::Gather, visit_radius_keys::<4>),
+    Spec { name: "georadiusbymember", arity: -5, flags: MAY_STORE, keys: KEY, run: data_with_keys(codes::GEORADIUSBYMEMBER, georadiusbymember, Split::Gather, visit_radius_keys::<4>),
         doc: doc("3.2.0", NEAR, "Lists or stores the members within a radius of a given member.",
             "key member radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC] [STORE key | STOREDIST key]") },
-    Spec { name: "georadiusbymember_ro", arity: -5, flags: SEARCHES, keys: KEY, run: data(337, fallible!(georadiusbymember_ro), Split::Single),
+    Spec { name: "georadiusbymember_ro", arity: -5, flags: SEARCHES, keys: KEY, run: data(codes::GEORADIUSBYMEMBER_RO, georadiusbymember_ro, Split::Single),
         doc: doc("3.2.10", NEAR, "Lists the members within a radius of a given member.",
             "key member radius M | KM | FT | MI [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC]") },
-    Spec { name: "geosearch", arity: -7, flags: SEARCHES, keys: KEY, run: data(338, fallible!(geosearch), Split::Single),
+    Spec { name: "geosearch", arity: -7, flags: SEARCHES, keys: KEY, run: data(codes::GEOSEARCH, geosearch, Split::Single),
         doc: doc("6.2.0", NEAR, "Lists the members in a circle or a box.",
             "key FROMMEMBER member | FROMLONLAT longitude latitude BYRADIUS radius M | KM | FT | MI | BYBOX width height M | KM | FT | MI [ASC | DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]") },
-    Spec { name: "geosearchstore", arity: -8, flags: WRITE | DENYOOM | SCANS_VALUES, keys: TWO_KEYS, run: data(339, fallible!(geosearchstore), Split::Gather),
+    Spec { name: "geosearchstore", arity: -8, flags: WRITE | DENYOOM | SCANS_VALUES, keys: TWO_KEYS, run: data(codes::GEOSEARCHSTORE, geosearchstore, Split::Gather),
         doc: doc("6.2.0", NEAR, "Stores the members in a circle or a box.",
             "destination source FROMMEMBER member | FROMLONLAT longitude latitude BYRADIUS radius M | KM | FT | MI | BYBOX width height M | KM | FT | MI [ASC | DESC] [COUNT count [ANY]] [STOREDIST]") },
 ];
 
-fn number(arg: &[u8], otherwise: &'static str) -> Result<f64, CommandError> {
+fn number(arg: &[u8], otherwise: impl Into<CommandError>) -> CommandResult<f64> {
     double::parse(arg).ok_or_else(|| otherwise.into())
 }
 
 /// Parses the longitude at argument index `at` and the latitude that follows it.
-fn position(args: Args<'_>, at: usize) -> Result<GeoPoint, CommandError> {
+fn position(args: Args<'_>, at: usize) -> CommandResult<GeoPoint> {
     let longitude = number(args.get(at), NOT_A_FLOAT)?;
     let latitude = number(args.get(at + 1), NOT_A_FLOAT)?;
     GeoPoint::new(longitude, latitude).ok_or_else(|| {
@@ -83,7 +84,7 @@ fn position(args: Args<'_>, at: usize) -> Result<GeoPoint, CommandError> {
 }
 
 /// Parses a distance unit and returns its length in metres.
-fn unit(arg: &[u8]) -> Result<f64, CommandError> {
+fn unit(arg: &[u8]) -> CommandResult<f64> {
     let is = |name: &[u8]| arg.eq_ignore_ascii_case(name);
     match () {
         () if is(b"m") => Ok(1.0),
@@ -109,10 +110,10 @@ fn geoadd(call: &mut Call<'_>) -> CommandResult {
     }
     let arguments = args.len().saturating_sub(first);
     if arguments == 0 || !arguments.is_multiple_of(3) || how.nx && how.xx {
-        return Err(SYNTAX.into());
+        return Err(SYNTAX);
     }
     let places = (first..args.len()).step_by(3);
-    let scores: Result<Vec<f64>, CommandError> =
+    let scores: CommandResult<Vec<f64>> =
         places.map(|at| Ok(position(args, at)?.score())).collect();
     add(call, how, args.iter().skip(first + 2).step_by(3), &scores?)
 }
@@ -122,7 +123,7 @@ fn geodist(call: &mut Call<'_>) -> CommandResult {
     let unit = match args.len() {
         3 => 1.0,
         4 => unit(args.get(3))?,
-        _ => return Err(SYNTAX.into()),
+        _ => return Err(SYNTAX),
     };
     let set = call.tables.sorted_set(call.key())?;
     let [one, other] = [1, 2].map(|at| set.score(args.get(at)).map(GeoPoint::of_score));
@@ -223,7 +224,7 @@ struct GeoMatch<'s> {
 
 /// Returns the position of `member`, as the centre of a search. A missing member is an error unless
 /// the set is empty, in which case the point is a placeholder.
-fn centre(set: SortedSetRef<'_>, member: &[u8]) -> Result<GeoPoint, CommandError> {
+fn centre(set: SortedSetRef<'_>, member: &[u8]) -> CommandResult<GeoPoint> {
     match set.score(member) {
         Some(score) => Ok(GeoPoint::of_score(score)),
         None if set.is_empty() => Ok(GeoPoint::default()),
@@ -232,7 +233,7 @@ fn centre(set: SortedSetRef<'_>, member: &[u8]) -> Result<GeoPoint, CommandError
 }
 
 /// Parses the radius at argument index `at` and the unit that follows it.
-fn circle(args: Args<'_>, at: usize) -> Result<(GeoShape, f64), CommandError> {
+fn circle(args: Args<'_>, at: usize) -> CommandResult<(GeoShape, f64)> {
     let radius = number(args.get(at), "ERR need numeric radius")?;
     if radius < 0.0 {
         return Err("ERR radius cannot be negative".into());
@@ -241,7 +242,7 @@ fn circle(args: Args<'_>, at: usize) -> Result<(GeoShape, f64), CommandError> {
 }
 
 /// Parses the width at argument index `at`, and the height and unit that follow it.
-fn rectangle(args: Args<'_>, at: usize) -> Result<(GeoShape, f64), CommandError> {
+fn rectangle(args: Args<'_>, at: usize) -> CommandResult<(GeoShape, f64)> {
     let width = number(args.get(at), "ERR need numeric width")?;
     let height = number(args.get(at + 1), "ERR need numeric height")?;
     if width < 0.0 || height < 0.0 {
@@ -251,7 +252,7 @@ fn rectangle(args: Args<'_>, at: usize) -> Result<(GeoShape, f64), CommandError>
 }
 
 /// Parses the argument of `COUNT`.
-fn count(arg: &[u8]) -> Result<usize, CommandError> {
+fn count(arg: &[u8]) -> CommandResult<usize> {
     let count = parse_int(arg).ok_or(NOT_AN_INTEGER)?;
     let count = usize::try_from(count).ok().filter(|count| *count > 0);
     count.ok_or_else(|| "ERR COUNT must be > 0".into())
@@ -259,7 +260,7 @@ fn count(arg: &[u8]) -> Result<usize, CommandError> {
 
 impl<'a> GeoSearch<'a> {
     /// Parses the arguments of a command that searches `set`.
-    fn read(args: Args<'a>, kind: SearchKind, set: SortedSetRef<'_>) -> Result<Self, CommandError> {
+    fn read(args: Args<'a>, kind: SearchKind, set: SortedSetRef<'_>) -> CommandResult<Self> {
         let (mut member, mut place) = (None, None);
         let (mut around, mut inside) = (None, None);
         let (may_store, mut at) = match kind {
@@ -304,7 +305,7 @@ impl<'a> GeoSearch<'a> {
                     arguments = 2;
                 }
                 () if is(b"storedist") && stores => distances = true,
-                () if !by_options => return Err(SYNTAX.into()),
+                () if !by_options => return Err(SYNTAX),
                 () if is(b"frommember") && left >= 1 && place.is_none() => {
                     member = Some(centre(set, args.get(at + 1))?);
                     arguments = 2;
@@ -322,7 +323,7 @@ impl<'a> GeoSearch<'a> {
                     arguments = 4;
                 }
                 () if is(b"bypolygon") => return Err(unsupported::BYPOLYGON.into()),
-                () => return Err(SYNTAX.into()),
+                () => return Err(SYNTAX),
             }
             at += arguments;
         }

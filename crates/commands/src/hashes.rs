@@ -3,6 +3,11 @@
 //! The field expiry commands follow Redis 7.4 and 8. Like a key, a field ceases to exist at its
 //! expiry time.
 
+use super::call::Call;
+use super::codes;
+use super::error::{
+    CommandError, CommandResult, NOT_AN_INTEGER, NOT_NEGATABLE, SYNTAX, wrong_arity_text,
+};
 use super::float::{Float, is_infinite};
 use super::reply::Reply;
 use super::scan::{ElementScan, write_scan_reply};
@@ -11,9 +16,6 @@ use super::spec::{
     WRITE, data,
 };
 use super::strings::Unit;
-use super::{
-    Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, fallible, wrong_arity_text,
-};
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
 use quorate_store::hash::HashMut;
@@ -35,62 +37,62 @@ const CHANGES: u32 = WRITE | DENYOOM | FAST;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "hget", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(100, fallible!(hget), Split::Single),
+    Spec { name: "hget", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(codes::HGET, hget, Split::Single),
         doc: doc("2.0.0", "O(1)", "Returns the value of a hash field.", "key field") },
-    Spec { name: "hset", arity: -4, flags: CHANGES, keys: KEY, run: data(101, fallible!(hset), Split::Single),
+    Spec { name: "hset", arity: -4, flags: CHANGES, keys: KEY, run: data(codes::HSET, hset, Split::Single),
         doc: doc("2.0.0", FIELDS, "Sets fields of a hash.", "key field value [field value ...]") },
-    Spec { name: "hmset", arity: -4, flags: CHANGES, keys: KEY, run: data(102, fallible!(hmset), Split::Single),
+    Spec { name: "hmset", arity: -4, flags: CHANGES, keys: KEY, run: data(codes::HMSET, hmset, Split::Single),
         doc: doc("2.0.0", FIELDS, "Sets fields of a hash, as HSET does.", "key field value [field value ...]") },
-    Spec { name: "hsetnx", arity: 4, flags: CHANGES, keys: KEY, run: data(103, fallible!(hsetnx), Split::Single),
+    Spec { name: "hsetnx", arity: 4, flags: CHANGES, keys: KEY, run: data(codes::HSETNX, hsetnx, Split::Single),
         doc: doc("2.0.0", "O(1)", "Sets a hash field only if it does not exist.", "key field value") },
-    Spec { name: "hmget", arity: -3, flags: READONLY | FAST, keys: KEY, run: data(104, fallible!(hmget), Split::Single),
+    Spec { name: "hmget", arity: -3, flags: READONLY | FAST, keys: KEY, run: data(codes::HMGET, hmget, Split::Single),
         doc: doc("2.0.0", FIELDS, "Returns the values of several hash fields.", "key field [field ...]") },
-    Spec { name: "hgetall", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(105, fallible!(hgetall), Split::Single),
+    Spec { name: "hgetall", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::HGETALL, hgetall, Split::Single),
         doc: doc("2.0.0", ALL, "Returns all fields of a hash with their values.", "key") },
-    Spec { name: "hkeys", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(106, fallible!(hkeys), Split::Single),
+    Spec { name: "hkeys", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::HKEYS, hkeys, Split::Single),
         doc: doc("2.0.0", ALL, "Lists the fields of a hash.", "key") },
-    Spec { name: "hvals", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(107, fallible!(hvals), Split::Single),
+    Spec { name: "hvals", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::HVALS, hvals, Split::Single),
         doc: doc("2.0.0", ALL, "Lists the values of a hash.", "key") },
-    Spec { name: "hlen", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(108, fallible!(hlen), Split::Single),
+    Spec { name: "hlen", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::HLEN, hlen, Split::Single),
         doc: doc("2.0.0", "O(1)", "Returns the number of fields in a hash.", "key") },
-    Spec { name: "hstrlen", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(109, fallible!(hstrlen), Split::Single),
+    Spec { name: "hstrlen", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(codes::HSTRLEN, hstrlen, Split::Single),
         doc: doc("3.2.0", "O(1)", "Returns the length of a field's value.", "key field") },
-    Spec { name: "hexists", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(110, fallible!(hexists), Split::Single),
+    Spec { name: "hexists", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(codes::HEXISTS, hexists, Split::Single),
         doc: doc("2.0.0", "O(1)", "Checks whether a hash has a field.", "key field") },
-    Spec { name: "hdel", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(111, fallible!(hdel), Split::Single),
+    Spec { name: "hdel", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::HDEL, hdel, Split::Single),
         doc: doc("2.0.0", FIELDS, "Removes fields of a hash.", "key field [field ...]") },
-    Spec { name: "hincrby", arity: 4, flags: CHANGES, keys: KEY, run: data(112, fallible!(hincrby), Split::Single),
+    Spec { name: "hincrby", arity: 4, flags: CHANGES, keys: KEY, run: data(codes::HINCRBY, hincrby, Split::Single),
         doc: doc("2.0.0", "O(1)", "Adds an integer to a hash field. A missing field counts as 0.", "key field increment") },
-    Spec { name: "hincrbyfloat", arity: 4, flags: CHANGES, keys: KEY, run: data(113, fallible!(hincrbyfloat), Split::Single),
+    Spec { name: "hincrbyfloat", arity: 4, flags: CHANGES, keys: KEY, run: data(codes::HINCRBYFLOAT, hincrbyfloat, Split::Single),
         doc: doc("2.6.0", "O(1)", "Adds a floating-point number to a hash field. A missing field counts as 0.", "key field increment") },
-    Spec { name: "hrandfield", arity: -2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(114, fallible!(hrandfield), Split::Single),
+    Spec { name: "hrandfield", arity: -2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::HRANDFIELD, hrandfield, Split::Single),
         doc: doc("6.2.0", "O(N), where N is the number of fields returned", "Returns random fields of a hash.", "key [count [WITHVALUES]]") },
-    Spec { name: "hscan", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(115, fallible!(hscan), Split::Single),
+    Spec { name: "hscan", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(codes::HSCAN, hscan, Split::Single),
         doc: doc("2.8.0", "O(1) per call, O(N) for a full scan", "Scans the fields and values of a hash with a cursor.", "key cursor [MATCH pattern] [COUNT count] [NOVALUES]") },
-    Spec { name: "hexpire", arity: -6, flags: CHANGES, keys: KEY, run: data(116, fallible!(hexpire), Split::Single),
+    Spec { name: "hexpire", arity: -6, flags: CHANGES, keys: KEY, run: data(codes::HEXPIRE, hexpire, Split::Single),
         doc: doc("7.4.0", FIELDS, "Sets the TTL of hash fields in seconds.", "key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]") },
-    Spec { name: "hpexpire", arity: -6, flags: CHANGES, keys: KEY, run: data(117, fallible!(hpexpire), Split::Single),
+    Spec { name: "hpexpire", arity: -6, flags: CHANGES, keys: KEY, run: data(codes::HPEXPIRE, hpexpire, Split::Single),
         doc: doc("7.4.0", FIELDS, "Sets the TTL of hash fields in milliseconds.", "key milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]") },
-    Spec { name: "hexpireat", arity: -6, flags: CHANGES, keys: KEY, run: data(118, fallible!(hexpireat), Split::Single),
+    Spec { name: "hexpireat", arity: -6, flags: CHANGES, keys: KEY, run: data(codes::HEXPIREAT, hexpireat, Split::Single),
         doc: doc("7.4.0", FIELDS, "Sets the expiry of hash fields as a Unix time in seconds.", "key unix-time-seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]") },
-    Spec { name: "hpexpireat", arity: -6, flags: CHANGES, keys: KEY, run: data(119, fallible!(hpexpireat), Split::Single),
+    Spec { name: "hpexpireat", arity: -6, flags: CHANGES, keys: KEY, run: data(codes::HPEXPIREAT, hpexpireat, Split::Single),
         doc: doc("7.4.0", FIELDS, "Sets the expiry of hash fields as a Unix time in milliseconds.", "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field [field ...]") },
-    Spec { name: "httl", arity: -5, flags: READONLY | FAST, keys: KEY, run: data(120, fallible!(httl), Split::Single),
+    Spec { name: "httl", arity: -5, flags: READONLY | FAST, keys: KEY, run: data(codes::HTTL, httl, Split::Single),
         doc: doc("7.4.0", FIELDS, "Returns the remaining TTL of hash fields in seconds.", "key FIELDS numfields field [field ...]") },
-    Spec { name: "hpttl", arity: -5, flags: READONLY | FAST, keys: KEY, run: data(121, fallible!(hpttl), Split::Single),
+    Spec { name: "hpttl", arity: -5, flags: READONLY | FAST, keys: KEY, run: data(codes::HPTTL, hpttl, Split::Single),
         doc: doc("7.4.0", FIELDS, "Returns the remaining TTL of hash fields in milliseconds.", "key FIELDS numfields field [field ...]") },
-    Spec { name: "hexpiretime", arity: -5, flags: READONLY | FAST, keys: KEY, run: data(122, fallible!(hexpiretime), Split::Single),
+    Spec { name: "hexpiretime", arity: -5, flags: READONLY | FAST, keys: KEY, run: data(codes::HEXPIRETIME, hexpiretime, Split::Single),
         doc: doc("7.4.0", FIELDS, "Returns the expiry of hash fields as a Unix time in seconds.", "key FIELDS numfields field [field ...]") },
-    Spec { name: "hpexpiretime", arity: -5, flags: READONLY | FAST, keys: KEY, run: data(123, fallible!(hpexpiretime), Split::Single),
+    Spec { name: "hpexpiretime", arity: -5, flags: READONLY | FAST, keys: KEY, run: data(codes::HPEXPIRETIME, hpexpiretime, Split::Single),
         doc: doc("7.4.0", FIELDS, "Returns the expiry of hash fields as a Unix time in milliseconds.", "key FIELDS numfields field [field ...]") },
-    Spec { name: "hpersist", arity: -5, flags: WRITE | FAST, keys: KEY, run: data(124, fallible!(hpersist), Split::Single),
+    Spec { name: "hpersist", arity: -5, flags: WRITE | FAST, keys: KEY, run: data(codes::HPERSIST, hpersist, Split::Single),
         doc: doc("7.4.0", FIELDS, "Clears the expiry of hash fields.", "key FIELDS numfields field [field ...]") },
-    Spec { name: "hgetdel", arity: -5, flags: WRITE | FAST, keys: KEY, run: data(125, fallible!(hgetdel), Split::Single),
+    Spec { name: "hgetdel", arity: -5, flags: WRITE | FAST, keys: KEY, run: data(codes::HGETDEL, hgetdel, Split::Single),
         doc: doc("8.0.0", FIELDS, "Returns the values of hash fields and deletes the fields.", "key FIELDS numfields field [field ...]") },
-    Spec { name: "hgetex", arity: -5, flags: WRITE | FAST, keys: KEY, run: data(126, fallible!(hgetex), Split::Single),
+    Spec { name: "hgetex", arity: -5, flags: WRITE | FAST, keys: KEY, run: data(codes::HGETEX, hgetex, Split::Single),
         doc: doc("8.0.0", FIELDS, "Returns the values of hash fields and optionally sets or clears their expiry.",
             "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] FIELDS numfields field [field ...]") },
-    Spec { name: "hsetex", arity: -6, flags: CHANGES, keys: KEY, run: data(127, fallible!(hsetex), Split::Single),
+    Spec { name: "hsetex", arity: -6, flags: CHANGES, keys: KEY, run: data(codes::HSETEX, hsetex, Split::Single),
         doc: doc("8.0.0", FIELDS, "Sets hash fields and optionally their expiry.",
             "key [FNX | FXX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL] FIELDS numfields field value [field value ...]") },
 ];
@@ -114,7 +116,7 @@ fn hmset(call: &mut Call<'_>) -> CommandResult {
 }
 
 /// Sets the field-value pairs in the arguments and returns the number of new fields.
-fn set_pairs(call: &mut Call<'_>, command: &str) -> Result<usize, CommandError> {
+fn set_pairs(call: &mut Call<'_>, command: &str) -> CommandResult<usize> {
     let args = call.args;
     if args.len().is_multiple_of(2) {
         return Err(wrong_arity_text(command).into());
@@ -200,16 +202,15 @@ fn hdel(call: &mut Call<'_>) -> CommandResult {
 /// Returns the result of `change`.
 fn update_field<T>(
     call: &mut Call<'_>,
-    change: impl FnOnce(Option<&[u8]>) -> Result<(T, String), &'static str>,
-) -> Result<(T, String), CommandError> {
+    change: impl FnOnce(Option<&[u8]>) -> CommandResult<(T, String)>,
+) -> CommandResult<(T, String)> {
     let field = call.args.get(1);
-    let altered = call.tables.edit_hash(call.key(), |hash| {
+    call.tables.edit_hash(call.key(), |hash| {
         let (value, expires) = hash.as_ref().get_with_expiry(field).unzip();
         let altered = change(value.as_deref())?;
         hash.set_with_expiry(field, altered.1.as_bytes(), expires.flatten());
-        Ok::<_, &'static str>(altered)
-    })?;
-    Ok(altered?)
+        Ok(altered)
+    })?
 }
 
 fn hincrby(call: &mut Call<'_>) -> CommandResult {
@@ -234,7 +235,7 @@ fn hincrbyfloat(call: &mut Call<'_>) -> CommandResult {
         let value = value.unwrap_or(b"0");
         let before = Float::parse(value);
         if before.is_none() && !is_infinite(value) {
-            return Err("ERR hash value is not a float");
+            return Err("ERR hash value is not a float".into());
         }
         let sum = before.and_then(|before| before.add(&increment));
         Ok(((), sum.ok_or("ERR increment would produce NaN or Infinity")?.text()))
@@ -248,17 +249,17 @@ fn hincrbyfloat(call: &mut Call<'_>) -> CommandResult {
 const RANDOM_FIELDS_MAX: u64 = 1 << 20;
 
 /// Parses the count and the `WITHVALUES` flag of `HRANDFIELD`. Returns `None` if no count is given.
-fn parse_random_count(args: Args<'_>) -> Result<Option<(i64, bool)>, CommandError> {
+fn parse_random_count(args: Args<'_>) -> CommandResult<Option<(i64, bool)>> {
     if args.len() == 1 {
         return Ok(None);
     }
     let count = parse_int(args.get(1)).ok_or(NOT_AN_INTEGER)?;
     if count == i64::MIN {
-        return Err(super::NOT_NEGATABLE.into());
+        return Err(NOT_NEGATABLE);
     }
     let with_values = args.len() > 2;
     if args.len() > 3 || with_values && !args.get(2).eq_ignore_ascii_case(b"withvalues") {
-        return Err(SYNTAX.into());
+        return Err(SYNTAX);
     }
     // With values, Redis doubles the count, which must not overflow.
     if with_values && !(-i64::MAX / 2..=i64::MAX / 2).contains(&count) {
@@ -365,10 +366,11 @@ fn hscan(call: &mut Call<'_>) -> CommandResult {
 
 /// The latest expiry time of a field, in milliseconds. Redis stores 46 bits.
 const EXPIRY_MAX: i64 = quorate_store::fields::EXPIRY_MAX.0 as i64;
-const NOT_POSITIVE: &str = "ERR Number of fields must be a positive integer";
+const NOT_POSITIVE: CommandError =
+    CommandError::new(&"ERR Number of fields must be a positive integer");
 
 /// Parses a field expiry in the given unit, and returns it as an absolute time.
-fn moment(number: &[u8], unit: Unit, now: Millis, command: &str) -> Result<Millis, CommandError> {
+fn moment(number: &[u8], unit: Unit, now: Millis, command: &str) -> CommandResult<Millis> {
     let number = parse_int(number).ok_or(NOT_AN_INTEGER)?;
     if number < 0 {
         return Err("ERR invalid expire time, must be >= 0".into());
@@ -389,12 +391,13 @@ fn moment(number: &[u8], unit: Unit, now: Millis, command: &str) -> Result<Milli
 fn named_fields<'a>(
     args: Args<'a>,
     at: usize,
-    not_positive: &'static str,
-) -> Result<impl Iterator<Item = &'a [u8]> + Clone, CommandError> {
+    not_positive: impl Into<CommandError>,
+) -> CommandResult<impl Iterator<Item = &'a [u8]> + Clone> {
     if !args.get(at).eq_ignore_ascii_case(b"fields") {
         return Err("ERR Mandatory argument FIELDS is missing or not at the right position".into());
     }
-    let number = parse_int(args.get(at + 1)).filter(|number| *number > 0).ok_or(not_positive)?;
+    let number = parse_int(args.get(at + 1)).filter(|number| *number > 0);
+    let number = number.ok_or_else(|| not_positive.into())?;
     if usize::try_from(number).ok() != args.len().checked_sub(at + 2) {
         return Err("ERR The `numfields` parameter must match the number of arguments".into());
     }
@@ -615,7 +618,7 @@ struct SetFieldsOptions {
     first: usize,
 }
 
-fn set_fields_options(args: Args<'_>, now: Millis) -> Result<SetFieldsOptions, CommandError> {
+fn set_fields_options(args: Args<'_>, now: Millis) -> CommandResult<SetFieldsOptions> {
     const COMMAND: &str = "hsetex";
     let mut options = SetFieldsOptions::default();
     let mut at = 1;

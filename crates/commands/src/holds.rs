@@ -4,12 +4,14 @@
 //! A change locks all partitions of the storage class, like `FLUSHDB`. Every transaction therefore
 //! runs entirely with a hold or entirely without it.
 
-use super::{Call, SYNTAX};
+use super::call::Call;
+use super::error::{CommandError, CommandResult, SYNTAX};
 
 const NAME_BYTES_MAX: usize = 128;
 
-const INVALID_NAME: &str =
-    "ERR invalid hold name: use 1 to 128 printable ASCII characters, without spaces or commas";
+const INVALID_NAME: CommandError = CommandError::new(
+    &"ERR invalid hold name: use 1 to 128 printable ASCII characters, without spaces or commas",
+);
 
 /// Validates a name. `INFO` separates the names by commas.
 fn name(arg: &[u8]) -> Option<&str> {
@@ -18,23 +20,26 @@ fn name(arg: &[u8]) -> Option<&str> {
     std::str::from_utf8(arg).ok().filter(|_| is_valid)
 }
 
-pub(super) fn hold(call: &mut Call<'_>) {
-    let Some(name) = name(call.args.get(1)) else { return call.reply.error(INVALID_NAME) };
+pub(super) fn hold(call: &mut Call<'_>) -> CommandResult {
+    let name = name(call.args.get(1)).ok_or(INVALID_NAME)?;
     call.tables.add_hold(name);
     call.reply.ok();
+    Ok(())
 }
 
-pub(super) fn unhold(call: &mut Call<'_>) {
+pub(super) fn unhold(call: &mut Call<'_>) -> CommandResult {
     match (call.args.len(), name(call.args.get(1))) {
         (1, _) => call.tables.remove_holds(None),
         (2, Some(name)) => call.tables.remove_holds(Some(name)),
-        (2, None) => return call.reply.error(INVALID_NAME),
-        _ => return call.reply.error(SYNTAX),
+        (2, None) => return Err(INVALID_NAME),
+        _ => return Err(SYNTAX),
     }
     call.reply.ok();
+    Ok(())
 }
 
-pub(super) fn list(call: &mut Call<'_>) {
+pub(super) fn list(call: &mut Call<'_>) -> CommandResult {
     call.reply.array(call.tables.holds().count());
     call.tables.holds().for_each(|name| call.reply.bulk(name.as_bytes()));
+    Ok(())
 }

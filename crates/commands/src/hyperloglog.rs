@@ -8,14 +8,16 @@
 mod sketch;
 
 use super::argv::Argv;
+use super::call::Call;
 use super::client::{Client, SessionAction};
+use super::codes;
+use super::error::{CommandError, CommandResult, clip};
 use super::reply::Reply;
 use super::spec::{
     ADMIN, CommandGroup, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, KEYS, Keys, NO_KEYS, READONLY, Run,
     SCANS_VALUES, Spec, Split, WRITE, data,
 };
 use super::stats::NodeStats;
-use super::{Call, CommandError, CommandResult, clip, fallible};
 use quorate_store::tables::{Encoding, Expires, KeyRef};
 pub(super) use sketch::DENSE_BYTES;
 use sketch::{Corrupted, InvalidSketch, REGISTERS, Sketch, SketchBuf, add_to_dense};
@@ -44,20 +46,21 @@ const KEY_AFTER_SUBCOMMAND: Keys = Keys { first: 2, last: 2, step: 1 };
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "pfadd", arity: -2, flags: WRITE | DENYOOM | FAST | GROWS_VALUES, keys: KEY, run: data(350, fallible!(pfadd), Split::Single),
+    Spec { name: "pfadd", arity: -2, flags: WRITE | DENYOOM | FAST | GROWS_VALUES, keys: KEY, run: data(codes::PFADD, pfadd, Split::Single),
         doc: doc("2.8.9", "O(N), where N is the number of elements", "Adds elements to a HyperLogLog.", "key [element [element ...]]") },
-    Spec { name: "pfcount", arity: -2, flags: READONLY | SCANS_VALUES, keys: KEYS, run: data(351, fallible!(pfcount), Split::Gather),
+    Spec { name: "pfcount", arity: -2, flags: READONLY | SCANS_VALUES, keys: KEYS, run: data(codes::PFCOUNT, pfcount, Split::Gather),
         doc: doc("2.8.9", "O(N), where N is the number of keys", "Estimates the number of distinct elements across HyperLogLogs.", "key [key ...]") },
-    Spec { name: "pfdebug", arity: 3, flags: WRITE | DENYOOM | ADMIN | GROWS_VALUES, keys: KEY_AFTER_SUBCOMMAND, run: data(352, fallible!(pfdebug), Split::Single),
+    Spec { name: "pfdebug", arity: 3, flags: WRITE | DENYOOM | ADMIN | GROWS_VALUES, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::PFDEBUG, pfdebug, Split::Single),
         doc: doc("2.8.9", "O(1)", "Inspects or converts the encoding of a HyperLogLog.", "GETREG | DECODE | ENCODING | TODENSE key") },
-    Spec { name: "pfmerge", arity: -2, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES, keys: KEYS, run: data(353, fallible!(pfmerge), Split::Gather),
+    Spec { name: "pfmerge", arity: -2, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES, keys: KEYS, run: data(codes::PFMERGE, pfmerge, Split::Gather),
         doc: doc("2.8.9", "O(N), where N is the number of keys", "Stores the union of HyperLogLogs in the destination key.", "destkey [sourcekey [sourcekey ...]]") },
     Spec { name: "pfselftest", arity: 1, flags: ADMIN, keys: NO_KEYS, run: Run::Session(pfselftest),
         doc: doc("2.8.9", "O(1)", "Runs the HyperLogLog self-test.", "") },
 ];
 
-const INVALID_SKETCH: &str = "WRONGTYPE Key is not a valid HyperLogLog string value.";
-const CORRUPTED: &str = "INVALIDOBJ Corrupted HLL object detected";
+const INVALID_SKETCH: CommandError =
+    CommandError::new(&"WRONGTYPE Key is not a valid HyperLogLog string value.");
+const CORRUPTED: CommandError = CommandError::new(&"INVALIDOBJ Corrupted HLL object detected");
 
 /// The size in bytes above which a sparse sketch becomes dense. This is the default of Redis's
 /// `hll-sparse-max-bytes`. It is not configurable, because all replicas must produce the same
@@ -66,13 +69,13 @@ const SPARSE_BYTES_MAX: usize = 3000;
 
 impl From<InvalidSketch> for CommandError {
     fn from(_: InvalidSketch) -> CommandError {
-        INVALID_SKETCH.into()
+        INVALID_SKETCH
     }
 }
 
 impl From<Corrupted> for CommandError {
     fn from(_: Corrupted) -> CommandError {
-        CORRUPTED.into()
+        CORRUPTED
     }
 }
 
@@ -82,7 +85,7 @@ fn pfadd(call: &mut Call<'_>) -> CommandResult {
     Ok(())
 }
 
-fn add(call: &mut Call<'_>) -> Result<bool, CommandError> {
+fn add(call: &mut Call<'_>) -> CommandResult<bool> {
     let args = call.args;
     let (mut sketch, mut first) = (SketchBuf::new(), 1);
     if let Some(item) = call.get() {
@@ -128,7 +131,7 @@ fn pfcount(call: &mut Call<'_>) -> CommandResult {
 }
 
 /// Returns the register-wise maximum of the sketches of all keys, and whether any of them is dense.
-fn union(call: &mut Call<'_>) -> Result<([u8; REGISTERS], bool), CommandError> {
+fn union(call: &mut Call<'_>) -> CommandResult<([u8; REGISTERS], bool)> {
     let (mut registers, mut dense) = ([0; REGISTERS], false);
     for (index, _) in call.distinct_keys(0..call.args.len()) {
         let KeyRef { table, hash, name } = call.key_at(index);
@@ -192,7 +195,7 @@ fn pfdebug(call: &mut Call<'_>) -> CommandResult {
 }
 
 /// Converts the key's sketch to the dense encoding. Returns whether it was sparse.
-fn make_dense(call: &mut Call<'_>, key: KeyRef<'_>) -> Result<bool, CommandError> {
+fn make_dense(call: &mut Call<'_>, key: KeyRef<'_>) -> CommandResult<bool> {
     let Some(item) = call.tables.get(key.table, key.hash, key.name) else { return Ok(false) };
     let sketch = Sketch::read(item.value().string()?)?;
     if sketch.is_dense() {

@@ -1,7 +1,9 @@
 //! Generic key commands, which apply to values of any type.
 
+use super::call::Call;
+use super::codes;
+use super::error::{CommandResult, NOT_AN_INTEGER, clip};
 use super::spec::{CommandGroup, Doc, FAST, KEY, KEYS, Merge, READONLY, Spec, Split, WRITE, data};
-use super::{Call, NOT_AN_INTEGER};
 use quorate_base::ids::Millis;
 use quorate_store::number::parse_int;
 
@@ -14,43 +16,39 @@ const fn doc(
     Doc { group: CommandGroup::Generic, since, complexity, summary, syntax }
 }
 
-/// The opcode of `EXISTS`. A transaction also uses it to adjust a table's key count for the keys
-/// that the transaction has written.
-pub(super) const EXISTS: u16 = 41;
-
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "del", arity: -2, flags: WRITE, keys: KEYS, run: data(40, del, Split::PerKey(Merge::Sum)),
+    Spec { name: "del", arity: -2, flags: WRITE, keys: KEYS, run: data(codes::DEL, del, Split::PerKey(Merge::Sum)),
         doc: doc("1.0.0", "O(N), where N is the number of keys", "Deletes keys and returns how many existed.", "key [key ...]") },
-    Spec { name: "exists", arity: -2, flags: READONLY | FAST, keys: KEYS, run: data(EXISTS, exists, Split::PerKey(Merge::Sum)),
+    Spec { name: "exists", arity: -2, flags: READONLY | FAST, keys: KEYS, run: data(codes::EXISTS, exists, Split::PerKey(Merge::Sum)),
         doc: doc("1.0.0", "O(N), where N is the number of keys", "Counts how many of the given keys exist, including repeats.", "key [key ...]") },
-    Spec { name: "expire", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(42, expire, Split::Single),
+    Spec { name: "expire", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::EXPIRE, expire, Split::Single),
         doc: doc("1.0.0", "O(1)", "Sets a key's TTL in seconds.", "key seconds [NX | XX | GT | LT]") },
-    Spec { name: "expireat", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(43, expireat, Split::Single),
+    Spec { name: "expireat", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::EXPIREAT, expireat, Split::Single),
         doc: doc("1.2.0", "O(1)", "Sets a key's expiry as a Unix time in seconds.", "key unix-time-seconds [NX | XX | GT | LT]") },
-    Spec { name: "expiretime", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(44, expiretime, Split::Single),
+    Spec { name: "expiretime", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::EXPIRETIME, expiretime, Split::Single),
         doc: doc("7.0.0", "O(1)", "Returns a key's expiry as a Unix time in seconds.", "key") },
-    Spec { name: "persist", arity: 2, flags: WRITE | FAST, keys: KEY, run: data(45, persist, Split::Single),
+    Spec { name: "persist", arity: 2, flags: WRITE | FAST, keys: KEY, run: data(codes::PERSIST, persist, Split::Single),
         doc: doc("2.2.0", "O(1)", "Clears a key's expiry.", "key") },
-    Spec { name: "pexpire", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(46, pexpire, Split::Single),
+    Spec { name: "pexpire", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::PEXPIRE, pexpire, Split::Single),
         doc: doc("2.6.0", "O(1)", "Sets a key's TTL in milliseconds.", "key milliseconds [NX | XX | GT | LT]") },
-    Spec { name: "pexpireat", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(47, pexpireat, Split::Single),
+    Spec { name: "pexpireat", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::PEXPIREAT, pexpireat, Split::Single),
         doc: doc("2.6.0", "O(1)", "Sets a key's expiry as a Unix time in milliseconds.", "key unix-time-milliseconds [NX | XX | GT | LT]") },
-    Spec { name: "pexpiretime", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(48, pexpiretime, Split::Single),
+    Spec { name: "pexpiretime", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::PEXPIRETIME, pexpiretime, Split::Single),
         doc: doc("7.0.0", "O(1)", "Returns a key's expiry as a Unix time in milliseconds.", "key") },
-    Spec { name: "pttl", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(49, pttl, Split::Single),
+    Spec { name: "pttl", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::PTTL, pttl, Split::Single),
         doc: doc("2.6.0", "O(1)", "Returns a key's remaining TTL in milliseconds.", "key") },
-    Spec { name: "touch", arity: -2, flags: READONLY | FAST, keys: KEYS, run: data(50, touch, Split::PerKey(Merge::Sum)),
+    Spec { name: "touch", arity: -2, flags: READONLY | FAST, keys: KEYS, run: data(codes::TOUCH, touch, Split::PerKey(Merge::Sum)),
         doc: doc("3.2.1", "O(N), where N is the number of keys", "Marks keys as accessed and returns how many exist.", "key [key ...]") },
-    Spec { name: "ttl", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(51, ttl, Split::Single),
+    Spec { name: "ttl", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::TTL, ttl, Split::Single),
         doc: doc("1.0.0", "O(1)", "Returns a key's remaining TTL in seconds.", "key") },
-    Spec { name: "type", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(52, type_of, Split::Single),
+    Spec { name: "type", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::TYPE, type_of, Split::Single),
         doc: doc("1.0.0", "O(1)", "Returns the type of a key's value.", "key") },
-    Spec { name: "unlink", arity: -2, flags: WRITE | FAST, keys: KEYS, run: data(53, del, Split::PerKey(Merge::Sum)),
+    Spec { name: "unlink", arity: -2, flags: WRITE | FAST, keys: KEYS, run: data(codes::UNLINK, del, Split::PerKey(Merge::Sum)),
         doc: doc("4.0.0", "O(N), where N is the number of keys", "Deletes keys and returns how many existed.", "key [key ...]") },
 ];
 
-fn del(call: &mut Call<'_>) {
+fn del(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let mut removed = 0;
     for (index, key) in args.iter().enumerate() {
@@ -58,9 +56,10 @@ fn del(call: &mut Call<'_>) {
         removed += i64::from(call.tables.remove(call.table, hash, key));
     }
     call.reply.int(removed);
+    Ok(())
 }
 
-fn exists(call: &mut Call<'_>) {
+fn exists(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let mut found = 0;
     for (index, key) in args.iter().enumerate() {
@@ -68,9 +67,10 @@ fn exists(call: &mut Call<'_>) {
         found += i64::from(call.tables.peek(call.table, hash, key).is_some());
     }
     call.reply.int(found);
+    Ok(())
 }
 
-fn touch(call: &mut Call<'_>) {
+fn touch(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let mut found = 0;
     for (index, key) in args.iter().enumerate() {
@@ -78,19 +78,22 @@ fn touch(call: &mut Call<'_>) {
         found += i64::from(call.tables.get(call.table, hash, key).is_some());
     }
     call.reply.int(found);
+    Ok(())
 }
 
-fn type_of(call: &mut Call<'_>) {
+fn type_of(call: &mut Call<'_>) -> CommandResult {
     let name = call.peek().map_or("none", |item| item.encoding().value_type().name());
     call.reply.simple(name);
+    Ok(())
 }
 
-fn persist(call: &mut Call<'_>) {
+fn persist(call: &mut Call<'_>) -> CommandResult {
     let volatile = call.get().is_some_and(|item| item.expires().is_some());
     if volatile {
         call.tables.set_expiry(call.table, call.hash, call.args.get(0), None);
     }
     call.reply.int(i64::from(volatile));
+    Ok(())
 }
 
 /// The format in which a command reports a key's expiry.
@@ -101,54 +104,51 @@ enum TtlFormat {
     UnixMilliseconds,
 }
 
-fn ttl(call: &mut Call<'_>) {
-    reply_expiry(call, TtlFormat::Seconds);
+fn ttl(call: &mut Call<'_>) -> CommandResult {
+    reply_expiry(call, TtlFormat::Seconds)
 }
 
-fn pttl(call: &mut Call<'_>) {
-    reply_expiry(call, TtlFormat::Milliseconds);
+fn pttl(call: &mut Call<'_>) -> CommandResult {
+    reply_expiry(call, TtlFormat::Milliseconds)
 }
 
-fn expiretime(call: &mut Call<'_>) {
-    reply_expiry(call, TtlFormat::UnixSeconds);
+fn expiretime(call: &mut Call<'_>) -> CommandResult {
+    reply_expiry(call, TtlFormat::UnixSeconds)
 }
 
-fn pexpiretime(call: &mut Call<'_>) {
-    reply_expiry(call, TtlFormat::UnixMilliseconds);
+fn pexpiretime(call: &mut Call<'_>) -> CommandResult {
+    reply_expiry(call, TtlFormat::UnixMilliseconds)
 }
 
-fn reply_expiry(call: &mut Call<'_>, ttl_format: TtlFormat) {
+fn reply_expiry(call: &mut Call<'_>, ttl_format: TtlFormat) -> CommandResult {
     let now = call.now;
-    let expires = call.peek().map(|item| item.expires());
     // Round to the nearest second, so that a key that was just given 10 seconds reports 10.
     let seconds = |ms: u64| ms.saturating_add(500) / 1000;
-    let expiry = match expires {
-        None => return call.reply.int(-2),
-        Some(None) => return call.reply.int(-1),
-        Some(Some(Millis(at))) => match ttl_format {
-            TtlFormat::Seconds => seconds(at.saturating_sub(now.0)),
-            TtlFormat::Milliseconds => at.saturating_sub(now.0),
-            TtlFormat::UnixSeconds => seconds(at),
-            TtlFormat::UnixMilliseconds => at,
-        },
+    let format = |Millis(at)| match ttl_format {
+        TtlFormat::Seconds => seconds(at.saturating_sub(now.0)),
+        TtlFormat::Milliseconds => at.saturating_sub(now.0),
+        TtlFormat::UnixSeconds => seconds(at),
+        TtlFormat::UnixMilliseconds => at,
     };
-    call.reply.int(expiry as i64);
+    let expiry = call.peek().map_or(-2, |item| item.expires().map_or(-1, |at| format(at) as i64));
+    call.reply.int(expiry);
+    Ok(())
 }
 
-fn expire(call: &mut Call<'_>) {
-    set_expiry(call, "expire", 1000, true);
+fn expire(call: &mut Call<'_>) -> CommandResult {
+    set_expiry(call, "expire", 1000, true)
 }
 
-fn pexpire(call: &mut Call<'_>) {
-    set_expiry(call, "pexpire", 1, true);
+fn pexpire(call: &mut Call<'_>) -> CommandResult {
+    set_expiry(call, "pexpire", 1, true)
 }
 
-fn expireat(call: &mut Call<'_>) {
-    set_expiry(call, "expireat", 1000, false);
+fn expireat(call: &mut Call<'_>) -> CommandResult {
+    set_expiry(call, "expireat", 1000, false)
 }
 
-fn pexpireat(call: &mut Call<'_>) {
-    set_expiry(call, "pexpireat", 1, false);
+fn pexpireat(call: &mut Call<'_>) -> CommandResult {
+    set_expiry(call, "pexpireat", 1, false)
 }
 
 /// The conditions under which a key's expiry is set.
@@ -164,7 +164,7 @@ struct ExpireConditions {
     earlier: bool,
 }
 
-fn conditions(call: &mut Call<'_>) -> Option<ExpireConditions> {
+fn conditions(call: &Call<'_>) -> CommandResult<ExpireConditions> {
     let mut conditions = ExpireConditions::default();
     for arg in call.args.iter().skip(2) {
         let condition = match () {
@@ -172,39 +172,32 @@ fn conditions(call: &mut Call<'_>) -> Option<ExpireConditions> {
             () if arg.eq_ignore_ascii_case(b"xx") => &mut conditions.present,
             () if arg.eq_ignore_ascii_case(b"gt") => &mut conditions.later,
             () if arg.eq_ignore_ascii_case(b"lt") => &mut conditions.earlier,
-            () => {
-                // Redis formats the option as a C string, which ends at the first NUL.
-                let arg = arg.split(|byte| *byte == 0).next().unwrap_or_default();
-                call.reply.error_bytes(&[b"ERR Unsupported option ", arg].concat());
-                return None;
-            }
+            () => return Err([b"ERR Unsupported option ", clip(arg, usize::MAX)].concat().into()),
         };
         *condition = true;
     }
     let ExpireConditions { absent, present, later, earlier } = conditions;
     if absent && (present || later || earlier) {
-        let text = "ERR NX and XX, GT or LT options at the same time are not compatible";
-        call.reply.error(text);
-        return None;
+        return Err("ERR NX and XX, GT or LT options at the same time are not compatible".into());
     }
     if later && earlier {
-        call.reply.error("ERR GT and LT options at the same time are not compatible");
-        return None;
+        return Err("ERR GT and LT options at the same time are not compatible".into());
     }
-    Some(conditions)
+    Ok(conditions)
 }
 
-fn set_expiry(call: &mut Call<'_>, command: &str, unit: i64, relative: bool) {
-    let Some(conditions) = conditions(call) else { return };
-    let Some(number) = parse_int(call.args.get(1)) else {
-        return call.reply.error(NOT_AN_INTEGER);
-    };
+fn set_expiry(call: &mut Call<'_>, command: &str, unit: i64, relative: bool) -> CommandResult {
+    let conditions = conditions(call)?;
+    let number = parse_int(call.args.get(1)).ok_or(NOT_AN_INTEGER)?;
     let base = if relative { call.now.0 } else { 0 };
     let moment = number.checked_mul(unit).and_then(|number| number.checked_add_unsigned(base));
     let Some(moment) = moment else {
-        return call.reply.error(&format!("ERR invalid expire time in '{command}' command"));
+        return Err(format!("ERR invalid expire time in '{command}' command").into());
     };
-    let Some(before) = call.get().map(|item| item.expires()) else { return call.reply.int(0) };
+    let Some(before) = call.get().map(|item| item.expires()) else {
+        call.reply.int(0);
+        return Ok(());
+    };
     let refused = match before {
         None => conditions.present || conditions.later,
         Some(Millis(before)) => {
@@ -216,7 +209,8 @@ fn set_expiry(call: &mut Call<'_>, command: &str, unit: i64, relative: bool) {
         }
     };
     if refused {
-        return call.reply.int(0);
+        call.reply.int(0);
+        return Ok(());
     }
     let moment = u64::try_from(moment).unwrap_or(0);
     if moment <= call.expiry_time().0 {
@@ -225,4 +219,5 @@ fn set_expiry(call: &mut Call<'_>, command: &str, unit: i64, relative: bool) {
         call.tables.set_expiry(call.table, call.hash, call.args.get(0), Some(Millis(moment)));
     }
     call.reply.int(1);
+    Ok(())
 }

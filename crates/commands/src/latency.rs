@@ -10,6 +10,7 @@
 
 use super::argv::{Argv, ArgvBuf};
 use super::client::{Client, SessionAction};
+use super::error::clip;
 use super::node_query::{NodeQuery, NodeReplyFormat, WorkerRequest};
 use super::reply::Reply;
 use super::spec::{ADMIN, CommandGroup, Doc, LOADING, NO_KEYS, NOSCRIPT, Run, STALE, Spec};
@@ -300,7 +301,7 @@ impl LatencyEvents {
 
     pub(super) fn graph(&self, event: &[u8], now: Millis, reply: &mut Reply<'_>) {
         let Some((samples, max)) = self.of(event) else {
-            let shown = super::clip(event, ARG_BYTES_MAX);
+            let shown = clip(event, ARG_BYTES_MAX);
             let text = [b"ERR No samples available for event '".as_slice(), shown, b"'"].concat();
             return reply.error_bytes(&text);
         };

@@ -1,10 +1,12 @@
 //! `LCS`: finds the longest common subsequence of two strings. It fills the standard
 //! dynamic-programming table (Cormen et al., section 15.4) and backtracks through it.
 
+use super::call::Call;
+use super::codes;
+use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::spec::{
     CommandGroup, Doc, Keys, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, data,
 };
-use super::{Call, NOT_AN_INTEGER, SYNTAX};
 use quorate_store::number::parse_int;
 
 /// The maximum number of cells in the dynamic-programming table, which limits the product of the
@@ -13,7 +15,7 @@ const CELLS_MAX: usize = 32 << 20;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "lcs", arity: -3, flags: READONLY | RETURNS_VALUES | SCANS_VALUES, keys: Keys { first: 1, last: 2, step: 1 }, run: data(22, lcs, Split::Gather),
+    Spec { name: "lcs", arity: -3, flags: READONLY | RETURNS_VALUES | SCANS_VALUES, keys: Keys { first: 1, last: 2, step: 1 }, run: data(codes::LCS, lcs, Split::Gather),
         doc: Doc { group: CommandGroup::String, since: "7.0.0", complexity: "O(N*M), where N and M are the lengths of the strings",
             summary: "Finds the longest common subsequence of two strings.",
             syntax: "key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]" } },
@@ -28,7 +30,7 @@ struct LcsOptions {
     match_length_min: i64,
 }
 
-fn options(call: &Call<'_>) -> Result<LcsOptions, &'static str> {
+fn options(call: &Call<'_>) -> CommandResult<LcsOptions> {
     let args = call.args;
     let mut options = LcsOptions::default();
     let mut at = 2;
@@ -48,7 +50,7 @@ fn options(call: &Call<'_>) -> Result<LcsOptions, &'static str> {
         at += 1;
     }
     if options.matches && options.length {
-        return Err("ERR If you want both the length and indexes, please just use IDX.");
+        return Err("ERR If you want both the length and indexes, please just use IDX.".into());
     }
     Ok(options)
 }
@@ -84,39 +86,40 @@ struct Match {
     length: usize,
 }
 
-fn lcs(call: &mut Call<'_>) {
+fn lcs(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let mut strings = [Vec::new(), Vec::new()];
     for (index, string) in strings.iter_mut().enumerate() {
         let hash = call.hash_of(index);
         if let Some(item) = call.tables.get(call.table, hash, args.get(index)) {
-            let Ok(value) = item.value().string() else {
-                return call.reply.error("ERR The specified keys must contain string values");
-            };
+            let value = item
+                .value()
+                .string()
+                .map_err(|_| "ERR The specified keys must contain string values")?;
             string.extend_from_slice(value);
         }
     }
     // Redis checks the key types before the options.
-    let options = match options(call) {
-        Ok(options) => options,
-        Err(error) => return call.reply.error(error),
-    };
+    let options = options(call)?;
     let [a, b] = &strings;
     if (a.len() + 1).saturating_mul(b.len() + 1) > CELLS_MAX {
         let (a, b) = (a.len(), b.len());
-        return call.reply.error(&format!(
+        return Err(format!(
             "ERR Insufficient memory for LCS of {a} and {b} bytes: the product of the lengths \
              must be less than about 33 million"
-        ));
+        )
+        .into());
     }
     let lengths = Lengths::new(a, b);
     let length = lengths.at(a.len(), b.len());
     if options.length {
-        return call.reply.int(i64::from(length));
+        call.reply.int(i64::from(length));
+        return Ok(());
     }
     let (common, matches) = backtrack(a, b, &lengths);
     if !options.matches {
-        return call.reply.bulk(&common);
+        call.reply.bulk(&common);
+        return Ok(());
     }
     let min = options.match_length_min as usize;
     let shown: Vec<Match> = matches.into_iter().filter(|found| found.length >= min).collect();
@@ -137,6 +140,7 @@ fn lcs(call: &mut Call<'_>) {
     }
     reply.bulk(b"len");
     reply.int(i64::from(length));
+    Ok(())
 }
 
 /// Backtracks through the table. Returns the subsequence and its contiguous runs, last run first.

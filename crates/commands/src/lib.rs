@@ -59,16 +59,19 @@ pub mod argv;
 mod bits;
 pub mod blocked;
 mod blocking;
+mod call;
 pub mod catalog;
 pub mod checkpoint;
 pub mod client;
 mod cluster;
 pub mod cluster_mode;
+mod codes;
 pub mod connection;
 pub mod describe;
 mod double;
 pub mod dump;
 pub mod effects;
+mod error;
 mod events;
 pub mod eventual;
 pub mod fence;
@@ -115,87 +118,20 @@ pub mod workspace;
 pub mod written;
 
 use argv::Argv;
+pub use call::{Call, DataFn};
+pub use error::{CommandError, CommandResult, NOT_AN_INTEGER, refusal_text, wrong_arity_text};
+use error::{ECHOED_BYTES_MAX, clip};
 pub use hyperloglog::is_same_hyperloglog;
-use quorate_base::ids::{Millis, PartitionId, TableIndex};
-use quorate_batch::machine::{
-    Answered, Quorum, Scope, StateMachine, TXN_COST_MAX, TXN_ELEMENTS_MAX, too_long,
-};
+use quorate_base::ids::{Millis, TableIndex};
+use quorate_batch::machine::{Answered, Quorum, Scope, StateMachine, too_long};
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Args, Op, OpCode, OpHead};
 use quorate_store::number::parse_int;
-use quorate_store::tables::Access;
-use quorate_store::tables::{Dialect, Expires, ItemRef, KeyRef, Tables};
-use quorate_store::value::WrongType;
+use quorate_store::tables::{Access, Tables};
 use quorate_store::waiters::WaitTarget;
-use quorate_txn::coordinator::GATHERED_KEYS_MAX;
 use reply::Reply;
 use spec::{CommandGroup, Run, Spec};
-use std::borrow::Cow;
 pub use streams::with_block_size;
-
-/// The maximum value size in bytes, matching Redis's `proto-max-bulk-len`.
-pub(crate) const VALUE_BYTES_MAX: usize = 512 << 20;
-
-/// The maximum key length in bytes, limited by the length field of an item's header. Redis has no
-/// separate limit for keys.
-pub(crate) const KEY_BYTES_MAX: usize = (1 << 24) - 1;
-
-/// The result of a handler. `Ok` means that the reply is written, and an error replaces the whole
-/// reply.
-type CommandResult = Result<(), CommandError>;
-
-/// The error reply of a failed operation. It holds bytes because it may echo the client's
-/// arguments.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct CommandError(Cow<'static, [u8]>);
-
-impl From<&'static str> for CommandError {
-    fn from(text: &'static str) -> CommandError {
-        CommandError(text.as_bytes().into())
-    }
-}
-
-impl From<String> for CommandError {
-    fn from(text: String) -> CommandError {
-        CommandError(text.into_bytes().into())
-    }
-}
-
-impl From<Vec<u8>> for CommandError {
-    fn from(text: Vec<u8>) -> CommandError {
-        CommandError(text.into())
-    }
-}
-
-impl From<WrongType> for CommandError {
-    fn from(_: WrongType) -> CommandError {
-        WRONG_TYPE.into()
-    }
-}
-
-/// Wraps a handler that returns [`CommandResult`] as a plain data handler. An error replaces any
-/// partial reply.
-macro_rules! fallible {
-    ($run:path) => {{
-        fn run(call: &mut $crate::Call<'_>) {
-            let begun = call.reply.bytes();
-            if let Err(error) = $run(call) {
-                call.reply.replace_by_error(begun, &error.0);
-            }
-        }
-        run
-    }};
-}
-use fallible;
-
-const SYNTAX: &str = "ERR syntax error";
-const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
-/// The error for an argument that is not a valid integer.
-pub const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
-
-/// The error for `i64::MIN` as a count or rank, whose sign gives a direction.
-const NOT_NEGATABLE: &str = "ERR value is out of range, value must between -9223372036854775807 and \
-                             9223372036854775807";
 
 /// The state machine that runs Redis commands in a partition.
 #[derive(Debug)]
@@ -288,7 +224,7 @@ impl StateMachine for Redis {
             Some((spec, _)) if matches!(spec.name, "setbit" | "bitfield") => {
                 bits::required_len(op.args)
             }
-            Some(_) if op.head.code == fence::CODE => {
+            Some(_) if op.head.code == codes::FENCED => {
                 fence::setrange_args(op.args).map_or(0, strings::required_len)
             }
             Some((spec, _)) if spec.name == "restore" => dump::expanded_len(op.args),
@@ -306,7 +242,7 @@ impl StateMachine for Redis {
             Some((spec, _)) if spec.flags & spec::GROWS_VALUES != 0 => {
                 max_growth_bytes(spec, op.args)
             }
-            _ if op.head.code == effects::GROWING_EFFECT => {
+            _ if op.head.code == codes::GROWING_EFFECT => {
                 effects::growing_command(op).map_or(0, |command| Redis::max_growth(&command))
             }
             _ => 0,
@@ -326,9 +262,14 @@ impl StateMachine for Redis {
         let OpHead { table, hash, partition, .. } = op.head;
         let begun = reply.bytes();
         let mut call = Call { args: op.args, table, hash, partition, now, tables, reply };
-        let run = |call: &mut Call<'_>| match call.tables.rule(table) {
-            None => (data.run)(call),
-            Some(rule) => eventual::run(spec, &data, call, rule),
+        let run = |call: &mut Call<'_>| {
+            let result = match call.tables.rule(table) {
+                None => (data.run)(call),
+                Some(rule) => eventual::run(spec, &data, call, rule),
+            };
+            if let Err(error) = result {
+                call.reply.replace_by_error(begun, error.as_ref());
+            }
         };
         match call.tables.is_recording_events() {
             false => run(&mut call),
@@ -346,7 +287,7 @@ impl StateMachine for Redis {
 
     fn constant_reply(op: &Op<'_>, reply: &mut Vec<u8>) -> bool {
         let Some((spec, _)) = spec::by_code(op.head.code) else { return false };
-        if matches!(op.head.code, effects::EFFECT | effects::GROWING_EFFECT) {
+        if matches!(op.head.code, codes::EFFECT | codes::GROWING_EFFECT) {
             return true;
         }
         let is_ok = match spec.name {
@@ -451,178 +392,6 @@ fn scan_cost(spec: &spec::Spec, op: &Op<'_>, values: &mut dyn FnMut() -> usize) 
     }
 }
 
-/// Returns the client-facing error message for a `Refusal`. A message that starts with `UNKNOWN`
-/// means that the write may have been applied.
-pub fn refusal_text(refusal: &Refusal) -> String {
-    match refusal {
-        Refusal::Unreachable(node) => {
-            format!("CLUSTERDOWN node {node} cannot be reached: the command was not executed")
-        }
-        Refusal::NotLeader => "TRYAGAIN the partition is served by another node".into(),
-        Refusal::NoLeader(partition) => {
-            format!("CLUSTERDOWN partition {partition} has no leader: the command was not executed")
-        }
-        Refusal::LeadershipLost(partition) => format!(
-            "TRYAGAIN the leader of partition {partition} changed: the command was not executed"
-        ),
-        Refusal::Unknown(partition) => format!(
-            "UNKNOWN the leader of partition {partition} was lost with the write in flight: it may have been applied"
-        ),
-        Refusal::TooManyKeys(keys) => format!(
-            "ERR the command gathers {keys} keys on one node, but the limit is {GATHERED_KEYS_MAX}"
-        ),
-        Refusal::CostLimit => format!(
-            "ERR the transaction is too large: it processes or returns more than {TXN_COST_MAX} bytes of \
-             values, or gathers more than {TXN_ELEMENTS_MAX} elements on one node: nothing was \
-             executed"
-        ),
-        Refusal::TooLong => "ERR the request or its reply is too large: request less data (the \
-             limit is 128 MiB for a command that can repeat values, such as MGET, and otherwise \
-             512 MiB)"
-            .into(),
-        Refusal::AppliedReplyTooLarge => {
-            "UNKNOWN the write was applied, but its reply is too large to return".into()
-        }
-        Refusal::ReplyBudgetExceeded => "TRYAGAIN the replies in the same pipeline are too large: \
-             retry, or pipeline fewer large reads"
-            .into(),
-        Refusal::Locked => {
-            "TRYAGAIN timed out waiting for a locked key: retry, or raise limits.lock_wait".into()
-        }
-        Refusal::Contention => "TRYAGAIN the transaction was aborted by repeated lock conflicts".into(),
-        Refusal::OutOfMemory => "OOM command not allowed when used memory > 'maxmemory'.".into(),
-        Refusal::MemoryAlarm => "OOM command not allowed during a memory alarm: a node's process \
-             is about to run out of memory; retry later, delete keys or add memory"
-            .into(),
-        Refusal::Busy => "BUSY Redis is busy running a script. You can stop it with SCRIPT KILL or FUNCTION KILL.".into(),
-        Refusal::Stopping => "CLUSTERDOWN the node is stopping".into(),
-    }
-}
-
-/// The context that a data handler receives for one operation.
-pub struct Call<'a> {
-    /// The arguments, without the command name.
-    pub args: Args<'a>,
-    /// The selected table.
-    pub table: TableIndex,
-    /// The hash of the first key, which locates it in the table.
-    pub hash: u64,
-    /// The partition that runs the operation.
-    pub partition: PartitionId,
-    /// The operation's timestamp.
-    pub now: Millis,
-    /// The partition's tables.
-    pub tables: &'a mut Tables,
-    /// The reply writer.
-    pub reply: Reply<'a>,
-}
-
-/// The maximum number of times that `ZUNION`, `ZINTER`, `ZDIFF`, `XREAD` and their variants accept
-/// the same key. These commands read the value again for each occurrence.
-const KEY_REPEATS_MAX: usize = 16;
-
-impl<'a> Call<'a> {
-    /// Returns false while a log entry is replayed that predates the limits on names and repeated
-    /// keys.
-    fn has_limits(&self) -> bool {
-        self.tables.dialect() > Dialect::Unlimited
-    }
-
-    /// Returns whether a log entry is being replayed whose writes must behave as in Redis 7.0.
-    fn is_redis_7_0(&self) -> bool {
-        self.tables.dialect() <= Dialect::Redis70
-    }
-
-    /// Returns the time up to which keys and hash fields have expired: the operation's timestamp,
-    /// or 0 during a hold.
-    #[inline]
-    fn expiry_time(&self) -> Millis {
-        self.tables.expiry_time(self.now)
-    }
-
-    /// Returns the item stored at the key in the first argument.
-    #[inline]
-    fn get(&mut self) -> Option<ItemRef<'_>> {
-        self.tables.get(self.table, self.hash, self.args.get(0))
-    }
-
-    /// Like `get`, but does not reset the item's idle time.
-    fn peek(&mut self) -> Option<ItemRef<'_>> {
-        self.tables.peek(self.table, self.hash, self.args.get(0))
-    }
-
-    /// Returns the first argument as a key.
-    #[inline]
-    fn key(&self) -> KeyRef<'a> {
-        KeyRef { table: self.table, hash: self.hash, name: self.args.get(0) }
-    }
-
-    /// Returns the argument at `index` as a key.
-    #[inline]
-    fn key_at(&self, index: usize) -> KeyRef<'a> {
-        KeyRef { table: self.table, hash: self.hash_of(index), name: self.args.get(index) }
-    }
-
-    /// Returns the distinct keys among the arguments at `indices`, in order. Each is given as the
-    /// index of its first occurrence and the number of its occurrences.
-    ///
-    /// A command can name one large value a million times, so it must not read a value once per
-    /// argument.
-    fn distinct_keys(&self, indices: impl Iterator<Item = usize>) -> Vec<(usize, usize)> {
-        let mut keys = std::collections::BTreeMap::new();
-        indices.for_each(|index| keys.entry(self.args.get(index)).or_insert((index, 0)).1 += 1);
-        let mut keys: Vec<(usize, usize)> = keys.into_values().collect();
-        keys.sort_unstable();
-        keys
-    }
-
-    /// Fails if a key occurs more than [`KEY_REPEATS_MAX`] times among the arguments at `indices`.
-    /// This is for commands that have to read a value again for each occurrence. Legacy log entries
-    /// are exempt when they are replayed.
-    fn limit_repeats(&self, indices: std::ops::Range<usize>) -> CommandResult {
-        if indices.len() > KEY_REPEATS_MAX
-            && self.has_limits()
-            && self.distinct_keys(indices).iter().any(|(_, count)| *count > KEY_REPEATS_MAX)
-        {
-            return Err(format!(
-                "ERR this command accepts the same key at most {KEY_REPEATS_MAX} times"
-            )
-            .into());
-        }
-        Ok(())
-    }
-
-    /// Returns the length of the string at the first key, or 0 if the key is missing. If the key
-    /// holds another type, writes a `WRONGTYPE` error and returns `None`.
-    fn string_len(&mut self) -> Option<usize> {
-        let length = self.get().map_or(Ok(0), |item| item.value().string().map(<[u8]>::len));
-        if length.is_err() {
-            self.reply.error(WRONG_TYPE);
-        }
-        length.ok()
-    }
-
-    /// Stores a string at the first key.
-    #[inline]
-    fn put(&mut self, value: &[u8], expires: Expires) {
-        self.tables.put(self.table, self.hash, self.args.get(0), value, expires);
-    }
-
-    /// Removes the first key, and returns whether it existed.
-    fn remove(&mut self) -> bool {
-        self.tables.remove(self.table, self.hash, self.args.get(0))
-    }
-
-    /// Returns the hash of the key at `index`. The first key's hash is precomputed.
-    #[inline]
-    fn hash_of(&self, index: usize) -> u64 {
-        match index {
-            0 => self.hash,
-            _ => self.tables.hasher().hash(self.args.get(index)),
-        }
-    }
-}
-
 /// Returns the spec of a request's command or subcommand. If the name is unknown or the arity is
 /// wrong, writes the error and returns `None`.
 #[inline(always)]
@@ -672,18 +441,9 @@ pub fn is_http(argv: Argv<'_>) -> bool {
     [&b"post"[..], b"host:"].iter().any(|name| argv.name().eq_ignore_ascii_case(name))
 }
 
-/// Returns the error message for a wrong number of arguments.
-pub fn wrong_arity_text(name: &str) -> String {
-    format!("ERR wrong number of arguments for '{name}' command")
-}
-
 fn wrong_arity(name: &str, reply: &mut Reply<'_>) {
     reply.error(&wrong_arity_text(name));
 }
-
-/// The maximum number of bytes that an error echoes from an unknown command's name, and from its
-/// arguments.
-const ECHOED_BYTES_MAX: usize = 128;
 
 fn unknown_command(argv: Argv<'_>, reply: &mut Reply<'_>) {
     if let Some(error) = unsupported::error(argv) {
@@ -735,11 +495,4 @@ fn help(container: &str, subcommands: &[Spec], reply: &mut Reply<'_>) {
         reply.simple(line.trim_end());
         reply.simple(&format!("    {}", sub.doc.summary));
     }
-}
-
-/// Truncates an argument to `max` bytes or at its first NUL, as C's `printf` would. Error messages
-/// that echo an argument use this to match Redis's.
-fn clip(arg: &[u8], max: usize) -> &[u8] {
-    let arg = &arg[..arg.len().min(max)];
-    &arg[..memchr::memchr(0, arg).unwrap_or(arg.len())]
 }

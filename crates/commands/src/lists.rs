@@ -5,14 +5,16 @@
 
 pub(super) mod steps;
 
+use super::call::Call;
+use super::codes;
+use super::error::{
+    CommandError, CommandResult, NOT_AN_INTEGER, NOT_NEGATABLE, SYNTAX, wrong_arity_text,
+};
 use super::reply::Reply;
 use super::spec::{
     CommandGroup, DENYOOM, Doc, FAST, KEY, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES,
     SCANS_VALUES, Spec, Split, TWO_KEYS, WRITE, counted, counted_keys, data, data_with_keys,
     in_steps,
-};
-use super::{
-    Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, fallible, wrong_arity_text,
 };
 use quorate_batch::Args;
 use quorate_store::list::{ListEnd, ListRef};
@@ -32,39 +34,39 @@ const fn doc(
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "llen", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(150, fallible!(llen), Split::Single),
+    Spec { name: "llen", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::LLEN, llen, Split::Single),
         doc: doc("1.0.0", "O(1)", "Returns the number of elements in a list.", "key") },
-    Spec { name: "lpush", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(151, fallible!(lpush), Split::Single),
+    Spec { name: "lpush", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::LPUSH, lpush, Split::Single),
         doc: doc("1.0.0", "O(N), where N is the number of elements", "Pushes elements onto the head of a list.", "key element [element ...]") },
-    Spec { name: "rpush", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(152, fallible!(rpush), Split::Single),
+    Spec { name: "rpush", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::RPUSH, rpush, Split::Single),
         doc: doc("1.0.0", "O(N), where N is the number of elements", "Pushes elements onto the tail of a list.", "key element [element ...]") },
-    Spec { name: "lpop", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(153, fallible!(lpop), Split::Single),
+    Spec { name: "lpop", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::LPOP, lpop, Split::Single),
         doc: doc("1.0.0", "O(N), where N is the number of elements popped", "Pops elements from the head of a list.", "key [count]") },
-    Spec { name: "rpop", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(154, fallible!(rpop), Split::Single),
+    Spec { name: "rpop", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::RPOP, rpop, Split::Single),
         doc: doc("1.0.0", "O(N), where N is the number of elements popped", "Pops elements from the tail of a list.", "key [count]") },
-    Spec { name: "lpushx", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(155, fallible!(lpushx), Split::Single),
+    Spec { name: "lpushx", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::LPUSHX, lpushx, Split::Single),
         doc: doc("2.2.0", "O(N), where N is the number of elements", "Pushes elements onto the head of an existing list.", "key element [element ...]") },
-    Spec { name: "rpushx", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(156, fallible!(rpushx), Split::Single),
+    Spec { name: "rpushx", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::RPUSHX, rpushx, Split::Single),
         doc: doc("2.2.0", "O(N), where N is the number of elements", "Pushes elements onto the tail of an existing list.", "key element [element ...]") },
-    Spec { name: "lrange", arity: 4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(157, fallible!(lrange), Split::Single),
+    Spec { name: "lrange", arity: 4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::LRANGE, lrange, Split::Single),
         doc: doc("1.0.0", "O(log(L)+N), where L is the length and N the number of elements returned", "Returns the list elements in an index range.", "key start stop") },
-    Spec { name: "lindex", arity: 3, flags: READONLY, keys: KEY, run: data(158, fallible!(lindex), Split::Single),
+    Spec { name: "lindex", arity: 3, flags: READONLY, keys: KEY, run: data(codes::LINDEX, lindex, Split::Single),
         doc: doc("1.0.0", "O(log(N)), where N is the length", "Returns the list element at an index.", "key index") },
-    Spec { name: "lset", arity: 4, flags: WRITE | DENYOOM, keys: KEY, run: data(159, fallible!(lset), Split::Single),
+    Spec { name: "lset", arity: 4, flags: WRITE | DENYOOM, keys: KEY, run: data(codes::LSET, lset, Split::Single),
         doc: doc("1.0.0", "O(log(N)), where N is the length", "Replaces the list element at an index.", "key index element") },
-    Spec { name: "linsert", arity: 5, flags: WRITE | DENYOOM | SCANS_VALUES, keys: KEY, run: data(160, fallible!(linsert), Split::Single),
+    Spec { name: "linsert", arity: 5, flags: WRITE | DENYOOM | SCANS_VALUES, keys: KEY, run: data(codes::LINSERT, linsert, Split::Single),
         doc: doc("2.2.0", "O(N), where N is the number of elements before the pivot", "Inserts an element into a list before or after a pivot.", "key <BEFORE | AFTER> pivot element") },
-    Spec { name: "lrem", arity: 4, flags: WRITE | SCANS_VALUES, keys: KEY, run: data(161, fallible!(lrem), Split::Single),
+    Spec { name: "lrem", arity: 4, flags: WRITE | SCANS_VALUES, keys: KEY, run: data(codes::LREM, lrem, Split::Single),
         doc: doc("1.0.0", "O(N), where N is the length", "Removes occurrences of an element from a list.", "key count element") },
-    Spec { name: "ltrim", arity: 4, flags: WRITE, keys: KEY, run: data(162, fallible!(ltrim), Split::Single),
+    Spec { name: "ltrim", arity: 4, flags: WRITE, keys: KEY, run: data(codes::LTRIM, ltrim, Split::Single),
         doc: doc("1.0.0", "O(log(N)), where N is the length", "Trims a list to an index range.", "key start stop") },
-    Spec { name: "lpos", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(163, fallible!(lpos), Split::Single),
+    Spec { name: "lpos", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(codes::LPOS, lpos, Split::Single),
         doc: doc("6.0.6", "O(N), where N is the number of elements compared", "Returns the positions of an element in a list.", "key element [RANK rank] [COUNT num-matches] [MAXLEN len]") },
-    Spec { name: "lmove", arity: 5, flags: WRITE | DENYOOM, keys: TWO_KEYS, run: in_steps(data(164, fallible!(lmove), Split::Gather), &steps::MOVE),
+    Spec { name: "lmove", arity: 5, flags: WRITE | DENYOOM, keys: TWO_KEYS, run: in_steps(data(codes::LMOVE, lmove, Split::Gather), &steps::MOVE),
         doc: doc("6.2.0", "O(1)", "Moves an element between the ends of two lists and returns it.", "source destination <LEFT | RIGHT> <LEFT | RIGHT>") },
-    Spec { name: "rpoplpush", arity: 3, flags: WRITE | DENYOOM, keys: TWO_KEYS, run: in_steps(data(165, fallible!(rpoplpush), Split::Gather), &steps::POP_AND_PUSH),
+    Spec { name: "rpoplpush", arity: 3, flags: WRITE | DENYOOM, keys: TWO_KEYS, run: in_steps(data(codes::RPOPLPUSH, rpoplpush, Split::Gather), &steps::POP_AND_PUSH),
         doc: doc("1.2.0", "O(1)", "Moves the tail of one list to the head of another and returns it.", "source destination") },
-    Spec { name: "lmpop", arity: -4, flags: WRITE | MOVABLE_KEYS | RETURNS_VALUES, keys: NO_KEYS, run: in_steps(data_with_keys(166, fallible!(lmpop), Split::Gather, counted::<0>), &steps::POP_FIRST),
+    Spec { name: "lmpop", arity: -4, flags: WRITE | MOVABLE_KEYS | RETURNS_VALUES, keys: NO_KEYS, run: in_steps(data_with_keys(codes::LMPOP, lmpop, Split::Gather, counted::<0>), &steps::POP_FIRST),
         doc: doc("7.0.0", "O(N+M), where N is the number of keys and M the number of elements popped", "Pops elements from the first non-empty list.", "numkeys key [key ...] <LEFT | RIGHT> [COUNT count]") },
 ];
 
@@ -114,12 +116,12 @@ impl Reply<'_> {
     }
 }
 
-fn integer(arg: &[u8]) -> Result<i64, CommandError> {
-    parse_int(arg).ok_or_else(|| NOT_AN_INTEGER.into())
+fn integer(arg: &[u8]) -> CommandResult<i64> {
+    parse_int(arg).ok_or(NOT_AN_INTEGER)
 }
 
 /// Parses an integer of at least `least`, or returns `error`.
-fn at_least(least: i64, arg: &[u8], error: &'static str) -> Result<usize, CommandError> {
+fn at_least(least: i64, arg: &[u8], error: impl Into<CommandError>) -> CommandResult<usize> {
     let number = parse_int(arg).filter(|&number| number >= least);
     number.and_then(|number| usize::try_from(number).ok()).ok_or_else(|| error.into())
 }
@@ -190,7 +192,7 @@ fn rpop(call: &mut Call<'_>) -> CommandResult {
     pop(call, ListEnd::Back)
 }
 
-const NEGATIVE: &str = "ERR value is out of range, must be positive";
+const NEGATIVE: CommandError = CommandError::new(&"ERR value is out of range, must be positive");
 
 fn pop(call: &mut Call<'_>, end: ListEnd) -> CommandResult {
     let count = match call.args.len() {
@@ -215,7 +217,7 @@ pub(super) fn pop_some(
     key: KeyRef<'_>,
     end: ListEnd,
     count: Option<usize>,
-) -> Result<bool, CommandError> {
+) -> CommandResult<bool> {
     let reply = &mut call.reply;
     let found = call.tables.edit_list(key, |list| {
         if list.is_empty() {
@@ -284,7 +286,7 @@ fn linsert(call: &mut Call<'_>) -> CommandResult {
     let behind = match args.get(1) {
         arg if arg.eq_ignore_ascii_case(b"before") => 0,
         arg if arg.eq_ignore_ascii_case(b"after") => 1,
-        _ => return Err(SYNTAX.into()),
+        _ => return Err(SYNTAX),
     };
     let length = call.tables.edit_list(call.key(), |list| {
         if list.is_empty() {
@@ -305,7 +307,7 @@ fn lrem(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let count = integer(args.get(1))?;
     if count == i64::MIN && !call.is_redis_7_0() {
-        return Err(super::NOT_NEGATABLE.into());
+        return Err(NOT_NEGATABLE);
     }
     let end = if count < 0 { ListEnd::Back } else { ListEnd::Front };
     let most = match count {
@@ -345,22 +347,23 @@ struct PosOptions {
     max_len: usize,
 }
 
-const NO_RANK: &str = "ERR RANK can't be zero: use 1 to start from the first match, 2 from the \
-                       second ... or use negative to start from the end of the list";
+const NO_RANK: CommandError = CommandError::new(
+    &"ERR RANK can't be zero: use 1 to start from the first match, 2 from the \
+                       second ... or use negative to start from the end of the list",
+);
 
 impl PosOptions {
-    fn parse(args: Args<'_>) -> Result<PosOptions, CommandError> {
+    fn parse(args: Args<'_>) -> CommandResult<PosOptions> {
         let all = |number: usize| if number == 0 { usize::MAX } else { number };
         let mut options =
             PosOptions { from: ListEnd::Front, skipped: 0, count: None, max_len: usize::MAX };
         for at in (2..args.len()).step_by(2) {
             let name = args.get(at);
-            let value =
-                if at + 1 < args.len() { args.get(at + 1) } else { return Err(SYNTAX.into()) };
+            let value = if at + 1 < args.len() { args.get(at + 1) } else { return Err(SYNTAX) };
             if name.eq_ignore_ascii_case(b"rank") {
                 let rank = integer(value)?;
                 if rank == i64::MIN {
-                    return Err(super::NOT_NEGATABLE.into());
+                    return Err(NOT_NEGATABLE);
                 }
                 let place = rank.unsigned_abs().checked_sub(1).ok_or(NO_RANK)?;
                 options.from = if rank < 0 { ListEnd::Back } else { ListEnd::Front };
@@ -370,7 +373,7 @@ impl PosOptions {
             } else if name.eq_ignore_ascii_case(b"maxlen") {
                 options.max_len = all(at_least(0, value, "ERR MAXLEN can't be negative")?);
             } else {
-                return Err(SYNTAX.into());
+                return Err(SYNTAX);
             }
         }
         Ok(options)
@@ -412,11 +415,11 @@ fn lpos(call: &mut Call<'_>) -> CommandResult {
 }
 
 /// Parses `LEFT` or `RIGHT`.
-pub(super) fn list_end(arg: &[u8]) -> Result<ListEnd, CommandError> {
+pub(super) fn list_end(arg: &[u8]) -> CommandResult<ListEnd> {
     match arg {
         arg if arg.eq_ignore_ascii_case(b"left") => Ok(ListEnd::Front),
         arg if arg.eq_ignore_ascii_case(b"right") => Ok(ListEnd::Back),
-        _ => Err(SYNTAX.into()),
+        _ => Err(SYNTAX),
     }
 }
 
@@ -438,10 +441,7 @@ fn reply_move(call: &mut Call<'_>, ends: (ListEnd, ListEnd)) -> CommandResult {
 
 /// Moves an element from the list at the first key to the list at the second, and replies with the
 /// element. Returns false and writes nothing if the source is empty.
-pub(super) fn move_one(
-    call: &mut Call<'_>,
-    (from, to): (ListEnd, ListEnd),
-) -> Result<bool, CommandError> {
+pub(super) fn move_one(call: &mut Call<'_>, (from, to): (ListEnd, ListEnd)) -> CommandResult<bool> {
     let (source, destination) = (call.key(), call.key_at(1));
     if call.tables.list(source)?.is_empty() {
         return Ok(false);
@@ -466,11 +466,11 @@ pub(super) struct MultiPop {
 
 impl MultiPop {
     /// Parses `numkeys key [key ...] <LEFT | RIGHT> [COUNT count]`, starting at index `at`.
-    pub(super) fn parse(args: Args<'_>, at: usize) -> Result<MultiPop, CommandError> {
+    pub(super) fn parse(args: Args<'_>, at: usize) -> CommandResult<MultiPop> {
         let keys = at_least(1, args.get(at), "ERR numkeys should be greater than 0")?;
         let after = at.saturating_add(keys).saturating_add(1);
         if after >= args.len() {
-            return Err(SYNTAX.into());
+            return Err(SYNTAX);
         }
         let end = list_end(args.get(after))?;
         let count = match args.len() - after {
@@ -478,9 +478,9 @@ impl MultiPop {
             3.. if args.get(after + 1).eq_ignore_ascii_case(b"count") => {
                 at_least(1, args.get(after + 2), "ERR count should be greater than 0")?
             }
-            _ => return Err(SYNTAX.into()),
+            _ => return Err(SYNTAX),
         };
-        if args.len() > after + 3 { Err(SYNTAX.into()) } else { Ok(MultiPop { end, count }) }
+        if args.len() > after + 3 { Err(SYNTAX) } else { Ok(MultiPop { end, count }) }
     }
 }
 
@@ -498,7 +498,7 @@ pub(super) fn pop_first(
     call: &mut Call<'_>,
     keys: Range<usize>,
     pop: MultiPop,
-) -> Result<bool, CommandError> {
+) -> CommandResult<bool> {
     for at in keys {
         let key = call.key_at(at);
         if !call.tables.list(key)?.is_empty() {

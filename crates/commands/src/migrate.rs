@@ -3,13 +3,13 @@
 
 use super::argv::Argv;
 use super::client::Client;
+use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::node_query::NodeQuery;
 use super::reply::Reply;
 use super::spec::{
     CommandGroup, DANGEROUS, Doc, Keys, MOVABLE_KEYS, NO_MULTI, NOSCRIPT, Run, Spec, WRITE,
 };
 use super::stats::NodeStats;
-use super::{NOT_AN_INTEGER, SYNTAX};
 use quorate_store::number::parse_int;
 use std::collections::BTreeSet;
 use std::fmt;
@@ -62,7 +62,7 @@ impl fmt::Debug for Migration {
 }
 
 fn migrate(_: &Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<NodeQuery> {
-    let migration = parse(argv).map_err(|error| reply.error(error)).ok()?;
+    let migration = parse(argv).map_err(|error| reply.error(&error)).ok()?;
     Some(NodeQuery::Migrate(Box::new(migration)))
 }
 
@@ -73,7 +73,7 @@ pub(super) fn keys(argv: Argv<'_>) -> impl Iterator<Item = &[u8]> {
     listed.map_or(KEY_AT..KEY_AT + 1, |first| first..argv.len()).map(move |at| argv.get(at))
 }
 
-fn parse(argv: Argv<'_>) -> Result<Migration, &'static str> {
+fn parse(argv: Argv<'_>) -> CommandResult<Migration> {
     let (options, _) = options(argv)?;
     let timeout = parse_int(argv.get(5)).ok_or(NOT_AN_INTEGER)?;
     let port = parse_int(argv.get(2)).and_then(|port| u16::try_from(port).ok());
@@ -88,7 +88,7 @@ fn parse(argv: Argv<'_>) -> Result<Migration, &'static str> {
 }
 
 /// Parses the options. Also returns the position after `KEYS`, if that is given.
-fn options(argv: Argv<'_>) -> Result<(Migration, Option<usize>), &'static str> {
+fn options(argv: Argv<'_>) -> CommandResult<(Migration, Option<usize>)> {
     let (mut options, mut at) = (Migration::default(), OPTIONS_AT);
     while at < argv.len() {
         let name = argv.get(at).to_ascii_lowercase();
@@ -107,7 +107,8 @@ fn options(argv: Argv<'_>) -> Result<(Migration, Option<usize>), &'static str> {
             b"keys" if argv.get(KEY_AT).is_empty() => return Ok((options, Some(at))),
             b"keys" => {
                 return Err("ERR When using MIGRATE KEYS option, the key argument must be set to \
-                            the empty string");
+                            the empty string"
+                    .into());
             }
             _ => return Err(SYNTAX),
         }

@@ -1,8 +1,10 @@
 //! `OBJECT`: reports a value's encoding, idle time, access frequency and reference count.
 
-use super::Call;
 use super::argv::Argv;
+use super::call::Call;
 use super::client::{Client, SessionAction};
+use super::codes;
+use super::error::CommandResult;
 use super::reply::Reply;
 use super::spec::{
     CommandGroup, Doc, Keys, LOADING, NO_KEYS, READONLY, Run, STALE, Spec, Split, data,
@@ -28,15 +30,15 @@ pub(super) const COMMANDS: &[Spec] = &[
 
 #[rustfmt::skip]
 const OBJECT: &[Spec] = &[
-    Spec { name: "encoding", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(62, encoding, Split::Single),
+    Spec { name: "encoding", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::OBJECT_ENCODING, encoding, Split::Single),
         doc: doc("2.2.3", "Returns the encoding that Redis would use for a value.", "key") },
-    Spec { name: "freq", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(63, freq, Split::Single),
+    Spec { name: "freq", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::OBJECT_FREQ, freq, Split::Single),
         doc: doc("4.0.0", "Returns the logarithmic access counter of a key in a table that has an eviction policy.", "key") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("6.2.0", "Lists the subcommands.", "") },
-    Spec { name: "idletime", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(64, idletime, Split::Single),
+    Spec { name: "idletime", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::OBJECT_IDLETIME, idletime, Split::Single),
         doc: doc("2.2.3", "Returns the seconds since a key was last accessed.", "key") },
-    Spec { name: "refcount", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(65, refcount, Split::Single),
+    Spec { name: "refcount", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::OBJECT_REFCOUNT, refcount, Split::Single),
         doc: doc("2.2.3", "Returns the reference count that Redis would report for a value.", "key") },
 ];
 
@@ -45,9 +47,10 @@ pub(crate) const EMBEDDED_BYTES_MAX: usize = 44;
 
 /// Replies with Redis's name for the value's encoding. For a string, the name depends on the
 /// content and on how it was written.
-fn encoding(call: &mut Call<'_>) {
+fn encoding(call: &mut Call<'_>) -> CommandResult {
     let Some(item) = call.tables.peek(call.table, call.hash, call.args.get(1)) else {
-        return call.reply.nil();
+        call.reply.nil();
+        return Ok(());
     };
     let name: &[u8] = match item.value() {
         Value::Encoded(Encoding::Raw, _) => b"raw",
@@ -70,13 +73,14 @@ fn encoding(call: &mut Call<'_>) {
         Value::Large(Large::Stream(_)) => b"stream",
     };
     call.reply.bulk(name);
+    Ok(())
 }
 
 /// Redis shares non-negative integers below this bound among all keys, and reports `i32::MAX`
 /// references for them.
 const SHARED_INTEGERS: i64 = 10_000;
 
-fn refcount(call: &mut Call<'_>) {
+fn refcount(call: &mut Call<'_>) -> CommandResult {
     match call.tables.peek(call.table, call.hash, call.args.get(1)) {
         Some(item) => match item.value() {
             Value::Encoded(Encoding::Plain, value)
@@ -88,28 +92,32 @@ fn refcount(call: &mut Call<'_>) {
         },
         None => call.reply.nil(),
     }
+    Ok(())
 }
 
-fn idletime(call: &mut Call<'_>) {
+fn idletime(call: &mut Call<'_>) -> CommandResult {
     let seconds = (call.now.0 / 1000) as u32;
     match call.tables.peek(call.table, call.hash, call.args.get(1)) {
         Some(item) => call.reply.int(i64::from(item.access_stats().idle_seconds(seconds))),
         None => call.reply.nil(),
     }
+    Ok(())
 }
 
-fn freq(call: &mut Call<'_>) {
+fn freq(call: &mut Call<'_>) -> CommandResult {
     let (seconds, is_tracked) =
         ((call.now.0 / 1000) as u32, call.tables.tracks_accesses(call.table));
     match call.tables.peek(call.table, call.hash, call.args.get(1)) {
         Some(item) if is_tracked => call.reply.int(item.access_stats().frequency(seconds).into()),
-        Some(_) => call.reply.error(
+        Some(_) => return Err(
             "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please \
              note that when switching between policies at runtime LRU and LFU data will take some \
-             time to adjust.",
+             time to adjust."
+                .into(),
         ),
         None => call.reply.nil(),
     }
+    Ok(())
 }
 
 /// Redis's help text, verbatim because clients compare it.

@@ -6,9 +6,9 @@
 //! `SYNC` serves only clients that want a file and no command stream, as `redis-cli --rdb` does. A
 //! replica would load the file and then silently fall behind, so it is refused.
 
-use super::SYNTAX;
 use super::argv::Argv;
 use super::client::{Client, SessionAction};
+use super::error::{CommandResult, SYNTAX};
 use super::node_query::NodeQuery;
 use super::reply::Reply;
 use super::spec::{
@@ -66,7 +66,7 @@ fn bgsave(
     reply: &mut Reply<'_>,
 ) -> Option<NodeQuery> {
     if argv.len() > 2 || argv.len() == 2 && !argv.get(1).eq_ignore_ascii_case(b"schedule") {
-        reply.error(SYNTAX);
+        reply.error(&SYNTAX);
         return None;
     }
     // Clients compare the reply with Redis's.
@@ -100,9 +100,9 @@ fn replconf(
 }
 
 /// Returns `options` with the changes that a `REPLCONF` requests.
-fn sync_options(mut options: SyncOptions, argv: Argv<'_>) -> Result<SyncOptions, String> {
+fn sync_options(mut options: SyncOptions, argv: Argv<'_>) -> CommandResult<SyncOptions> {
     if argv.len().is_multiple_of(2) {
-        return Err(SYNTAX.into());
+        return Err(SYNTAX);
     }
     for at in (1..argv.len()).step_by(2) {
         let (name, value) =
@@ -111,8 +111,8 @@ fn sync_options(mut options: SyncOptions, argv: Argv<'_>) -> Result<SyncOptions,
             (b"capa", capability) => options.accepts_marker |= capability == b"eof",
             (b"rdb-only", b"0" | b"1") => options.is_rdb_only = value == b"1",
             (b"rdb-filter-only", b"functions") => options.omits_keys = true,
-            (b"rdb-only" | b"rdb-filter-only", _) => return Err(SYNTAX.into()),
-            _ => return Err(format!("ERR Unrecognized REPLCONF option: {NO_REPLICATION}")),
+            (b"rdb-only" | b"rdb-filter-only", _) => return Err(SYNTAX),
+            _ => return Err(format!("ERR Unrecognized REPLCONF option: {NO_REPLICATION}").into()),
         }
     }
     Ok(options)

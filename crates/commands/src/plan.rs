@@ -8,28 +8,22 @@
 //! argument order. `MSET a 1 a 2` therefore leaves 2, and `DEL a a` counts 1. A [`ReplyLayout`]
 //! records where each operation's reply belongs in the final reply.
 
-use super::Redis;
 use super::acl::AclCommand;
 use super::argv::Argv;
-use super::blocking;
-use super::checkpoint;
-use super::cluster;
-use super::eventual;
+use super::error::{CommandError, MALFORMED_REPLY, NOT_AN_INTEGER, SYNTAX, wrong_arity_text};
 use super::pubsub::PubSubCall;
-use super::rename;
 use super::reply::Reply;
 use super::scan::ClusterScan;
 use super::scripts::ScriptCommand;
-use super::sort;
 use super::spec::{BLOCKING, Data, Merge, NodeFn, Run, SessionFn, Spec, Split, TableScope};
 use super::streams::read::XreadRequest;
+use super::{Redis, blocking, cluster, codes, eventual, rename, sort};
 use quorate_base::ids::{PartitionId, Slot, TableIndex};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, OpHead, Replies};
 use quorate_cluster::slots::{Partitions, SlotMap};
 use quorate_store::number::parse_int;
-use quorate_store::tables::Access;
-use quorate_store::tables::KeyHasher;
+use quorate_store::tables::{Access, KeyHasher};
 use quorate_txn::protocol::{LockKey, LockRequest, Mode, TxnPart, TxnRequest};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -81,7 +75,7 @@ pub enum Plan {
     /// The partitions are scanned in turn, in steps of bounded work.
     Scan(ClusterScan),
     /// The command is rejected with this error.
-    Rejected(String),
+    Rejected(CommandError),
 }
 
 /// Returns the operation header for a single-key command. This is the common case, and costs two
@@ -147,7 +141,7 @@ impl RoutingContext<'_> {
 /// Returns the execution plan for a command. The caller must have checked the arity.
 pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
     if !spec.has_complete_pairs(argv.len()) {
-        return Plan::Rejected(super::wrong_arity_text(spec.name));
+        return Plan::Rejected(wrong_arity_text(spec.name).into());
     }
     let Some(data) = &spec.data() else {
         return match (&spec.run, spec.session()) {
@@ -156,7 +150,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
             (Run::Script(command), _) => Plan::Script(*command),
             (Run::Acl(command), _) => Plan::Acl(*command),
             (_, Some(run)) => Plan::Session(run),
-            (_, None) => Plan::Rejected("ERR syntax error".into()),
+            (_, None) => Plan::Rejected(SYNTAX),
         };
     };
     let is_eventual = place.slot_map.is_eventual(place.table);
@@ -169,7 +163,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
         return Plan::Rejected(format!(
             "ERR {} is not supported on eventual tables: replicas share no common point in time",
             spec.name.to_uppercase()
-        ));
+        ).into());
     }
     if is_eventual
         && has_keys
@@ -181,9 +175,9 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
     }
     if data.visit_keys.is_some() && touches_eventual_table(data, argv, place) {
         let name = spec.name.to_uppercase();
-        return Plan::Rejected(format!(
-            "ERR {name} is not supported between eventual tables and strong tables"
-        ));
+        return Plan::Rejected(
+            format!("ERR {name} is not supported between eventual tables and strong tables").into(),
+        );
     }
     let mut keys = spec.keys.positions(argv.len()).map(|at| argv.get(at));
     if keys.any(|key| key.len() > place.key_bytes_max) {
@@ -197,7 +191,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
                 TableScope::AllButSkipped => {
                     let partitions = match cluster::skipped_tables(argv.from(3)) {
                         Ok(skipped) => place.slot_map.all_except(skipped),
-                        Err(error) => return Plan::Rejected(error.into()),
+                        Err(error) => return Plan::Rejected(error),
                     };
                     return all_partitions(spec, data, merge, locked, partitions, argv, place);
                 }
@@ -205,7 +199,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
                     Some((one, other)) if !place.slot_map.share_partitions(one, other) => {
                         return Plan::Rejected(format!(
                             "ERR cannot swap tables {one} and {other}: they have different storage classes"
-                        ));
+                        ).into());
                     }
                     Some((one, _)) => place.slot_map.partitions_of(one),
                     // The table numbers are invalid. The partitions report the error.
@@ -224,7 +218,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
                     Plan::One(place.head_without_keys(data, partition))
                 }
                 Some(_) => Plan::Rejected("ERR Invalid slot".into()),
-                None => Plan::Rejected(super::NOT_AN_INTEGER.into()),
+                None => Plan::Rejected(NOT_AN_INTEGER),
             };
         }
         Split::Partition => {
@@ -232,15 +226,15 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
             let number = parse_int(argv.get(2)).and_then(|number| u16::try_from(number).ok());
             return match number.map(PartitionId).filter(|partition| all.contains(*partition)) {
                 Some(partition) => Plan::One(place.head_without_keys(data, partition)),
-                None => {
-                    Plan::Rejected(format!("ERR invalid partition: expected 0 to {}", all.last()))
-                }
+                None => Plan::Rejected(
+                    format!("ERR invalid partition: expected 0 to {}", all.last()).into(),
+                ),
             };
         }
         Split::Streams => return streams(spec, data, argv, place),
         Split::Single | Split::Quorum | Split::PerKey(_) | Split::Gather => {}
     }
-    if data.code == checkpoint::CODE
+    if data.code == codes::CLUSTER_CHECKPOINT
         && !place.slot_map.share_partitions(place.table, TableIndex::CATALOG)
     {
         return Plan::Rejected("ERR checkpoints are stored with table 0: SELECT 0 first".into());
@@ -270,10 +264,13 @@ fn touches_eventual_table(data: &Data, argv: Argv<'_>, place: &RoutingContext<'_
 }
 
 fn key_too_long(place: &RoutingContext<'_>) -> Plan {
-    Plan::Rejected(format!(
-        "ERR key is longer than {} bytes: shorten it, or raise limits.key",
-        place.key_bytes_max
-    ))
+    Plan::Rejected(
+        format!(
+            "ERR key is longer than {} bytes: shorten it, or raise limits.key",
+            place.key_bytes_max
+        )
+        .into(),
+    )
 }
 
 fn mode(spec: &Spec) -> Mode {
@@ -353,7 +350,7 @@ fn streams(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>)
     let writes = spec.access() == Access::Write;
     let XreadRequest { first, keys, .. } = match XreadRequest::read(argv, writes) {
         Ok(request) => request,
-        Err(error) => return Plan::Rejected(error.into()),
+        Err(error) => return Plan::Rejected(error),
     };
     // The parsed index does not count the command name.
     let first = first + 1;
@@ -440,7 +437,7 @@ fn gather(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) 
     if spec.flags & BLOCKING != 0
         && let Err(error) = blocking::check(spec, argv)
     {
-        return Plan::Rejected(String::from_utf8_lossy(&error.0).into_owned());
+        return Plan::Rejected(error);
     }
     let head = place.head_of(spec, data, argv);
     let mut coordinator_ops = Batch::new();
@@ -509,16 +506,13 @@ impl ReplyPiece {
     }
 }
 
-/// The error for a missing or malformed reply from a partition.
-pub(super) const MALFORMED_REPLY: &str = "ERR a partition's reply is missing or malformed";
-
 impl ReplyLayout {
     /// Merges the partitions' replies into one. `replies` must be in the order of
     /// [`TxnRequest::parts`], or of the batches in [`Plan::FanOut`]. If any piece is an error, the
     /// first error becomes the whole reply.
     pub fn merge(&self, replies: &[Replies], reply: &mut Reply<'_>) {
         let Some(pieces) = self.collect(replies) else {
-            return reply.error(MALFORMED_REPLY);
+            return reply.error(&MALFORMED_REPLY);
         };
         match pieces {
             Merged::Error(error) => reply.raw(error),

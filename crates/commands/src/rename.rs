@@ -2,11 +2,13 @@
 //! and `SWAPDB`.
 
 use super::argv::Argv;
+use super::call::Call;
+use super::codes;
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::spec::{
     CommandGroup, DANGEROUS, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, KEYSPACE, MOVES_VALUE, Merge,
     NO_KEYS, SCANS_VALUES, Spec, Split, TWO_KEYS, TableScope, WRITE, data, data_with_keys,
 };
-use super::{Call, NOT_AN_INTEGER, SYNTAX};
 use quorate_base::ids::TableIndex;
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
@@ -26,27 +28,29 @@ const EVERYWHERE: Split =
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "copy", arity: -3, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES, keys: TWO_KEYS, run: data_with_keys(57, copy, Split::Gather, copy_keys),
+    Spec { name: "copy", arity: -3, flags: WRITE | DENYOOM | GROWS_VALUES | SCANS_VALUES, keys: TWO_KEYS, run: data_with_keys(codes::COPY, copy, Split::Gather, copy_keys),
         doc: doc("6.2.0", "O(N), where N is the length of the value", "Copies a key's value and expiry to another key.",
             "source destination [DB destination-db] [REPLACE]") },
-    Spec { name: "move", arity: 3, flags: WRITE | FAST | GROWS_VALUES | MOVES_VALUE, keys: KEY, run: data_with_keys(58, move_to, Split::Gather, move_keys),
+    Spec { name: "move", arity: 3, flags: WRITE | FAST | GROWS_VALUES | MOVES_VALUE, keys: KEY, run: data_with_keys(codes::MOVE, move_to, Split::Gather, move_keys),
         doc: doc("1.0.0", "O(1)", "Moves a key to another table.", "key db") },
-    Spec { name: "rename", arity: 3, flags: WRITE | GROWS_VALUES, keys: TWO_KEYS, run: data(59, rename, Split::Gather),
+    Spec { name: "rename", arity: 3, flags: WRITE | GROWS_VALUES, keys: TWO_KEYS, run: data(codes::RENAME, rename, Split::Gather),
         doc: doc("1.0.0", "O(N), where N is the length of the value", "Renames a key, overwriting any key with the new name.", "key newkey") },
-    Spec { name: "renamenx", arity: 3, flags: WRITE | FAST | GROWS_VALUES, keys: TWO_KEYS, run: data(60, renamenx, Split::Gather),
+    Spec { name: "renamenx", arity: 3, flags: WRITE | FAST | GROWS_VALUES, keys: TWO_KEYS, run: data(codes::RENAMENX, renamenx, Split::Gather),
         doc: doc("1.0.0", "O(N), where N is the length of the value", "Renames a key only if the new name does not exist.", "key newkey") },
-    Spec { name: "swapdb", arity: 3, flags: WRITE | FAST | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(61, swapdb, EVERYWHERE),
+    Spec { name: "swapdb", arity: 3, flags: WRITE | FAST | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(codes::SWAPDB, swapdb, EVERYWHERE),
         doc: doc("4.0.0", "O(N), where N is the number of partitions", "Swaps the contents of two tables atomically.", "index1 index2") },
 ];
 
-const NO_TABLE: &str = "ERR DB index is out of range";
-const SAME: &str = "ERR source and destination objects are the same";
+const NO_TABLE: CommandError = CommandError::new(&"ERR DB index is out of range");
+const SAME: CommandError = CommandError::new(&"ERR source and destination objects are the same");
 
 /// Parses a table number. As in Redis, a number outside the range of C's `int` has its own error.
-pub(super) fn table_index(arg: &[u8]) -> Result<TableIndex, &'static str> {
+pub(super) fn table_index(arg: &[u8]) -> CommandResult<TableIndex> {
     let number = parse_int(arg).ok_or(NOT_AN_INTEGER)?;
     if i32::try_from(number).is_err() {
-        return Err("ERR value is out of range, value must between -2147483648 and 2147483647");
+        return Err(
+            "ERR value is out of range, value must between -2147483648 and 2147483647".into()
+        );
     }
     u8::try_from(number).ok().and_then(TableIndex::new).ok_or(NO_TABLE)
 }
@@ -69,22 +73,23 @@ impl Call<'_> {
     }
 }
 
-fn rename(call: &mut Call<'_>) {
+fn rename(call: &mut Call<'_>) -> CommandResult {
     let (from, to) = (call.args.get(0), call.args.get(1));
     if !call.exists(call.table, from) {
-        return call.reply.error("ERR no such key");
+        return Err("ERR no such key".into());
     }
     if from != to {
         call.copy_item((call.table, from), (call.table, to));
         call.remove();
     }
     call.reply.ok();
+    Ok(())
 }
 
-fn renamenx(call: &mut Call<'_>) {
+fn renamenx(call: &mut Call<'_>) -> CommandResult {
     let (from, to) = (call.args.get(0), call.args.get(1));
     if !call.exists(call.table, from) {
-        return call.reply.error("ERR no such key");
+        return Err("ERR no such key".into());
     }
     let free = !call.exists(call.table, to);
     if free {
@@ -92,10 +97,11 @@ fn renamenx(call: &mut Call<'_>) {
         call.remove();
     }
     call.reply.int(i64::from(free));
+    Ok(())
 }
 
 /// Parses the options of `COPY`. Returns the destination table and whether `REPLACE` was given.
-fn copy_options(table: TableIndex, args: Args<'_>) -> Result<(TableIndex, bool), &'static str> {
+fn copy_options(table: TableIndex, args: Args<'_>) -> CommandResult<(TableIndex, bool)> {
     let (mut table, mut replace) = (table, false);
     let mut at = 2;
     while at < args.len() {
@@ -129,18 +135,16 @@ fn copy_keys(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex
     }
 }
 
-fn copy(call: &mut Call<'_>) {
+fn copy(call: &mut Call<'_>) -> CommandResult {
     let (from, to) = (call.args.get(0), call.args.get(1));
-    let (table, replace) = match copy_options(call.table, call.args) {
-        Ok(options) => options,
-        Err(error) => return call.reply.error(error),
-    };
+    let (table, replace) = copy_options(call.table, call.args)?;
     if table == call.table && from == to {
-        return call.reply.error(SAME);
+        return Err(SAME);
     }
     let copied =
         (replace || !call.exists(table, to)) && call.copy_item((call.table, from), (table, to));
     call.reply.int(i64::from(copied));
+    Ok(())
 }
 
 fn move_keys(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {
@@ -150,18 +154,18 @@ fn move_keys(table: TableIndex, args: Args<'_>, visit: &mut dyn FnMut(TableIndex
     }
 }
 
-fn move_to(call: &mut Call<'_>) {
+fn move_to(call: &mut Call<'_>) -> CommandResult {
     let key = call.args.get(0);
-    let table = match table_index(call.args.get(1)) {
-        Ok(table) if table == call.table => return call.reply.error(SAME),
-        Ok(table) => table,
-        Err(error) => return call.reply.error(error),
-    };
+    let table = table_index(call.args.get(1))?;
+    if table == call.table {
+        return Err(SAME);
+    }
     let moved = !call.exists(table, key) && call.copy_item((call.table, key), (table, key));
     if moved {
         call.remove();
     }
     call.reply.int(i64::from(moved));
+    Ok(())
 }
 
 /// Returns the two tables of a `SWAPDB` request, or `None` if either is invalid.
@@ -169,15 +173,16 @@ pub(super) fn swapped(argv: Argv<'_>) -> Option<(TableIndex, TableIndex)> {
     Some((table_index(argv.get(1)).ok()?, table_index(argv.get(2)).ok()?))
 }
 
-fn swapdb(call: &mut Call<'_>) {
+fn swapdb(call: &mut Call<'_>) -> CommandResult {
     let tables = [0, 1].map(|index| table_index(call.args.get(index)));
     // Check that both arguments are integers before checking that either is in range.
     for (table, which) in tables.iter().zip(["first", "second"]) {
-        if table.is_err_and(|error| error != NO_TABLE) {
-            return call.reply.error(&format!("ERR invalid {which} DB index"));
+        if table.as_ref().is_err_and(|error| *error != NO_TABLE) {
+            return Err(format!("ERR invalid {which} DB index").into());
         }
     }
-    let [Ok(one), Ok(other)] = tables else { return call.reply.error(NO_TABLE) };
+    let [Ok(one), Ok(other)] = tables else { return Err(NO_TABLE) };
     call.tables.swap(one, other);
     call.reply.ok();
+    Ok(())
 }

@@ -112,8 +112,8 @@ impl<'a> Reply<'a> {
 
     /// Writes an error. The text starts with the error code, as in `ERR syntax error`. CR and LF,
     /// which can come from echoed arguments, become spaces.
-    pub fn error(&mut self, text: &str) {
-        self.error_bytes(text.as_bytes());
+    pub fn error(&mut self, text: &(impl AsRef<[u8]> + ?Sized)) {
+        self.error_bytes(text.as_ref());
     }
 
     /// Like [`Reply::error`], for text that need not be UTF-8.

@@ -20,11 +20,13 @@
 //! outdated, ranges may have moved between shares, so the scan starts again and covers all ranges.
 
 use super::argv::{Argv, ArgvBuf};
+use super::call::Call;
 use super::cluster_mode::NodeShare;
+use super::codes;
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, clip};
 use super::plan::RoutingContext;
 use super::reply::Reply;
 use super::spec::{CommandGroup, DANGEROUS, Doc, NO_KEYS, READONLY, Spec, Split, data};
-use super::{Call, CommandError, NOT_AN_INTEGER, SYNTAX};
 use hashbrown::HashTable;
 use quorate_base::ids::{PartitionId, Slot, TableIndex};
 use quorate_batch::{Args, Batch, OpCode, OpHead};
@@ -43,17 +45,13 @@ const fn doc(
     Doc { group: CommandGroup::Generic, since, complexity, summary, syntax }
 }
 
-pub(super) const KEYS: u16 = 54;
-const RANDOMKEY: u16 = 55;
-const SCAN: u16 = 56;
-
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "keys", arity: 2, flags: READONLY | DANGEROUS, keys: NO_KEYS, run: data(KEYS, keys, Split::Iterate),
+    Spec { name: "keys", arity: 2, flags: READONLY | DANGEROUS, keys: NO_KEYS, run: data(codes::KEYS, keys, Split::Iterate),
         doc: doc("1.0.0", "O(N), where N is the number of keys", "Lists the keys whose names match a pattern.", "pattern") },
-    Spec { name: "randomkey", arity: 1, flags: READONLY, keys: NO_KEYS, run: data(RANDOMKEY, randomkey, Split::Iterate),
+    Spec { name: "randomkey", arity: 1, flags: READONLY, keys: NO_KEYS, run: data(codes::RANDOMKEY, randomkey, Split::Iterate),
         doc: doc("1.0.0", "O(1)", "Returns a random key from the selected table.", "") },
-    Spec { name: "scan", arity: -2, flags: READONLY, keys: NO_KEYS, run: data(SCAN, scan, Split::Scan),
+    Spec { name: "scan", arity: -2, flags: READONLY, keys: NO_KEYS, run: data(codes::SCAN, scan, Split::Scan),
         doc: doc("2.8.0", "O(1) per call, O(N) for a full scan, where N is the number of keys", "Scans the keys of the selected table with a cursor.",
             "cursor [MATCH pattern] [COUNT count] [TYPE type]") },
 ];
@@ -113,11 +111,12 @@ impl ScanCursor {
     }
 }
 
-const ONLY_IN_HSCAN: &str = "ERR NOVALUES option can only be used in HSCAN";
+const ONLY_IN_HSCAN: CommandError =
+    CommandError::new(&"ERR NOVALUES option can only be used in HSCAN");
 
 /// Parses a cursor. As in Redis, a NUL byte ends it.
 fn parse_cursor(arg: &[u8]) -> Option<u64> {
-    super::streams::parse_unsigned(super::clip(arg, usize::MAX))
+    super::streams::parse_unsigned(clip(arg, usize::MAX))
 }
 
 /// The options of `SCAN`.
@@ -128,7 +127,7 @@ struct ScanOptions<'a> {
     of_type: Option<&'a [u8]>,
 }
 
-fn options<'a>(call: &Call<'a>) -> Result<ScanOptions<'a>, &'static str> {
+fn options<'a>(call: &Call<'a>) -> CommandResult<ScanOptions<'a>> {
     let args = call.args;
     let mut options = ScanOptions { pattern: None, count: DEFAULT_COUNT, of_type: None };
     for at in (2..args.len()).step_by(2) {
@@ -149,22 +148,19 @@ fn options<'a>(call: &Call<'a>) -> Result<ScanOptions<'a>, &'static str> {
     Ok(options)
 }
 
-fn pattern(arg: &[u8]) -> Result<&[u8], &'static str> {
-    if arg.len() > glob::PATTERN_BYTES_MAX { Err(glob::LONG_PATTERN) } else { Ok(arg) }
+fn pattern(arg: &[u8]) -> CommandResult<&[u8]> {
+    if arg.len() > glob::PATTERN_BYTES_MAX { Err(glob::LONG_PATTERN.into()) } else { Ok(arg) }
 }
 
 /// Runs one scan step in one partition. The arguments are the position, the number of keys that the
 /// page may still visit, and the client's options. The reply is a [`ScanStep`].
-fn scan(call: &mut Call<'_>) {
+fn scan(call: &mut Call<'_>) -> CommandResult {
     let (Some(mut place), Some(budget)) =
         (parse_cursor(call.args.get(0)), parse_int(call.args.get(1)))
     else {
-        return call.reply.error(SYNTAX);
+        return Err(SYNTAX);
     };
-    let options = match options(call) {
-        Ok(options) => options,
-        Err(error) => return call.reply.error(error),
-    };
+    let options = options(call)?;
     let mut found = 0;
     let mut elements = Vec::new();
     let mut element = Reply::new(&mut elements, false);
@@ -198,6 +194,7 @@ fn scan(call: &mut Call<'_>) {
     call.reply.bulk(itoa::Buffer::new().format(budget).as_bytes());
     call.reply.array(found);
     call.reply.raw(&elements);
+    Ok(())
 }
 
 /// The cursor and options of `HSCAN`, `SSCAN` or `ZSCAN`.
@@ -218,8 +215,8 @@ impl<'a> ElementScan<'a> {
     pub(super) fn read(
         args: Args<'a>,
         is_hash: bool,
-        is_missing: impl FnOnce() -> Result<bool, CommandError>,
-    ) -> Result<Option<ElementScan<'a>>, CommandError> {
+        is_missing: impl FnOnce() -> CommandResult<bool>,
+    ) -> CommandResult<Option<ElementScan<'a>>> {
         let Some(cursor) = parse_cursor(args.get(1)) else {
             return Err("ERR invalid cursor".into());
         };
@@ -232,7 +229,7 @@ impl<'a> ElementScan<'a> {
         while at < args.len() {
             if args.get(at).eq_ignore_ascii_case(b"novalues") {
                 if !is_hash {
-                    return Err(ONLY_IN_HSCAN.into());
+                    return Err(ONLY_IN_HSCAN);
                 }
                 (scan.with_values, at) = (false, at + 1);
                 continue;
@@ -248,7 +245,7 @@ impl<'a> ElementScan<'a> {
                 () if args.get(at).eq_ignore_ascii_case(b"noscores") => {
                     return Err(super::unsupported::NOSCORES.into());
                 }
-                () => return Err(SYNTAX.into()),
+                () => return Err(SYNTAX),
             }
             at += 2;
         }
@@ -272,11 +269,8 @@ pub(super) fn write_scan_reply(reply: &mut Reply<'_>, next: u64, found: usize, r
 
 /// Replies with all matching keys of one partition in a single step. Only `KEYS` and `RANDOMKEY` in
 /// scripts use this: a session runs `KEYS` as a series of `scan` steps.
-fn keys(call: &mut Call<'_>) {
-    let pattern = match pattern(call.args.get(0)) {
-        Ok(pattern) => pattern,
-        Err(error) => return call.reply.error(error),
-    };
+fn keys(call: &mut Call<'_>) -> CommandResult {
+    let pattern = pattern(call.args.get(0))?;
     let (mut found, mut elements, mut place) = (0, Vec::new(), 0);
     let mut element = Reply::new(&mut elements, false);
     loop {
@@ -292,13 +286,15 @@ fn keys(call: &mut Call<'_>) {
     }
     call.reply.array(found);
     call.reply.raw(&elements);
+    Ok(())
 }
 
 /// Replies with a random key of one partition, chosen by 64 random bits that the session supplies.
-fn randomkey(call: &mut Call<'_>) {
+fn randomkey(call: &mut Call<'_>) -> CommandResult {
     let random = parse_int(call.args.get(0)).unwrap_or_default() as u64;
     let picked = call.tables.pick(call.table, random);
     call.reply.bulk_or_nil(picked.map(|item| item.key()));
+    Ok(())
 }
 
 /// The state of a command that visits the partitions one step at a time. The driver can serve other
@@ -347,9 +343,9 @@ enum ScanKind {
 impl ClusterScan {
     /// Creates the scan for a command with [`Split::Scan`] or [`Split::Iterate`].
     pub(super) fn new(code: OpCode, argv: Argv<'_>, place: &RoutingContext<'_>) -> ClusterScan {
-        let kind = match code.0 {
-            RANDOMKEY => ScanKind::Random { random: 0, queried: 0, answer: None },
-            KEYS => ScanKind::Keys {
+        let kind = match code {
+            codes::RANDOMKEY => ScanKind::Random { random: 0, queried: 0, answer: None },
+            codes::KEYS => ScanKind::Keys {
                 pattern: argv.get(1).to_vec(),
                 next: Some(ScanCursor::default()),
                 pages: Vec::new(),
@@ -415,8 +411,8 @@ impl ClusterScan {
     /// Appends the next step's operation to `batch` and returns its partition. Returns `None` when
     /// the scan is complete.
     pub fn step(&self, batch: &mut Batch) -> Option<PartitionId> {
-        let head = |code: u16, partition: PartitionId| OpHead {
-            code: OpCode(code),
+        let head = |code: OpCode, partition: PartitionId| OpHead {
+            code,
             partition,
             table: self.table,
             resp3: false,
@@ -427,7 +423,7 @@ impl ClusterScan {
                 self.partitions.at(self.slot_ranges.partition_of(Slot(cursor.slot)).0.into());
             let (place, budget) = (cursor.place.to_string(), budget.to_string());
             let args = [place.as_bytes(), budget.as_bytes()];
-            batch.push(head(SCAN, partition), args.into_iter().chain(options.from(0)));
+            batch.push(head(codes::SCAN, partition), args.into_iter().chain(options.from(0)));
             Some(partition)
         };
         match &self.kind {
@@ -446,7 +442,7 @@ impl ClusterScan {
                 }
                 let partition = self.partitions.at(random % u64::from(count) + u64::from(*queried));
                 let args = [(*random as i64).to_string()];
-                batch.push(head(RANDOMKEY, partition), args.iter().map(String::as_bytes));
+                batch.push(head(codes::RANDOMKEY, partition), args.iter().map(String::as_bytes));
                 Some(partition)
             }
         }
@@ -663,7 +659,7 @@ mod tests {
         let (mut cursor, mut visited) = (b"0".to_vec(), Vec::new());
         while visited.is_empty() || cursor != b"0" {
             let args: ArgvBuf = [&b"scan"[..], &cursor].iter().collect();
-            let mut scan = ClusterScan::new(OpCode(SCAN), args.argv(), &place);
+            let mut scan = ClusterScan::new(codes::SCAN, args.argv(), &place);
             scan.restrict(share(1, if visited.is_empty() { before } else { after }));
             visited.push(scan.step(&mut Batch::new()).unwrap().0);
             scan.on_reply(&found(0, &[]));
@@ -696,7 +692,7 @@ mod tests {
             resp3: false,
             key_bytes_max: usize::MAX,
         };
-        let mut scan = ClusterScan::new(OpCode(KEYS), argv_buf.argv(), &place);
+        let mut scan = ClusterScan::new(codes::KEYS, argv_buf.argv(), &place);
         let steps = [
             (0, 5, &["a", "b", "$1"][..]),
             (0, 9, &["b", "c"]),

@@ -1,8 +1,10 @@
 //! The specs of `EVAL`, `SCRIPT`, `FUNCTION` and related commands. The `scripting` crate runs them.
 
-use super::Call;
 use super::argv::Argv;
+use super::call::Call;
 use super::client::{Client, SessionAction};
+pub use super::codes::{CALL, KILL, READ_ONLY_CALL, REVOKE};
+use super::error::{CommandResult, NOT_AN_INTEGER};
 use super::reply::Reply;
 use super::spec::{
     ALLOW_BUSY, CommandGroup, DENYOOM, Doc, Flags, LOADING, MOVABLE_KEYS, NO_KEYS,
@@ -10,7 +12,6 @@ use super::spec::{
     data,
 };
 use super::stats::NodeStats;
-use quorate_batch::OpCode;
 use quorate_store::number::parse_int;
 
 /// A command that calls or manages scripts.
@@ -55,15 +56,6 @@ pub enum Callee {
     /// The name of a function.
     Function,
 }
-
-/// The opcode that runs a script on a Bucket.
-pub const CALL: OpCode = OpCode(472);
-/// The opcode that runs a read-only script on a Bucket. The operation is safe to retry.
-pub const READ_ONLY_CALL: OpCode = OpCode(473);
-/// The opcode that stops a long-running script on a node.
-pub const KILL: OpCode = OpCode(474);
-/// The opcode that revokes the leases of all script caches on a node.
-pub const REVOKE: OpCode = OpCode(477);
 
 pub(super) const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
     let complexity = "Depends on the script";
@@ -139,18 +131,18 @@ const SCRIPT: &[Spec] = &[
 /// never reach a partition or its log.
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
-    Spec { name: "(call)", arity: -1, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data(CALL.0, misplaced, Split::Partition),
+    Spec { name: "(call)", arity: -1, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data(CALL, misplaced, Split::Partition),
         doc: doc("7.0.0", "Runs a script on the leader of its keys' partition.", "") },
-    Spec { name: "(reading call)", arity: -1, flags: SCRIPTING, keys: NO_KEYS, run: data(READ_ONLY_CALL.0, misplaced, Split::Partition),
+    Spec { name: "(reading call)", arity: -1, flags: SCRIPTING, keys: NO_KEYS, run: data(READ_ONLY_CALL, misplaced, Split::Partition),
         doc: doc("7.0.0", "Runs a read-only script on the leader of its keys' partition.", "") },
-    Spec { name: "(kill)", arity: 2, flags: SCRIPTING, keys: NO_KEYS, run: data(KILL.0, misplaced, Split::Partition),
+    Spec { name: "(kill)", arity: 2, flags: SCRIPTING, keys: NO_KEYS, run: data(KILL, misplaced, Split::Partition),
         doc: doc("7.0.0", "Stops the long-running script on a node.", "") },
-    Spec { name: "(revoke)", arity: 1, flags: SCRIPTING, keys: NO_KEYS, run: data(REVOKE.0, misplaced, Split::Partition),
+    Spec { name: "(revoke)", arity: 1, flags: SCRIPTING, keys: NO_KEYS, run: data(REVOKE, misplaced, Split::Partition),
         doc: doc("7.0.0", "Revokes the leases of the script caches on a node.", "") },
 ];
 
-fn misplaced(call: &mut Call<'_>) {
-    call.reply.error("ERR a script cannot be batched with other operations");
+fn misplaced(_: &mut Call<'_>) -> CommandResult {
+    Err("ERR a script cannot be batched with other operations".into())
 }
 
 impl Callee {
@@ -159,13 +151,13 @@ impl Callee {
     ///
     /// # Errors
     /// Returns the error reply if `number` is not an integer from 0 to `args`.
-    pub fn keys(self, number: &[u8], args: usize) -> Result<usize, &'static str> {
+    pub fn keys(self, number: &[u8], args: usize) -> CommandResult<usize> {
         match parse_int(number).map(usize::try_from) {
-            None if self == Callee::Function => Err("ERR Bad number of keys provided"),
-            None => Err(super::NOT_AN_INTEGER),
-            Some(Err(_)) => Err("ERR Number of keys can't be negative"),
+            None if self == Callee::Function => Err("ERR Bad number of keys provided".into()),
+            None => Err(NOT_AN_INTEGER),
+            Some(Err(_)) => Err("ERR Number of keys can't be negative".into()),
             Some(Ok(keys)) if keys <= args => Ok(keys),
-            Some(Ok(_)) => Err("ERR Number of keys can't be greater than number of args"),
+            Some(Ok(_)) => Err("ERR Number of keys can't be greater than number of args".into()),
         }
     }
 }

@@ -35,6 +35,7 @@
 use super::acl::AclCommand;
 use super::argv::Argv;
 use super::client::{Client, SessionAction};
+use super::error::{ECHOED_BYTES_MAX, clip};
 use super::pubsub::{self, PubSubCall};
 use super::reply::Reply;
 use super::spec::Run;
@@ -266,7 +267,7 @@ impl SentinelView {
     /// Executes `SENTINEL`.
     fn answer(&self, client: &Client, argv: Argv<'_>, reply: &mut Reply<'_>) {
         let Some(master) = self.master(client) else { return reply.error(NO_QUORUM) };
-        let subcommand = super::clip(argv.get(1), super::ECHOED_BYTES_MAX).to_ascii_lowercase();
+        let subcommand = clip(argv.get(1), ECHOED_BYTES_MAX).to_ascii_lowercase();
         let subcommand = String::from_utf8_lossy(&subcommand);
         let arity = match &*subcommand {
             "" => return super::wrong_arity("sentinel", reply),

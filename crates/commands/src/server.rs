@@ -1,8 +1,10 @@
 //! Server commands: `COMMAND`, `CONFIG`, `INFO`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
 
 use super::argv::{Argv, ArgvBuf};
+use super::call::Call;
 use super::client::{Client, SessionAction};
 use super::describe::{describe, getkeys, getkeysandflags};
+use super::error::{CommandResult, SYNTAX};
 use super::node_query::{NodeQuery, NodeReplyFormat, WorkerRequest};
 use super::reply::Reply;
 use super::settings::SettingsChange;
@@ -11,7 +13,7 @@ use super::spec::{
     NOSCRIPT, READONLY, Run, STALE, Spec, Split, TableScope, WRITE, data,
 };
 use super::stats::NodeStats;
-use super::{Call, SYNTAX, info};
+use super::{codes, info};
 use quorate_store::glob;
 
 const fn doc(
@@ -37,11 +39,11 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("2.8.13", "O(N), where N is the number of commands", "Describes all commands, or runs an introspection subcommand.", "") },
     Spec { name: "config", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: CONFIG, bare: None },
         doc: doc("2.0.0", "O(1)", "Groups the subcommands for configuration.", "") },
-    Spec { name: "dbsize", arity: 1, flags: READONLY | FAST | KEYSPACE, keys: NO_KEYS, run: data(80, dbsize, COUNT_KEYS),
+    Spec { name: "dbsize", arity: 1, flags: READONLY | FAST | KEYSPACE, keys: NO_KEYS, run: data(codes::DBSIZE, dbsize, COUNT_KEYS),
         doc: doc("1.0.0", "O(1)", "Counts the keys in the selected table.", "") },
-    Spec { name: "flushall", arity: -1, flags: WRITE | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(81, flushall, FLUSH_ALL),
+    Spec { name: "flushall", arity: -1, flags: WRITE | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(codes::FLUSHALL, flushall, FLUSH_ALL),
         doc: doc("1.0.0", "O(N), where N is the number of keys", "Deletes all keys in all tables atomically.", "[ASYNC | SYNC]") },
-    Spec { name: "flushdb", arity: -1, flags: WRITE | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(82, flushdb, FLUSH),
+    Spec { name: "flushdb", arity: -1, flags: WRITE | KEYSPACE | DANGEROUS, keys: NO_KEYS, run: data(codes::FLUSHDB, flushdb, FLUSH),
         doc: doc("1.0.0", "O(N), where N is the number of keys", "Deletes all keys in the selected table atomically.", "[ASYNC | SYNC]") },
     Spec { name: "info", arity: -1, flags: LOADING | STALE | DANGEROUS, keys: NO_KEYS, run: Run::Node(info),
         doc: doc("1.0.0", "O(1)", "Returns this node's status and statistics.", "[section [section ...]]") },
@@ -83,34 +85,31 @@ const CONFIG: &[Spec] = &[
         doc: doc("2.0.0", "O(N), where N is the number of settings", "Changes settings durably on all nodes.", "parameter value [parameter value ...]") },
 ];
 
-fn dbsize(call: &mut Call<'_>) {
+fn dbsize(call: &mut Call<'_>) -> CommandResult {
     call.reply.count(call.tables.len(call.table).saturating_sub(call.tables.deleted(call.table)));
+    Ok(())
 }
 
-fn flushdb(call: &mut Call<'_>) {
-    if check_flush_options(call) {
-        call.tables.clear(call.table);
-        call.reply.ok();
+fn flushdb(call: &mut Call<'_>) -> CommandResult {
+    if !is_flush(call.args.len(), call.args.get(0)) {
+        return Err(SYNTAX);
     }
+    call.tables.clear(call.table);
+    call.reply.ok();
+    Ok(())
 }
 
-fn flushall(call: &mut Call<'_>) {
-    if check_flush_options(call) {
-        call.tables.clear_all();
-        call.reply.ok();
+fn flushall(call: &mut Call<'_>) -> CommandResult {
+    if !is_flush(call.args.len(), call.args.get(0)) {
+        return Err(SYNTAX);
     }
+    call.tables.clear_all();
+    call.reply.ok();
+    Ok(())
 }
 
-/// Returns whether the flush options are valid, and writes a syntax error if not. `ASYNC` and
-/// `SYNC` choose how Redis frees memory. Quorate accepts both and treats them alike.
-fn check_flush_options(call: &mut Call<'_>) -> bool {
-    let right = is_flush(call.args.len(), call.args.get(0));
-    if !right {
-        call.reply.error(SYNTAX);
-    }
-    right
-}
-
+/// Returns whether the flush options are valid. `ASYNC` and `SYNC` choose how Redis frees memory.
+/// Quorate accepts both and treats them alike.
 fn is_flush(options: usize, option: &[u8]) -> bool {
     let known = option.eq_ignore_ascii_case(b"async") || option.eq_ignore_ascii_case(b"sync");
     options == 0 || options == 1 && known
@@ -172,7 +171,7 @@ fn config_set(
     reply: &mut Reply<'_>,
 ) -> Option<NodeQuery> {
     if !argv.len().is_multiple_of(2) {
-        reply.error(SYNTAX);
+        reply.error(&SYNTAX);
         return None;
     }
     let pairs: Vec<(&[u8], &[u8])> =
@@ -192,11 +191,11 @@ fn config_reset(
 
 /// Returns the query that makes a change. An invalid or empty change is answered at once, so it
 /// needs no quorum.
-fn configure(change: Result<SettingsChange, Vec<u8>>, reply: &mut Reply<'_>) -> Option<NodeQuery> {
+fn configure(change: CommandResult<SettingsChange>, reply: &mut Reply<'_>) -> Option<NodeQuery> {
     match change {
         Ok(change) if change == SettingsChange::default() => reply.ok(),
         Ok(change) => return Some(NodeQuery::Configure(change)),
-        Err(error) => reply.error_bytes(&error),
+        Err(error) => reply.error(&error),
     }
     None
 }
@@ -411,7 +410,7 @@ fn command_list(
         }
         5 if by("pattern") => Filter::Pattern(argv.get(4)),
         _ => {
-            reply.error(SYNTAX);
+            reply.error(&SYNTAX);
             return SessionAction::Continue;
         }
     };

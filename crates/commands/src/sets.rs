@@ -1,14 +1,15 @@
 //! Set commands.
 
+use super::call::Call;
+use super::codes;
+use super::error::{CommandResult, MALFORMED_REPLY, NOT_AN_INTEGER, NOT_NEGATABLE, SYNTAX};
 use super::reply::Reply;
 use super::scan::{ElementScan, write_scan_reply};
 use super::spec::{
     CommandGroup, DENYOOM, Doc, FAST, KEY, KEYS, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES,
     SCANS_VALUES, Spec, Split, Steps, TWO_KEYS, WRITE, counted, data, data_with_keys, in_steps,
 };
-use super::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, fallible};
 use quorate_base::ids::Millis;
-use quorate_batch::OpCode;
 use quorate_batch::machine::Answered;
 use quorate_store::collection::SET_ENTRIES;
 use quorate_store::fields::MemberSet;
@@ -28,11 +29,6 @@ const fn doc(
     Doc { group: CommandGroup::Set, since, complexity, summary, syntax }
 }
 
-const SADD: OpCode = OpCode(200);
-const SISMEMBER: OpCode = OpCode(201);
-const SREM: OpCode = OpCode(202);
-const SCARD: OpCode = OpCode(203);
-
 /// The flags of the commands that combine sets, which scan their inputs.
 const COMBINES: u32 = READONLY | RETURNS_VALUES | SCANS_VALUES;
 const STORES: u32 = WRITE | DENYOOM | SCANS_VALUES;
@@ -40,39 +36,39 @@ const ALL: &str = "O(N), where N is the number of members in all sets";
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "sadd", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(200, fallible!(sadd), Split::Single),
+    Spec { name: "sadd", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::SADD, sadd, Split::Single),
         doc: doc("1.0.0", "O(N), where N is the number of members", "Adds members to a set.", "key member [member ...]") },
-    Spec { name: "sismember", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(201, fallible!(sismember), Split::Single),
+    Spec { name: "sismember", arity: 3, flags: READONLY | FAST, keys: KEY, run: data(codes::SISMEMBER, sismember, Split::Single),
         doc: doc("1.0.0", "O(1)", "Checks whether a set contains a member.", "key member") },
-    Spec { name: "srem", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(202, fallible!(srem), Split::Single),
+    Spec { name: "srem", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::SREM, srem, Split::Single),
         doc: doc("1.0.0", "O(N), where N is the number of members", "Removes members from a set.", "key member [member ...]") },
-    Spec { name: "scard", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(203, fallible!(scard), Split::Single),
+    Spec { name: "scard", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::SCARD, scard, Split::Single),
         doc: doc("1.0.0", "O(1)", "Returns the number of members in a set.", "key") },
-    Spec { name: "smismember", arity: -3, flags: READONLY | FAST, keys: KEY, run: data(204, fallible!(smismember), Split::Single),
+    Spec { name: "smismember", arity: -3, flags: READONLY | FAST, keys: KEY, run: data(codes::SMISMEMBER, smismember, Split::Single),
         doc: doc("6.2.0", "O(N), where N is the number of members", "Checks whether a set contains each of the given members.", "key member [member ...]") },
-    Spec { name: "smembers", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(205, fallible!(sinter), Split::Single),
+    Spec { name: "smembers", arity: 2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::SMEMBERS, sinter, Split::Single),
         doc: doc("1.0.0", "O(N), where N is the number of members", "Lists the members of a set.", "key") },
-    Spec { name: "smove", arity: 4, flags: WRITE | FAST, keys: TWO_KEYS, run: in_steps(data(206, fallible!(smove), Split::Gather), &MOVE),
+    Spec { name: "smove", arity: 4, flags: WRITE | FAST, keys: TWO_KEYS, run: in_steps(data(codes::SMOVE, smove, Split::Gather), &MOVE),
         doc: doc("1.0.0", "O(1)", "Moves a member from one set to another.", "source destination member") },
-    Spec { name: "spop", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(207, fallible!(spop), Split::Single),
+    Spec { name: "spop", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::SPOP, spop, Split::Single),
         doc: doc("1.0.0", "O(N), where N is the number of members", "Pops random members from a set.", "key [count]") },
-    Spec { name: "srandmember", arity: -2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(208, fallible!(srandmember), Split::Single),
+    Spec { name: "srandmember", arity: -2, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::SRANDMEMBER, srandmember, Split::Single),
         doc: doc("1.0.0", "O(N), where N is the number of members", "Returns random members of a set.", "key [count]") },
-    Spec { name: "sinter", arity: -2, flags: COMBINES, keys: KEYS, run: data(209, fallible!(sinter), Split::Gather),
+    Spec { name: "sinter", arity: -2, flags: COMBINES, keys: KEYS, run: data(codes::SINTER, sinter, Split::Gather),
         doc: doc("1.0.0", "O(N*M), where N is the size of the smallest set and M the number of sets", "Lists the members in the intersection of sets.", "key [key ...]") },
-    Spec { name: "sintercard", arity: -3, flags: READONLY | SCANS_VALUES | MOVABLE_KEYS, keys: NO_KEYS, run: data_with_keys(210, fallible!(sintercard), Split::Gather, counted::<0>),
+    Spec { name: "sintercard", arity: -3, flags: READONLY | SCANS_VALUES | MOVABLE_KEYS, keys: NO_KEYS, run: data_with_keys(codes::SINTERCARD, sintercard, Split::Gather, counted::<0>),
         doc: doc("7.0.0", "O(N*M), where N is the size of the smallest set and M the number of sets", "Counts the members in the intersection of sets.", "numkeys key [key ...] [LIMIT limit]") },
-    Spec { name: "sinterstore", arity: -3, flags: STORES, keys: KEYS, run: data(211, fallible!(sinterstore), Split::Gather),
+    Spec { name: "sinterstore", arity: -3, flags: STORES, keys: KEYS, run: data(codes::SINTERSTORE, sinterstore, Split::Gather),
         doc: doc("1.0.0", "O(N*M), where N is the size of the smallest set and M the number of sets", "Stores the intersection of sets.", "destination key [key ...]") },
-    Spec { name: "sunion", arity: -2, flags: COMBINES, keys: KEYS, run: data(212, fallible!(sunion), Split::Gather),
+    Spec { name: "sunion", arity: -2, flags: COMBINES, keys: KEYS, run: data(codes::SUNION, sunion, Split::Gather),
         doc: doc("1.0.0", ALL, "Lists the members in the union of sets.", "key [key ...]") },
-    Spec { name: "sunionstore", arity: -3, flags: STORES, keys: KEYS, run: data(213, fallible!(sunionstore), Split::Gather),
+    Spec { name: "sunionstore", arity: -3, flags: STORES, keys: KEYS, run: data(codes::SUNIONSTORE, sunionstore, Split::Gather),
         doc: doc("1.0.0", ALL, "Stores the union of sets.", "destination key [key ...]") },
-    Spec { name: "sdiff", arity: -2, flags: COMBINES, keys: KEYS, run: data(214, fallible!(sdiff), Split::Gather),
+    Spec { name: "sdiff", arity: -2, flags: COMBINES, keys: KEYS, run: data(codes::SDIFF, sdiff, Split::Gather),
         doc: doc("1.0.0", ALL, "Lists the members of the first set that are in none of the other sets.", "key [key ...]") },
-    Spec { name: "sdiffstore", arity: -3, flags: STORES, keys: KEYS, run: data(215, fallible!(sdiffstore), Split::Gather),
+    Spec { name: "sdiffstore", arity: -3, flags: STORES, keys: KEYS, run: data(codes::SDIFFSTORE, sdiffstore, Split::Gather),
         doc: doc("1.0.0", ALL, "Stores the members of the first set that are in none of the other sets.", "destination key [key ...]") },
-    Spec { name: "sscan", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(216, fallible!(sscan), Split::Single),
+    Spec { name: "sscan", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(codes::SSCAN, sscan, Split::Single),
         doc: doc("2.8.0", "O(1) per call, O(N) for a full scan", "Scans the members of a set with a cursor.", "key cursor [MATCH pattern] [COUNT count]") },
 ];
 
@@ -134,9 +130,9 @@ fn smove(call: &mut Call<'_>) -> CommandResult {
 const MOVE: Steps = Steps {
     query: |args, emit| {
         let [from, to, member] = [0, 1, 2].map(|at| args.get(at));
-        emit(from, SCARD, &[from]);
-        emit(from, SISMEMBER, &[from, member]);
-        emit(to, SCARD, &[to]);
+        emit(from, codes::SCARD, &[from]);
+        emit(from, codes::SISMEMBER, &[from, member]);
+        emit(to, codes::SCARD, &[to]);
     },
     conclude: |args, answers, reply, follows| {
         let [from, to, member] = [0, 1, 2].map(|at| args.get(at));
@@ -146,9 +142,9 @@ const MOVE: Steps = Steps {
             answers.iter().position(is_match).map(|at| (at, answers[at].reply))
         };
         let (Some((_, members)), Some((taken, is_there)), Some((put, other))) =
-            (answer(from, SCARD), answer(from, SISMEMBER), answer(to, SCARD))
+            (answer(from, codes::SCARD), answer(from, codes::SISMEMBER), answer(to, codes::SCARD))
         else {
-            return reply.error(super::plan::MALFORMED_REPLY);
+            return reply.error(&MALFORMED_REPLY);
         };
         // If the source is missing, Redis does not check the destination's type.
         let error = [members, other].into_iter().find(|reply| reply.starts_with(b"-"));
@@ -156,8 +152,8 @@ const MOVE: Steps = Steps {
             Some(error) if members != b":0\r\n" => reply.raw(error),
             _ => {
                 if is_there == b":1\r\n" {
-                    follows(taken, SREM, &[from, member]);
-                    follows(put, SADD, &[to, member]);
+                    follows(taken, codes::SREM, &[from, member]);
+                    follows(put, codes::SADD, &[to, member]);
                 }
                 reply.raw(is_there);
             }
@@ -182,7 +178,7 @@ fn spop(call: &mut Call<'_>) -> CommandResult {
             let count = parse_int(args.get(1)).and_then(|count| usize::try_from(count).ok());
             Some(count.ok_or("ERR value is out of range, must be positive")?)
         }
-        _ => return Err(SYNTAX.into()),
+        _ => return Err(SYNTAX),
     };
     let members = call.tables.set(key)?.len();
     if count.is_some_and(|count| count >= members) {
@@ -223,10 +219,10 @@ fn srandmember(call: &mut Call<'_>) -> CommandResult {
     let count = match args.len() {
         1 => None,
         2 => Some(parse_int(args.get(1)).ok_or(NOT_AN_INTEGER)?),
-        _ => return Err(SYNTAX.into()),
+        _ => return Err(SYNTAX),
     };
     if count == Some(i64::MIN) {
-        return Err(super::NOT_NEGATABLE.into());
+        return Err(NOT_NEGATABLE);
     }
     let seed = call.tables.random();
     let set = call.tables.set(key)?;
@@ -335,7 +331,7 @@ fn combine(
     (first, end): (usize, usize),
     how: Combination,
     most: usize,
-) -> Result<Vec<Vec<u8>>, CommandError> {
+) -> CommandResult<Vec<Vec<u8>>> {
     // Check all keys first, because a key of another type is an error regardless of the other sets.
     let mut sizes = Vec::with_capacity(end - first);
     for (index, _) in call.distinct_keys(first..end) {
@@ -386,7 +382,7 @@ fn combine(
 fn large_union(
     call: &mut Call<'_>,
     (first, end): (usize, usize),
-) -> Result<Option<MemberSet>, CommandError> {
+) -> CommandResult<Option<MemberSet>> {
     let (mut greatest, mut most) = (None, SET_ENTRIES.max(call.tables.thresholds().set_integers));
     for index in first..end {
         let set = call.tables.set(call.key_at(index))?;
@@ -487,7 +483,7 @@ fn sintercard(call: &mut Call<'_>) -> CommandResult {
     let mut limit = 0;
     for at in (keys + 1..args.len()).step_by(2) {
         if !args.get(at).eq_ignore_ascii_case(b"limit") || at + 1 == args.len() {
-            return Err(SYNTAX.into());
+            return Err(SYNTAX);
         }
         let number = parse_int(args.get(at + 1)).and_then(|limit| usize::try_from(limit).ok());
         limit = number.ok_or("ERR LIMIT can't be negative")?;

@@ -10,7 +10,12 @@
 //! No setting is accepted and ignored. A Redis setting that has no effect in Quorate is `Fixed`: it
 //! accepts only the value that describes Quorate's behaviour, and that value is never stored.
 
+use super::error::{CommandError, CommandResult, clip};
 use super::unsupported::{self, DURABILITY, NO_RDB, NO_REPLICAS};
+use SettingKind::{
+    Bytes, Choice, Events, Fixed, Immutable, Memory, Number, OutputLimits, Percentiles, Saves,
+    Switch, Text, UpTo,
+};
 use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::TableIndex;
 use quorate_base::size::Size;
@@ -53,11 +58,6 @@ enum SettingKind {
     /// A setting that `CONFIG SET` always rejects, even with its current value.
     Immutable,
 }
-
-use SettingKind::{
-    Bytes, Choice, Events, Fixed, Immutable, Memory, Number, OutputLimits, Percentiles, Saves,
-    Switch, Text, UpTo,
-};
 
 const INT: i64 = i32::MAX as i64;
 const ADAPTIVE: &str = "eviction tunes itself: set only maxmemory and maxmemory-policy";
@@ -244,7 +244,7 @@ impl SettingsChange {
     ///
     /// # Errors
     /// Returns the error reply if a name is unknown, or is `requirepass`.
-    pub(crate) fn reset(patterns: &[&[u8]]) -> Result<SettingsChange, Vec<u8>> {
+    pub(crate) fn reset(patterns: &[&[u8]]) -> CommandResult<SettingsChange> {
         let matches = |pattern: &[u8], name: &str| glob::matches(pattern, name.as_bytes(), true);
         for name in patterns.iter().filter(|pattern| !is_pattern(pattern)) {
             if matches(name, REQUIREPASS) {
@@ -256,7 +256,7 @@ impl SettingsChange {
             }
             if !SETTINGS.iter().any(|row| matches(name, row.0)) {
                 let begin = b"ERR Unknown option for CONFIG RESET - '";
-                return Err([begin.as_slice(), super::clip(name, usize::MAX), b"'"].concat());
+                return Err([begin.as_slice(), clip(name, usize::MAX), b"'"].concat().into());
             }
         }
         let rows = SETTINGS.iter().filter(|row| patterns.iter().any(|one| matches(one, row.0)));
@@ -465,13 +465,11 @@ impl Settings {
     ///
     /// # Errors
     /// Returns the error reply, in Redis's wording, if any pair is rejected.
-    pub fn validate(
-        &self,
-        pairs: &[(&[u8], &[u8])],
-    ) -> Result<Vec<(&'static str, String)>, Vec<u8>> {
+    pub fn validate(&self, pairs: &[(&[u8], &[u8])]) -> CommandResult<Vec<(&'static str, String)>> {
         let refused = |row: &str, reason: &str| {
-            format!("ERR CONFIG SET failed (possibly related to argument '{row}') - {reason}")
-                .into_bytes()
+            CommandError::from(format!(
+                "ERR CONFIG SET failed (possibly related to argument '{row}') - {reason}"
+            ))
         };
         let mut rows: Vec<&(&'static str, &str, SettingKind)> = Vec::new();
         for (name, _) in pairs {
@@ -482,7 +480,7 @@ impl Settings {
                     return Err(refused(&text(name), &format!("not supported: {advice}")));
                 }
                 let begin = b"ERR Unknown option or number of arguments for CONFIG SET - '";
-                return Err([begin.as_slice(), super::clip(name, usize::MAX), b"'"].concat());
+                return Err([begin.as_slice(), clip(name, usize::MAX), b"'"].concat().into());
             };
             if matches!(row.2, Immutable) {
                 let advice = unsupported::setting(name).unwrap_or(unsupported::IN_FILE);
@@ -508,7 +506,8 @@ impl Settings {
                 Some(most) => Err(format!(
                     "The operating system is not able to handle the specified number of clients, \
                      try with {most}"
-                )),
+                )
+                .into()),
                 None => Ok(value),
             });
             value.map(|value| (*row, value)).map_err(|reason| refused(row, &reason))
@@ -660,7 +659,7 @@ mod tests {
 
     fn set(name: &str, value: &str) -> Result<Vec<(&'static str, String)>, String> {
         let validated = Settings::default().validate(&[(name.as_bytes(), value.as_bytes())]);
-        validated.map_err(|error| String::from_utf8(error).unwrap())
+        validated.map_err(|error| error.to_string())
     }
 
     /// Runs `CONFIG SET` as a node does: validates the value, and applies what would be stored.
@@ -787,7 +786,7 @@ mod tests {
         settings.limit_clients(500);
         assert!(settings.validate(&[(b"maxclients", b"500")]).is_ok());
         let refused = settings.validate(&[(b"maxclients", b"501")]).unwrap_err();
-        assert!(refused.ends_with(b"number of clients, try with 500"), "{refused:?}");
+        assert!(refused.as_ref().ends_with(b"number of clients, try with 500"), "{refused:?}");
         // A node with a higher limit may have stored the value.
         settings.apply("maxclients", "501").unwrap();
         assert_eq!(settings.size("maxclients"), 500);

@@ -7,11 +7,13 @@
 //! it again.
 
 use super::argv::Argv;
+use super::call::Call;
+use super::codes;
+use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX, refusal_text};
 use super::spec::{
     CommandGroup, DANGEROUS, DENYOOM, Doc, KEY, MOVABLE_KEYS, READONLY, RETURNS_VALUES,
     SCANS_VALUES, SORTS, Spec, Split, WRITE, data_with_keys,
 };
-use super::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, fallible, refusal_text};
 use quorate_base::ids::TableIndex;
 use quorate_batch::Args;
 use quorate_batch::refusal::Refusal;
@@ -33,10 +35,10 @@ const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "sort", arity: -2, flags: WRITE | DENYOOM | DANGEROUS | MOVABLE_KEYS | SORTS | RETURNS_VALUES | SCANS_VALUES, keys: KEY, run: data_with_keys(66, fallible!(sort), Split::Gather, visit_keys),
+    Spec { name: "sort", arity: -2, flags: WRITE | DENYOOM | DANGEROUS | MOVABLE_KEYS | SORTS | RETURNS_VALUES | SCANS_VALUES, keys: KEY, run: data_with_keys(codes::SORT, sort, Split::Gather, visit_keys),
         doc: doc("1.0.0", "Sorts a list, a set or a sorted set.",
             "key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA] [STORE destination]") },
-    Spec { name: "sort_ro", arity: -2, flags: READONLY | DANGEROUS | MOVABLE_KEYS | SORTS | RETURNS_VALUES | SCANS_VALUES, keys: KEY, run: data_with_keys(67, fallible!(sort_ro), Split::Gather, visit_keys),
+    Spec { name: "sort_ro", arity: -2, flags: READONLY | DANGEROUS | MOVABLE_KEYS | SORTS | RETURNS_VALUES | SCANS_VALUES, keys: KEY, run: data_with_keys(codes::SORT_RO, sort_ro, Split::Gather, visit_keys),
         doc: doc("7.0.0", "Sorts a list, a set or a sorted set.",
             "key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA]") },
 ];
@@ -66,7 +68,7 @@ struct SortOptions<'a> {
 }
 
 impl<'a> SortOptions<'a> {
-    fn parse(args: Args<'a>, stores: bool) -> Result<SortOptions<'a>, CommandError> {
+    fn parse(args: Args<'a>, stores: bool) -> CommandResult<SortOptions<'a>> {
         let mut options = SortOptions::default();
         let mut at = 1;
         while at < args.len() {
@@ -98,7 +100,7 @@ impl<'a> SortOptions<'a> {
                     options.get.push(args.get(at + 1));
                     2
                 }
-                () => return Err(SYNTAX.into()),
+                () => return Err(SYNTAX),
             };
         }
         Ok(options)
@@ -225,7 +227,7 @@ fn sorted(
     call: &mut Call<'_>,
     options: &SortOptions<'_>,
     budget: &mut usize,
-) -> Result<Vec<Vec<u8>>, CommandError> {
+) -> CommandResult<Vec<Vec<u8>>> {
     let (mut elements, is_set) = elements(call)?;
     let selected = options.selected(elements.len());
     let (mut by, mut alpha) = (options.by, options.alpha);
@@ -318,7 +320,7 @@ fn look_up<'a>(
     pattern: &[u8],
     element: &'a [u8],
     budget: &mut usize,
-) -> Result<Option<Cow<'a, [u8]>>, CommandError> {
+) -> CommandResult<Option<Cow<'a, [u8]>>> {
     let found = found(call, pattern, element);
     // Building a long key name counts too: it is repeated for every element and pattern.
     let is_free = pattern == b"#" || !call.has_limits();

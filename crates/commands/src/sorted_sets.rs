@@ -7,7 +7,8 @@ mod steps;
 
 pub(super) use steps::OPERATIONS;
 
-use super::double;
+use super::call::Call;
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, wrong_arity_text};
 use super::lists::estimate_element_bytes;
 use super::reply::Reply;
 use super::scan::{ElementScan, write_scan_reply};
@@ -16,7 +17,7 @@ use super::spec::{
     SCANS_VALUES, Spec, Split, TWO_KEYS, WRITE, counted, counted_after_destination, data,
     data_with_keys, in_steps,
 };
-use super::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, fallible};
+use super::{codes, double};
 use combination::{zdiff, zdiffstore, zinter, zintercard, zinterstore, zunion, zunionstore};
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
@@ -54,71 +55,71 @@ const STORE_OPTIONS: &str = "destination numkeys key [key ...] [WEIGHTS weight [
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "zadd", arity: -4, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(230, fallible!(zadd), Split::Single),
+    Spec { name: "zadd", arity: -4, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::ZADD, zadd, Split::Single),
         doc: doc("1.2.0", "O(log(N)) for each member, where N is the number of members", "Adds members to a sorted set or updates their scores.",
             "key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]") },
-    Spec { name: "zscore", arity: 3, flags: READS, keys: KEY, run: data(231, fallible!(zscore), Split::Single),
+    Spec { name: "zscore", arity: 3, flags: READS, keys: KEY, run: data(codes::ZSCORE, zscore, Split::Single),
         doc: doc("1.2.0", "O(1)", "Returns the score of a member.", "key member") },
-    Spec { name: "zrem", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(232, fallible!(zrem), Split::Single),
+    Spec { name: "zrem", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::ZREM, zrem, Split::Single),
         doc: doc("1.2.0", "O(M*log(N)), where N is the number of members and M the number removed", "Removes members from a sorted set.", "key member [member ...]") },
-    Spec { name: "zcard", arity: 2, flags: READS, keys: KEY, run: data(233, fallible!(zcard), Split::Single),
+    Spec { name: "zcard", arity: 2, flags: READS, keys: KEY, run: data(codes::ZCARD, zcard, Split::Single),
         doc: doc("1.2.0", "O(1)", "Returns the number of members in a sorted set.", "key") },
-    Spec { name: "zincrby", arity: 4, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(234, fallible!(zincrby), Split::Single),
+    Spec { name: "zincrby", arity: 4, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::ZINCRBY, zincrby, Split::Single),
         doc: doc("1.2.0", LOG, "Adds to the score of a member.", "key increment member") },
-    Spec { name: "zmscore", arity: -3, flags: READS, keys: KEY, run: data(235, fallible!(zmscore), Split::Single),
+    Spec { name: "zmscore", arity: -3, flags: READS, keys: KEY, run: data(codes::ZMSCORE, zmscore, Split::Single),
         doc: doc("6.2.0", "O(N), where N is the number of members requested", "Returns the scores of several members.", "key member [member ...]") },
-    Spec { name: "zrank", arity: -3, flags: READS, keys: KEY, run: data(236, fallible!(zrank), Split::Single),
+    Spec { name: "zrank", arity: -3, flags: READS, keys: KEY, run: data(codes::ZRANK, zrank, Split::Single),
         doc: doc("2.0.0", LOG, "Returns a member's rank, counting from the lowest score.", "key member [WITHSCORE]") },
-    Spec { name: "zrevrank", arity: -3, flags: READS, keys: KEY, run: data(237, fallible!(zrevrank), Split::Single),
+    Spec { name: "zrevrank", arity: -3, flags: READS, keys: KEY, run: data(codes::ZREVRANK, zrevrank, Split::Single),
         doc: doc("2.0.0", LOG, "Returns a member's rank, counting from the highest score.", "key member [WITHSCORE]") },
-    Spec { name: "zcount", arity: 4, flags: READS, keys: KEY, run: data(238, fallible!(zcount), Split::Single),
+    Spec { name: "zcount", arity: 4, flags: READS, keys: KEY, run: data(codes::ZCOUNT, zcount, Split::Single),
         doc: doc("2.0.0", LOG, "Counts the members with scores in a range.", "key min max") },
-    Spec { name: "zlexcount", arity: 4, flags: READS, keys: KEY, run: data(239, fallible!(zlexcount), Split::Single),
+    Spec { name: "zlexcount", arity: 4, flags: READS, keys: KEY, run: data(codes::ZLEXCOUNT, zlexcount, Split::Single),
         doc: doc("2.8.9", LOG, "Counts the members in a lexicographic range, assuming equal scores.", "key min max") },
-    Spec { name: "zrange", arity: -4, flags: LISTS, keys: KEY, run: data(240, fallible!(zrange), Split::Single),
+    Spec { name: "zrange", arity: -4, flags: LISTS, keys: KEY, run: data(codes::ZRANGE, zrange, Split::Single),
         doc: doc("1.2.0", PART, "Lists the members in a rank, score or lexicographic range.", "key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]") },
-    Spec { name: "zrevrange", arity: -4, flags: LISTS, keys: KEY, run: data(241, fallible!(zrevrange), Split::Single),
+    Spec { name: "zrevrange", arity: -4, flags: LISTS, keys: KEY, run: data(codes::ZREVRANGE, zrevrange, Split::Single),
         doc: doc("1.2.0", PART, "Lists the members in a range of ranks, highest score first.", "key start stop [WITHSCORES]") },
-    Spec { name: "zrangebyscore", arity: -4, flags: LISTS, keys: KEY, run: data(242, fallible!(zrangebyscore), Split::Single),
+    Spec { name: "zrangebyscore", arity: -4, flags: LISTS, keys: KEY, run: data(codes::ZRANGEBYSCORE, zrangebyscore, Split::Single),
         doc: doc("1.0.5", PART, "Lists the members with scores in a range.", "key min max [WITHSCORES] [LIMIT offset count]") },
-    Spec { name: "zrevrangebyscore", arity: -4, flags: LISTS, keys: KEY, run: data(243, fallible!(zrevrangebyscore), Split::Single),
+    Spec { name: "zrevrangebyscore", arity: -4, flags: LISTS, keys: KEY, run: data(codes::ZREVRANGEBYSCORE, zrevrangebyscore, Split::Single),
         doc: doc("2.2.0", PART, "Lists the members with scores in a range, highest score first.", "key max min [WITHSCORES] [LIMIT offset count]") },
-    Spec { name: "zrangebylex", arity: -4, flags: LISTS, keys: KEY, run: data(244, fallible!(zrangebylex), Split::Single),
+    Spec { name: "zrangebylex", arity: -4, flags: LISTS, keys: KEY, run: data(codes::ZRANGEBYLEX, zrangebylex, Split::Single),
         doc: doc("2.8.9", PART, "Lists the members in a lexicographic range, assuming equal scores.", "key min max [LIMIT offset count]") },
-    Spec { name: "zrevrangebylex", arity: -4, flags: LISTS, keys: KEY, run: data(245, fallible!(zrevrangebylex), Split::Single),
+    Spec { name: "zrevrangebylex", arity: -4, flags: LISTS, keys: KEY, run: data(codes::ZREVRANGEBYLEX, zrevrangebylex, Split::Single),
         doc: doc("2.8.9", PART, "Lists the members in a lexicographic range in reverse, assuming equal scores.", "key max min [LIMIT offset count]") },
-    Spec { name: "zrangestore", arity: -5, flags: STORES, keys: TWO_KEYS, run: in_steps(data(246, fallible!(zrangestore), Split::Gather), &steps::STORE_RANGE),
+    Spec { name: "zrangestore", arity: -5, flags: STORES, keys: TWO_KEYS, run: in_steps(data(codes::ZRANGESTORE, zrangestore, Split::Gather), &steps::STORE_RANGE),
         doc: doc("6.2.0", PART, "Stores the members in a rank, score or lexicographic range.", "dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]") },
-    Spec { name: "zremrangebyrank", arity: 4, flags: WRITE, keys: KEY, run: data(247, fallible!(zremrangebyrank), Split::Single),
+    Spec { name: "zremrangebyrank", arity: 4, flags: WRITE, keys: KEY, run: data(codes::ZREMRANGEBYRANK, zremrangebyrank, Split::Single),
         doc: doc("2.0.0", PART, "Removes the members in a range of ranks.", "key start stop") },
-    Spec { name: "zremrangebyscore", arity: 4, flags: WRITE, keys: KEY, run: data(248, fallible!(zremrangebyscore), Split::Single),
+    Spec { name: "zremrangebyscore", arity: 4, flags: WRITE, keys: KEY, run: data(codes::ZREMRANGEBYSCORE, zremrangebyscore, Split::Single),
         doc: doc("1.2.0", PART, "Removes the members with scores in a range.", "key min max") },
-    Spec { name: "zremrangebylex", arity: 4, flags: WRITE, keys: KEY, run: data(249, fallible!(zremrangebylex), Split::Single),
+    Spec { name: "zremrangebylex", arity: 4, flags: WRITE, keys: KEY, run: data(codes::ZREMRANGEBYLEX, zremrangebylex, Split::Single),
         doc: doc("2.8.9", PART, "Removes the members in a lexicographic range, assuming equal scores.", "key min max") },
-    Spec { name: "zpopmin", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(250, fallible!(zpopmin), Split::Single),
+    Spec { name: "zpopmin", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::ZPOPMIN, zpopmin, Split::Single),
         doc: doc("5.0.0", "O(M*log(N)), where N is the number of members and M the number popped", "Pops the lowest-scoring members from a sorted set.", "key [count]") },
-    Spec { name: "zpopmax", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(251, fallible!(zpopmax), Split::Single),
+    Spec { name: "zpopmax", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::ZPOPMAX, zpopmax, Split::Single),
         doc: doc("5.0.0", "O(M*log(N)), where N is the number of members and M the number popped", "Pops the highest-scoring members from a sorted set.", "key [count]") },
-    Spec { name: "zmpop", arity: -4, flags: WRITE | RETURNS_VALUES | MOVABLE_KEYS, keys: NO_KEYS, run: in_steps(data_with_keys(252, fallible!(zmpop), Split::Gather, counted::<0>), &steps::POP_FIRST),
+    Spec { name: "zmpop", arity: -4, flags: WRITE | RETURNS_VALUES | MOVABLE_KEYS, keys: NO_KEYS, run: in_steps(data_with_keys(codes::ZMPOP, zmpop, Split::Gather, counted::<0>), &steps::POP_FIRST),
         doc: doc("7.0.0", "O(K+M*log(N)), where K is the number of keys, N the number of members and M the number popped", "Pops members from the first non-empty sorted set.",
             "numkeys key [key ...] MIN | MAX [COUNT count]") },
-    Spec { name: "zrandmember", arity: -2, flags: LISTS, keys: KEY, run: data(253, fallible!(zrandmember), Split::Single),
+    Spec { name: "zrandmember", arity: -2, flags: LISTS, keys: KEY, run: data(codes::ZRANDMEMBER, zrandmember, Split::Single),
         doc: doc("6.2.0", "O(M*log(N)), where N is the number of members and M the number returned", "Returns random members of a sorted set.", "key [count [WITHSCORES]]") },
-    Spec { name: "zscan", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(254, fallible!(zscan), Split::Single),
+    Spec { name: "zscan", arity: -3, flags: READONLY | SCANS_VALUES, keys: KEY, run: data(codes::ZSCAN, zscan, Split::Single),
         doc: doc("2.8.0", "O(1) per call, O(N) for a full scan", "Scans the members and scores of a sorted set with a cursor.", "key cursor [MATCH pattern] [COUNT count]") },
-    Spec { name: "zunion", arity: -3, flags: COMBINES, keys: NO_KEYS, run: data_with_keys(255, fallible!(zunion), Split::Gather, counted::<0>),
+    Spec { name: "zunion", arity: -3, flags: COMBINES, keys: NO_KEYS, run: data_with_keys(codes::ZUNION, zunion, Split::Gather, counted::<0>),
         doc: doc("6.2.0", ALL, "Lists the members in the union of sorted sets.", OPTIONS) },
-    Spec { name: "zinter", arity: -3, flags: COMBINES, keys: NO_KEYS, run: data_with_keys(256, fallible!(zinter), Split::Gather, counted::<0>),
+    Spec { name: "zinter", arity: -3, flags: COMBINES, keys: NO_KEYS, run: data_with_keys(codes::ZINTER, zinter, Split::Gather, counted::<0>),
         doc: doc("6.2.0", ALL, "Lists the members in the intersection of sorted sets.", OPTIONS) },
-    Spec { name: "zdiff", arity: -3, flags: COMBINES, keys: NO_KEYS, run: data_with_keys(257, fallible!(zdiff), Split::Gather, counted::<0>),
+    Spec { name: "zdiff", arity: -3, flags: COMBINES, keys: NO_KEYS, run: data_with_keys(codes::ZDIFF, zdiff, Split::Gather, counted::<0>),
         doc: doc("6.2.0", ALL, "Lists the members of the first sorted set that are in none of the other sets.", "numkeys key [key ...] [WITHSCORES]") },
-    Spec { name: "zunionstore", arity: -4, flags: STORES | MOVABLE_KEYS, keys: KEY, run: data_with_keys(258, fallible!(zunionstore), Split::Gather, counted_after_destination),
+    Spec { name: "zunionstore", arity: -4, flags: STORES | MOVABLE_KEYS, keys: KEY, run: data_with_keys(codes::ZUNIONSTORE, zunionstore, Split::Gather, counted_after_destination),
         doc: doc("2.0.0", ALL, "Stores the union of sorted sets.", STORE_OPTIONS) },
-    Spec { name: "zinterstore", arity: -4, flags: STORES | MOVABLE_KEYS, keys: KEY, run: data_with_keys(259, fallible!(zinterstore), Split::Gather, counted_after_destination),
+    Spec { name: "zinterstore", arity: -4, flags: STORES | MOVABLE_KEYS, keys: KEY, run: data_with_keys(codes::ZINTERSTORE, zinterstore, Split::Gather, counted_after_destination),
         doc: doc("2.0.0", ALL, "Stores the intersection of sorted sets.", STORE_OPTIONS) },
-    Spec { name: "zdiffstore", arity: -4, flags: STORES | MOVABLE_KEYS, keys: KEY, run: data_with_keys(260, fallible!(zdiffstore), Split::Gather, counted_after_destination),
+    Spec { name: "zdiffstore", arity: -4, flags: STORES | MOVABLE_KEYS, keys: KEY, run: data_with_keys(codes::ZDIFFSTORE, zdiffstore, Split::Gather, counted_after_destination),
         doc: doc("6.2.0", ALL, "Stores the members of the first sorted set that are in none of the other sets.", "destination numkeys key [key ...]") },
-    Spec { name: "zintercard", arity: -3, flags: READONLY | SCANS_VALUES | MOVABLE_KEYS, keys: NO_KEYS, run: data_with_keys(261, fallible!(zintercard), Split::Gather, counted::<0>),
+    Spec { name: "zintercard", arity: -3, flags: READONLY | SCANS_VALUES | MOVABLE_KEYS, keys: NO_KEYS, run: data_with_keys(codes::ZINTERCARD, zintercard, Split::Gather, counted::<0>),
         doc: doc("7.0.0", ALL, "Counts the members in the intersection of sorted sets.", "numkeys key [key ...] [LIMIT limit]") },
 ];
 
@@ -156,7 +157,7 @@ pub(super) fn estimate_reply_bytes(
     estimate_element_bytes(members, values)
 }
 
-pub(super) const NOT_A_FLOAT: &str = "ERR value is not a valid float";
+pub(super) const NOT_A_FLOAT: CommandError = CommandError::new(&"ERR value is not a valid float");
 
 /// The options of `ZADD`.
 #[derive(Clone, Copy, Default)]
@@ -201,7 +202,7 @@ impl ZaddOptions {
         set: &mut SortedSetMut<'_>,
         member: &[u8],
         score: f64,
-    ) -> Result<Option<(Option<f64>, f64)>, CommandError> {
+    ) -> CommandResult<Option<(Option<f64>, f64)>> {
         if self.is_plain() {
             return Ok(Some((set.insert(member, score), score)));
         }
@@ -235,7 +236,7 @@ fn zadd(call: &mut Call<'_>) -> CommandResult {
     }
     let arguments = args.len().saturating_sub(first);
     if arguments == 0 || !arguments.is_multiple_of(2) {
-        return Err(SYNTAX.into());
+        return Err(SYNTAX);
     }
     if how.nx && how.xx {
         return Err("ERR XX and NX options at the same time are not compatible".into());
@@ -338,8 +339,8 @@ fn reply_rank(
     let with_score = match call.args.len() {
         ..=2 => false,
         3 if call.args.get(2).eq_ignore_ascii_case(b"withscore") => true,
-        3 => return Err(super::SYNTAX.into()),
-        _ => return Err(super::wrong_arity_text(command).into()),
+        3 => return Err(SYNTAX),
+        _ => return Err(wrong_arity_text(command).into()),
     };
     let (set, member) = (call.tables.sorted_set(call.key())?, call.args.get(1));
     let rank = set.rank(member).map(|rank| count(rank, set.len()));
@@ -433,7 +434,7 @@ pub(super) fn pop_first(
     keys: Range<usize>,
     end: ScoreEnd,
     count: usize,
-) -> Result<Option<(usize, Popped)>, CommandError> {
+) -> CommandResult<Option<(usize, Popped)>> {
     for index in keys {
         let key = call.key_at(index);
         if call.tables.sorted_set(key)?.is_empty() {
@@ -485,7 +486,7 @@ fn pop(call: &mut Call<'_>, end: ScoreEnd) -> CommandResult {
             let count = parse_int(args.get(1)).and_then(|count| usize::try_from(count).ok());
             Some(count.ok_or("ERR value is out of range, must be positive")?)
         }
-        _ => return Err(SYNTAX.into()),
+        _ => return Err(SYNTAX),
     };
     if count == Some(0) {
         call.tables.sorted_set(call.key())?;
@@ -519,13 +520,13 @@ pub(super) struct PopOptions {
 
 impl PopOptions {
     /// Parses the arguments, starting with `numkeys` at index `at`.
-    pub(super) fn read(args: Args<'_>, at: usize) -> Result<PopOptions, CommandError> {
+    pub(super) fn read(args: Args<'_>, at: usize) -> CommandResult<PopOptions> {
         let positive =
             |arg| parse_int(arg).and_then(|n| usize::try_from(n).ok()).filter(|n| *n > 0);
         let keys = positive(args.get(at)).ok_or("ERR numkeys should be greater than 0")?;
         let end = at.saturating_add(keys).saturating_add(1);
         if end >= args.len() {
-            return Err(SYNTAX.into());
+            return Err(SYNTAX);
         }
         let mut options =
             PopOptions { keys, end: ScoreEnd::read(args.get(end)).ok_or(SYNTAX)?, count: 1 };
@@ -535,10 +536,10 @@ impl PopOptions {
                 let count = positive(args.get(end + 2));
                 options.count = count.ok_or("ERR count should be greater than 0")?;
                 if arguments > 2 {
-                    return Err(SYNTAX.into());
+                    return Err(SYNTAX);
                 }
             }
-            _ => return Err(SYNTAX.into()),
+            _ => return Err(SYNTAX),
         }
         Ok(options)
     }
@@ -571,7 +572,7 @@ fn zrandmember(call: &mut Call<'_>) -> CommandResult {
     }
     let with_scores = args.len() == 3 && args.get(2).eq_ignore_ascii_case(b"withscores");
     if args.len() > 2 && !with_scores {
-        return Err(SYNTAX.into());
+        return Err(SYNTAX);
     }
     let wanted = count.map_or(1, i64::unsigned_abs);
     if with_scores && wanted > i64::MAX as u64 / 2 {

@@ -7,19 +7,19 @@
 //!
 //! Both indexes are built at compile time, so a duplicate name or opcode is a compile error.
 
-use super::Call;
 use super::acl::{self, AclCommand};
 use super::argv::Argv;
+use super::call::DataFn;
 use super::client::{Client, SessionAction};
 use super::node_query::NodeQuery;
-use super::pubsub::PubSubCall;
+use super::pubsub::{self, PubSubCall};
 use super::reply::Reply;
-use super::scripts::{Callee, ScriptCommand};
+use super::scripts::{self, Callee, ScriptCommand};
 use super::stats::NodeStats;
 use super::{
-    admin, bits, blocking, catalog, cluster, connection, dump, effects, eventual, fence, geo,
-    hashes, hyperloglog, keys, latency, lcs, lists, migrate, object, persistence, pubsub, rename,
-    scan, scripts, server, sets, sort, sorted_sets, streams, strings, transaction, waits,
+    admin, bits, blocking, catalog, cluster, codes, connection, dump, effects, eventual, fence,
+    geo, hashes, hyperloglog, keys, latency, lcs, lists, migrate, object, persistence, rename,
+    scan, server, sets, sort, sorted_sets, streams, strings, transaction, waits,
 };
 use quorate_base::ids::TableIndex;
 use quorate_batch::machine::{Answered, Scope};
@@ -333,9 +333,6 @@ pub(super) fn counted_keys(args: Args<'_>, at: usize) -> Range<usize> {
     }
 }
 
-/// A handler that runs in the partition that holds the data.
-pub type DataFn = fn(&mut Call<'_>);
-
 /// A handler that runs in the session.
 pub type SessionFn = fn(&mut Client, &NodeStats, Argv<'_>, &mut Reply<'_>) -> SessionAction;
 
@@ -505,18 +502,18 @@ pub enum Merge {
 }
 
 /// Returns the [`Run`] of a command that accesses data.
-pub(super) const fn data(code: u16, run: DataFn, split: Split) -> Run {
-    Run::Data(Data { code: OpCode(code), run, split, visit_keys: None, steps: None })
+pub(super) const fn data(code: OpCode, run: DataFn, split: Split) -> Run {
+    Run::Data(Data { code, run, split, visit_keys: None, steps: None })
 }
 
 /// Like [`data`], for a command whose key positions do not describe all its keys.
 pub(super) const fn data_with_keys(
-    code: u16,
+    code: OpCode,
     run: DataFn,
     split: Split,
     reach: VisitKeysFn,
 ) -> Run {
-    Run::Data(Data { code: OpCode(code), run, split, visit_keys: Some(reach), steps: None })
+    Run::Data(Data { code, run, split, visit_keys: Some(reach), steps: None })
 }
 
 /// Adds [`Steps`] to a command, for use when its keys are in several partitions.
@@ -617,12 +614,11 @@ impl Spec {
     /// `None` for other commands. A call without a destination key uses that variant, so that it
     /// need not be logged.
     pub(crate) fn read_only_code(&self) -> Option<OpCode> {
-        let name: &[u8] = match self.name {
-            "georadius" => b"georadius_ro",
-            "georadiusbymember" => b"georadiusbymember_ro",
-            _ => return None,
-        };
-        Some(lookup(name)?.data()?.code)
+        match self.data()?.code {
+            codes::GEORADIUS => Some(codes::GEORADIUS_RO),
+            codes::GEORADIUSBYMEMBER => Some(codes::GEORADIUSBYMEMBER_RO),
+            _ => None,
+        }
     }
 
     /// Returns the subcommands, which are empty unless the command is a container.

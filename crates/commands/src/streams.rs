@@ -12,13 +12,13 @@ pub(super) mod read;
 mod references;
 
 use super::argv::{Argv, ArgvBuf};
+use super::call::Call;
+use super::codes;
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, clip, wrong_arity_text};
 use super::reply::Reply;
 use super::spec::{
     BLOCKING, CommandGroup, DENYOOM, Doc, FAST, KEY, Keys, LOADING, MOVABLE_KEYS, NO_KEYS,
     READONLY, RETURNS_VALUES, Run, STALE, STREAM_BLOCKS, Spec, Split, WRITE, data, data_with_keys,
-};
-use super::{
-    Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, fallible, wrong_arity_text,
 };
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
@@ -42,72 +42,72 @@ const READS: u32 = BLOCKING | MOVABLE_KEYS | RETURNS_VALUES;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "xack", arity: -4, flags: WRITE | FAST, keys: KEY, run: data(304, fallible!(groups::xack), Split::Single),
+    Spec { name: "xack", arity: -4, flags: WRITE | FAST, keys: KEY, run: data(codes::XACK, groups::xack, Split::Single),
         doc: doc("5.0.0", "O(N), where N is the number of IDs", "Acknowledges entries that are pending in a consumer group.", "key group id [id ...]") },
-    Spec { name: "xackdel", arity: -6, flags: WRITE | FAST, keys: KEY, run: data(311, fallible!(references::xackdel), Split::Single),
+    Spec { name: "xackdel", arity: -6, flags: WRITE | FAST, keys: KEY, run: data(codes::XACKDEL, references::xackdel, Split::Single),
         doc: doc("8.2.0", "O(N*G), where N is the number of IDs and G the number of groups", "Acknowledges pending entries and deletes them.", "key group [KEEPREF | DELREF | ACKED] IDS numids id [id ...]") },
-    Spec { name: "xadd", arity: -5, flags: WRITE | DENYOOM | FAST | STREAM_BLOCKS, keys: KEY, run: data(290, fallible!(xadd), Split::Single),
+    Spec { name: "xadd", arity: -5, flags: WRITE | DENYOOM | FAST | STREAM_BLOCKS, keys: KEY, run: data(codes::XADD, xadd, Split::Single),
         doc: doc("5.0.0", "O(1), plus O(N) to trim N entries", "Adds an entry to a stream.",
             "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]") },
-    Spec { name: "xautoclaim", arity: -6, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(306, fallible!(groups::xautoclaim), Split::Single),
+    Spec { name: "xautoclaim", arity: -6, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::XAUTOCLAIM, groups::xautoclaim, Split::Single),
         doc: doc("6.2.0", "O(1) if COUNT is small", "Scans for idle pending entries and transfers them to a consumer.", "key group consumer min-idle-time start [COUNT count] [JUSTID]") },
-    Spec { name: "xclaim", arity: -6, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(305, fallible!(groups::xclaim), Split::Single),
+    Spec { name: "xclaim", arity: -6, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::XCLAIM, groups::xclaim, Split::Single),
         doc: doc("5.0.0", "O(N log(M)), where N is the number of IDs and M the number of pending entries", "Transfers the given pending entries to a consumer.",
             "key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]") },
-    Spec { name: "xdel", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(291, fallible!(xdel), Split::Single),
+    Spec { name: "xdel", arity: -3, flags: WRITE | FAST, keys: KEY, run: data(codes::XDEL, xdel, Split::Single),
         doc: doc("5.0.0", "O(N), where N is the number of IDs", "Removes entries from a stream.", "key id [id ...]") },
-    Spec { name: "xdelex", arity: -5, flags: WRITE | FAST, keys: KEY, run: data(312, fallible!(references::xdelex), Split::Single),
+    Spec { name: "xdelex", arity: -5, flags: WRITE | FAST, keys: KEY, run: data(codes::XDELEX, references::xdelex, Split::Single),
         doc: doc("8.2.0", "O(N*G), where N is the number of IDs and G the number of groups", "Removes entries from a stream, with a rule for those that consumer groups still need.", "key [KEEPREF | DELREF | ACKED] IDS numids id [id ...]") },
     Spec { name: "xgroup", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: XGROUP, bare: None },
         doc: doc("5.0.0", "Depends on the subcommand", "Groups the subcommands for consumer groups.", "") },
     Spec { name: "xinfo", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: XINFO, bare: None },
         doc: doc("5.0.0", "Depends on the subcommand", "Groups the subcommands for inspecting streams.", "") },
-    Spec { name: "xlen", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(292, fallible!(xlen), Split::Single),
+    Spec { name: "xlen", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::XLEN, xlen, Split::Single),
         doc: doc("5.0.0", "O(1)", "Returns the number of entries in a stream.", "key") },
-    Spec { name: "xpending", arity: -3, flags: READONLY, keys: KEY, run: data(307, fallible!(groups::xpending), Split::Single),
+    Spec { name: "xpending", arity: -3, flags: READONLY, keys: KEY, run: data(codes::XPENDING, groups::xpending, Split::Single),
         doc: doc("5.0.0", "O(N), where N is the number of entries examined", "Lists or summarizes the pending entries of a consumer group.",
             "key group [[IDLE min-idle-time] start end count [consumer]]") },
-    Spec { name: "xrange", arity: -4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(293, fallible!(xrange), Split::Single),
+    Spec { name: "xrange", arity: -4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::XRANGE, xrange, Split::Single),
         doc: doc("5.0.0", "O(log(N)+M), where N is the number of entries and M the number returned", "Returns the stream entries between two IDs.", "key start end [COUNT count]") },
-    Spec { name: "xread", arity: -4, flags: READONLY | READS, keys: NO_KEYS, run: data_with_keys(295, fallible!(read::xread), Split::Streams, read::visit_keys),
+    Spec { name: "xread", arity: -4, flags: READONLY | READS, keys: NO_KEYS, run: data_with_keys(codes::XREAD, read::xread, Split::Streams, read::visit_keys),
         doc: doc("5.0.0", "O(N), where N is the number of entries returned", "Returns the stream entries after the given IDs, optionally blocking until some arrive.",
             "[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]") },
-    Spec { name: "xreadgroup", arity: -7, flags: WRITE | READS, keys: NO_KEYS, run: data_with_keys(303, fallible!(read::xreadgroup), Split::Streams, read::visit_keys),
+    Spec { name: "xreadgroup", arity: -7, flags: WRITE | READS, keys: NO_KEYS, run: data_with_keys(codes::XREADGROUP, read::xreadgroup, Split::Streams, read::visit_keys),
         doc: doc("5.0.0", "O(N), where N is the number of entries returned", "Delivers stream entries to a consumer in a group, optionally blocking until some arrive.",
             "GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] STREAMS key [key ...] id [id ...]") },
-    Spec { name: "xrevrange", arity: -4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(294, fallible!(xrevrange), Split::Single),
+    Spec { name: "xrevrange", arity: -4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::XREVRANGE, xrevrange, Split::Single),
         doc: doc("5.0.0", "O(log(N)+M), where N is the number of entries and M the number returned", "Returns the stream entries between two IDs, newest first.", "key end start [COUNT count]") },
-    Spec { name: "xsetid", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(297, fallible!(xsetid), Split::Single),
+    Spec { name: "xsetid", arity: -3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::XSETID, xsetid, Split::Single),
         doc: doc("5.0.0", "O(1)", "Sets a stream's last ID and related metadata.", "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]") },
-    Spec { name: "xtrim", arity: -4, flags: WRITE | STREAM_BLOCKS, keys: KEY, run: data(296, fallible!(xtrim), Split::Single),
+    Spec { name: "xtrim", arity: -4, flags: WRITE | STREAM_BLOCKS, keys: KEY, run: data(codes::XTRIM, xtrim, Split::Single),
         doc: doc("5.0.0", "O(N), where N is the number of entries trimmed", "Removes the oldest entries of a stream.", "key <MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]") },
 ];
 
 #[rustfmt::skip]
 const XGROUP: &[Spec] = &[
-    Spec { name: "create", arity: -5, flags: WRITE | DENYOOM, keys: KEY_AFTER_SUBCOMMAND, run: data(298, fallible!(groups::create), Split::Single),
+    Spec { name: "create", arity: -5, flags: WRITE | DENYOOM, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::XGROUP_CREATE, groups::create, Split::Single),
         doc: doc("5.0.0", "O(1)", "Creates a consumer group on a stream.", "key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]") },
-    Spec { name: "createconsumer", arity: 5, flags: WRITE | DENYOOM, keys: KEY_AFTER_SUBCOMMAND, run: data(299, fallible!(groups::create_consumer), Split::Single),
+    Spec { name: "createconsumer", arity: 5, flags: WRITE | DENYOOM, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::XGROUP_CREATECONSUMER, groups::create_consumer, Split::Single),
         doc: doc("6.2.0", "O(1)", "Adds a consumer to a group.", "key group consumer") },
-    Spec { name: "delconsumer", arity: 5, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(300, fallible!(groups::delete_consumer), Split::Single),
+    Spec { name: "delconsumer", arity: 5, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::XGROUP_DELCONSUMER, groups::delete_consumer, Split::Single),
         doc: doc("5.0.0", "O(N), where N is the number of the consumer's pending entries", "Removes a consumer from a group.", "key group consumer") },
-    Spec { name: "destroy", arity: 4, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(301, fallible!(groups::destroy), Split::Single),
+    Spec { name: "destroy", arity: 4, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::XGROUP_DESTROY, groups::destroy, Split::Single),
         doc: doc("5.0.0", "O(N), where N is the number of the group's pending entries", "Deletes a consumer group.", "key group") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(groups::help),
         doc: doc("5.0.0", "O(1)", "Lists the subcommands.", "") },
-    Spec { name: "setid", arity: -5, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(302, fallible!(groups::set_id), Split::Single),
+    Spec { name: "setid", arity: -5, flags: WRITE, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::XGROUP_SETID, groups::set_id, Split::Single),
         doc: doc("5.0.0", "O(1)", "Sets the ID of the last entry delivered to a group.", "key group <id | $> [ENTRIESREAD entries-read]") },
 ];
 
 #[rustfmt::skip]
 const XINFO: &[Spec] = &[
-    Spec { name: "consumers", arity: 4, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(308, fallible!(info::consumers), Split::Single),
+    Spec { name: "consumers", arity: 4, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::XINFO_CONSUMERS, info::consumers, Split::Single),
         doc: doc("5.0.0", "O(N), where N is the number of consumers", "Lists the consumers of a group.", "key group") },
-    Spec { name: "groups", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(309, fallible!(info::groups), Split::Single),
+    Spec { name: "groups", arity: 3, flags: READONLY, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::XINFO_GROUPS, info::groups, Split::Single),
         doc: doc("5.0.0", "O(N), where N is the number of groups", "Lists the consumer groups of a stream.", "key") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(info::help),
         doc: doc("5.0.0", "O(1)", "Lists the subcommands.", "") },
-    Spec { name: "stream", arity: -3, flags: READONLY | RETURNS_VALUES, keys: KEY_AFTER_SUBCOMMAND, run: data(310, fallible!(info::stream), Split::Single),
+    Spec { name: "stream", arity: -3, flags: READONLY | RETURNS_VALUES, keys: KEY_AFTER_SUBCOMMAND, run: data(codes::XINFO_STREAM, info::stream, Split::Single),
         doc: doc("5.0.0", "O(1)", "Describes a stream.", "key [FULL [COUNT count]]") },
 ];
 
@@ -140,10 +140,11 @@ pub(super) fn estimate_reply_bytes(
     }
 }
 
-const INVALID_ID: &str = "ERR Invalid stream ID specified as stream command argument";
-const INVALID_START: &str = "ERR invalid start ID for the interval";
-const INVALID_END: &str = "ERR invalid end ID for the interval";
-const NO_SUCH_KEY: &str = "ERR no such key";
+const INVALID_ID: CommandError =
+    CommandError::new(&"ERR Invalid stream ID specified as stream command argument");
+const INVALID_START: CommandError = CommandError::new(&"ERR invalid start ID for the interval");
+const INVALID_END: CommandError = CommandError::new(&"ERR invalid end ID for the interval");
+const NO_SUCH_KEY: CommandError = CommandError::new(&"ERR no such key");
 
 /// The maximum length in bytes of an entry ID's text. As in Redis, a longer ID is invalid.
 const ID_BYTES_MAX: usize = 127;
@@ -171,7 +172,7 @@ pub(super) fn parse_unsigned(text: &[u8]) -> Option<u64> {
 
 /// Parses an ID into its milliseconds and sequence number. The forms are `ms-seq`, `ms` alone,
 /// which uses the default `seq`, and `ms-*`, which yields `None` for the sequence number.
-fn parse_partial_id(arg: &[u8], seq: u64) -> Result<(u64, Option<u64>), &'static str> {
+fn parse_partial_id(arg: &[u8], seq: u64) -> CommandResult<(u64, Option<u64>)> {
     let arg = arg.split(|byte| *byte == 0).next().unwrap_or_default();
     let read = || {
         let (ms, rest) = match arg.iter().position(|byte| *byte == b'-') {
@@ -189,7 +190,7 @@ fn parse_partial_id(arg: &[u8], seq: u64) -> Result<(u64, Option<u64>), &'static
 }
 
 /// Parses an ID of the form `ms-seq`, or `ms` alone, which uses the default `seq`.
-pub(super) fn parse_id(arg: &[u8], seq: u64) -> Result<EntryId, &'static str> {
+pub(super) fn parse_id(arg: &[u8], seq: u64) -> CommandResult<EntryId> {
     match parse_partial_id(arg, seq)? {
         (ms, Some(seq)) => Ok(EntryId { ms, seq }),
         (_, None) => Err(INVALID_ID),
@@ -197,7 +198,7 @@ pub(super) fn parse_id(arg: &[u8], seq: u64) -> Result<EntryId, &'static str> {
 }
 
 /// Parses an ID, and also accepts `-` for the smallest ID and `+` for the largest.
-fn parse_any_id(arg: &[u8], seq: u64) -> Result<EntryId, &'static str> {
+fn parse_any_id(arg: &[u8], seq: u64) -> CommandResult<EntryId> {
     match arg {
         b"-" => Ok(EntryId::MIN),
         b"+" => Ok(EntryId::MAX),
@@ -206,7 +207,7 @@ fn parse_any_id(arg: &[u8], seq: u64) -> Result<EntryId, &'static str> {
 }
 
 /// Parses the start of a range into an inclusive bound. A leading `(` excludes the given ID.
-fn parse_start(arg: &[u8]) -> Result<EntryId, &'static str> {
+fn parse_start(arg: &[u8]) -> CommandResult<EntryId> {
     match arg {
         [b'(', id @ ..] if !id.is_empty() => parse_id(id, 0)?.next().ok_or(INVALID_START),
         _ => parse_any_id(arg, 0),
@@ -214,7 +215,7 @@ fn parse_start(arg: &[u8]) -> Result<EntryId, &'static str> {
 }
 
 /// Parses the end of a range into an inclusive bound. A leading `(` excludes the given ID.
-fn parse_end(arg: &[u8]) -> Result<EntryId, &'static str> {
+fn parse_end(arg: &[u8]) -> CommandResult<EntryId> {
     match arg {
         [b'(', id @ ..] if !id.is_empty() => parse_id(id, u64::MAX)?.previous().ok_or(INVALID_END),
         _ => parse_any_id(arg, u64::MAX),
@@ -222,16 +223,16 @@ fn parse_end(arg: &[u8]) -> Result<EntryId, &'static str> {
 }
 
 /// Parses all arguments from index `first` onwards as IDs.
-fn parse_ids(args: Args<'_>, first: usize) -> Result<Vec<EntryId>, &'static str> {
+fn parse_ids(args: Args<'_>, first: usize) -> CommandResult<Vec<EntryId>> {
     args.iter().skip(first).map(|arg| parse_id(arg, 0)).collect()
 }
 
-fn integer(arg: &[u8]) -> Result<i64, &'static str> {
+fn integer(arg: &[u8]) -> CommandResult<i64> {
     parse_int(arg).ok_or(NOT_AN_INTEGER)
 }
 
 /// Parses a count, and treats a negative one as 0.
-fn count(arg: &[u8]) -> Result<usize, &'static str> {
+fn count(arg: &[u8]) -> CommandResult<usize> {
     integer(arg).map(|count| usize::try_from(count).unwrap_or(0))
 }
 
@@ -341,14 +342,14 @@ pub(super) const NAME_BYTES_MAX: usize = 1024;
 
 /// Returns the name of a group or consumer that may be created, or an error if the name is too
 /// long.
-fn checked_name<'a>(call: &Call<'_>, name: &'a [u8]) -> Result<&'a [u8], &'static str> {
+fn checked_name<'a>(call: &Call<'_>, name: &'a [u8]) -> CommandResult<&'a [u8]> {
     if name.len() > NAME_BYTES_MAX && call.has_limits() {
-        return Err("ERR the name of a consumer group or consumer is limited to 1024 bytes");
+        return Err("ERR the name of a consumer group or consumer is limited to 1024 bytes".into());
     }
     Ok(name)
 }
 
-fn add_options(call: &Call<'_>, adds: bool) -> Result<AddOptions, &'static str> {
+fn add_options(call: &Call<'_>, adds: bool) -> CommandResult<AddOptions> {
     let args = call.args;
     let mut options = AddOptions {
         block: BlockSize::MAX,
@@ -368,7 +369,8 @@ fn add_options(call: &Call<'_>, adds: bool) -> Result<AddOptions, &'static str> 
         } else if (is(b"maxlen") || is(b"minid")) && left > 0 {
             if options.trimming.is_some() {
                 return Err("ERR syntax error, MAXLEN and MINID options at the same time are not \
-                            compatible");
+                            compatible"
+                    .into());
             }
             let operator = if left > 1 { args.get(at + 1) } else { b"" };
             at += usize::from(matches!(operator, b"~" | b"="));
@@ -399,7 +401,7 @@ fn add_options(call: &Call<'_>, adds: bool) -> Result<AddOptions, &'static str> 
             options.references = Some(references);
             at += 1;
         } else if adds && (is(b"idmp") || is(b"idmpauto")) {
-            return Err(super::unsupported::IDMP);
+            return Err(super::unsupported::IDMP.into());
         } else if adds {
             parse_partial_id(arg, 0)?;
             break;
@@ -410,13 +412,14 @@ fn add_options(call: &Call<'_>, adds: bool) -> Result<AddOptions, &'static str> 
     options.id = at;
     match (&mut options.trimming, limit) {
         (None, Some(1..)) => {
-            Err("ERR syntax error, LIMIT cannot be used without specifying a trimming strategy")
+            Err("ERR syntax error, LIMIT cannot be used without specifying a trimming strategy"
+                .into())
         }
         (None, _) if !adds => {
-            Err("ERR syntax error, XTRIM must be called with a trimming strategy")
+            Err("ERR syntax error, XTRIM must be called with a trimming strategy".into())
         }
         (Some(Trimming { exact: true, .. }), Some(_)) => {
-            Err("ERR syntax error, LIMIT cannot be used without the special ~ option")
+            Err("ERR syntax error, LIMIT cannot be used without the special ~ option".into())
         }
         (trimming, limit) => {
             if let Some(trimming) = trimming.as_mut().filter(|trimming| !trimming.exact) {
@@ -434,8 +437,9 @@ fn next_id(last: EntryId, now: Millis) -> Option<EntryId> {
 }
 
 fn xadd(call: &mut Call<'_>) -> CommandResult {
-    const TOO_SMALL: &str =
-        "ERR The ID specified in XADD is equal or smaller than the target stream top item";
+    const TOO_SMALL: CommandError = CommandError::new(
+        &"ERR The ID specified in XADD is equal or smaller than the target stream top item",
+    );
     let (args, now) = (call.args, call.now);
     let options = add_options(call, true)?;
     let first = options.id + 1;
@@ -458,7 +462,8 @@ fn xadd(call: &mut Call<'_>) -> CommandResult {
         let last = stream.get().map_or(EntryId::MIN, |stream| stream.log().last_id());
         if last == EntryId::MAX {
             return Err(
-                "ERR The stream has exhausted the last possible ID, unable to add more items",
+                "ERR The stream has exhausted the last possible ID, unable to add more items"
+                    .into(),
             );
         }
         let id = match requested {
@@ -533,7 +538,7 @@ fn range(call: &mut Call<'_>, back: bool) -> CommandResult {
     let mut most = usize::MAX;
     for at in (3..args.len()).step_by(2) {
         if !args.get(at).eq_ignore_ascii_case(b"count") || at + 1 == args.len() {
-            return Err(SYNTAX.into());
+            return Err(SYNTAX);
         }
         most = count(args.get(at + 1))?;
     }
@@ -569,7 +574,7 @@ fn xsetid(call: &mut Call<'_>) -> CommandResult {
             }
             removed = Some(id);
         } else {
-            return Err(SYNTAX.into());
+            return Err(SYNTAX);
         }
     }
     let is_redis_7_0 = call.is_redis_7_0();
@@ -577,24 +582,26 @@ fn xsetid(call: &mut Call<'_>) -> CommandResult {
         let log = stream.get().ok_or(NO_SUCH_KEY)?.log();
         if last < log.max_removed_id() && !is_redis_7_0 {
             return Err(
-                "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id",
+                "ERR The ID specified in XSETID is smaller than current max_deleted_entry_id"
+                    .into(),
             );
         }
         if log.last().is_some_and(|top| last < top.id) {
             return Err(
-                "ERR The ID specified in XSETID is smaller than the target stream top item",
+                "ERR The ID specified in XSETID is smaller than the target stream top item".into(),
             );
         }
         if !log.is_empty() && added.is_some_and(|added| added < log.len() as u64) {
             return Err("ERR The entries_added specified in XSETID is smaller than the target \
-                        stream length");
+                        stream length"
+                .into());
         }
         let added = added.unwrap_or(log.added());
         let removed = removed.filter(|id| *id != EntryId::MIN).unwrap_or(log.max_removed_id());
         if let Some(stream) = stream.get_mut() {
             stream.log_mut().set_ids(last, removed, added);
         }
-        Ok(())
+        CommandResult::Ok(())
     })??;
     call.reply.ok();
     Ok(())
@@ -603,9 +610,9 @@ fn xsetid(call: &mut Call<'_>) -> CommandResult {
 /// Builds the error for a missing consumer group. The client's names are echoed as raw bytes.
 fn no_group(before: &str, name: &[u8], between: &str, other: &[u8], after: &str) -> CommandError {
     let mut text = before.as_bytes().to_vec();
-    text.extend_from_slice(super::clip(name, usize::MAX));
+    text.extend_from_slice(clip(name, usize::MAX));
     text.extend_from_slice(between.as_bytes());
-    text.extend_from_slice(super::clip(other, usize::MAX));
+    text.extend_from_slice(clip(other, usize::MAX));
     text.extend_from_slice(after.as_bytes());
     CommandError::from(text)
 }

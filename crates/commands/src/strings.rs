@@ -3,18 +3,19 @@
 mod compare;
 pub(super) mod msetex;
 
+use super::call::{Call, VALUE_BYTES_MAX};
+use super::codes;
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::float::{Float, is_infinite};
 use super::spec::{
     CommandGroup, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, KEYS, MOVABLE_KEYS, Merge, NO_KEYS, PAIRS,
     READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, WRITE, data, data_with_keys, in_steps,
 };
-use super::{Call, NOT_AN_INTEGER, SYNTAX, VALUE_BYTES_MAX, WRONG_TYPE, fallible};
 use compare::Comparison;
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::tables::{Encoding, Expires};
-use quorate_store::value::WrongType;
 
 const fn doc(
     since: &'static str,
@@ -25,104 +26,91 @@ const fn doc(
     Doc { group: CommandGroup::String, since, complexity, summary, syntax }
 }
 
-/// The opcode of `SET`.
-pub(super) const SET: u16 = 16;
-
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "append", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(1, append, Split::Single),
+    Spec { name: "append", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::APPEND, append, Split::Single),
         doc: doc("2.0.0", "O(1)", "Appends to a string value. A missing key counts as empty.", "key value") },
-    Spec { name: "decr", arity: 2, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(2, decr, Split::Single),
+    Spec { name: "decr", arity: 2, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::DECR, decr, Split::Single),
         doc: doc("1.0.0", "O(1)", "Subtracts 1 from an integer value. A missing key counts as 0.", "key") },
-    Spec { name: "decrby", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(3, decrby, Split::Single),
+    Spec { name: "decrby", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::DECRBY, decrby, Split::Single),
         doc: doc("1.0.0", "O(1)", "Subtracts an amount from an integer value. A missing key counts as 0.", "key decrement") },
-    Spec { name: "delex", arity: -2, flags: WRITE | FAST, keys: KEY, run: data(30, fallible!(compare::delex), Split::Single),
+    Spec { name: "delex", arity: -2, flags: WRITE | FAST, keys: KEY, run: data(codes::DELEX, compare::delex, Split::Single),
         doc: doc("8.4.0", "O(N), where N is the length compared", "Deletes a key, optionally only if its value or digest passes a comparison.",
             "key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]") },
-    Spec { name: "delifeq", arity: 3, flags: WRITE | FAST, keys: KEY, run: data(31, fallible!(compare::delifeq), Split::Single),
+    Spec { name: "delifeq", arity: 3, flags: WRITE | FAST, keys: KEY, run: data(codes::DELIFEQ, compare::delifeq, Split::Single),
         doc: doc("9.0.0", "O(N), where N is the length compared", "Deletes a key if it holds the given string.", "key value") },
-    Spec { name: "digest", arity: 2, flags: READONLY | FAST | SCANS_VALUES, keys: KEY, run: data(32, fallible!(compare::digest), Split::Single),
+    Spec { name: "digest", arity: 2, flags: READONLY | FAST | SCANS_VALUES, keys: KEY, run: data(codes::DIGEST, compare::digest, Split::Single),
         doc: doc("8.4.0", "O(N), where N is the length of the string", "Returns the XXH3 hash of a string value, in hexadecimal.", "key") },
-    Spec { name: "get", arity: 2, flags: READONLY | FAST | RETURNS_VALUES, keys: KEY, run: data(4, get, Split::Single),
+    Spec { name: "get", arity: 2, flags: READONLY | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::GET, get, Split::Single),
         doc: doc("1.0.0", "O(1)", "Returns a key's string value.", "key") },
-    Spec { name: "getdel", arity: 2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(5, getdel, Split::Single),
+    Spec { name: "getdel", arity: 2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::GETDEL, getdel, Split::Single),
         doc: doc("6.2.0", "O(1)", "Returns a string value and deletes the key.", "key") },
-    Spec { name: "getex", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(6, getex, Split::Single),
+    Spec { name: "getex", arity: -2, flags: WRITE | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::GETEX, getex, Split::Single),
         doc: doc("6.2.0", "O(1)", "Returns a string value and optionally sets or clears its expiry.",
             "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST]") },
-    Spec { name: "getrange", arity: 4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(7, getrange, Split::Single),
+    Spec { name: "getrange", arity: 4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::GETRANGE, getrange, Split::Single),
         doc: doc("2.4.0", "O(N), where N is the length read", "Returns a byte range of a string value.", "key start end") },
-    Spec { name: "getset", arity: 3, flags: WRITE | DENYOOM | FAST | RETURNS_VALUES, keys: KEY, run: data(8, getset, Split::Single),
+    Spec { name: "getset", arity: 3, flags: WRITE | DENYOOM | FAST | RETURNS_VALUES, keys: KEY, run: data(codes::GETSET, getset, Split::Single),
         doc: doc("1.0.0", "O(1)", "Sets a string value and returns the previous one.", "key value") },
-    Spec { name: "incr", arity: 2, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(9, incr, Split::Single),
+    Spec { name: "incr", arity: 2, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::INCR, incr, Split::Single),
         doc: doc("1.0.0", "O(1)", "Adds 1 to an integer value. A missing key counts as 0.", "key") },
-    Spec { name: "incrby", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(10, incrby, Split::Single),
+    Spec { name: "incrby", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::INCRBY, incrby, Split::Single),
         doc: doc("1.0.0", "O(1)", "Adds an amount to an integer value. A missing key counts as 0.", "key increment") },
-    Spec { name: "incrbyfloat", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(11, incrbyfloat, Split::Single),
+    Spec { name: "incrbyfloat", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::INCRBYFLOAT, incrbyfloat, Split::Single),
         doc: doc("2.6.0", "O(1)", "Adds a floating-point number to a value. A missing key counts as 0.", "key increment") },
-    Spec { name: "mget", arity: -2, flags: READONLY | FAST | RETURNS_VALUES, keys: KEYS, run: data(12, mget, Split::PerKey(Merge::Array)),
+    Spec { name: "mget", arity: -2, flags: READONLY | FAST | RETURNS_VALUES, keys: KEYS, run: data(codes::MGET, mget, Split::PerKey(Merge::Array)),
         doc: doc("1.0.0", "O(N), where N is the number of keys", "Returns the string values of several keys atomically.", "key [key ...]") },
-    Spec { name: "mset", arity: -3, flags: WRITE | DENYOOM, keys: PAIRS, run: data(13, mset, Split::PerKey(Merge::Status)),
+    Spec { name: "mset", arity: -3, flags: WRITE | DENYOOM, keys: PAIRS, run: data(codes::MSET, mset, Split::PerKey(Merge::Status)),
         doc: doc("1.0.1", "O(N), where N is the number of keys", "Sets several keys atomically.", "key value [key value ...]") },
-    Spec { name: "msetex", arity: -4, flags: WRITE | DENYOOM | MOVABLE_KEYS, keys: NO_KEYS, run: in_steps(data_with_keys(33, fallible!(msetex::run), Split::Gather, msetex::visit_keys), &msetex::STEPS),
+    Spec { name: "msetex", arity: -4, flags: WRITE | DENYOOM | MOVABLE_KEYS, keys: NO_KEYS, run: in_steps(data_with_keys(codes::MSETEX, msetex::run, Split::Gather, msetex::visit_keys), &msetex::STEPS),
         doc: doc("8.4.0", "O(N), where N is the number of keys", "Sets several keys atomically, with a shared expiry.",
             "numkeys key value [key value ...] [NX | XX] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]") },
-    Spec { name: "msetnx", arity: -3, flags: WRITE | DENYOOM, keys: PAIRS, run: data(14, msetnx, Split::Gather),
+    Spec { name: "msetnx", arity: -3, flags: WRITE | DENYOOM, keys: PAIRS, run: data(codes::MSETNX, msetnx, Split::Gather),
         doc: doc("1.0.1", "O(N), where N is the number of keys", "Sets several keys atomically if none of them exists.", "key value [key value ...]") },
-    Spec { name: "psetex", arity: 4, flags: WRITE | DENYOOM, keys: KEY, run: data(15, psetex, Split::Single),
+    Spec { name: "psetex", arity: 4, flags: WRITE | DENYOOM, keys: KEY, run: data(codes::PSETEX, psetex, Split::Single),
         doc: doc("2.6.0", "O(1)", "Sets a string value with a TTL in milliseconds.", "key milliseconds value") },
-    Spec { name: "set", arity: -3, flags: WRITE | DENYOOM | RETURNS_VALUES, keys: KEY, run: data(SET, set, Split::Single),
+    Spec { name: "set", arity: -3, flags: WRITE | DENYOOM | RETURNS_VALUES, keys: KEY, run: data(codes::SET, set, Split::Single),
         doc: doc("1.0.0", "O(1)", "Sets a key to a string, overwriting a value of any type.",
             "key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]") },
-    Spec { name: "setex", arity: 4, flags: WRITE | DENYOOM, keys: KEY, run: data(17, setex, Split::Single),
+    Spec { name: "setex", arity: 4, flags: WRITE | DENYOOM, keys: KEY, run: data(codes::SETEX, setex, Split::Single),
         doc: doc("2.0.0", "O(1)", "Sets a string value with a TTL in seconds.", "key seconds value") },
-    Spec { name: "setnx", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(18, setnx, Split::Single),
+    Spec { name: "setnx", arity: 3, flags: WRITE | DENYOOM | FAST, keys: KEY, run: data(codes::SETNX, setnx, Split::Single),
         doc: doc("1.0.0", "O(1)", "Sets a key if it does not exist.", "key value") },
-    Spec { name: "setrange", arity: 4, flags: WRITE | DENYOOM | GROWS_VALUES, keys: KEY, run: data(19, setrange, Split::Single),
+    Spec { name: "setrange", arity: 4, flags: WRITE | DENYOOM | GROWS_VALUES, keys: KEY, run: data(codes::SETRANGE, setrange, Split::Single),
         doc: doc("2.2.0", "O(N), where N is the length written", "Overwrites a string value from an offset, padding with zero bytes if needed.", "key offset value") },
-    Spec { name: "strlen", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(20, strlen, Split::Single),
+    Spec { name: "strlen", arity: 2, flags: READONLY | FAST, keys: KEY, run: data(codes::STRLEN, strlen, Split::Single),
         doc: doc("2.2.0", "O(1)", "Returns the length of a string value.", "key") },
-    Spec { name: "substr", arity: 4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(21, getrange, Split::Single),
+    Spec { name: "substr", arity: 4, flags: READONLY | RETURNS_VALUES, keys: KEY, run: data(codes::SUBSTR, getrange, Split::Single),
         doc: doc("1.0.0", "O(N), where N is the length read", "Returns a byte range of a string value.", "key start end") },
 ];
 
-const OVERFLOW: &str = "ERR increment or decrement would overflow";
-const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
+const OVERFLOW: CommandError = CommandError::new(&"ERR increment or decrement would overflow");
+const TOO_LONG: CommandError =
+    CommandError::new(&"ERR string exceeds maximum allowed size (proto-max-bulk-len)");
 
-fn get(call: &mut Call<'_>) {
-    reply_string(call);
-}
-
-/// Replies with the string at the first key, or nil. If the key holds another type, writes a
-/// `WRONGTYPE` error and returns false.
+/// Replies with the string at the first key, or nil.
 #[inline]
-fn reply_string(call: &mut Call<'_>) -> bool {
+fn get(call: &mut Call<'_>) -> CommandResult {
     match call.tables.get(call.table, call.hash, call.args.get(0)) {
         None => call.reply.nil(),
-        Some(item) => match item.value().string() {
-            Ok(value) => call.reply.bulk(value),
-            Err(WrongType) => {
-                call.reply.error(WRONG_TYPE);
-                return false;
-            }
-        },
+        Some(item) => call.reply.bulk(item.value().string()?),
     }
-    true
+    Ok(())
 }
 
-fn strlen(call: &mut Call<'_>) {
-    let Some(length) = call.string_len() else { return };
+fn strlen(call: &mut Call<'_>) -> CommandResult {
+    let length = call.string_len()?;
     call.reply.count(length);
+    Ok(())
 }
 
-fn getrange(call: &mut Call<'_>) {
+fn getrange(call: &mut Call<'_>) -> CommandResult {
     let (start, end) = (parse_int(call.args.get(1)), parse_int(call.args.get(2)));
-    let (Some(start), Some(end)) = (start, end) else { return call.reply.error(NOT_AN_INTEGER) };
+    let (Some(start), Some(end)) = (start, end) else { return Err(NOT_AN_INTEGER) };
     let item = call.tables.get(call.table, call.hash, call.args.get(0));
-    let Ok(value) = item.map_or(Ok(&[][..]), |item| item.value().string()) else {
-        return call.reply.error(WRONG_TYPE);
-    };
+    let value = item.map_or(Ok(&[][..]), |item| item.value().string())?;
     call.reply.bulk(range(value, start, end));
+    Ok(())
 }
 
 /// Returns the bytes from `start` to `end` inclusive. Negative positions count from the end.
@@ -136,7 +124,7 @@ fn range(value: &[u8], start: i64, end: i64) -> &[u8] {
     if start > end { &[] } else { &value[start as usize..=end as usize] }
 }
 
-fn mget(call: &mut Call<'_>) {
+fn mget(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     call.reply.limit_repetition();
     call.reply.array(args.len());
@@ -145,6 +133,7 @@ fn mget(call: &mut Call<'_>) {
         let item = call.tables.get(call.table, hash, key);
         call.reply.bulk_or_nil(item.and_then(|item| item.value().string().ok()));
     }
+    Ok(())
 }
 
 /// The options of `SET`, `MSETEX` and `GETEX`.
@@ -282,18 +271,10 @@ pub(super) fn is_comparison(arg: &[u8]) -> bool {
     Comparison::named(arg).is_some()
 }
 
-/// Parses an expiry argument into an absolute time. If it is invalid, writes the error and returns
-/// `None`.
-fn expiry(call: &mut Call<'_>, command: &str, unit: Unit, number: &[u8]) -> Option<Millis> {
-    let Some(number) = parse_int(number) else {
-        call.reply.error(NOT_AN_INTEGER);
-        return None;
-    };
-    let moment = unit.expires_at(number, call.now);
-    if moment.is_none() {
-        call.reply.error(&format!("ERR invalid expire time in '{command}' command"));
-    }
-    moment
+/// Parses an expiry argument into an absolute time.
+fn expiry(call: &Call<'_>, command: &str, (unit, number): (Unit, &[u8])) -> CommandResult<Millis> {
+    let moment = unit.expires_at(parse_int(number).ok_or(NOT_AN_INTEGER)?, call.now);
+    moment.ok_or_else(|| format!("ERR invalid expire time in '{command}' command").into())
 }
 
 /// Stores a value with an expiry, or removes the key if that time has passed. Either way the key
@@ -307,38 +288,30 @@ fn put_until(call: &mut Call<'_>, value: &[u8], moment: Millis) {
     }
 }
 
-fn set(call: &mut Call<'_>) {
+fn set(call: &mut Call<'_>) -> CommandResult {
     let value = call.args.get(1);
     if call.args.len() == 2 {
         call.put(value, Expires::Never);
-        return call.reply.ok();
+        call.reply.ok();
+        return Ok(());
     }
-    let Some(options) = options(call.args, 2, false) else { return call.reply.error(SYNTAX) };
-    let moment = match options.expiry {
-        None => None,
-        Some((unit, number)) => match expiry(call, "set", unit, number) {
-            None => return,
-            moment => moment,
-        },
-    };
+    let options = options(call.args, 2, false).ok_or(SYNTAX)?;
+    let moment = options.expiry.map(|option| expiry(call, "set", option)).transpose()?;
     let refused = match options.when {
         When::Always => false,
         When::Absent => call.get().is_some(),
         When::Present => call.get().is_none(),
-        When::Passes(..) if call.is_redis_7_0() => return call.reply.error(SYNTAX),
-        When::Passes(comparison, operand) => match comparison.check(call, operand) {
-            Ok(passes) => !passes,
-            Err(error) => return call.reply.error(error),
-        },
+        When::Passes(..) if call.is_redis_7_0() => return Err(SYNTAX),
+        When::Passes(comparison, operand) => !comparison.check(call, operand)?,
     };
-    if options.get && !reply_string(call) {
-        return;
+    if options.get {
+        get(call)?;
     }
     if refused {
         if !options.get {
             call.reply.nil();
         }
-        return;
+        return Ok(());
     }
     match moment {
         Some(moment) => put_until(call, value, moment),
@@ -348,57 +321,55 @@ fn set(call: &mut Call<'_>) {
     if !options.get {
         call.reply.ok();
     }
+    Ok(())
 }
 
-fn setnx(call: &mut Call<'_>) {
+fn setnx(call: &mut Call<'_>) -> CommandResult {
     let absent = call.get().is_none();
     if absent {
         call.put(call.args.get(1), Expires::Never);
     }
     call.reply.int(i64::from(absent));
+    Ok(())
 }
 
-fn setex(call: &mut Call<'_>) {
-    set_expiring(call, "setex", Unit::Seconds);
+fn setex(call: &mut Call<'_>) -> CommandResult {
+    set_expiring(call, "setex", Unit::Seconds)
 }
 
-fn psetex(call: &mut Call<'_>) {
-    set_expiring(call, "psetex", Unit::Milliseconds);
+fn psetex(call: &mut Call<'_>) -> CommandResult {
+    set_expiring(call, "psetex", Unit::Milliseconds)
 }
 
-fn set_expiring(call: &mut Call<'_>, command: &str, unit: Unit) {
-    let Some(moment) = expiry(call, command, unit, call.args.get(1)) else { return };
+fn set_expiring(call: &mut Call<'_>, command: &str, unit: Unit) -> CommandResult {
+    let moment = expiry(call, command, (unit, call.args.get(1)))?;
     put_until(call, call.args.get(2), moment);
     call.reply.ok();
+    Ok(())
 }
 
-fn getset(call: &mut Call<'_>) {
-    if reply_string(call) {
-        call.put(call.args.get(1), Expires::Never);
-    }
+fn getset(call: &mut Call<'_>) -> CommandResult {
+    get(call)?;
+    call.put(call.args.get(1), Expires::Never);
+    Ok(())
 }
 
-fn getdel(call: &mut Call<'_>) {
-    if reply_string(call) {
-        call.remove();
-    }
+fn getdel(call: &mut Call<'_>) -> CommandResult {
+    get(call)?;
+    call.remove();
+    Ok(())
 }
 
-fn getex(call: &mut Call<'_>) {
-    let Some(options) = options(call.args, 1, true) else { return call.reply.error(SYNTAX) };
-    let Some(item) = call.get() else { return call.reply.nil() };
-    let volatile = item.expires().is_some();
-    if item.value().string().is_err() {
-        return call.reply.error(WRONG_TYPE);
-    }
-    let moment = match options.expiry {
-        None => None,
-        Some((unit, number)) => match expiry(call, "getex", unit, number) {
-            None => return,
-            moment => moment,
-        },
+fn getex(call: &mut Call<'_>) -> CommandResult {
+    let options = options(call.args, 1, true).ok_or(SYNTAX)?;
+    let Some(item) = call.get() else {
+        call.reply.nil();
+        return Ok(());
     };
-    get(call);
+    let volatile = item.expires().is_some();
+    item.value().string()?;
+    let moment = options.expiry.map(|option| expiry(call, "getex", option)).transpose()?;
+    get(call)?;
     let past =
         |moment| moment <= call.expiry_time() && options.expiry.is_some_and(|e| e.0.is_absolute());
     match moment {
@@ -413,23 +384,27 @@ fn getex(call: &mut Call<'_>) {
         }
         None => {}
     }
+    Ok(())
 }
 
-fn mset(call: &mut Call<'_>) {
+fn mset(call: &mut Call<'_>) -> CommandResult {
     put_pairs(call);
     call.reply.ok();
+    Ok(())
 }
 
-fn msetnx(call: &mut Call<'_>) {
+fn msetnx(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     for index in (0..args.len()).step_by(2) {
         let hash = call.hash_of(index);
         if call.tables.get(call.table, hash, args.get(index)).is_some() {
-            return call.reply.int(0);
+            call.reply.int(0);
+            return Ok(());
         }
     }
     put_pairs(call);
     call.reply.int(1);
+    Ok(())
 }
 
 fn put_pairs(call: &mut Call<'_>) {
@@ -441,36 +416,35 @@ fn put_pairs(call: &mut Call<'_>) {
     }
 }
 
-fn append(call: &mut Call<'_>) {
+fn append(call: &mut Call<'_>) -> CommandResult {
     let suffix = call.args.get(1);
-    let Some(length) = call.string_len() else { return };
+    let length = call.string_len()?;
     if length + suffix.len() > VALUE_BYTES_MAX {
-        return call.reply.error(TOO_LONG);
+        return Err(TOO_LONG);
     }
     let length = call.tables.append(call.table, call.hash, call.args.get(0), suffix);
     call.reply.count(length);
+    Ok(())
 }
 
-fn setrange(call: &mut Call<'_>) {
-    let Some(offset) = parse_int(call.args.get(1)) else {
-        return call.reply.error(NOT_AN_INTEGER);
-    };
-    let Ok(offset) = usize::try_from(offset) else {
-        return call.reply.error("ERR offset is out of range");
-    };
+fn setrange(call: &mut Call<'_>) -> CommandResult {
+    let offset = parse_int(call.args.get(1)).ok_or(NOT_AN_INTEGER)?;
+    let offset = usize::try_from(offset).map_err(|_| "ERR offset is out of range")?;
     let value = call.args.get(2);
-    let Some(length) = call.string_len() else { return };
+    let length = call.string_len()?;
     if value.is_empty() {
-        return call.reply.count(length);
+        call.reply.count(length);
+        return Ok(());
     }
     let end = offset.saturating_add(value.len());
     if end > VALUE_BYTES_MAX {
-        return call.reply.error(TOO_LONG);
+        return Err(TOO_LONG);
     }
     let length = length.max(end);
     let bytes = call.tables.value_mut(call.table, call.hash, call.args.get(0), length);
     bytes[offset..end].copy_from_slice(value);
     call.reply.count(length);
+    Ok(())
 }
 
 /// Returns the minimum length of the value after a `SETRANGE`, so that its growth is known before
@@ -481,62 +455,50 @@ pub(super) fn required_len(args: Args<'_>) -> usize {
     if end > VALUE_BYTES_MAX { 0 } else { end }
 }
 
-fn incr(call: &mut Call<'_>) {
-    add(call, 1);
+fn incr(call: &mut Call<'_>) -> CommandResult {
+    add(call, 1)
 }
 
-fn decr(call: &mut Call<'_>) {
-    add(call, -1);
+fn decr(call: &mut Call<'_>) -> CommandResult {
+    add(call, -1)
 }
 
-fn incrby(call: &mut Call<'_>) {
-    match parse_int(call.args.get(1)) {
-        Some(increment) => add(call, increment),
-        None => call.reply.error(NOT_AN_INTEGER),
-    }
+fn incrby(call: &mut Call<'_>) -> CommandResult {
+    add(call, parse_int(call.args.get(1)).ok_or(NOT_AN_INTEGER)?)
 }
 
-fn decrby(call: &mut Call<'_>) {
-    match parse_int(call.args.get(1)) {
-        Some(i64::MIN) => call.reply.error("ERR decrement would overflow"),
-        Some(decrement) => add(call, -decrement),
-        None => call.reply.error(NOT_AN_INTEGER),
-    }
+fn decrby(call: &mut Call<'_>) -> CommandResult {
+    let decrement = parse_int(call.args.get(1)).ok_or(NOT_AN_INTEGER)?;
+    add(call, decrement.checked_neg().ok_or("ERR decrement would overflow")?)
 }
 
-fn incrbyfloat(call: &mut Call<'_>) {
-    const NOT_A_FLOAT: &str = "ERR value is not a valid float";
+fn incrbyfloat(call: &mut Call<'_>) -> CommandResult {
+    const NOT_A_FLOAT: CommandError = CommandError::new(&"ERR value is not a valid float");
     let increment = call.args.get(1);
     let item = call.tables.get(call.table, call.hash, call.args.get(0));
-    let Ok(before) = item.map_or(Ok(&b"0"[..]), |item| item.value().string()) else {
-        return call.reply.error(WRONG_TYPE);
-    };
+    let before = item.map_or(Ok(&b"0"[..]), |item| item.value().string())?;
     let numbers = [before, increment].map(Float::parse);
     let known = |(text, number): (&[u8], &Option<Float>)| number.is_some() || is_infinite(text);
     if ![before, increment].into_iter().zip(&numbers).all(known) {
-        return call.reply.error(NOT_A_FLOAT);
+        return Err(NOT_A_FLOAT);
     }
     let [before, increment] = numbers;
     let after = before.zip(increment).and_then(|(before, increment)| before.add(&increment));
-    let Some(after) = after else {
-        return call.reply.error("ERR increment would produce NaN or Infinity");
-    };
+    let after = after.ok_or("ERR increment would produce NaN or Infinity")?;
     let text = after.text();
     call.put(text.as_bytes(), Expires::Keep);
     call.tables.set_encoding(call.table, call.hash, call.args.get(0), Encoding::Float);
     call.reply.bulk(text.as_bytes());
+    Ok(())
 }
 
-fn add(call: &mut Call<'_>, increment: i64) {
-    let before = match call.get().map(|item| item.value().string()) {
-        None => Some(0),
-        Some(Ok(value)) => parse_int(value),
-        Some(Err(WrongType)) => return call.reply.error(WRONG_TYPE),
+fn add(call: &mut Call<'_>, increment: i64) -> CommandResult {
+    let before = match call.get() {
+        None => 0,
+        Some(item) => parse_int(item.value().string()?).ok_or(NOT_AN_INTEGER)?,
     };
-    let Some(before) = before else {
-        return call.reply.error(NOT_AN_INTEGER);
-    };
-    let Some(after) = before.checked_add(increment) else { return call.reply.error(OVERFLOW) };
+    let after = before.checked_add(increment).ok_or(OVERFLOW)?;
     call.put(itoa::Buffer::new().format(after).as_bytes(), Expires::Keep);
     call.reply.int(after);
+    Ok(())
 }

@@ -59,7 +59,7 @@ impl Cluster {
         let mut reply = Reply::new(&mut out, self.client.resp3);
         let Some(spec) = resolve(argv, &mut reply) else { return (out, "refused".into()) };
         let place = RoutingContext {
-            key_bytes_max: super::KEY_BYTES_MAX,
+            key_bytes_max: super::call::KEY_BYTES_MAX,
             slot_map: &self.slot_map,
             hasher: self.hasher,
             table: self.client.table,
@@ -86,7 +86,7 @@ impl Cluster {
             Plan::Acl(super::acl::AclCommand::Hello) => {
                 match super::connection::HelloOptions::read(argv) {
                     Ok(options) => super::connection::hello(&mut self.client, options, &mut reply),
-                    Err(error) => reply.error_bytes(&error),
+                    Err(error) => reply.error(&error),
                 }
                 route.push_str("session");
             }
@@ -692,7 +692,7 @@ fn union_of_large_sets_leaves_inputs_unchanged() {
 fn merge_rejects_malformed_replies() {
     let mut cluster = Cluster::new(8);
     let place = RoutingContext {
-        key_bytes_max: super::KEY_BYTES_MAX,
+        key_bytes_max: super::call::KEY_BYTES_MAX,
         slot_map: &cluster.slot_map,
         hasher: cluster.hasher,
         table: cluster.client.table,
@@ -874,7 +874,7 @@ fn a_transaction_plans_in_proportion_to_its_commands() {
             }
         }
         let place = RoutingContext {
-            key_bytes_max: super::KEY_BYTES_MAX,
+            key_bytes_max: super::call::KEY_BYTES_MAX,
             slot_map: &cluster.slot_map,
             hasher: cluster.hasher,
             table: cluster.client.table,
@@ -1035,7 +1035,7 @@ fn patterns_and_prefixes_are_bounded() {
     let args = ["client", "tracking", "on", "bcast"].map(String::from).into_iter().chain(prefixes);
     let args: ArgvBuf = args.collect::<Vec<_>>().iter().collect();
     let error = super::tracking::read_mode(&cluster.client, args.argv()).unwrap_err();
-    assert!(error.contains("at most 1024 prefixes"), "{error}");
+    assert!(error.to_string().contains("at most 1024 prefixes"), "{error}");
 }
 
 /// The reported cost makes a Bucket yield to other clients between the scans of one pipeline.

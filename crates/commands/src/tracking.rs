@@ -3,14 +3,13 @@
 
 use super::argv::Argv;
 use super::client::{Client, SessionAction};
+use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::reply::Reply;
 use super::stats::NodeStats;
-use super::{NOT_AN_INTEGER, SYNTAX, spec};
-use crate::Redis;
+use super::{Redis, spec};
 use quorate_base::ids::PartitionId;
-use quorate_batch::Batch;
 use quorate_batch::machine::StateMachine;
-use quorate_batch::{OpCode, OpHead};
+use quorate_batch::{Batch, OpCode, OpHead};
 use quorate_pubsub::TrackingMode;
 use quorate_store::number::parse_int;
 
@@ -24,7 +23,7 @@ const PREFIX_BYTES_MAX: usize = 128 << 10;
 /// # Errors
 /// Returns the error reply, in Redis's wording, if the options are invalid or conflict with the
 /// current mode.
-pub fn read_mode(client: &Client, argv: Argv<'_>) -> Result<TrackingMode, String> {
+pub fn read_mode(client: &Client, argv: Argv<'_>) -> CommandResult<TrackingMode> {
     let is = |at: usize, arg: &str| argv.get(at).eq_ignore_ascii_case(arg.as_bytes());
     let mut mode = TrackingMode { is_on: is(2, "on"), ..TrackingMode::default() };
     let mut at = 3;
@@ -43,40 +42,36 @@ pub fn read_mode(client: &Client, argv: Argv<'_>) -> Result<TrackingMode, String
             () if is(at, "optin") => mode.opts_in = true,
             () if is(at, "optout") => mode.opts_out = true,
             () if is(at, "noloop") => mode.no_loop = true,
-            () => return Err(SYNTAX.into()),
+            () => return Err(SYNTAX),
         }
         at += 1;
     }
     let known = &client.tracking;
     let all_prefixes = || known.prefixes.iter().chain(&mode.prefixes);
     match () {
-        () if !mode.is_on && !is(2, "off") => Err(SYNTAX.into()),
+        () if !mode.is_on && !is(2, "off") => Err(SYNTAX),
         () if !mode.is_on => Ok(TrackingMode::default()),
         () if !mode.is_broadcast && !mode.prefixes.is_empty() => {
             Err("ERR PREFIX option requires BCAST mode to be enabled".into())
         }
-        () if known.is_on && known.is_broadcast != mode.is_broadcast => Err(
-            "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and \
+        () if known.is_on && known.is_broadcast != mode.is_broadcast => Err("ERR You can't switch BCAST mode on/off before disabling tracking for this client, and \
              then re-enabling it with a different mode."
-                .into(),
-        ),
+                .into()),
         () if mode.is_broadcast && (mode.opts_in || mode.opts_out) => {
             Err("ERR OPTIN and OPTOUT are not compatible with BCAST".into())
         }
         () if mode.opts_in && mode.opts_out => {
             Err("ERR You can't specify both OPTIN mode and OPTOUT mode".into())
         }
-        () if mode.opts_in && known.opts_out || mode.opts_out && known.opts_in => Err(
-            "ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client, and \
+        () if mode.opts_in && known.opts_out || mode.opts_out && known.opts_in => Err("ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client, and \
              then re-enabling it with a different mode."
-                .into(),
-        ),
+                .into()),
         () if all_prefixes().count() > PREFIXES_MAX
             || all_prefixes().map(|prefix| prefix.len()).sum::<usize>() > PREFIX_BYTES_MAX =>
         {
             Err(format!(
                 "ERR a client can track at most {PREFIXES_MAX} prefixes, of {PREFIX_BYTES_MAX} bytes in total"
-            ))
+            ).into())
         }
         () => {
             check_prefixes(&known.prefixes, &mode.prefixes)?;
@@ -93,7 +88,7 @@ pub fn read_mode(client: &Client, argv: Argv<'_>) -> Result<TrackingMode, String
 }
 
 /// Checks that a client's prefixes do not overlap, which would invalidate a key twice.
-fn check_prefixes(known: &[Box<[u8]>], new: &[Box<[u8]>]) -> Result<(), String> {
+fn check_prefixes(known: &[Box<[u8]>], new: &[Box<[u8]>]) -> CommandResult {
     let overlap = |one: &[u8], other: &[u8]| one.starts_with(other) || other.starts_with(one);
     let text = |prefix: &[u8]| String::from_utf8_lossy(prefix).into_owned();
     let end = "Prefixes for a single client must not overlap.";
@@ -102,13 +97,15 @@ fn check_prefixes(known: &[Box<[u8]>], new: &[Box<[u8]>]) -> Result<(), String> 
             let (prefix, other) = (text(prefix), text(other));
             return Err(format!(
                 "ERR Prefix '{prefix}' overlaps with an existing prefix '{other}'. {end}"
-            ));
+            )
+            .into());
         }
         if let Some(other) = new[at + 1..].iter().find(|other| overlap(prefix, other)) {
             let (prefix, other) = (text(prefix), text(other));
             return Err(format!(
                 "ERR Prefix '{prefix}' overlaps with another provided prefix '{other}'. {end}"
-            ));
+            )
+            .into());
         }
     }
     Ok(())
@@ -135,7 +132,7 @@ pub(super) fn caching(
             mode.caching = Some(is("yes"));
             reply.ok();
         }
-        () => reply.error(SYNTAX),
+        () => reply.error(&SYNTAX),
     }
     SessionAction::Continue
 }

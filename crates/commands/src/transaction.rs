@@ -27,11 +27,10 @@
 //! are held.
 
 use super::argv::{Argv, ArgvBuf};
-use super::checkpoint;
+use super::call::{Call, KEY_BYTES_MAX};
 use super::client::Client;
-use super::eventual;
-use super::keys::EXISTS;
-use super::plan::{MALFORMED_REPLY, Plan, ReplyLayout, ReplyPiece, RoutingContext, integer, plan};
+use super::error::{CommandError, CommandResult, MALFORMED_REPLY};
+use super::plan::{Plan, ReplyLayout, ReplyPiece, RoutingContext, integer, plan};
 use super::rename::table_index;
 use super::reply::Reply;
 use super::server::flushes;
@@ -41,13 +40,12 @@ use super::spec::{
 };
 use super::stats::NodeStats;
 use super::tracking::visit_keys_read;
-use super::{Call, KEY_BYTES_MAX, Redis};
+use super::{Redis, codes, eventual};
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::machine::{Scope, StateMachine};
-use quorate_batch::{Batch, OpCode, OpHead, Replies};
+use quorate_batch::{Batch, OpHead, Replies};
 use quorate_cluster::slots::SlotMap;
-use quorate_store::tables::Access;
-use quorate_store::tables::KeyHasher;
+use quorate_store::tables::{Access, KeyHasher};
 use quorate_store::watches::WATCHED_MAX;
 use quorate_txn::protocol::{LockKey, LockRequest, Mode, TxnPart, TxnRequest, Watched};
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,15 +64,12 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.2.0", "Executes the queued commands atomically.", "") },
     Spec { name: "multi", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Multi),
         doc: doc("1.2.0", "Starts queuing commands for a transaction.", "") },
-    Spec { name: "unwatch", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Unwatch(Data { code: UNWATCH, run: unwatch, split: Split::Slot, visit_keys: None, steps: None })),
+    Spec { name: "unwatch", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Unwatch(Data { code: codes::UNWATCH, run: unwatch, split: Split::Slot, visit_keys: None, steps: None })),
         doc: doc("2.2.0", "Stops watching all keys.", "") },
     Spec { name: "watch", arity: -2, flags: CONTROL, keys: KEYS,
-        run: Run::Control(Control::Watch(Data { code: OpCode(400), run: versions, split: Split::PerKey(Merge::Array), visit_keys: None, steps: None })),
+        run: Run::Control(Control::Watch(Data { code: codes::WATCH, run: versions, split: Split::PerKey(Merge::Array), visit_keys: None, steps: None })),
         doc: doc("2.2.0", "Watches keys, so that the next EXEC aborts if any of them changes.", "key [key ...]") },
 ];
-
-/// The opcode of the operation that releases a client's watches.
-const UNWATCH: OpCode = OpCode(401);
 
 /// The limits on the number and total bytes of one client's watched keys. The byte limit admits any
 /// single key.
@@ -83,7 +78,7 @@ const CLIENT_WATCHED_BYTES_MAX: usize = KEY_BYTES_MAX;
 
 /// Handles `WATCH` in a partition: registers a watch on each key and replies with the keys'
 /// versions.
-fn versions(call: &mut Call<'_>) {
+fn versions(call: &mut Call<'_>) -> CommandResult {
     let args = call.args;
     let mut versions = Vec::with_capacity(args.len());
     for (index, key) in args.iter().enumerate() {
@@ -92,10 +87,10 @@ fn versions(call: &mut Call<'_>) {
             for (hash, version) in versions {
                 call.tables.watches_mut().unwatch(call.table, hash, version);
             }
-            return call.reply.error(&format!(
+            return Err(format!(
                 "ERR too many watched keys in partition {}: the limit is {WATCHED_MAX}; retry later",
                 call.partition
-            ));
+            ).into());
         };
         versions.push((hash, version));
     }
@@ -105,15 +100,17 @@ fn versions(call: &mut Call<'_>) {
         // `i64`.
         call.reply.int(version.cast_signed());
     }
+    Ok(())
 }
 
 /// Releases watches. The arguments hold pairs of a key hash and its watched version, 8 bytes each.
-fn unwatch(call: &mut Call<'_>) {
+fn unwatch(call: &mut Call<'_>) -> CommandResult {
     for pair in call.args.iter().flat_map(|arg| arg.as_chunks::<8>().0.as_chunks::<2>().0) {
         let [hash, version] = pair.map(u64::from_le_bytes);
         call.tables.watches_mut().unwatch(call.table, hash, version);
     }
     call.reply.ok();
+    Ok(())
 }
 
 /// The keys that a client watches.
@@ -140,7 +137,7 @@ impl WatchedKeys {
     ///
     /// # Errors
     /// Returns the error reply if the new keys would exceed the client's watch limits.
-    pub fn unwatched(&self, argv: Argv<'_>, table: TableIndex) -> Result<ArgvBuf, String> {
+    pub fn unwatched(&self, argv: Argv<'_>, table: TableIndex) -> CommandResult<ArgvBuf> {
         let keys: BTreeSet<&[u8]> = argv.from(1).collect();
         let is_new = |key: &&[u8]| !self.keys.contains_key(&(table, key.to_vec()));
         let new: Vec<&[u8]> = keys.into_iter().filter(is_new).collect();
@@ -148,7 +145,7 @@ impl WatchedKeys {
         if self.keys.len() + new.len() > CLIENT_WATCHED_MAX || bytes > CLIENT_WATCHED_BYTES_MAX {
             return Err(format!(
                 "ERR a client can watch at most {CLIENT_WATCHED_MAX} keys, of {CLIENT_WATCHED_BYTES_MAX} bytes in total"
-            ));
+            ).into());
         }
         Ok(std::iter::once(argv.name()).chain(new).collect())
     }
@@ -179,7 +176,7 @@ impl WatchedKeys {
         let batch = |((partition, table), arg): ((PartitionId, TableIndex), Vec<u8>)| {
             let mut batch = Batch::new();
             batch.push(
-                OpHead { code: UNWATCH, partition, table, resp3: false, hash: 0 },
+                OpHead { code: codes::UNWATCH, partition, table, resp3: false, hash: 0 },
                 [&arg[..]],
             );
             (partition, batch)
@@ -214,7 +211,7 @@ pub enum Exec {
     /// The transaction to run, which may be empty, and the plan for assembling its reply.
     Run(TxnRequest, ExecReplyPlan),
     /// The transaction is rejected with this error.
-    Rejected(String),
+    Rejected(CommandError),
 }
 
 /// The plan for assembling the `EXEC` reply, which has one element per queued command.
@@ -272,18 +269,14 @@ impl Queue {
     ///
     /// # Errors
     /// Returns the error reply if the queue would exceed `bytes_max` bytes.
-    pub fn push(
-        &mut self,
-        spec: &'static Spec,
-        argv: Argv<'_>,
-        bytes_max: usize,
-    ) -> Result<(), String> {
+    pub fn push(&mut self, spec: &'static Spec, argv: Argv<'_>, bytes_max: usize) -> CommandResult {
         self.bytes += argv.bytes();
         if self.bytes > bytes_max {
             return Err(format!(
                 "ERR the transaction is longer than {bytes_max} bytes: split it, or raise \
                  limits.transaction"
-            ));
+            )
+            .into());
         }
         if spec.name == "select" {
             self.selected = table_index(argv.get(1)).ok().or(self.selected);
@@ -312,7 +305,7 @@ impl Queue {
 
     fn has_checkpoint(&self) -> bool {
         let mut operations = self.commands.iter().filter_map(|(spec, _)| spec.data());
-        operations.any(|data| data.code == checkpoint::CODE)
+        operations.any(|data| data.code == codes::CLUSTER_CHECKPOINT)
     }
 
     /// Returns the queued commands in order.
@@ -379,9 +372,9 @@ impl Queue {
             client.dry_run(spec, argv_buf.argv(), stats);
             let step = draft.draft(spec, argv_buf, &place);
             if is_all_or_nothing && let Some(reason) = step.obstacle_to_rollback() {
-                return Exec::Rejected(format!(
-                    "EXECABORT Transaction discarded because of: {reason}"
-                ));
+                return Exec::Rejected(
+                    format!("EXECABORT Transaction discarded because of: {reason}").into(),
+                );
             }
             draft.steps.push(step);
         }
@@ -740,7 +733,7 @@ fn in_all_tables(lock_request: &LockRequest, slot_map: &SlotMap) -> Vec<LockRequ
 fn exists(table: TableIndex, key: &[u8], place: &RoutingContext<'_>) -> OpHead {
     let partition = place.slot_map.partition_of_key(table, key);
     let hash = place.hasher.hash(key);
-    OpHead { code: OpCode(EXISTS), partition, table, resp3: false, hash }
+    OpHead { code: codes::EXISTS, partition, table, resp3: false, hash }
 }
 
 impl KeyCountTracker {
@@ -793,7 +786,7 @@ impl Step {
             Step::Data(layout) => layout.merge(replies, reply),
             Step::KeyCount(key_count) => match key_count.count(replies, counts) {
                 Some(count) => reply.int(count),
-                None => reply.error(MALFORMED_REPLY),
+                None => reply.error(&MALFORMED_REPLY),
             },
             Step::Deferred(..) => {}
         }

@@ -8,11 +8,13 @@
 //! A second operation, the *guard*, fails unless a key is empty. It depends only on the key's
 //! value, so it can be part of a transaction.
 
+use super::call::Call;
+use super::codes;
+use super::error::{CommandResult, SYNTAX};
 use super::spec::{CommandGroup, Doc, KEY, READONLY, Spec, Split, data};
 use super::streams::read::{claimable, has_after};
-use super::{Call, SYNTAX};
 use quorate_base::ids::{Millis, NodeId};
-use quorate_batch::{Batch, OpCode, OpHead};
+use quorate_batch::{Batch, OpHead};
 use quorate_store::list::ListRef;
 use quorate_store::number::parse_int;
 use quorate_store::stream::{EntryId, Stream, idle};
@@ -22,9 +24,9 @@ use quorate_store::waiters::{ALL, WAITERS_MAX, WaitTarget, Waiter};
 /// Internal operations, which clients cannot call by name.
 #[rustfmt::skip]
 pub(super) const OPERATIONS: &[Spec] = &[
-    Spec { name: "(empty)", arity: 3, flags: READONLY, keys: KEY, run: data(378, guard, Split::Single),
+    Spec { name: "(empty)", arity: 3, flags: READONLY, keys: KEY, run: data(codes::GUARD, guard, Split::Single),
         doc: doc("Fails if a key has data for a blocked client.") },
-    Spec { name: "(wait)", arity: 3, flags: READONLY, keys: KEY, run: data(379, wait, Split::Single),
+    Spec { name: "(wait)", arity: 3, flags: READONLY, keys: KEY, run: data(codes::WAIT_IN_QUEUE, wait, Split::Single),
         doc: doc("Registers a blocked client on a key.") },
 ];
 
@@ -37,13 +39,6 @@ const fn doc(summary: &'static str) -> Doc {
         syntax: "",
     }
 }
-
-/// The opcode of the wait operation.
-const WAIT: OpCode = OpCode(379);
-
-/// The opcode of the guard, a read that fails with `NOT_EMPTY` if a key has data for a blocked
-/// client. Its arguments are the key and an encoded [`WaitCondition`].
-pub(super) const GUARD: OpCode = OpCode(378);
 
 /// The reply of a guard whose key is not empty. Clients never see it.
 pub(super) const NOT_EMPTY: &[u8] = b"-NOTEMPTY\r\n";
@@ -174,7 +169,7 @@ pub(crate) fn push(
     args.extend_from_slice(&waiter.call.to_le_bytes());
     args.extend_from_slice(&waiter.key.to_le_bytes());
     args.extend_from_slice(want);
-    batch.push(OpHead { code: WAIT, resp3: false, ..head }, [key, &args]);
+    batch.push(OpHead { code: codes::WAIT_IN_QUEUE, resp3: false, ..head }, [key, &args]);
 }
 
 /// The length of the fixed-size fields that precede the wait condition.
@@ -210,9 +205,9 @@ fn read(bytes: &mut &[u8]) -> Option<(QueueStep, Waiter, u64)> {
 }
 
 /// Handles the wait operation: applies a client's action to the key's queue.
-fn wait(call: &mut Call<'_>) {
+fn wait(call: &mut Call<'_>) -> CommandResult {
     let mut want = call.args.get(1);
-    let Some((step, waiter, place)) = read(&mut want) else { return call.reply.error(SYNTAX) };
+    let Some((step, waiter, place)) = read(&mut want) else { return Err(SYNTAX) };
     let (table, hash, key) = (call.table, call.hash, call.args.get(0));
     let mut target = WaitTarget { table, hash, key, want, place };
     let now = call.now;
@@ -237,11 +232,12 @@ fn wait(call: &mut Call<'_>) {
             // error.
             let is_wrong = place == 0 && try_available(call.tables, target).is_none();
             let Some(place) = call.tables.waiters_mut().wait(waiter, target, now) else {
-                return call.reply.error(&format!(
+                return Err(format!(
                     "ERR too many blocked clients in partition {}: the limit is {WAITERS_MAX}; \
                      retry later",
                     call.partition
-                ));
+                )
+                .into());
             };
             call.tables.serve_waiters(available);
             let status = if call.tables.waiters_mut().take_notification(waiter) || is_wrong {
@@ -276,6 +272,7 @@ fn wait(call: &mut Call<'_>) {
     // Ignore the expired keys seen here. They would cause the operation to be logged and run a
     // second time.
     call.tables.forget_expired();
+    Ok(())
 }
 
 /// The bounds of the time in milliseconds after which a client that waits to claim entries rejoins
@@ -293,7 +290,7 @@ fn time_to_next_claim(stream: Option<&Stream>, group: &[u8], min_idle: u64, now:
 }
 
 /// Replies nil if the key has nothing of the wanted kind, and [`NOT_EMPTY`] otherwise.
-fn guard(call: &mut Call<'_>) {
+fn guard(call: &mut Call<'_>) -> CommandResult {
     let (key, want) = (call.args.get(0), call.args.get(1));
     match available(
         call.tables,
@@ -302,6 +299,7 @@ fn guard(call: &mut Call<'_>) {
         0 => call.reply.nil_array(),
         _ => call.reply.raw(NOT_EMPTY),
     }
+    Ok(())
 }
 
 /// Parses the reply to [`QueueStep::Wait`]. Returns `None` for an error reply.

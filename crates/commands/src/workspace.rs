@@ -10,12 +10,12 @@ mod whole;
 
 pub use self::replay::{REPLAY_MAX, REPLAY_SHORT, ReplayTime};
 use super::argv::Argv;
-use super::effects::{self, EFFECT, GROWING_EFFECT};
+use super::error::{CommandError, refusal_text};
 use super::plan::{self, Plan, RoutingContext};
 use super::reply::Reply;
 use super::spec::{DENYOOM, GROWS_VALUES, STREAM_BLOCKS, Spec};
 use super::ttl::ScriptTtls;
-use super::{Redis, refusal_text, with_block_size};
+use super::{Redis, codes, effects, with_block_size};
 use hashbrown::HashTable;
 use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex};
 use quorate_batch::machine::{Scope, StateMachine, TxnCost};
@@ -36,8 +36,9 @@ pub const SCRIPT_KEYS_MAX: usize = 1 << 18;
 const RETAINED_KEYS_MAX: usize = 256;
 const RETAINED_BYTES_MAX: usize = 1 << 20;
 
-const EVENTUAL: &str =
-    "ERR scripts are not supported on eventual tables: replicas share no common point in time";
+const EVENTUAL: CommandError = CommandError::new(
+    &"ERR scripts are not supported on eventual tables: replicas share no common point in time",
+);
 
 /// The reason why a script run must abort.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,7 +133,7 @@ impl Workspace {
     pub fn begin(&mut self, seed: u64, ignores_memory: bool) {
         self.scratch.seed(seed);
         self.rng_state = seed;
-        self.kind = ignores_memory.then_some(EFFECT);
+        self.kind = ignores_memory.then_some(codes::EFFECT);
     }
 
     /// Starts recording the keys that this run changes, for `changes_made`.
@@ -162,8 +163,8 @@ impl Workspace {
         source: &mut dyn KeySource,
         reply: &mut Vec<u8>,
     ) -> Result<(), AbortReason> {
-        let mut refuse = |error: &str| {
-            Reply::new(reply, false).error(error);
+        let mut refuse = |error: CommandError| {
+            Reply::new(reply, false).error(&error);
             Ok(())
         };
         let Some(data) = spec.data().filter(|_| !place.slot_map.is_eventual(place.table)) else {
@@ -172,14 +173,14 @@ impl Workspace {
         if spec.access() == Access::Write && self.kind.is_none() {
             let grows = spec.flags & DENYOOM != 0;
             if grows && source.memory_budget(place.table) == 0 {
-                return refuse(&refusal_text(&source.memory_refusal(place.table)));
+                return refuse(refusal_text(&source.memory_refusal(place.table)).into());
             }
-            self.kind = Some(if grows { GROWING_EFFECT } else { EFFECT });
+            self.kind = Some(if grows { codes::GROWING_EFFECT } else { codes::EFFECT });
         }
         let one = plan::route_one(spec, argv, place).filter(|_| data.visit_keys.is_none());
         if one.is_none() {
             if let Plan::Rejected(error) = plan::plan(spec, argv, place) {
-                return refuse(&error);
+                return refuse(error);
             }
             if spec.scope() != Scope::Keys {
                 return self.execute_whole(spec, argv, place, source, reply);
@@ -241,7 +242,9 @@ impl Workspace {
         if access == Access::Write && spec.flags & GROWS_VALUES != 0 {
             let held = self.scratch.value_bytes(op.head.table, op.head.hash, op.args.get(0));
             let growth = Redis::growth(op, &mut || held);
-            if growth > budget.saturating_sub(self.grown) && self.kind == Some(GROWING_EFFECT) {
+            if growth > budget.saturating_sub(self.grown)
+                && self.kind == Some(codes::GROWING_EFFECT)
+            {
                 Redis::refuse(&Refusal::OutOfMemory, reply);
                 return Ok(false);
             }
@@ -266,7 +269,7 @@ impl Workspace {
     /// Records an operation as an effect, to be logged and replayed at `timestamp`. Fails if the
     /// effects then exceed `bytes_max`.
     fn record_effect(&mut self, op: &Op<'_>, timestamp: Millis) -> Result<(), AbortReason> {
-        let kind = self.kind.unwrap_or(EFFECT);
+        let kind = self.kind.unwrap_or(codes::EFFECT);
         effects::push(&mut self.effects, kind, (op.head, timestamp), op.args.iter());
         if self.effects.encoded_len() > self.bytes_max {
             Err(AbortReason::LimitExceeded)

@@ -11,6 +11,7 @@ use super::cache::Program;
 use quorate_acl::denials::DenialReason;
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::{Args, Batch, Op, OpHead};
+use quorate_commands::CommandResult;
 use quorate_commands::argv::Argv;
 use quorate_commands::plan::RoutingContext;
 use quorate_commands::scripts::{CALL, Callee, READ_ONLY_CALL};
@@ -167,12 +168,14 @@ impl CallList {
         program: &Program,
         place: &RoutingContext<'_>,
         (micros, seed): (u64, u64),
-    ) -> Result<(), &'static str> {
+    ) -> CommandResult {
         let keys = callee.keys(argv.get(2), argv.len() - 3)?;
         let mut flags = ScriptFlags(program.flags.0 | self.flags.0);
         if spec.flags & READONLY != 0 {
             if flags.has(ScriptFlags::DECLARED) && !flags.has(ScriptFlags::NO_WRITES) {
-                return Err("ERR Can not execute a script with write flag using *_ro command.");
+                return Err(
+                    "ERR Can not execute a script with write flag using *_ro command.".into()
+                );
             }
             flags.0 |= ScriptFlags::NO_WRITES.0;
         }

@@ -11,13 +11,13 @@ use quorate_acl::edit::UsersEdit;
 use quorate_acl::password::PasswordHash;
 use quorate_acl::user::DEFAULT;
 use quorate_acl::{hex, replies};
-use quorate_commands::NOT_AN_INTEGER;
 use quorate_commands::acl::AclCommand;
 use quorate_commands::argv::Argv;
 use quorate_commands::connection::{HelloOptions, hello};
 use quorate_commands::node_query::WorkerRequest;
 use quorate_commands::reply::Reply;
 use quorate_commands::settings::SettingsChange;
+use quorate_commands::{CommandResult, NOT_AN_INTEGER};
 use quorate_store::number::parse_int;
 use tokio::sync::oneshot;
 
@@ -31,7 +31,7 @@ const HELLO_FIRST: &str = "NOAUTH HELLO must be called with the client already a
 const PASSWORD_BITS_MAX: usize = 4096;
 
 /// Parses a subcommand's optional numeric argument, with `usual` as the default.
-fn number(argv: Argv<'_>, usual: i64) -> Result<usize, &'static str> {
+fn number(argv: Argv<'_>, usual: i64) -> CommandResult<usize> {
     let number = if argv.len() > 2 { parse_int(argv.get(2)) } else { Some(usual) };
     Ok(usize::try_from(number.ok_or(NOT_AN_INTEGER)?).unwrap_or(0))
 }

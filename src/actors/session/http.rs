@@ -224,7 +224,7 @@ fn begin(
     worker.sample_request(client.table, spec, argv);
     let head = match plan::plan(spec, argv, &place(client, worker)) {
         Plan::One(head) => head,
-        Plan::Rejected(reason) => return Err(reason),
+        Plan::Rejected(reason) => return Err(reason.into()),
         _ => return Err("ERR only single-key commands are supported over HTTP".to_owned()),
     };
     let mut counters = worker.counters.borrow_mut();

@@ -232,7 +232,7 @@ impl Source<'_> {
         let plan = spec::find(request.argv()).map(|spec| plan::plan(spec, request.argv(), &place));
         let head = match plan {
             Some(Plan::One(head)) => head,
-            Some(Plan::Rejected(error)) => return Err(error),
+            Some(Plan::Rejected(error)) => return Err(error.into()),
             _ => return Err(error_text(Value::Nil)),
         };
         let mut batch = Batch::new();
@@ -266,7 +266,7 @@ impl Source<'_> {
         let place = self.worker.routing_context(self.client.table, false);
         let (work, plan) = match queue.plan(&self.client, &self.worker.stats(), watched, &place) {
             Exec::Run(work, plan) => (work, plan),
-            Exec::Rejected(error) => return Err(error),
+            Exec::Rejected(error) => return Err(error.into()),
         };
         let (ended, result) = oneshot::channel();
         match work.parts.is_empty() {

@@ -180,7 +180,7 @@ impl Session {
             Ok(TrackingMode { redirect: Some(target), .. })
                 if !self.worker.redirect_invalidation(target, Some(&[])).await =>
             {
-                Err("ERR The client ID you want redirect to does not exist".to_owned())
+                Err("ERR The client ID you want redirect to does not exist".into())
             }
             mode => mode,
         };

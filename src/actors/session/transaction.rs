@@ -190,11 +190,12 @@ pub(super) fn enqueue(
     let key_max = worker.setup.limits.key;
     let mut keys = spec.keys.positions(argv.len()).map(|at| argv.get(at).len());
     let queued = if spec.flags & NO_MULTI != 0 {
-        Err("ERR Command not allowed inside a transaction".to_owned())
+        Err("ERR Command not allowed inside a transaction".into())
     } else if node_query::grows_when_full(spec, argv, table, worker) {
-        Err(refusal_text(&Refusal::OutOfMemory))
+        Err(refusal_text(&Refusal::OutOfMemory).into())
     } else if keys.any(|length| length > key_max) {
-        Err(format!("ERR key is longer than {key_max} bytes: shorten it, or raise limits.key"))
+        Err(format!("ERR key is longer than {key_max} bytes: shorten it, or raise limits.key")
+            .into())
     } else {
         let sized = worker.with_block_size(spec, argv);
         let argv = sized.as_ref().map_or(argv, |sized| sized.argv());

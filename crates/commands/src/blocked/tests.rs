@@ -193,7 +193,7 @@ impl World {
     /// failed.
     fn transact(&mut self, work: &TxnRequest, layout: &ReplyLayout) -> Vec<u8> {
         let parts = || work.parts.iter().map(|(_, part)| &part.batch);
-        for guard in parts().flat_map(Batch::iter).filter(|op| op.head.code == GUARD) {
+        for guard in parts().flat_map(Batch::iter).filter(|op| op.head.code == codes::GUARD) {
             let mut batch = Batch::new();
             batch.push_op(&guard);
             if self.execute(batch).get(0) == NOT_EMPTY {

@@ -12,7 +12,7 @@
 //! must revoke the first attempt before the key can expire, or a late piece would recreate the key.
 
 use super::{payload, piece_payload, pieces};
-use crate::VALUE_BYTES_MAX;
+use crate::call::VALUE_BYTES_MAX;
 use crate::object::EMBEDDED_BYTES_MAX;
 use quorate_base::ids::Millis;
 use quorate_store::pages::PagedItem;

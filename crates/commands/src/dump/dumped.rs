@@ -11,7 +11,7 @@ use super::read_stream::{StreamLayout, read_stream};
 use super::stream::DumpedStream;
 use super::strings::Strings;
 use super::{RESTORED_BYTES_MAX, code, foreign};
-use crate::VALUE_BYTES_MAX;
+use crate::call::VALUE_BYTES_MAX;
 use quorate_store::fields::EXPIRY_MAX;
 
 /// The size in bytes by which one element may make a part exceed its size.

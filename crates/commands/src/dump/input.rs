@@ -10,6 +10,7 @@ use super::payload::{
     COMPRESSED, INTEGER_8, INTEGER_16, INTEGER_32, LENGTH_14, LENGTH_32, LENGTH_64,
 };
 use super::{BAD_FOOTER, RESTORED_BYTES_MAX};
+use crate::error::CommandResult;
 use std::borrow::Cow;
 use std::io::{self, BufRead};
 
@@ -74,7 +75,7 @@ pub(super) struct PayloadReader<'a> {
 
 impl<'a> PayloadReader<'a> {
     /// Validates a payload's footer and returns a reader for its body.
-    pub(super) fn open(payload: &'a [u8]) -> Result<PayloadReader<'a>, &'static str> {
+    pub(super) fn open(payload: &'a [u8]) -> CommandResult<PayloadReader<'a>> {
         let (summed, crc) = payload.split_last_chunk::<8>().ok_or(BAD_FOOTER)?;
         let reader = PayloadReader::unchecked(payload).ok_or(BAD_FOOTER)?;
         let is_known = matches!(reader.version, 0..=REDIS_VERSION_MAX | VALKEY_VERSION);

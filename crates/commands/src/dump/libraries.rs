@@ -4,6 +4,7 @@ use super::BAD_DATA;
 use super::input::PayloadReader;
 use super::opcode::LIBRARY;
 use super::payload::{PayloadWriter, VERSION, sealed};
+use crate::error::CommandResult;
 
 /// The minimum size in bytes that a library counts towards the size limit. A valid library has at
 /// least a name and one function.
@@ -27,11 +28,11 @@ pub fn write_libraries<'a>(mut texts: impl Iterator<Item = &'a [u8]>) -> Vec<u8>
 ///
 /// Returns the error message for the client if the payload is corrupt, or if the sources exceed
 /// `bytes_max` bytes in total.
-pub fn read_libraries(payload: &[u8], mut bytes_max: usize) -> Result<Vec<Vec<u8>>, &'static str> {
+pub fn read_libraries(payload: &[u8], mut bytes_max: usize) -> CommandResult<Vec<Vec<u8>>> {
     let (mut payload, mut texts) = (PayloadReader::open(payload)?, Vec::new());
     while let Some(code) = payload.byte() {
         if code != LIBRARY {
-            return Err("ERR given type is not a function");
+            return Err("ERR given type is not a function".into());
         }
         let text = payload.string(usize::MAX).ok_or(BAD_DATA)?;
         let bytes = text.len().max(LIBRARY_BYTES_MIN);

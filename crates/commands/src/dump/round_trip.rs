@@ -6,9 +6,10 @@
 
 use super::backup::{Command, Commands, commands};
 use super::{BAD_DATA, ENCODED, payload, pieces, sealed};
+use crate::Redis;
 use crate::argv::ArgvBuf;
+use crate::call::VALUE_BYTES_MAX;
 use crate::spec::{self, BLOCKING, CommandGroup};
-use crate::{Redis, VALUE_BYTES_MAX};
 use proptest::prelude::*;
 use quorate_base::ids::{Millis, NodeId, PartitionId, ReplicaId, TABLES, TableIndex};
 use quorate_batch::machine::StateMachine;

@@ -4,17 +4,17 @@
 //! table. The difference between the old and the new value is then applied to the record's
 //! *pieces*: its members, fields and counter contributions.
 
-use super::super::Call;
-use super::super::spec::{Data, Spec};
 use super::{held, write};
+use crate::call::Call;
+use crate::error::CommandResult;
 use crate::reply::Reply;
+use crate::spec::{Data, Spec};
 use quorate_base::ids::Millis;
 use quorate_store::eventual::crdt::{ExpiringValue, MergeIntent, MergedValue, PIECES_MAX};
 use quorate_store::eventual::record::Record;
 use quorate_store::eventual::replica::EventualReplica;
 use quorate_store::tables::{Access, Expires, KeyRef, Tables};
 use quorate_store::value::ValueType;
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 /// The single-key commands that CRDT tables support in addition to the ordinary ones.
@@ -63,7 +63,7 @@ pub(super) fn run(
     call: &mut Call<'_>,
     keys: &BTreeSet<usize>,
     copy: &mut EventualReplica,
-) -> Result<(), Cow<'static, str>> {
+) -> CommandResult {
     let (now, hasher) = (call.now, call.tables.hasher());
     copy.scratch_tables.begin(now, Access::Write);
     let mut before: Vec<(KeyRef<'_>, Record, Option<ExpiringValue>)> = Vec::new();
@@ -80,7 +80,7 @@ pub(super) fn run(
     let reply = Reply::new(&mut answer, call.reply.resp3());
     let mut inner =
         Call { args, table, hash, partition, now, tables: &mut copy.scratch_tables, reply };
-    (data.run)(&mut inner);
+    inner.run(data.run);
     let writes = spec.access() == Access::Write && answer.first() != Some(&b'-');
     let intent = intent(spec, call);
     let mut changed = Vec::new();

@@ -1,6 +1,7 @@
 //! Builds the operations that the replicas of eventual tables send to each other, and parses their
 //! replies.
 
+use crate::codes;
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::{Batch, OpCode, OpHead, OpResult, Replies};
 use quorate_store::eventual::context::Context;
@@ -11,13 +12,6 @@ use quorate_store::tables::KeyRef;
 use std::ops::Range;
 use std::sync::Arc;
 
-const MERGE: OpCode = OpCode(453);
-const LEAVES: OpCode = OpCode(455);
-const KEYS_BELOW: OpCode = OpCode(456);
-const HELD: OpCode = OpCode(457);
-const COLLECT: OpCode = OpCode(460);
-const SUMMARY: OpCode = OpCode(461);
-
 /// Appends the operation that merges `record` into the replica `to`.
 pub fn push_merge(
     batch: &mut Batch,
@@ -26,7 +20,7 @@ pub fn push_merge(
     record: &[u8],
     envelope: &[u8],
 ) {
-    batch.push(head(MERGE, to, Some(key)), [key.name, record, envelope]);
+    batch.push(head(codes::MERGE, to, Some(key)), [key.name, record, envelope]);
 }
 
 /// Appends the operations of one replication message: records to merge, keys to collect, and a
@@ -43,10 +37,10 @@ pub fn push_all(
         push_merge(batch, to, key, record, &envelope);
     }
     for (key, horizon) in collected.iter() {
-        batch.push(head(COLLECT, to, Some(key)), [key.name, horizon]);
+        batch.push(head(codes::COLLECT, to, Some(key)), [key.name, horizon]);
     }
     if let Some(summary) = summary {
-        batch.push(head(SUMMARY, to, None), [summary, &envelope[..]]);
+        batch.push(head(codes::SUMMARY, to, None), [summary, &envelope[..]]);
     }
 }
 
@@ -73,18 +67,18 @@ pub fn string(part: OpResult<'_>) -> Option<&[u8]> {
 /// Returns the anti-entropy request for a replica's hash tree leaves. The replica omits the leaves
 /// if they have this `digest`, because they then match the sender's.
 pub fn leaves(to: PartitionId, digest: [u8; 8]) -> Batch {
-    single(head(LEAVES, to, None), &digest)
+    single(head(codes::LEAVES, to, None), &digest)
 }
 
 /// Returns the anti-entropy request for a replica's keys below a hash tree node, which locates the
 /// keys on which two replicas differ.
 pub fn keys_below(to: PartitionId, node: u64) -> Batch {
-    single(head(KEYS_BELOW, to, None), node.to_string().as_bytes())
+    single(head(codes::KEYS_BELOW, to, None), node.to_string().as_bytes())
 }
 
 /// Returns the quorum read request for a replica's [`RemoteRecord`] of a key.
 pub fn held(to: PartitionId, key: KeyRef<'_>) -> Batch {
-    single(head(HELD, to, Some(key)), key.name)
+    single(head(codes::HELD, to, Some(key)), key.name)
 }
 
 /// A replica's reply to a quorum read.

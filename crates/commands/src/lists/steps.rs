@@ -2,23 +2,15 @@
 //! that may be popped, instead of whole lists.
 
 use super::{MultiPop, list_end};
-use crate::plan::MALFORMED_REPLY;
+use crate::codes;
+use crate::error::MALFORMED_REPLY;
 use crate::reply::Reply;
-use crate::spec::{EmitFollowUp, EmitQuery};
-use crate::spec::{Steps, counted_keys};
+use crate::spec::{EmitFollowUp, EmitQuery, Steps, counted_keys};
 use quorate_batch::machine::Answered;
 use quorate_batch::{Args, OpCode};
 use quorate_store::list::ListEnd;
 use quorate_store::number::parse_int;
 use std::collections::BTreeMap;
-
-const LLEN: OpCode = OpCode(150);
-const LPUSH: OpCode = OpCode(151);
-const RPUSH: OpCode = OpCode(152);
-const LPOP: OpCode = OpCode(153);
-const RPOP: OpCode = OpCode(154);
-const LRANGE: OpCode = OpCode(157);
-const LINDEX: OpCode = OpCode(158);
 
 /// The maximum `COUNT` for which `LMPOP` reads that many elements from every list. For a larger
 /// count, the whole lists are sent to the coordinator.
@@ -60,14 +52,14 @@ pub(crate) const POP_FIRST_BLOCKING: Steps =
 /// non-empty one.
 pub(crate) const TAKE_FIRST: Steps = Steps {
     query: |args, emit| query_each(args, b"0", emit),
-    conclude: |args, answers, reply, follows| take_one(args, LPOP, answers, reply, follows),
+    conclude: |args, answers, reply, follows| take_one(args, codes::LPOP, answers, reply, follows),
 };
 
 /// The cross-partition form of `BRPOP`: reads the tail of each list, then pops from the first
 /// non-empty one.
 pub(crate) const TAKE_LAST: Steps = Steps {
     query: |args, emit| query_each(args, b"-1", emit),
-    conclude: |args, answers, reply, follows| take_one(args, RPOP, answers, reply, follows),
+    conclude: |args, answers, reply, follows| take_one(args, codes::RPOP, answers, reply, follows),
 };
 
 /// Queries each list for the elements that a pop would remove. `AT` is the index of `numkeys`.
@@ -83,7 +75,7 @@ fn query_ranges<const AT: usize>(args: Args<'_>, emit: &mut EmitQuery<'_>) {
     };
     let places = [first, last].map(|place| place.to_string());
     for key in counted_keys(args, AT).map(|at| args.get(at)) {
-        emit(key, LRANGE, &[key, places[0].as_bytes(), places[1].as_bytes()]);
+        emit(key, codes::LRANGE, &[key, places[0].as_bytes(), places[1].as_bytes()]);
     }
 }
 
@@ -94,16 +86,16 @@ fn pop_first<const AT: usize>(
     follows: &mut EmitFollowUp<'_>,
 ) {
     let Ok(MultiPop { end, .. }) = MultiPop::parse(args, AT) else {
-        return reply.error(MALFORMED_REPLY);
+        return reply.error(&MALFORMED_REPLY);
     };
     let places = indexes_by_key(answers);
     for key in counted_keys(args, AT).map(|at| args.get(at)) {
-        let Some(&place) = places.get(key) else { return reply.error(MALFORMED_REPLY) };
+        let Some(&place) = places.get(key) else { return reply.error(&MALFORMED_REPLY) };
         let result = answers[place].reply;
         if result.starts_with(b"-") {
             return reply.raw(result);
         }
-        let Some(mut elements) = elements(result) else { return reply.error(MALFORMED_REPLY) };
+        let Some(mut elements) = elements(result) else { return reply.error(&MALFORMED_REPLY) };
         if elements.is_empty() {
             continue;
         }
@@ -122,7 +114,9 @@ fn pop_first<const AT: usize>(
 
 /// Queries each list for its element at index `place`. The last argument is the timeout, not a key.
 fn query_each(args: Args<'_>, place: &[u8], emit: &mut EmitQuery<'_>) {
-    args.iter().take(args.len().saturating_sub(1)).for_each(|key| emit(key, LINDEX, &[key, place]));
+    args.iter()
+        .take(args.len().saturating_sub(1))
+        .for_each(|key| emit(key, codes::LINDEX, &[key, place]));
 }
 
 /// Pops the queried element from the first non-empty list, and replies with the key and the
@@ -136,7 +130,7 @@ fn take_one(
 ) {
     let places = indexes_by_key(answers);
     for key in args.iter().take(args.len().saturating_sub(1)) {
-        let Some(&place) = places.get(key) else { return reply.error(MALFORMED_REPLY) };
+        let Some(&place) = places.get(key) else { return reply.error(&MALFORMED_REPLY) };
         let result = answers[place].reply;
         if result.starts_with(b"-") {
             return reply.raw(result);
@@ -154,12 +148,12 @@ fn take_one(
 /// Queries the source for the element to move, and checks the destination's type with `LLEN`.
 fn query_move([from, to]: [&[u8]; 2], end: ListEnd, emit: &mut EmitQuery<'_>) {
     let place: &[u8] = if end == ListEnd::Front { b"0" } else { b"-1" };
-    emit(from, LINDEX, &[from, place]);
-    emit(to, LLEN, &[to]);
+    emit(from, codes::LINDEX, &[from, place]);
+    emit(to, codes::LLEN, &[to]);
 }
 
 fn pops(end: ListEnd) -> OpCode {
-    if end == ListEnd::Front { LPOP } else { RPOP }
+    if end == ListEnd::Front { codes::LPOP } else { codes::RPOP }
 }
 
 /// Maps each key to the index of its first query result. The results are ordered by partition, not
@@ -181,7 +175,7 @@ fn move_one(
 ) {
     let places = indexes_by_key(answers);
     let (Some(&taken), Some(&put)) = (places.get(from), places.get(to)) else {
-        return reply.error(MALFORMED_REPLY);
+        return reply.error(&MALFORMED_REPLY);
     };
     let (result, length) = (answers[taken].reply, answers[put].reply);
     match element(result) {
@@ -190,7 +184,7 @@ fn move_one(
         // The destination has the wrong type, so nothing is popped.
         Some(_) if length.starts_with(b"-") => reply.raw(length),
         Some((element, _)) => {
-            let pushes = if other == ListEnd::Front { LPUSH } else { RPUSH };
+            let pushes = if other == ListEnd::Front { codes::LPUSH } else { codes::RPUSH };
             follows(taken, pops(end), &[from]);
             follows(put, pushes, &[to, element]);
             reply.raw(result);

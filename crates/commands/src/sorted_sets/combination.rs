@@ -2,8 +2,10 @@
 //! with a score of 1 for each member.
 
 use super::reply_members;
+use crate::call::Call;
+use crate::double;
+use crate::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
 use crate::sets::Subtraction;
-use crate::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, double};
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::set::SetRef;
@@ -132,7 +134,7 @@ impl CombineRequest {
         name: &str,
         how: ZsetOperation,
         outcome: CombineOutput,
-    ) -> Result<CombineRequest, CommandError> {
+    ) -> CommandResult<CombineRequest> {
         let args = call.args;
         let at = usize::from(outcome == CombineOutput::Stored);
         let number = parse_int(args.get(at)).ok_or(NOT_AN_INTEGER)?;
@@ -181,7 +183,7 @@ impl CombineRequest {
                         () if is(b"min") => Aggregate::Min,
                         () if is(b"max") => Aggregate::Max,
                         () if is(b"count") && dialect > Dialect::Rdb12 => Aggregate::Count,
-                        () => return Err(SYNTAX.into()),
+                        () => return Err(SYNTAX),
                     };
                 }
                 () if outcome == CombineOutput::Listed && is(b"withscores") => {
@@ -193,7 +195,7 @@ impl CombineRequest {
                         parse_int(args.get(at)).and_then(|limit| usize::try_from(limit).ok());
                     self.limit = limit.ok_or("ERR LIMIT can't be negative")?;
                 }
-                () => return Err(SYNTAX.into()),
+                () => return Err(SYNTAX),
             }
             at += 1;
         }
@@ -201,7 +203,7 @@ impl CombineRequest {
     }
 
     /// Returns the members of the result with their scores, in sorted order.
-    fn combine(mut self, call: &mut Call<'_>) -> Result<Vec<(Vec<u8>, f64)>, CommandError> {
+    fn combine(mut self, call: &mut Call<'_>) -> CommandResult<Vec<(Vec<u8>, f64)>> {
         if self.how != ZsetOperation::Difference {
             // Start from the smallest input, which bounds the cost of an intersection. The order
             // also affects the rounding of summed scores.
@@ -232,7 +234,7 @@ impl CombineRequest {
 
     /// Returns the members of the first input that are in all other inputs (intersection) or in
     /// none of them (difference).
-    fn filter_first(&self, call: &mut Call<'_>) -> Result<Vec<(Vec<u8>, f64)>, CommandError> {
+    fn filter_first(&self, call: &mut Call<'_>) -> CommandResult<Vec<(Vec<u8>, f64)>> {
         let mut members = Vec::new();
         let Some((first, others)) = self.parts.split_first() else { return Ok(members) };
         ScoredSource::of(call, first.index)?.for_each(|member, score| {

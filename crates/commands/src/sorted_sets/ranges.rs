@@ -1,7 +1,9 @@
 //! Range commands on sorted sets: by rank, by score and by member (lexicographic).
 
 use super::reply_members;
-use crate::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, double};
+use crate::call::Call;
+use crate::double;
+use crate::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::sorted_set::SortedSetRef;
@@ -55,7 +57,7 @@ fn score_bound(arg: &[u8]) -> Option<Bound<f64>> {
 
 impl<'a> ZsetRange<'a> {
     /// Parses a range from its lower and upper bounds.
-    fn read(kind: RangeKind, min: &'a [u8], max: &'a [u8]) -> Result<ZsetRange<'a>, CommandError> {
+    fn read(kind: RangeKind, min: &'a [u8], max: &'a [u8]) -> CommandResult<ZsetRange<'a>> {
         let both = match kind {
             RangeKind::Rank => {
                 let ranks = parse_int(min).zip(parse_int(max));
@@ -128,7 +130,7 @@ impl<'a> RangeQuery<'a> {
         first: usize,
         known: Option<(RangeKind, bool)>,
         stores: bool,
-    ) -> Result<RangeQuery<'a>, CommandError> {
+    ) -> CommandResult<RangeQuery<'a>> {
         let (mut kind, mut reverse) =
             known.map_or((None, None), |(kind, reverse)| (Some(kind), Some(reverse)));
         let (mut offset, mut limit, mut with_scores) = (0, -1, false);
@@ -145,7 +147,7 @@ impl<'a> RangeQuery<'a> {
                 () if reverse.is_none() && is(b"rev") => reverse = Some(true),
                 () if kind.is_none() && is(b"bylex") => kind = Some(RangeKind::Member),
                 () if kind.is_none() && is(b"byscore") => kind = Some(RangeKind::Score),
-                () => return Err(SYNTAX.into()),
+                () => return Err(SYNTAX),
             }
             at += 1;
         }

@@ -2,27 +2,18 @@
 //! affected members, instead of whole sets.
 
 use super::{PopOptions, ScoreEnd};
-use crate::double;
+use crate::call::Call;
+use crate::error::{CommandResult, MALFORMED_REPLY};
 use crate::lists::steps::{element, indexes_by_key};
-use crate::plan::MALFORMED_REPLY;
 use crate::spec::{CommandGroup, DENYOOM, Doc, KEY, Spec, Split, Steps, WRITE, counted_keys, data};
-use crate::{Call, CommandResult, fallible};
-use quorate_batch::OpCode;
+use crate::{codes, double};
 use quorate_batch::machine::Answered;
 use quorate_store::number::parse_int;
-
-const DEL: OpCode = OpCode(40);
-const EXISTS: OpCode = OpCode(41);
-const FILL: OpCode = OpCode(262);
-const ZRANGE: OpCode = OpCode(240);
-const ZREVRANGE: OpCode = OpCode(241);
-const ZPOPMIN: OpCode = OpCode(250);
-const ZPOPMAX: OpCode = OpCode(251);
 
 /// Internal operations, which clients cannot call by name.
 #[rustfmt::skip]
 pub(crate) const OPERATIONS: &[Spec] = &[
-    Spec { name: "(fill)", arity: -4, flags: WRITE | DENYOOM, keys: KEY, run: data(262, fallible!(fill), Split::Single),
+    Spec { name: "(fill)", arity: -4, flags: WRITE | DENYOOM, keys: KEY, run: data(codes::FILL, fill, Split::Single),
         doc: Doc { group: CommandGroup::SortedSet, since: "7.0.0", complexity: "O(N*log(N))", summary: "Stores a sorted set at a key, overwriting any value.", syntax: "" } },
 ];
 
@@ -43,7 +34,7 @@ pub(super) const POP_FIRST: Steps = Steps {
         if count > QUERIED_MEMBERS_MAX {
             return;
         }
-        let lists = if end == ScoreEnd::Min { ZRANGE } else { ZREVRANGE };
+        let lists = if end == ScoreEnd::Min { codes::ZRANGE } else { codes::ZREVRANGE };
         let last = (count - 1).to_string();
         for key in counted_keys(args, 0).map(|at| args.get(at)) {
             emit(key, lists, &[key, b"0", last.as_bytes(), b"withscores"]);
@@ -51,20 +42,20 @@ pub(super) const POP_FIRST: Steps = Steps {
     },
     conclude: |args, answers, reply, follows| {
         let Ok(PopOptions { end, .. }) = PopOptions::read(args, 0) else {
-            return reply.error(MALFORMED_REPLY);
+            return reply.error(&MALFORMED_REPLY);
         };
         let places = indexes_by_key(answers);
         for key in counted_keys(args, 0).map(|at| args.get(at)) {
-            let Some(&place) = places.get(key) else { return reply.error(MALFORMED_REPLY) };
+            let Some(&place) = places.get(key) else { return reply.error(&MALFORMED_REPLY) };
             let result = answers[place].reply;
             if result.starts_with(b"-") {
                 return reply.raw(result);
             }
-            let Some(members) = scored(result) else { return reply.error(MALFORMED_REPLY) };
+            let Some(members) = scored(result) else { return reply.error(&MALFORMED_REPLY) };
             if members.is_empty() {
                 continue;
             }
-            let pops = if end == ScoreEnd::Min { ZPOPMIN } else { ZPOPMAX };
+            let pops = if end == ScoreEnd::Min { codes::ZPOPMIN } else { codes::ZPOPMAX };
             follows(place, pops, &[key, members.len().to_string().as_bytes()]);
             reply.array(2);
             reply.bulk(key);
@@ -95,28 +86,28 @@ pub(super) const STORE_RANGE: Steps = Steps {
         }
         let mut args: Vec<&[u8]> = args.iter().skip(1).collect();
         args.push(b"withscores");
-        emit(source, ZRANGE, &args);
-        emit(destination, EXISTS, &[destination]);
+        emit(source, codes::ZRANGE, &args);
+        emit(destination, codes::EXISTS, &[destination]);
     },
     conclude: |args, answers, reply, follows| {
         let (destination, source) = (args.get(0), args.get(1));
-        let is_list = |answer: &&Answered<'_>| answer.op.head.code == ZRANGE;
+        let is_list = |answer: &&Answered<'_>| answer.op.head.code == codes::ZRANGE;
         let (Some(result), Some(place)) = (
             answers.iter().find(is_list).filter(|answer| answer.op.args.get(0) == source),
-            answers.iter().position(|answer| answer.op.head.code == EXISTS),
+            answers.iter().position(|answer| answer.op.head.code == codes::EXISTS),
         ) else {
-            return reply.error(MALFORMED_REPLY);
+            return reply.error(&MALFORMED_REPLY);
         };
         if result.reply.starts_with(b"-") {
             return reply.raw(result.reply);
         }
-        let Some(members) = scored(result.reply) else { return reply.error(MALFORMED_REPLY) };
+        let Some(members) = scored(result.reply) else { return reply.error(&MALFORMED_REPLY) };
         if members.is_empty() {
-            follows(place, DEL, &[destination]);
+            follows(place, codes::DEL, &[destination]);
         } else {
             let mut args = vec![destination];
             members.iter().for_each(|(member, score)| args.extend([score, member]));
-            follows(place, FILL, &args);
+            follows(place, codes::FILL, &args);
         }
         reply.count(members.len());
     },

@@ -2,11 +2,13 @@
 //! acknowledged.
 
 use super::{
-    Call, CommandError, CommandResult, SYNTAX, checked_name, count, integer, no_group,
-    parse_any_id, parse_end, parse_id, parse_ids, parse_start, put_entry, put_id,
+    checked_name, count, integer, no_group, parse_any_id, parse_end, parse_id, parse_ids,
+    parse_start, put_entry, put_id,
 };
 use crate::argv::Argv;
+use crate::call::Call;
 use crate::client::{Client, SessionAction};
+use crate::error::{CommandError, CommandResult, SYNTAX};
 use crate::reply::Reply;
 use crate::stats::NodeStats;
 use quorate_base::ids::Millis;
@@ -15,8 +17,10 @@ use quorate_store::stream::{
 };
 use quorate_store::tables::KeyRef;
 
-const NO_KEY: &str = "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you \
-                      may want to use the MKSTREAM option to create an empty stream automatically.";
+const NO_KEY: CommandError = CommandError::new(
+    &"ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you \
+                      may want to use the MKSTREAM option to create an empty stream automatically.",
+);
 
 /// Returns the key that follows the subcommand.
 pub(super) fn key_of<'a>(call: &Call<'a>) -> KeyRef<'a> {
@@ -43,7 +47,7 @@ pub(super) fn wrong_arguments(container: &str, subcommand: &[u8]) -> CommandErro
 
 /// Parses the options of `XGROUP CREATE` and `SETID`. Returns whether `MKSTREAM` was given, and the
 /// `ENTRIESREAD` value.
-fn options(call: &Call<'_>, creates: bool) -> Result<(bool, Option<u64>), CommandError> {
+fn options(call: &Call<'_>, creates: bool) -> CommandResult<(bool, Option<u64>)> {
     let args = call.args;
     let (mut makes, mut read) = (false, None);
     let mut at = 4;
@@ -79,7 +83,7 @@ pub(super) fn create(call: &mut Call<'_>) -> CommandResult {
     checked_name(call, args.get(2))?;
     call.tables.edit_stream(key, |stream| {
         if stream.get().is_none() && !makes {
-            return Err(NO_KEY.into());
+            return Err(NO_KEY);
         }
         let last = match args.get(3) {
             b"$" => stream.get().map_or(EntryId::MIN, |stream| stream.log().last_id()),
@@ -97,10 +101,7 @@ pub(super) fn create(call: &mut Call<'_>) -> CommandResult {
 }
 
 /// Applies `edit` to the group named in a subcommand's arguments.
-fn edit<R>(
-    call: &mut Call<'_>,
-    edit: impl FnOnce(&mut GroupMut<'_>) -> R,
-) -> Result<R, CommandError> {
+fn edit<R>(call: &mut Call<'_>, edit: impl FnOnce(&mut GroupMut<'_>) -> R) -> CommandResult<R> {
     let (key, name) = (key_of(call), call.args.get(2));
     call.tables.edit_stream(key, |stream| {
         let found = stream.get().ok_or(NO_KEY)?;
@@ -133,7 +134,9 @@ pub(super) fn destroy(call: &mut Call<'_>) -> CommandResult {
     let (key, name) = (key_of(call), call.args.get(2));
     let destroyed = call.tables.edit_stream(key, |stream| {
         let found = stream.get().ok_or(NO_KEY)?.group(name).is_some();
-        Ok::<bool, &str>(found && stream.get_mut().is_some_and(|stream| stream.destroy_group(name)))
+        CommandResult::Ok(
+            found && stream.get_mut().is_some_and(|stream| stream.destroy_group(name)),
+        )
     })??;
     call.reply.int(i64::from(destroyed));
     Ok(())
@@ -239,8 +242,8 @@ impl ClaimOptions {
     }
 }
 
-fn min_idle(arg: &[u8], error: &'static str) -> Result<u64, &'static str> {
-    integer(arg).map(|ms| u64::try_from(ms).unwrap_or(0)).map_err(|_| error)
+fn min_idle(arg: &[u8], error: impl Into<CommandError>) -> CommandResult<u64> {
+    integer(arg).map(|ms| u64::try_from(ms).unwrap_or(0)).map_err(|_| error.into())
 }
 
 pub(super) fn xclaim(call: &mut Call<'_>) -> CommandResult {
@@ -340,7 +343,7 @@ const ATTEMPTS: usize = 10;
 const COUNTS: std::ops::RangeInclusive<usize> = 1..=i64::MAX as usize / 16;
 
 pub(super) fn xautoclaim(call: &mut Call<'_>) -> CommandResult {
-    const COUNT: &str = "ERR COUNT must be > 0";
+    const COUNT: CommandError = CommandError::new(&"ERR COUNT must be > 0");
     let (args, key, now) = (call.args, call.key(), call.now);
     let name = args.get(1);
     let min_idle = min_idle(args.get(3), "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
@@ -360,7 +363,7 @@ pub(super) fn xautoclaim(call: &mut Call<'_>) -> CommandResult {
             options.just_id = true;
             at += 1;
         } else {
-            return Err(SYNTAX.into());
+            return Err(SYNTAX);
         }
     }
     if call.tables.stream(key)?.and_then(|stream| stream.group(name)).is_none() {
@@ -410,13 +413,13 @@ pub(super) fn xpending(call: &mut Call<'_>) -> CommandResult {
         return Ok(());
     }
     if !(5..=8).contains(&args.len()) {
-        return Err(SYNTAX.into());
+        return Err(SYNTAX);
     }
     let (mut first, mut min_idle) = (2, 0);
     if args.get(2).eq_ignore_ascii_case(b"idle") {
         min_idle = u64::try_from(integer(args.get(3))?).unwrap_or(0);
         if args.len() < 7 {
-            return Err(SYNTAX.into());
+            return Err(SYNTAX);
         }
         first = 4;
     }

@@ -1,11 +1,11 @@
 //! `XINFO`: describes a stream, its consumer groups and their consumers.
 
 use super::groups::{key_of, unknown_group, wrong_arguments};
-use super::{
-    Call, CommandResult, NO_SUCH_KEY, all_if_zero, integer, put_entries, put_entry, put_id,
-};
+use super::{NO_SUCH_KEY, all_if_zero, integer, put_entries, put_entry, put_id};
 use crate::argv::Argv;
+use crate::call::Call;
 use crate::client::{Client, SessionAction};
+use crate::error::CommandResult;
 use crate::reply::Reply;
 use crate::stats::NodeStats;
 use quorate_store::stream::{ConsumerRef, EntryId, EntryLog, GroupRef, PendingEntry, Stream, idle};

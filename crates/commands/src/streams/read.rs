@@ -11,11 +11,12 @@
 
 use super::groups::see_consumer;
 use super::{
-    Call, CommandError, CommandResult, all_if_zero, checked_name, count, no_group, parse_id,
+    all_if_zero, checked_name, count, no_group, parse_id, put_entries, put_entry, put_id,
+    put_id_and_fields,
 };
-use super::{put_entries, put_entry, put_id, put_id_and_fields};
-use crate::SYNTAX;
 use crate::argv::Argv;
+use crate::call::Call;
+use crate::error::{CommandResult, SYNTAX};
 use crate::reply::Reply;
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_batch::Args;
@@ -78,7 +79,7 @@ impl<'a> XreadRequest<'a> {
     ///
     /// # Errors
     /// Returns the error reply if the arguments are invalid.
-    pub(crate) fn read(args: impl CommandArgs<'a>, of_group: bool) -> Result<Self, &'static str> {
+    pub(crate) fn read(args: impl CommandArgs<'a>, of_group: bool) -> CommandResult<Self> {
         let mut request = XreadRequest {
             count: usize::MAX,
             block: None,
@@ -113,14 +114,16 @@ impl<'a> XreadRequest<'a> {
                                 "ERR Unbalanced 'xread' list of streams: for each stream key an \
                                       ID, '+', or '$' must be specified."
                             }
-                        });
+                        }
+                        .into());
                     }
                     break;
                 }
                 () if is(b"group") && left >= 2 => {
                     if !of_group {
                         return Err("ERR The GROUP option is only supported by XREADGROUP. You \
-                                    called XREAD instead.");
+                                    called XREAD instead."
+                            .into());
                     }
                     request.group = Some((args.arg(at + 1), args.arg(at + 2)));
                     3
@@ -128,7 +131,8 @@ impl<'a> XreadRequest<'a> {
                 () if is(b"claim") && left >= 1 => {
                     if !of_group {
                         return Err("ERR The CLAIM option is only supported by XREADGROUP. You \
-                                    called XREAD instead.");
+                                    called XREAD instead."
+                            .into());
                     }
                     request.claim = Some(min_idle(args.arg(at + 1))?);
                     2
@@ -136,7 +140,8 @@ impl<'a> XreadRequest<'a> {
                 () if is(b"noack") => {
                     if !of_group {
                         return Err("ERR The NOACK option is only supported by XREADGROUP. You \
-                                    called XREAD instead.");
+                                    called XREAD instead."
+                            .into());
                     }
                     request.noack = true;
                     1
@@ -148,20 +153,20 @@ impl<'a> XreadRequest<'a> {
             return Err(SYNTAX);
         }
         if of_group && request.group.is_none() {
-            return Err("ERR Missing GROUP option for XREADGROUP");
+            return Err("ERR Missing GROUP option for XREADGROUP".into());
         }
         Ok(request)
     }
 }
 
-fn timeout(arg: &[u8]) -> Result<u64, &'static str> {
+fn timeout(arg: &[u8]) -> CommandResult<u64> {
     let ms = parse_int(arg).ok_or("ERR timeout is not an integer or out of range")?;
-    u64::try_from(ms).map_err(|_| "ERR timeout is negative")
+    u64::try_from(ms).map_err(|_| "ERR timeout is negative".into())
 }
 
-fn min_idle(arg: &[u8]) -> Result<u64, &'static str> {
+fn min_idle(arg: &[u8]) -> CommandResult<u64> {
     let ms = parse_int(arg).ok_or("ERR min-idle-time is not an integer or out of range")?;
-    u64::try_from(ms).map_err(|_| "ERR min-idle-time must be a positive integer")
+    u64::try_from(ms).map_err(|_| "ERR min-idle-time must be a positive integer".into())
 }
 
 /// Visits the command's keys. Visits none if the arguments are invalid, and leaves the error to the
@@ -234,9 +239,9 @@ pub(crate) fn has_after(log: &EntryLog, id: EntryId) -> bool {
 }
 
 /// Rejects a timeout whose deadline would overflow, as Redis does.
-fn check_timeout(now: Millis, request: &XreadRequest<'_>) -> Result<(), &'static str> {
+fn check_timeout(now: Millis, request: &XreadRequest<'_>) -> CommandResult {
     let late = |ms: u64| Millis::LATEST.0.saturating_sub(now.0) < ms;
-    if request.block.is_some_and(late) { Err("ERR timeout is out of range") } else { Ok(()) }
+    if request.block.is_some_and(late) { Err("ERR timeout is out of range".into()) } else { Ok(()) }
 }
 
 /// Returns the command's keys, with their hashes.
@@ -263,7 +268,7 @@ pub(super) fn xreadgroup(call: &mut Call<'_>) -> CommandResult {
     let request = XreadRequest::read(call.args, true)?;
     check_timeout(call.now, &request)?;
     call.limit_repeats(request.first..request.first + request.keys)?;
-    let Some((group, consumer)) = request.group else { return Err(SYNTAX.into()) };
+    let Some((group, consumer)) = request.group else { return Err(SYNTAX) };
     checked_name(call, consumer)?;
     let mut streams = Vec::with_capacity(request.keys);
     for key in keys(call, &request) {
@@ -342,7 +347,7 @@ fn read_group(
     from: ReadFrom,
     (group_name, name): (&[u8], &[u8]),
     request: &XreadRequest<'_>,
-) -> Result<bool, CommandError> {
+) -> CommandResult<bool> {
     let (is_redis_7_0, now, reply) = (call.is_redis_7_0(), call.now, &mut call.reply);
     let served = call.tables.edit_stream(key, |stream| {
         let (log, group) = (stream.get()?.log(), stream.get()?.group(group_name)?);

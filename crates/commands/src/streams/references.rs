@@ -4,7 +4,9 @@
 //! group has not read. These commands take a rule for such references. They reply with one
 //! [`IdOutcome`] per ID.
 
-use super::{Call, CommandError, CommandResult, SYNTAX, parse_id};
+use super::parse_id;
+use crate::call::Call;
+use crate::error::{CommandError, CommandResult, SYNTAX};
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::stream::{EntryId, REFERENCE_CHECKS_MAX, Stream};
@@ -44,7 +46,7 @@ enum IdOutcome {
 }
 
 /// Parses the options from index `at`. Returns the rule and the argument indexes of the IDs.
-fn options(args: Args<'_>, mut at: usize) -> Result<(References, Range<usize>), &'static str> {
+fn options(args: Args<'_>, mut at: usize) -> CommandResult<(References, Range<usize>)> {
     let (mut references, mut ids) = (None, None);
     while at < args.len() {
         if let Some(named) = References::named(args.get(at)).filter(|_| references.is_none()) {
@@ -53,7 +55,7 @@ fn options(args: Args<'_>, mut at: usize) -> Result<(References, Range<usize>), 
             let count = parse_int(args.get(at + 1)).filter(|count| *count > 0);
             let count = count.ok_or("ERR Number of IDs must be a positive integer")? as usize;
             if count > args.len() - at - 2 {
-                return Err("ERR The `numids` parameter must match the number of arguments");
+                return Err("ERR The `numids` parameter must match the number of arguments".into());
             }
             (ids, at) = (Some(at + 2..at + 2 + count), at + 2 + count);
         } else {

@@ -2,7 +2,8 @@
 //!
 //! A client that passes a digest need not send a long value back to compare it.
 
-use crate::{Call, CommandResult, WRONG_TYPE, wrong_arity_text};
+use crate::call::Call;
+use crate::error::{CommandResult, WRONG_TYPE, wrong_arity_text};
 
 /// The length of a digest in hexadecimal digits.
 const DIGEST_BYTES: usize = 16;
@@ -31,13 +32,13 @@ impl Comparison {
     }
 
     /// Returns whether the first key passes the test.
-    pub(super) fn check(self, call: &mut Call<'_>, operand: &[u8]) -> Result<bool, &'static str> {
+    pub(super) fn check(self, call: &mut Call<'_>, operand: &[u8]) -> CommandResult<bool> {
         let Some(item) = call.get() else { return Ok(!self.wants_equal) };
         let value = item.value().string().map_err(|_| WRONG_TYPE)?;
         let is_equal = match self.of_digest {
             false => value == operand,
             true if operand.len() != DIGEST_BYTES => {
-                return Err("ERR must be exactly 16 hexadecimal characters");
+                return Err("ERR must be exactly 16 hexadecimal characters".into());
             }
             true => digest_of(value).as_bytes().eq_ignore_ascii_case(operand),
         };

@@ -3,16 +3,16 @@
 //! Across partitions it runs in two steps, so that the old values stay where they are: an `EXISTS`
 //! for each key, and then a `SET` for each key.
 
-use super::{SET, SetOptions, Unit, When, options};
-use crate::keys::EXISTS;
-use crate::plan::{MALFORMED_REPLY, integer};
+use super::{SetOptions, Unit, When, options};
+use crate::call::Call;
+use crate::codes;
+use crate::error::{CommandResult, MALFORMED_REPLY, NOT_AN_INTEGER, SYNTAX};
+use crate::plan::integer;
 use crate::reply::Reply;
-use crate::spec::Steps;
-use crate::spec::{EmitFollowUp, EmitQuery};
-use crate::{Call, CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
+use crate::spec::{EmitFollowUp, EmitQuery, Steps};
 use quorate_base::ids::{Millis, TableIndex};
+use quorate_batch::Args;
 use quorate_batch::machine::Answered;
-use quorate_batch::{Args, OpCode};
 use quorate_store::number::parse_int;
 use quorate_store::tables::Expires;
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    fn read(args: Args<'a>) -> Result<Request<'a>, &'static str> {
+    fn read(args: Args<'a>) -> CommandResult<Request<'a>> {
         let end = end_of_pairs(args)?;
         let options = options(args, end, false)
             .filter(|options| !options.get && !matches!(options.when, When::Passes(..)));
@@ -42,7 +42,7 @@ impl<'a> Request<'a> {
         (1..self.end).step_by(2)
     }
 
-    fn expires(&self, now: Millis) -> Result<Expires, CommandError> {
+    fn expires(&self, now: Millis) -> CommandResult<Expires> {
         let Some((unit, number)) = self.options.expiry else {
             return Ok(if self.options.keep_ttl { Expires::Keep } else { Expires::Never });
         };
@@ -56,10 +56,10 @@ impl<'a> Request<'a> {
     }
 }
 
-fn end_of_pairs(args: Args<'_>) -> Result<usize, &'static str> {
+fn end_of_pairs(args: Args<'_>) -> CommandResult<usize> {
     let keys = parse_int(args.get(0)).filter(|keys| (1..=i64::from(i32::MAX)).contains(keys));
     let end = 1 + 2 * keys.ok_or("ERR invalid numkeys value")? as usize;
-    if end > args.len() { Err("ERR wrong number of key-value pairs") } else { Ok(end) }
+    if end > args.len() { Err("ERR wrong number of key-value pairs".into()) } else { Ok(end) }
 }
 
 /// Visits the keys, or none if `numkeys` is invalid.
@@ -100,7 +100,7 @@ pub(super) fn run(call: &mut Call<'_>) -> CommandResult {
 fn query(args: Args<'_>, emit: &mut EmitQuery<'_>) {
     let Ok(request) = Request::read(args) else { return };
     if request.expires(FAR_FUTURE).is_ok() {
-        request.keys().for_each(|at| emit(args.get(at), OpCode(EXISTS), &[args.get(at)]));
+        request.keys().for_each(|at| emit(args.get(at), codes::EXISTS, &[args.get(at)]));
     }
 }
 
@@ -110,7 +110,7 @@ fn conclude(
     reply: &mut Reply<'_>,
     emit: &mut EmitFollowUp<'_>,
 ) {
-    let Ok(request) = Request::read(args) else { return reply.error(SYNTAX) };
+    let Ok(request) = Request::read(args) else { return reply.error(&SYNTAX) };
     let mut queries = BTreeMap::new();
     for (index, answer) in answers.iter().enumerate() {
         match integer(answer.reply) {
@@ -119,11 +119,11 @@ fn conclude(
             }
             Some(_) => return reply.int(0),
             None if answer.reply.starts_with(b"-") => return reply.raw(answer.reply),
-            None => return reply.error(MALFORMED_REPLY),
+            None => return reply.error(&MALFORMED_REPLY),
         };
     }
     if !request.keys().all(|at| queries.contains_key(args.get(at))) {
-        return reply.error(MALFORMED_REPLY);
+        return reply.error(&MALFORMED_REPLY);
     }
     let mut set: Vec<&[u8]> = vec![b"", b""];
     match request.options.expiry {
@@ -133,7 +133,7 @@ fn conclude(
     }
     for at in request.keys() {
         (set[0], set[1]) = (args.get(at), args.get(at + 1));
-        emit(queries[args.get(at)], OpCode(SET), &set);
+        emit(queries[args.get(at)], codes::SET, &set);
     }
     reply.int(1);
 }

@@ -4,8 +4,8 @@
 //! long, the final states of the written keys are logged instead.
 
 use super::Workspace;
-use crate::effects::{self, EFFECT};
 use crate::plan::RoutingContext;
+use crate::{codes, effects};
 use quorate_batch::OpHead;
 use quorate_store::tables::{Access, KeyRef};
 use std::time::Duration;
@@ -79,7 +79,7 @@ impl Workspace {
         self.changed = None;
         for copy in written() {
             let (KeyRef { table, hash, name }, kind) =
-                (copy.key(&self.names), self.kind.unwrap_or(EFFECT));
+                (copy.key(&self.names), self.kind.unwrap_or(codes::EFFECT));
             let partition = place.slot_map.partition_of_key(table, name);
             let head = OpHead { table, hash, ..OpHead::without_keys(kind, partition) };
             self.scratch.begin(copy.timestamp, Access::Read);

@@ -11,10 +11,9 @@
 //! | Anything else (`RENAME`, `SUNIONSTORE`) | The new states of the changed keys |
 
 use super::{AbortReason, Workspace};
-use crate::Redis;
-use crate::effects::{self, EFFECT};
 use crate::plan::RoutingContext;
 use crate::spec::{self, Data, Spec, Split};
+use crate::{Redis, codes, effects};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_batch::machine::{Answered, StateMachine};
 use quorate_batch::source::KeySource;
@@ -200,7 +199,7 @@ impl Workspace {
             let state = KeyState { events, ..self.scratch.key_state(table, key) };
             let partition = place.slot_map.partition_of_key(table, key);
             let at = (OpHead { partition, table, hash, ..head }, timestamp);
-            effects::push_state(&mut self.effects, self.kind.unwrap_or(EFFECT), at, &state);
+            effects::push_state(&mut self.effects, self.kind.unwrap_or(codes::EFFECT), at, &state);
         }
         Ok(())
     }

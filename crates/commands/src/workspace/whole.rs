@@ -6,12 +6,13 @@
 
 use super::{AbortReason, Workspace};
 use crate::argv::{Argv, ArgvBuf};
-use crate::plan::{MALFORMED_REPLY, RoutingContext, integer};
+use crate::error::{MALFORMED_REPLY, SYNTAX};
+use crate::plan::{RoutingContext, integer};
 use crate::reply::Reply;
-use crate::scan::{self, ClusterScan, bulk, page};
+use crate::scan::{ClusterScan, bulk, page};
 use crate::server::flushes;
 use crate::spec::Spec;
-use crate::{Redis, SYNTAX};
+use crate::{Redis, codes};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::source::{KeyChange, KeySource, TableChanges};
@@ -38,7 +39,7 @@ impl Workspace {
         let Some(code) = spec.data().map(|data| data.code) else { return Ok(()) };
         let (mut reply, all) = (Reply::new(out, place.resp3), place.partitions().iter());
         match spec.name {
-            "flushdb" | "flushall" if !flushes(argv) => reply.error(SYNTAX),
+            "flushdb" | "flushall" if !flushes(argv) => reply.error(&SYNTAX),
             "flushdb" | "flushall" => {
                 self.flush(code, spec.name == "flushall", place, source)?;
                 reply.ok();
@@ -77,7 +78,7 @@ impl Workspace {
                     // The script has deleted every sampled key, so choose from the full key list.
                     let all = place.partitions().iter();
                     picked =
-                        pick(read_partitions(all, OpCode(scan::KEYS), &[b"*"], place, source)?);
+                        pick(read_partitions(all, codes::KEYS, &[b"*"], place, source)?);
                 }
                 reply.bulk_or_nil(picked.as_deref());
             }
@@ -138,7 +139,7 @@ impl Workspace {
         let Some((cursor, found)) = page(&replies) else {
             match Redis::has_failed(&replies) {
                 true => reply.raw(&replies),
-                false => reply.error(MALFORMED_REPLY),
+                false => reply.error(&MALFORMED_REPLY),
             }
             return Ok(());
         };
