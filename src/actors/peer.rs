@@ -373,7 +373,9 @@ impl Peer {
             }
             LinkEffect::Ended { incarnation, dead } => {
                 self.notify_down(Some(incarnation), dead);
-                if dead && !self.link.is_up() {
+                // The kernel resets the connections of a killed process that has unread input, so
+                // the report must not depend on `dead`.
+                if !self.link.is_up() {
                     self.notify_console(LinkChange::Exited);
                 }
             }

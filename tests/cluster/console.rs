@@ -145,6 +145,9 @@ fn console_follows_failures_and_works_without_a_quorum() {
     cluster.resume(2);
     page.wait("overview", "the cluster is healthy again", is_healthy);
 
+    // The paused node has unread input, so its connections are reset instead of closed.
+    cluster.pause(3);
+    page.wait("overview", "node 3 is silent", |view| view["missing"] == json!([3]));
     cluster.kill(3);
     let overview = page.wait("overview", "the cluster is degraded", |view| {
         view["nodes"][2]["state"] == "down" && view["health"]["level"] == "degraded"
