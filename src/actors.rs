@@ -47,6 +47,7 @@
 //! | Module | Role |
 //! | --- | --- |
 //! | [`node`], [`recovery`] | Startup, recovery from disk, and shutdown. |
+//! | [`thread`] | The handle of a thread that runs actors. |
 //! | [`session`] | One task per client connection. |
 //! | [`worker`], [`submission`] | The state and the queue that a thread's Sessions share with its Bucket. |
 //! | [`bucket`] | A worker thread's partitions and their raft groups. |
@@ -87,6 +88,7 @@ pub mod sentinel;
 pub mod session;
 pub mod snapshot_store;
 pub mod submission;
+pub mod thread;
 pub mod users;
 pub mod wal_writer;
 pub mod watchdog;

@@ -9,12 +9,12 @@ use crate::actors::bucket;
 use crate::actors::failpoint::Failpoint;
 use crate::actors::metrics::{self, Metrics};
 use crate::actors::router::Router;
+use crate::actors::thread::Thread;
 use crate::actors::users::UserStore;
 use crate::actors::wal_writer::{self as disk, Stop, WalWriter};
 use crate::metrics::{DiskUsage, Usage};
 use crate::net::credentials::LatestCredentials;
 use actix::Addr;
-use actix_rt::ArbiterHandle;
 use quorate_acl::users::UserMap;
 use quorate_base::ids::{Millis, Now};
 use quorate_cluster::availability::AvailabilityEvent;
@@ -41,23 +41,17 @@ const HAND_OVER_POLL: Duration = Duration::from_millis(5);
 /// The maximum number of unauthenticated connections on the peer port, in addition to one per peer.
 pub const UNAUTHENTICATED_MAX: usize = 16;
 
-/// The assignment of a node's actors to threads.
+/// A node's threads.
 #[derive(Clone, Debug)]
-pub enum ThreadLayout {
-    /// All actors run on the current thread.
-    Single,
-    /// One worker thread per Bucket, and three dedicated threads. The remaining actors run on the
-    /// current thread, which must be the first worker thread.
-    Dedicated {
-        /// The worker threads.
-        buckets: Vec<ArbiterHandle>,
-        /// The thread of the WAL writer.
-        log: ArbiterHandle,
-        /// The thread of the snapshot store.
-        snapshot_store: ArbiterHandle,
-        /// The thread of the watchdog and of the control connections' sockets.
-        control: ArbiterHandle,
-    },
+pub struct ThreadLayout {
+    /// The worker threads, with one Bucket each. The first one also runs the node-wide actors.
+    pub workers: Vec<Thread>,
+    /// The thread of the WAL writer.
+    pub log: Thread,
+    /// The thread of the snapshot store and of occasional file I/O, such as the user store's.
+    pub files: Thread,
+    /// The thread of the watchdog and of the control connections' sockets.
+    pub control: Thread,
 }
 
 /// The process environment of a node: clocks and hooks that tests can replace.
@@ -87,33 +81,6 @@ pub struct NodeSecurity {
     pub declared: UserMap,
     /// The node's certificates and secrets.
     pub credentials: LatestCredentials,
-}
-
-impl ThreadLayout {
-    /// Returns the thread for occasional file I/O, such as the user store's: the snapshot store's
-    /// thread, if there is one.
-    fn for_files(&self) -> ArbiterHandle {
-        match self {
-            ThreadLayout::Single => actix_rt::Arbiter::current(),
-            ThreadLayout::Dedicated { snapshot_store, .. } => snapshot_store.clone(),
-        }
-    }
-
-    /// Returns the thread that runs the watchdog and serves the control connections, or the current
-    /// thread if the node has only one.
-    fn control(&self) -> ArbiterHandle {
-        match self {
-            ThreadLayout::Single => actix_rt::Arbiter::current(),
-            ThreadLayout::Dedicated { control, .. } => control.clone(),
-        }
-    }
-
-    fn count(&self) -> usize {
-        match self {
-            ThreadLayout::Single => 1,
-            ThreadLayout::Dedicated { buckets, .. } => buckets.len(),
-        }
-    }
 }
 
 /// A handle to a running node.

@@ -20,7 +20,7 @@ use quorate_sys::memory::release_free_memory;
 use quorate_wal::directory::PLACEMENT;
 use quorate_wal::reserve;
 use quorate_wal::{
-    Directory, Disk, GroupLog, Identity, Options, ReadOnlyDisk, RealDisk, Records, SegmentLog,
+    Directory, Disk, GroupLog, Identity, NodeDisk, Options, ReadOnlyDisk, Records, SegmentLog,
     Snapshot, SnapshotReader, Snapshots, Torn,
 };
 use std::collections::BTreeMap;
@@ -70,13 +70,13 @@ pub struct RecoveredState {
 pub fn open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<RecoveredState> {
     let dir = config.data_dir(node);
     let found = match try_open(config, node, boot, clock) {
-        Err(error @ Error::DiskFull(_)) if reserve::release(&RealDisk, &dir) => {
+        Err(error @ Error::DiskFull(_)) if reserve::release(&NodeDisk, &dir) => {
             log::warn!(target: "node", "{error}; starting with the reserved disk space");
             try_open(config, node, boot, clock)
         }
         outcome => outcome,
     }?;
-    if let Err(error) = reserve::ensure(&RealDisk, &dir) {
+    if let Err(error) = reserve::ensure(&NodeDisk, &dir) {
         log::warn!(target: "node", "cannot reserve disk space for the next start: {error}");
     }
     release_free_memory();
@@ -87,9 +87,9 @@ fn try_open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<
     let begun = Instant::now();
     let owner = owner(config, node);
     let mut directory =
-        Directory::open(RealDisk, &config.data_dir(node), owner.clone(), &layout(config))?;
+        Directory::open(NodeDisk, &config.data_dir(node), owner.clone(), &layout(config))?;
     let placement = Arc::new(stored_placement(config, node, directory.placement())?);
-    let snapshots = Snapshots::open(RealDisk, &directory.snapshots_dir())?;
+    let snapshots = Snapshots::open(NodeDisk, &directory.snapshots_dir())?;
     let latest = choose_snapshots(config, &snapshots)?;
     let timing = config.replication;
     let options = Options {
@@ -102,7 +102,7 @@ fn try_open(config: &Config, node: NodeId, boot: &str, clock: Millis) -> Result<
         synced: Some(directory.synced_file()),
         ..Options::new(owner)
     };
-    let (mut log, found) = SegmentLog::open(RealDisk, &directory.log_dir(), options)?;
+    let (mut log, found) = SegmentLog::open(NodeDisk, &directory.log_dir(), options)?;
     check_snapshots(&latest, &found.groups, &directory.snapshots_dir())?;
     record_snapshots(&latest, &found.groups, &mut log)?;
     latest.iter().for_each(|(id, snapshot)| log.set_snapshot_size(*id, snapshot.bytes));
@@ -271,7 +271,7 @@ pub fn open_record(
     clock: Millis,
 ) -> Result<(Directory, Incarnation)> {
     let mut directory =
-        Directory::open(RealDisk, &config.data_dir(node), owner(config, node), &layout(config))?;
+        Directory::open(NodeDisk, &config.data_dir(node), owner(config, node), &layout(config))?;
     let incarnation = directory.mark_running(boot, clock, [])?;
     Ok((directory, incarnation))
 }
@@ -283,7 +283,7 @@ pub fn open_record(
 /// The errors of [`open`] that do not require reading the log or the snapshots.
 pub fn check(config: &Config, node: NodeId) -> Result<bool> {
     let path = config.data_dir(node);
-    let found = Directory::inspect(&RealDisk, &path, owner(config, node), &layout(config))?;
+    let found = Directory::inspect(&NodeDisk, &path, owner(config, node), &layout(config))?;
     stored_placement(config, node, found.placement.as_deref())?;
     Ok(found.is_in_use)
 }

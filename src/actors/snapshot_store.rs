@@ -24,7 +24,7 @@ use quorate_store::tables::KeyHasher;
 use quorate_sys::memory;
 use quorate_wal::log::remove_dropped;
 use quorate_wal::snapshot::CHUNK_BYTES_MAX;
-use quorate_wal::{RealDisk, SnapshotWriter, Snapshots};
+use quorate_wal::{NodeDisk, SnapshotWriter, Snapshots};
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -281,7 +281,7 @@ impl Handler<SegmentsCollected> for SnapshotStore {
         self.throttle.is_urgent = collected.is_long;
         if let Some(left) = collected.obsolete {
             // If this fails, the file is removed at the next start.
-            log_error("cannot delete an obsolete log segment", remove_dropped(&RealDisk, &left));
+            log_error("cannot delete an obsolete log segment", remove_dropped(&NodeDisk, &left));
             self.throttle.pause(begun);
         }
     }

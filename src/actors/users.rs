@@ -12,13 +12,13 @@ pub use self::changes::{Change, Reload, Save};
 pub use self::settings::Reconfigure;
 
 use self::changes::{Changes, query_catalog};
+use super::thread::Thread;
 use crate::actors::bucket::SetUsers;
 use crate::actors::console::Occurred;
 use crate::actors::peer::SendPacket;
 use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{Actor, AsyncContext, Context, Handler, Message};
-use actix_rt::ArbiterHandle;
 use futures::future::join_all;
 use quorate_acl::lease::{Freshness, ROUND_MS, UsersGossip, UsersLease};
 use quorate_acl::user::DEFAULT;
@@ -29,7 +29,7 @@ use quorate_commands::catalog::CatalogQuery;
 use quorate_commands::settings::Settings;
 use quorate_config::Config;
 use quorate_console::events::NodeEvent;
-use quorate_wal::private;
+use quorate_wal::{NodeDisk, private};
 use quorate_wire::Packet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,7 @@ pub struct UserStore {
     clock: fn() -> Now,
     router: Option<Arc<Router>>,
     /// The thread on which file I/O runs, so that a hung disk does not block this actor.
-    disk: ArbiterHandle,
+    disk: Thread,
     /// The latest revision known to this node.
     known: Arc<Users>,
     /// The users declared in this node's configuration. `None` once a revision in the catalog
@@ -95,7 +95,7 @@ impl UserStore {
         node: NodeId,
         declared: UserMap,
         clock: fn() -> Now,
-        disk: ArbiterHandle,
+        disk: Thread,
     ) -> Result<UserStore> {
         let known = UserStore::read(&config, node)?;
         let others = config.nodes().iter().map(|other| other.id).filter(|other| *other != node);
@@ -140,7 +140,7 @@ impl UserStore {
     /// When the file is damaged.
     pub fn read(config: &Config, node: NodeId) -> Result<Users> {
         let file = config.data_dir(node).join(FILE);
-        Ok(private::read_checksummed(&file, Users::parse)?.unwrap_or_default())
+        Ok(private::read_checksummed(&NodeDisk, &file, Users::parse)?.unwrap_or_default())
     }
 
     /// Returns the users in force.
@@ -207,7 +207,8 @@ impl UserStore {
         // for mailbox space.
         let applied = join_all(router.buckets.iter().map(|bucket| bucket.send(SetUsers(None))));
         let (file, users) = (self.config.data_dir(self.node).join(FILE), self.known.clone());
-        let written = self.on_disk(move || private::write_checksummed(&file, &users.text().0));
+        let written =
+            self.on_disk(move || private::write_checksummed(&NodeDisk, &file, &users.text().0));
         ctx.spawn(futures::future::join(applied, written).into_actor(self).map(
             move |(_, written), store, ctx| {
                 store.is_installing = false;
@@ -227,7 +228,7 @@ impl UserStore {
         work: W,
     ) -> impl Future<Output = Result<T>> + use<T, W> {
         let (sender, receiver) = oneshot::channel();
-        self.disk.spawn_fn(move || drop(sender.send(work())));
+        self.disk.execute(move || drop(sender.send(work())));
         async {
             receiver.await.unwrap_or_else(|_| Err(Error::Directory("the node is stopping".into())))
         }

@@ -750,18 +750,18 @@ impl WalHandle {
 mod tests {
     use super::*;
     use quorate_base::ids::Millis;
-    use quorate_wal::{Identity, Options, RealDisk};
+    use quorate_wal::{Identity, NodeDisk, Options};
 
     #[test]
     fn nothing_is_written_or_acknowledged_once_the_directory_is_clean() {
         let dir = tempfile::tempdir().expect("a directory");
         let owner = Identity { cluster: "test".into(), node: NodeId(1) };
         let mut directory =
-            Directory::open(RealDisk, &dir.path().join("node-1"), owner.clone(), &[])
+            Directory::open(NodeDisk, &dir.path().join("node-1"), owner.clone(), &[])
                 .expect("a directory");
         let options =
             Options { segment_bytes: 1 << 20, step_bytes: 1 << 20, ..Options::new(owner) };
-        let (log, _) = SegmentLog::open(RealDisk, &directory.log_dir(), options).expect("a log");
+        let (log, _) = SegmentLog::open(NodeDisk, &directory.log_dir(), options).expect("a log");
         directory.mark_running("boot", Millis(1), []).expect("marked");
         let stop: Stop = |reason| panic!("{reason}");
         let mut log = WalWriter::new(log, directory, Arc::default(), stop, Failpoint::default());

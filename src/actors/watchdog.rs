@@ -5,13 +5,12 @@
 
 use crate::actors::bucket::DiskBusy;
 use crate::actors::router::Router;
+use crate::actors::thread::Thread;
 use crate::actors::wal_writer::Stop;
 use crate::metrics::LogCounts;
-use actix_rt::ArbiterHandle;
 use quorate_base::ids::Now;
 use quorate_cluster::link::BusyTimestamp;
 use quorate_cluster::watchdog::{BusyCause, ThreadSample, Watchdog};
-use quorate_sys::clock::ThreadClock;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -26,11 +25,10 @@ const SLOW_DISK_LOGGED: Duration = Duration::from_secs(60);
 
 /// A thread that is sampled.
 struct Monitored {
-    arbiter: ArbiterHandle,
-    /// The pending probe: a task on the sampled thread that returns its CPU clock. The thread
-    /// counts as stalled while the probe is unanswered.
-    probe: Option<oneshot::Receiver<ThreadClock>>,
-    clock: Option<ThreadClock>,
+    thread: Thread,
+    /// The pending probe: a task on the sampled thread. The thread counts as stalled until the task
+    /// has run.
+    probe: Option<oneshot::Receiver<()>>,
     /// The thread's CPU time at the last sample, in ms. Its growth distinguishes a stalled thread
     /// that is running from one that is blocked.
     cpu_ms: Option<u64>,
@@ -38,9 +36,8 @@ struct Monitored {
 }
 
 impl Monitored {
-    fn new(arbiter: ArbiterHandle) -> Monitored {
-        let mut thread =
-            Monitored { arbiter, probe: None, clock: None, cpu_ms: None, stalled_ms: 0 };
+    fn new(thread: Thread) -> Monitored {
+        let mut thread = Monitored { cpu_ms: thread.cpu_ms(), thread, probe: None, stalled_ms: 0 };
         thread.send_probe();
         thread
     }
@@ -51,18 +48,16 @@ impl Monitored {
         }
         let (answer, probe) = oneshot::channel();
         self.probe = Some(probe);
-        self.arbiter.spawn(async move {
+        self.thread.spawn(async move || {
             // The task resumes after the thread has polled its sockets and timers.
             tokio::task::yield_now().await;
-            let _ = answer.send(ThreadClock::current());
+            let _ = answer.send(());
         });
     }
 
     fn sample(&mut self, period_ms: u64) -> ThreadSample {
-        if let Some(Ok(clock)) = self.probe.as_mut().map(oneshot::Receiver::try_recv) {
-            (self.probe, self.clock) = (None, Some(clock));
-        }
-        let before = std::mem::replace(&mut self.cpu_ms, self.clock.and_then(ThreadClock::ms));
+        self.probe.take_if(|probe| probe.try_recv().is_ok());
+        let before = std::mem::replace(&mut self.cpu_ms, self.thread.cpu_ms());
         self.stalled_ms = if self.probe.is_some() { self.stalled_ms + period_ms } else { 0 };
         match self.probe {
             None => ThreadSample::Responsive,
@@ -76,8 +71,8 @@ impl Monitored {
 /// period while the node is busy, and calls `stop` if a worker or the log stays blocked.
 pub async fn run(
     router: Arc<Router>,
-    workers: Vec<ArbiterHandle>,
-    log: ArbiterHandle,
+    workers: Vec<Thread>,
+    log: Thread,
     log_counts: Arc<LogCounts>,
     election_timeout: Duration,
     busy: watch::Sender<BusyTimestamp>,

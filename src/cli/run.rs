@@ -4,10 +4,11 @@
 use super::reload::{Reloads, Reread};
 use super::{VERSION, descriptors, failpoint, protection, supervisor};
 use crate::actors::node::{Node, NodeEnv, NodeSecurity, ThreadLayout, start};
+use crate::actors::thread::{Executor, Thread};
 use crate::actors::users::UserStore;
 use crate::metrics::{DiskUsage, Usage};
 use actix::Addr;
-use actix_rt::{Arbiter, System};
+use actix_rt::{Arbiter, ArbiterHandle, System};
 use futures::future::join_all;
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{Millis, NodeId};
@@ -15,7 +16,7 @@ use quorate_commands::node_query::ShutdownMode;
 use quorate_commands::settings::Settings;
 use quorate_config::{Config, Service};
 use quorate_logging::Format;
-use quorate_sys::clock::{clocks, wall_clock};
+use quorate_sys::clock::{ThreadClock, clocks, wall_clock};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -106,14 +107,12 @@ pub(crate) fn run(
         let (shutdown, requests) = mpsc::channel(1);
         let mut stopping = std::pin::pin!(stop_signal(requests)?);
         let hangups = reloads.as_ref().map(|_| listen(SignalKind::hangup())).transpose()?;
-        let mut arbiters = Vec::new();
         let mut running = Vec::new();
         let others_keep_running = nodes.len() < config.nodes().len();
         let served = async {
             for (&id, protection) in nodes.iter().zip(protections) {
                 let (config, shutdown) = (config.clone(), shutdown.clone());
-                running
-                    .push(launch(config, id, protection, shutdown, started, &mut arbiters).await?);
+                running.push(launch(config, id, protection, shutdown, started).await?);
             }
             Ok(())
         };
@@ -246,6 +245,35 @@ impl Running {
     }
 }
 
+/// An operating system thread that runs an actix arbiter until the process exits.
+#[derive(Debug)]
+struct ArbiterThread {
+    arbiter: ArbiterHandle,
+    clock: ThreadClock,
+}
+
+impl ArbiterThread {
+    /// Starts a thread of node `id`. Returns `None` if the thread has exited.
+    async fn spawn(id: NodeId) -> Option<Thread> {
+        let (arbiter, (sender, clock)) = (Arbiter::new().handle(), oneshot::channel());
+        arbiter.spawn_fn(move || {
+            quorate_logging::set_node(id);
+            let _ = sender.send(ThreadClock::current());
+        });
+        Some(Thread::new(ArbiterThread { arbiter, clock: clock.await.ok()? }))
+    }
+}
+
+impl Executor for ArbiterThread {
+    fn execute(&self, job: Box<dyn FnOnce() + Send>) {
+        self.arbiter.spawn_fn(job);
+    }
+
+    fn cpu_ms(&self) -> Option<u64> {
+        self.clock.ms()
+    }
+}
+
 /// Starts a node on its own threads.
 async fn launch(
     config: Arc<Config>,
@@ -253,18 +281,16 @@ async fn launch(
     protection: NodeSecurity,
     shutdown: mpsc::Sender<ShutdownMode>,
     started: Millis,
-    arbiters: &mut Vec<Arbiter>,
 ) -> Result<Running> {
-    let own: Vec<Arbiter> = (0..config.threads).map(|_| Arbiter::new()).collect();
-    let handles: Vec<_> = own.iter().map(Arbiter::handle).collect();
-    for handle in &handles {
-        handle.spawn_fn(move || quorate_logging::set_node(id));
+    let lost = || Error::Io("starting a node".into(), std::io::Error::other("its thread exited"));
+    let thread = async || ArbiterThread::spawn(id).await.ok_or_else(lost);
+    let mut workers = Vec::new();
+    for _ in 0..config.threads {
+        workers.push(thread().await?);
     }
-    let apart = [Arbiter::new(), Arbiter::new(), Arbiter::new()];
-    let [log, snapshot_store, control] = apart.each_ref().map(Arbiter::handle);
-    for handle in [&log, &snapshot_store, &control] {
-        handle.spawn_fn(move || quorate_logging::set_node(id));
-    }
+    let first = workers.first().ok_or_else(lost)?.clone();
+    let (log, files, control) = (thread().await?, thread().await?, thread().await?);
+    let on = ThreadLayout { workers, log, files, control };
     let env = NodeEnv {
         clock: clocks,
         usage,
@@ -277,10 +303,7 @@ async fn launch(
     let (started_sender, begun) = oneshot::channel();
     let (stop, stop_signal) = oneshot::channel();
     let (stopped_sender, stopped) = oneshot::channel();
-    let on = ThreadLayout::Dedicated { buckets: handles.clone(), log, snapshot_store, control };
-    let lost = || Error::Io("starting a node".into(), std::io::Error::other("its thread exited"));
-    let Some(first) = handles.first() else { return Err(lost()) };
-    first.spawn(async move {
+    first.spawn(async move || {
         let mut node: Node = match start(config, id, on, env, protection, shutdown).await {
             Ok(node) => node,
             Err(error) => {
@@ -296,8 +319,6 @@ async fn launch(
         node.stop(others_keep_running).await;
         let _ = stopped_sender.send(());
     });
-    arbiters.extend(own);
-    arbiters.extend(apart);
     let (formed, user_store) = begun.await.map_err(|_| lost())??;
     Ok(Running { id, formed, user_store, stop, stopped })
 }

@@ -2,7 +2,6 @@
 //! packet between two nodes.
 
 use super::listen::TcpStream;
-use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use quorate_acl::password::PasswordHash;
 use quorate_base::ids::NodeId;
 use quorate_cluster::challenge::{Challenge, ChallengeSide, ClusterSecret};
@@ -41,8 +40,7 @@ pub type LatestCredentials = watch::Receiver<Arc<Credentials>>;
 /// Fails if the operating system's random source is unavailable.
 pub fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
-    SystemRandom::new()
-        .fill(&mut bytes)
+    getrandom::fill(&mut bytes)
         .map_err(|_| io::Error::other("the system random number generator failed"))?;
     Ok(bytes)
 }

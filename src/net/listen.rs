@@ -6,32 +6,8 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Shutdown};
 use tokio::net::TcpSocket;
 
-pub use std::net::{SocketAddr, TcpStream as LooseStream};
-pub use tokio::net::{TcpListener, TcpStream};
-
-/// The length of the accept queue. The usual 128 overflows when a few hundred clients connect at
-/// once, and each dropped connection then stalls for a full retransmission timeout.
-pub(super) const BACKLOG: u32 = 4096;
-
-/// Listens on `host:port`.
-///
-/// # Errors
-/// Fails if `host` does not resolve to a local address, or if the port is in use.
-pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
-    let bind = |address: SocketAddr| {
-        let socket = match address {
-            SocketAddr::V4(_) => TcpSocket::new_v4()?,
-            SocketAddr::V6(_) => TcpSocket::new_v6()?,
-        };
-        // Let a restarted node bind while its old connections are still in TIME_WAIT.
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
-        socket.listen(BACKLOG)
-    };
-    let mut addresses = tokio::net::lookup_host((host, port)).await?;
-    let no_host = || io::Error::new(io::ErrorKind::NotFound, "no such host");
-    bind(addresses.next().ok_or_else(no_host)?)
-}
+pub use quorate_transport::socket::{LooseStream, TcpListener, TcpStream, listen};
+pub use std::net::SocketAddr;
 
 /// A listening socket.
 #[derive(Debug)]

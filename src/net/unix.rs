@@ -4,12 +4,13 @@
 //! system calls for both families, so a Session needs no second stream type. Only the addresses and
 //! the TCP options are unavailable.
 
+use quorate_transport::socket::{BACKLOG, TcpStream};
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use tokio::net::{TcpStream, UnixListener, UnixSocket, UnixStream};
+use tokio::net::{UnixListener, UnixSocket, UnixStream};
 
 /// A listening Unix socket. Dropping it removes its file.
 #[derive(Debug)]
@@ -34,7 +35,7 @@ impl SocketFile {
         socket.bind(path)?;
         // Nobody can connect before `listen`, so the default permissions never apply.
         fs::set_permissions(path, Permissions::from_mode(mode))?;
-        Ok(SocketFile { listener: socket.listen(super::listen::BACKLOG)?, path: path.to_owned() })
+        Ok(SocketFile { listener: socket.listen(BACKLOG)?, path: path.to_owned() })
     }
 
     pub(super) async fn accept(&self) -> io::Result<TcpStream> {

@@ -8,7 +8,7 @@ use super::output;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser};
 use quorate_config::Config;
 use quorate_sys::clock::wall_clock;
-use quorate_wal::private;
+use quorate_wal::{RealDisk, private};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use std::collections::BTreeSet;
@@ -207,7 +207,7 @@ impl Certs {
     fn write(&self, name: &str, certificate: &str, key: &KeyPair) -> CertResult<()> {
         let [public, secret] = ["crt", "key"].map(|end| self.dir.join(format!("{name}.{end}")));
         let before = fs::metadata(&secret);
-        private::replace(&secret, key.serialize_pem().as_bytes())?;
+        private::replace(&RealDisk, &secret, key.serialize_pem().as_bytes())?;
         // Restore the old permissions only if the old owner and group were restored. Otherwise a
         // different group could gain access to the key.
         if let Ok(before) = before
@@ -215,7 +215,7 @@ impl Certs {
         {
             fs::set_permissions(&secret, before.permissions())?;
         }
-        private::replace(&public, certificate.as_bytes())?;
+        private::replace(&RealDisk, &public, certificate.as_bytes())?;
         Ok(fs::set_permissions(public, fs::Permissions::from_mode(0o644))?)
     }
 }

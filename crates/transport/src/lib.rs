@@ -9,7 +9,7 @@
 //!  tool: Dialler ──▶ connect ──▶ tls handshake (optional) ──▶ AUTH (optional) ──▶ Channel
 //! ```
 //!
-//! [`tls`] loads certificates and performs handshakes. [`stream`] is the non-blocking connection
+//! [`socket`] has the socket types. [`tls`] loads certificates and performs handshakes. [`stream`] is the non-blocking connection
 //! that a node uses, and [`dial`] opens the blocking connection that a tool uses.
 //!
 //! # Example
@@ -32,5 +32,6 @@
 #![forbid(unsafe_code)]
 
 pub mod dial;
+pub mod socket;
 pub mod stream;
 pub mod tls;

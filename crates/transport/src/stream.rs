@@ -4,6 +4,7 @@
 //! handshake, the halves therefore drive rustls directly. Both stay on one thread, and share the
 //! TLS state without a lock.
 
+use super::socket::{LooseStream, OwnedReadHalf, OwnedWriteHalf, TcpStream};
 use rustls::Connection;
 use std::cell::RefCell;
 use std::io::{self, BufRead, IoSlice, Write};
@@ -12,8 +13,6 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio_rustls::TlsStream;
 
 /// The maximum number of bytes encrypted or decrypted at a time.
@@ -75,7 +74,7 @@ impl Stream {
 /// A connection that belongs to no thread's runtime.
 #[derive(Debug)]
 pub struct DetachedStream {
-    socket: std::net::TcpStream,
+    socket: LooseStream,
     connection: Option<Connection>,
 }
 

@@ -3,6 +3,7 @@
 //! Session resumption is disabled. Every connection must therefore present a currently valid
 //! certificate, and worker threads share no session cache.
 
+use super::socket::TcpStream;
 use super::stream::Stream;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
@@ -14,7 +15,6 @@ use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 /// The first byte of a TLS handshake (RFC 8446, section 5.1). No RESP or HTTP request starts with

@@ -25,7 +25,7 @@
 //! - **boot** and **stopped**: the machine's boot id during the last run, and whether the node
 //!   stopped cleanly. Unsynced writes survive a process crash, but not a machine crash.
 
-use super::disk::{Disk, File, RealDisk, failed, write_failed};
+use super::disk::{Disk, File, NodeDisk, failed, write_failed};
 use quorate_base::error::{Corrupt, Error, Result};
 use quorate_base::ids::{Incarnation, LastSeen, Millis, NodeId, PartitionId, WriterName};
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,7 +49,7 @@ impl fmt::Display for Identity {
 }
 
 /// An open data directory, locked by this process until the value is dropped.
-pub struct Directory<D: Disk = RealDisk> {
+pub struct Directory<D: Disk = NodeDisk> {
     disk: D,
     path: PathBuf,
     #[cfg(test)]

@@ -14,10 +14,15 @@
 use quorate_base::error::{DiskFull, Error};
 use std::fs::{self, TryLockError};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
+
+#[cfg(not(feature = "simulation"))]
+pub use self::RealDisk as NodeDisk;
+#[cfg(feature = "simulation")]
+pub use super::faulty::mounted::MountedDisk as NodeDisk;
 
 /// The size and alignment of direct I/O, in bytes. Most disks have smaller blocks.
 pub(crate) const BLOCK: usize = 4096;
@@ -38,6 +43,10 @@ pub trait Disk {
 
     /// Creates or truncates a file, and opens it.
     fn create(&self, path: &Path) -> io::Result<Self::File>;
+    /// Creates a file that only its owner can read, and opens it. Fails if the file exists.
+    fn create_private(&self, path: &Path) -> io::Result<Self::File> {
+        self.create(path)
+    }
     /// Opens a file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Self::File>;
     /// Opens a file for direct writes that bypass the page cache, or returns `None` if that is
@@ -148,13 +157,16 @@ impl Disk for RealDisk {
         retry_open(|| options.open(path))
     }
 
+    fn create_private(&self, path: &Path) -> io::Result<fs::File> {
+        retry_open(|| fs::File::options().write(true).create_new(true).mode(0o600).open(path))
+    }
+
     fn open(&self, path: &Path) -> io::Result<fs::File> {
         retry_open(|| fs::File::options().read(true).write(true).open(path))
     }
 
     #[cfg(target_os = "linux")]
     fn open_direct(&self, path: &Path) -> Option<fs::File> {
-        use std::os::unix::fs::OpenOptionsExt;
         let mut options = fs::File::options();
         options.write(true).custom_flags(libc::O_DIRECT);
         let opened = retry_open(|| options.open(path));

@@ -7,22 +7,28 @@
 //!
 //! Clones share one disk, so a test can keep a handle to the disk that it passes in.
 
+#![allow(clippy::disallowed_types, reason = "a node moves its files to other simulated threads")]
+#![allow(clippy::expect_used, reason = "only tests and the simulator contain this code")]
+
+#[cfg(feature = "simulation")]
+pub mod mounted;
+
 use super::disk::{self, Disk, File};
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng, SeedableRng};
-use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The size of the blocks that a power loss affects independently, in bytes.
 const BLOCK: usize = 512;
 
 /// An in-memory disk for tests, which injects power losses, I/O errors and full disks.
 #[derive(Clone)]
-pub(crate) struct FaultyDisk {
-    state: Rc<RefCell<State>>,
+pub struct FaultyDisk {
+    state: Arc<Mutex<State>>,
 }
 
 struct State {
@@ -35,7 +41,7 @@ struct State {
     /// The unsynced directory changes, in order.
     dir_changes: Vec<DirChange>,
     dirs: BTreeSet<PathBuf>,
-    locks: BTreeMap<PathBuf, Rc<Cell<bool>>>,
+    locks: BTreeMap<PathBuf, Arc<AtomicBool>>,
     next_node: u64,
     /// The limit on the total size of all files, in bytes.
     capacity: u64,
@@ -57,6 +63,8 @@ struct Inode {
     /// The durable contents, which exclude the writes in `pending`.
     durable: Vec<u8>,
     pending: Vec<(usize, Vec<u8>)>,
+    /// The number of open files.
+    handles: usize,
 }
 
 #[derive(Clone)]
@@ -67,7 +75,7 @@ struct DirChange {
 }
 
 /// An open file of a [`FaultyDisk`].
-pub(crate) struct FaultyFile {
+pub struct FaultyFile {
     disk: FaultyDisk,
     node: u64,
     epoch: u64,
@@ -76,17 +84,17 @@ pub(crate) struct FaultyFile {
 }
 
 /// A held lock.
-pub(crate) struct FaultyLock(Rc<Cell<bool>>);
+pub struct FaultyLock(Arc<AtomicBool>);
 
 impl Drop for FaultyLock {
     fn drop(&mut self) {
-        self.0.set(false);
+        self.0.store(false, Ordering::Relaxed);
     }
 }
 
 impl FaultyDisk {
     /// Creates an empty disk whose faults are determined by `seed`.
-    pub(crate) fn new(seed: u64) -> FaultyDisk {
+    pub fn new(seed: u64) -> FaultyDisk {
         let state = State {
             rng: ChaCha8Rng::seed_from_u64(seed),
             nodes: BTreeMap::new(),
@@ -104,75 +112,84 @@ impl FaultyDisk {
             rejects_direct_io: false,
             epoch: 0,
         };
-        FaultyDisk { state: Rc::new(RefCell::new(state)) }
+        FaultyDisk { state: Arc::new(Mutex::new(state)) }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no earlier panic")
     }
 
     /// Simulates a power loss, in which each unsynced write is kept, lost or torn. Invalidates open
     /// files, releases locks, and clears injected failures and the capacity limit.
-    pub(crate) fn cut_power(&self) {
-        self.state.borrow_mut().cut_power();
+    pub fn cut_power(&self) {
+        self.state().cut_power();
     }
 
     /// Simulates a process crash. Invalidates open files, releases locks and clears injected
     /// failures, but loses no data.
-    pub(crate) fn kill(&self) {
-        let mut state = self.state.borrow_mut();
+    pub fn kill(&self) {
+        let mut state = self.state();
         state.epoch += 1;
         state.locks.clear();
         (state.operations_left, state.syncs_left) = (None, None);
     }
 
     /// Limits the total size of all files to `bytes`.
-    pub(crate) fn limit(&self, bytes: u64) {
-        self.state.borrow_mut().capacity = bytes;
+    pub fn limit(&self, bytes: u64) {
+        self.state().capacity = bytes;
     }
 
     /// Returns the total size of all files, in bytes.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.state.borrow().used()
+    pub fn bytes(&self) -> u64 {
+        self.state().used()
     }
 
     /// Lets `operations` more mutating operations succeed, and fails all later ones.
-    pub(crate) fn fail_after(&self, operations: u64) {
-        self.state.borrow_mut().operations_left = Some(operations);
+    pub fn fail_after(&self, operations: u64) {
+        self.state().operations_left = Some(operations);
+    }
+
+    /// Returns whether the operations that [`FaultyDisk::fail_after`] allowed are used up.
+    pub fn has_failed(&self) -> bool {
+        self.state().operations_left == Some(0)
     }
 
     /// Makes all further direct writes fail, to test the fallback to the page cache.
-    pub(crate) fn reject_direct_io(&self) {
-        self.state.borrow_mut().rejects_direct_io = true;
+    pub fn reject_direct_io(&self) {
+        self.state().rejects_direct_io = true;
     }
 
     /// Clears all injected operation and sync failures.
-    pub(crate) fn clear_failures(&self) {
-        let mut state = self.state.borrow_mut();
+    pub fn clear_failures(&self) {
+        let mut state = self.state();
         (state.operations_left, state.syncs_left) = (None, None);
     }
 
     /// Lets `syncs` more syncs succeed, then fails one. As on Linux, that sync's data stays
     /// readable but never becomes durable, and later syncs succeed.
-    pub(crate) fn fail_sync(&self, syncs: u64) {
-        self.state.borrow_mut().syncs_left = Some(syncs);
+    pub fn fail_sync(&self, syncs: u64) {
+        self.state().syncs_left = Some(syncs);
     }
 
     /// Returns the number of mutating operations so far.
-    pub(crate) fn operations(&self) -> u64 {
-        self.state.borrow().operations
+    pub fn operations(&self) -> u64 {
+        self.state().operations
     }
 
     /// Returns a file's visible contents.
-    pub(crate) fn bytes_of(&self, path: &Path) -> Option<Vec<u8>> {
-        let state = self.state.borrow();
+    pub fn bytes_of(&self, path: &Path) -> Option<Vec<u8>> {
+        let state = self.state();
         Some(state.nodes[state.names.get(path)?].visible.clone())
     }
 
     /// Durably replaces a file's contents, bypassing fault injection. Tests use this to corrupt
     /// files.
-    pub(crate) fn put(&self, path: &Path, bytes: &[u8]) {
-        let mut state = self.state.borrow_mut();
+    pub fn put(&self, path: &Path, bytes: &[u8]) {
+        let mut state = self.state();
         let node = state.new_node();
         state.nodes.insert(
             node,
-            Inode { visible: bytes.to_vec(), durable: bytes.to_vec(), pending: Vec::new() },
+            Inode { visible: bytes.to_vec(), durable: bytes.to_vec(), ..Inode::default() },
         );
         state.names.insert(path.to_owned(), node);
         state.durable_names.insert(path.to_owned(), node);
@@ -182,25 +199,25 @@ impl FaultyDisk {
     }
 
     /// Flips one bit in both the visible and the durable contents of a file.
-    pub(crate) fn flip(&self, path: &Path, bit: u64) {
+    pub fn flip(&self, path: &Path, bit: u64) {
         let mut bytes = self.bytes_of(path).expect("the file is there");
         bytes[(bit / 8) as usize] ^= 1 << (bit % 8);
         self.put(path, &bytes);
     }
 
     /// Returns the paths of all files, sorted.
-    pub(crate) fn files(&self) -> Vec<PathBuf> {
-        self.state.borrow().names.keys().cloned().collect()
+    pub fn files(&self) -> Vec<PathBuf> {
+        self.state().names.keys().cloned().collect()
     }
 
     /// Returns an independent disk, seeded with `seed`, on which this disk's visible contents are
     /// durable.
-    pub(crate) fn copy(&self, seed: u64) -> FaultyDisk {
+    pub fn copy(&self, seed: u64) -> FaultyDisk {
         let copy = FaultyDisk::new(seed);
         for path in self.files() {
             copy.put(&path, &self.bytes_of(&path).unwrap_or_default());
         }
-        copy.state.borrow_mut().dirs = self.state.borrow().dirs.clone();
+        copy.state().dirs = self.state().dirs.clone();
         copy
     }
 }
@@ -209,6 +226,14 @@ impl State {
     fn used(&self) -> u64 {
         let nodes: BTreeSet<u64> = self.names.values().copied().collect();
         nodes.iter().map(|node| self.nodes[node].visible.len() as u64).sum()
+    }
+
+    /// Frees the files that are closed, and have no name now or after a power loss.
+    fn free_unreachable(&mut self) {
+        let made = self.dir_changes.iter().filter_map(|change| Some(&change.made.as_ref()?.1));
+        let named: BTreeSet<&u64> =
+            self.names.values().chain(self.durable_names.values()).chain(made).collect();
+        self.nodes.retain(|number, node| node.handles > 0 || named.contains(number));
     }
 
     fn new_node(&mut self) -> u64 {
@@ -321,27 +346,30 @@ impl Disk for FaultyDisk {
     type Lock = FaultyLock;
 
     fn create(&self, path: &Path) -> io::Result<FaultyFile> {
-        let mut state = self.state.borrow_mut();
+        let mut state = self.state();
         state.operate()?;
         let node = state.new_node();
         state.nodes.insert(node, Inode::default());
         state.rename(dir_of(path), None, Some((path.to_owned(), node)));
-        Ok(FaultyFile { disk: self.clone(), node, epoch: state.epoch, direct: false })
+        drop(state);
+        self.open(path)
     }
 
     fn open(&self, path: &Path) -> io::Result<FaultyFile> {
-        let state = self.state.borrow();
+        let mut state = self.state();
         let node = *state.names.get(path).ok_or(io::ErrorKind::NotFound)?;
+        state.nodes.entry(node).or_default().handles += 1;
         Ok(FaultyFile { disk: self.clone(), node, epoch: state.epoch, direct: false })
     }
 
     fn open_direct(&self, path: &Path) -> Option<FaultyFile> {
-        let file = self.open(path).ok()?;
-        Some(FaultyFile { direct: true, ..file })
+        let mut file = self.open(path).ok()?;
+        file.direct = true;
+        Some(file)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.state.borrow_mut();
+        let mut state = self.state();
         state.operate()?;
         let node = *state.names.get(from).ok_or(io::ErrorKind::NotFound)?;
         state.rename(dir_of(to), Some(from.to_owned()), Some((to.to_owned(), node)));
@@ -349,7 +377,7 @@ impl Disk for FaultyDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state.borrow_mut();
+        let mut state = self.state();
         state.operate()?;
         if !state.names.contains_key(path) {
             return Err(io::ErrorKind::NotFound.into());
@@ -359,13 +387,13 @@ impl Disk for FaultyDisk {
     }
 
     fn make_dir(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.state.borrow_mut();
+        let mut state = self.state();
         state.dirs.extend(path.ancestors().map(Path::to_owned));
         Ok(())
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let state = self.state.borrow();
+        let state = self.state();
         if !state.dirs.contains(dir) {
             return Err(io::ErrorKind::NotFound.into());
         }
@@ -377,7 +405,7 @@ impl Disk for FaultyDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let mut state = self.state.borrow_mut();
+        let mut state = self.state();
         state.operate()?;
         let (synced, left): (Vec<DirChange>, Vec<DirChange>) =
             state.dir_changes.drain(..).partition(|renaming| renaming.dir == dir);
@@ -385,13 +413,14 @@ impl Disk for FaultyDisk {
         for renaming in synced {
             renaming.apply(&mut state.durable_names);
         }
+        state.free_unreachable();
         Ok(())
     }
 
     fn lock(&self, path: &Path) -> io::Result<FaultyLock> {
-        let mut state = self.state.borrow_mut();
+        let mut state = self.state();
         let held = state.locks.entry(path.to_owned()).or_default();
-        if held.replace(true) {
+        if held.swap(true, Ordering::Relaxed) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         Ok(FaultyLock(held.clone()))
@@ -407,9 +436,18 @@ impl FaultyFile {
     }
 }
 
+impl Drop for FaultyFile {
+    fn drop(&mut self) {
+        // The lock is poisoned if an assertion has failed.
+        if let Ok(mut state) = self.disk.state.lock() {
+            state.nodes.entry(self.node).or_default().handles -= 1;
+        }
+    }
+}
+
 impl File for FaultyFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        let state = self.disk.state.borrow();
+        let state = self.disk.state();
         self.alive(&state)?;
         let seen = &state.nodes[&self.node].visible;
         let from = seen.len().min(offset as usize);
@@ -420,7 +458,7 @@ impl File for FaultyFile {
 
     /// On a full disk, writes the prefix that fits and then fails.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let mut state = self.disk.state.borrow_mut();
+        let mut state = self.disk.state();
         self.alive(&state)?;
         if self.direct {
             if state.rejects_direct_io {
@@ -431,9 +469,12 @@ impl File for FaultyFile {
             }
         }
         state.operate()?;
-        let left = state.capacity.saturating_sub(state.used());
+        let left = match state.capacity {
+            u64::MAX => u64::MAX,
+            capacity => capacity.saturating_sub(state.used()),
+        };
         let node = state.nodes.entry(self.node).or_default();
-        let size_limit = node.visible.len() + left as usize;
+        let size_limit = node.visible.len().saturating_add(left as usize);
         let offset = offset as usize;
         let taken = size_limit.saturating_sub(offset).min(bytes.len());
         if taken > 0 {
@@ -448,7 +489,7 @@ impl File for FaultyFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut state = self.disk.state.borrow_mut();
+        let mut state = self.disk.state();
         self.alive(&state)?;
         state.operate()?;
         state.syncs += 1;
@@ -479,7 +520,7 @@ impl File for FaultyFile {
     }
 
     fn length(&self) -> io::Result<u64> {
-        let state = self.disk.state.borrow();
+        let state = self.disk.state();
         self.alive(&state)?;
         Ok(state.nodes[&self.node].visible.len() as u64)
     }

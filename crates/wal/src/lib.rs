@@ -56,8 +56,8 @@
 mod aligned_buffer;
 pub mod directory;
 pub mod disk;
-#[cfg(test)]
-mod faulty;
+#[cfg(any(test, feature = "simulation"))]
+pub mod faulty;
 mod index;
 pub mod log;
 pub mod private;
@@ -71,7 +71,7 @@ mod synced;
 mod tests;
 
 pub use directory::{Directory, Identity, Inspection};
-pub use disk::{Disk, ReadOnlyDisk, RealDisk};
+pub use disk::{Disk, NodeDisk, ReadOnlyDisk, RealDisk};
 pub use log::{Options, SegmentLog};
 pub use record::Records;
 pub use recovery::{GroupLog, Recovered, Torn};

@@ -27,7 +27,7 @@
 
 use super::aligned_buffer::AlignedBuffer;
 use super::directory::Identity;
-use super::disk::{BLOCK, Disk, File, RealDisk, failed, write_failed};
+use super::disk::{BLOCK, Disk, File, NodeDisk, failed, write_failed};
 use super::index::{Index, RecordLocation};
 use super::record::{self, Kind, RECORD_HEADER, Records};
 use super::recovery::{self, Load, Recovered, Segment, read_record};
@@ -131,7 +131,7 @@ pub struct Collected {
 ///
 /// **Write and sync errors are fatal**, except for [`Error::DiskFull`]. The data is then in an
 /// unknown state, so every later write or sync fails too, and the node stops.
-pub struct SegmentLog<D: Disk = RealDisk> {
+pub struct SegmentLog<D: Disk = NodeDisk> {
     disk: D,
     dir: PathBuf,
     options: Options,

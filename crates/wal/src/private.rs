@@ -1,26 +1,24 @@
 //! Small files that only their owner can read, and that are replaced atomically.
 
-use super::disk::failed;
+use super::disk::{Disk, File, failed};
 use quorate_base::error::{Corrupt, Error, Result};
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
 use std::path::Path;
 
 /// Replaces `file` atomically and durably, by syncing a temporary file and renaming it.
 ///
 /// # Errors
 /// Any I/O error.
-pub fn replace(file: &Path, bytes: &[u8]) -> Result<()> {
+pub fn replace(disk: &impl Disk, file: &Path, bytes: &[u8]) -> Result<()> {
     let temp_path = file.with_added_extension("new");
     let write = || {
         // Do not reuse a leftover temporary file, which may be readable by other users.
-        let _ = fs::remove_file(&temp_path);
-        let mut new = File::options().write(true).create_new(true).mode(0o600).open(&temp_path)?;
-        new.write_all(bytes)?;
+        let _ = disk.remove(&temp_path);
+        let new = disk.create_private(&temp_path)?;
+        new.write_at(bytes, 0)?;
         new.sync_data()?;
-        fs::rename(&temp_path, file)?;
-        File::open(file.with_file_name("."))?.sync_all()
+        disk.rename(&temp_path, file)?;
+        disk.sync_dir(&file.with_file_name("."))
     };
     write().map_err(failed("write", file))
 }
@@ -33,8 +31,8 @@ fn checksum_line(bytes: &[u8]) -> String {
 ///
 /// # Errors
 /// Any I/O error.
-pub fn write_checksummed(file: &Path, bytes: &[u8]) -> Result<()> {
-    replace(file, &[bytes, checksum_line(bytes).as_bytes()].concat())
+pub fn write_checksummed(disk: &impl Disk, file: &Path, bytes: &[u8]) -> Result<()> {
+    replace(disk, file, &[bytes, checksum_line(bytes).as_bytes()].concat())
 }
 
 /// Reads and parses a file that [`write_checksummed`] wrote. Returns `None` if the file does not
@@ -42,8 +40,12 @@ pub fn write_checksummed(file: &Path, bytes: &[u8]) -> Result<()> {
 ///
 /// # Errors
 /// [`Error::Corrupt`] if the checksum does not match or `parse` rejects the contents.
-pub fn read_checksummed<T>(file: &Path, parse: fn(&[u8]) -> Option<T>) -> Result<Option<T>> {
-    let bytes = match fs::read(file) {
+pub fn read_checksummed<T>(
+    disk: &impl Disk,
+    file: &Path,
+    parse: fn(&[u8]) -> Option<T>,
+) -> Result<Option<T>> {
+    let bytes = match disk.open(file).and_then(|file| file.read_range(0, u64::MAX)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.map_err(failed("read", file))?,
     };

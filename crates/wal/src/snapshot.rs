@@ -15,7 +15,7 @@
 //! any offset, so an interrupted transfer can resume. [`SnapshotReceiver`] accepts the file only
 //! once it is complete and verified.
 
-use super::disk::{Disk, File, RealDisk, failed, write_failed};
+use super::disk::{Disk, File, NodeDisk, failed, write_failed};
 use super::record::array;
 use super::recovery::corrupt;
 use bytes::Bytes;
@@ -50,7 +50,7 @@ pub struct Snapshot {
 
 /// A node's snapshot directory.
 #[derive(Clone, Debug)]
-pub struct Snapshots<D: Disk = RealDisk> {
+pub struct Snapshots<D: Disk = NodeDisk> {
     disk: D,
     dir: PathBuf,
 }
@@ -223,7 +223,7 @@ impl<D: Disk> TempFile<D> {
 }
 
 /// A snapshot being written. Recovery ignores it until [`SnapshotWriter::finish`] is called.
-pub struct SnapshotWriter<D: Disk = RealDisk> {
+pub struct SnapshotWriter<D: Disk = NodeDisk> {
     temp_file: TempFile<D>,
     chunks: u64,
 }
@@ -279,7 +279,7 @@ impl<D: Disk> SnapshotWriter<D> {
 }
 
 /// A complete, synced snapshot that still has its temporary name. After a crash it is deleted.
-pub struct Sealed<D: Disk = RealDisk>(TempFile<D>);
+pub struct Sealed<D: Disk = NodeDisk>(TempFile<D>);
 
 impl<D: Disk> Sealed<D> {
     /// Makes the snapshot durable under its final name.
@@ -297,7 +297,7 @@ fn chunk_crc(number: u64, chunk: &[u8]) -> u32 {
 }
 
 /// A snapshot being received from another node, in pieces.
-pub struct SnapshotReceiver<D: Disk = RealDisk> {
+pub struct SnapshotReceiver<D: Disk = NodeDisk> {
     temp_file: TempFile<D>,
 }
 
@@ -344,7 +344,7 @@ impl<D: Disk + Clone> SnapshotReceiver<D> {
 }
 
 /// A snapshot opened for reading.
-pub struct SnapshotReader<D: Disk = RealDisk> {
+pub struct SnapshotReader<D: Disk = NodeDisk> {
     file: D::File,
     path: PathBuf,
     snapshot: Snapshot,

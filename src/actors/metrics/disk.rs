@@ -2,8 +2,8 @@
 //!
 //! A hung disk blocks only the measuring thread. `/metrics` then keeps reporting the last values.
 
+use crate::actors::thread::Thread;
 use crate::metrics::DiskUsage;
-use actix_rt::ArbiterHandle;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -17,12 +17,12 @@ pub type LatestDiskUsage = watch::Receiver<Option<DiskUsage>>;
 
 /// Starts measuring `directory` on `thread`, until the returned channel is dropped.
 pub fn monitor_disk(
-    thread: &ArbiterHandle,
+    thread: &Thread,
     directory: PathBuf,
     measure: fn(&Path) -> Option<DiskUsage>,
 ) -> LatestDiskUsage {
     let (sender, latest) = watch::channel(None);
-    thread.spawn(async move {
+    thread.spawn(async move || {
         while sender.send(measure(&directory)).is_ok() {
             sleep(PERIOD).await;
         }

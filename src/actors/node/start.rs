@@ -16,13 +16,14 @@ use crate::actors::runner::RunnerPool;
 use crate::actors::sentinel::Sentinel;
 use crate::actors::session::RequestBudget;
 use crate::actors::snapshot_store::{self, SnapshotStore};
+use crate::actors::thread::Thread;
 use crate::actors::users::{self, UserStore};
 use crate::actors::wal_writer::{self as disk, Stop, WalWriter};
 use crate::actors::watchdog;
 use crate::actors::worker::WorkerSetup;
 use crate::metrics::LogCounts;
 use crate::net::credentials::{LatestCredentials, random};
-use actix::{Actor, Addr, Context};
+use actix::{Actor, Addr};
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{Incarnation, LastSeen, NodeId, PartitionId, TABLES};
 use quorate_batch::machine::Quorum;
@@ -118,7 +119,7 @@ pub async fn start(
         )));
     };
     let (ports, mut persisted) = open_ports_and_disk(&config, &own, env).await?;
-    let users = UserStore::open(config.clone(), id, declared, env.clock, layout.for_files())?;
+    let users = UserStore::open(config.clone(), id, declared, env.clock, layout.files.clone())?;
     let lua_seed = random().map_err(|error| Error::Io("seeding Lua's hash".into(), error))?;
     let lua_seed = u64::from_le_bytes(lua_seed);
     let setup = setup(&config, &own, env, lua_seed, &users, credentials.clone(), shutdown);
@@ -167,7 +168,7 @@ pub async fn start(
         incarnation,
         router.clone(),
         actors.disk.as_ref().map(|_| log_counts),
-        metrics::monitor_disk(&plan.layout.for_files(), plan.config.data_dir(id), env.disk_usage),
+        metrics::monitor_disk(&plan.layout.files, plan.config.data_dir(id), env.disk_usage),
         credentials.clone(),
         connected.clone(),
         refused.clone(),
@@ -345,9 +346,9 @@ impl StartupContext {
     /// Distributes the node's partitions over the Buckets. Partitions with a log are restored from
     /// disk.
     fn place(&self, persisted: &mut PersistedState, topology: &Arc<Topology>) -> Result<Cores> {
-        let placed = persisted.placement.assign_to_buckets(self.id, self.layout.count());
+        let placed = persisted.placement.assign_to_buckets(self.id, self.layout.workers.len());
         let (mut cores, mut logged) = (Vec::new(), Vec::new());
-        for number in 0..self.layout.count() {
+        for number in 0..self.layout.workers.len() {
             let here = self.partitions().filter(|id| placed[id.index()] == Some(number));
             cores.push(self.core(number, here, persisted, topology, &mut logged)?);
         }
@@ -502,18 +503,11 @@ impl StartupContext {
 
     fn start_buckets(&self, cores: Vec<core::Bucket<Redis>>) -> Vec<Addr<Bucket>> {
         let env = self.env;
-        let start = |(index, core)| {
+        let start = |(thread, core): (&Thread, _)| {
             let setup = self.setup.clone();
-            let bucket =
-                move |_: &mut Context<Bucket>| Bucket::new(core, env.clock, setup, env.failpoint);
-            match &self.layout {
-                ThreadLayout::Dedicated { buckets, .. } if index > 0 => {
-                    Bucket::start_in_arbiter(&buckets[index], bucket)
-                }
-                _ => Bucket::create(bucket),
-            }
+            thread.start(move || Bucket::new(core, env.clock, setup, env.failpoint))
         };
-        cores.into_iter().enumerate().map(start).collect()
+        self.layout.workers.iter().zip(cores).map(start).collect()
     }
 
     /// Starts the actors that write to the disk.
@@ -524,19 +518,11 @@ impl StartupContext {
     ) -> (Addr<WalWriter>, Addr<SnapshotStore>) {
         let RecoveredState { directory, log, snapshots, .. } = recovered;
         let (NodeEnv { stop, failpoint, .. }, hasher) = (self.env, self.setup.hasher);
-        let log = move |_: &mut Context<WalWriter>| {
-            WalWriter::new(log, directory, counts, stop, failpoint)
-        };
-        let snapshot_store = move |_: &mut Context<SnapshotStore>| {
-            SnapshotStore::new(snapshots, hasher, stop, failpoint)
-        };
-        match &self.layout {
-            ThreadLayout::Dedicated { log: log_on, snapshot_store: snapshots_on, .. } => (
-                WalWriter::start_in_arbiter(log_on, log),
-                SnapshotStore::start_in_arbiter(snapshots_on, snapshot_store),
-            ),
-            ThreadLayout::Single => (WalWriter::create(log), SnapshotStore::create(snapshot_store)),
-        }
+        let ThreadLayout { log: log_thread, files, .. } = &self.layout;
+        (
+            log_thread.start(move || WalWriter::new(log, directory, counts, stop, failpoint)),
+            files.start(move || SnapshotStore::new(snapshots, hasher, stop, failpoint)),
+        )
     }
 
     /// Starts a Peer for each of the other nodes.
@@ -560,8 +546,10 @@ impl StartupContext {
             let link =
                 Link::new(hello, node.id, suspect_after).with_past_incarnations(past.to_vec());
             let queue_max = config.limits.peer_queue;
-            let control =
-                peer::ControlThread { arbiter: self.layout.control(), busy: self.busy.subscribe() };
+            let control = peer::ControlThread {
+                thread: self.layout.control.clone(),
+                busy: self.busy.subscribe(),
+            };
             let peer =
                 Peer::new(node.id, address, control, link, queue_max, env.clock, env.failpoint);
             (node.id, peer.start())
@@ -569,14 +557,11 @@ impl StartupContext {
         others.map(start).collect()
     }
 
-    /// Starts the watchdog, if the node has a thread for it.
     fn start_watchdog(&self, router: Arc<Router>, counts: Arc<LogCounts>) {
-        let ThreadLayout::Dedicated { buckets, log, control, .. } = self.layout.clone() else {
-            return;
-        };
+        let ThreadLayout { workers, log, control, .. } = self.layout.clone();
         let timeout = self.config.replication.election_timeout;
         let (busy, env) = (self.busy.clone(), (self.env.clock, self.env.stop));
-        control.spawn(watchdog::run(router, buckets, log, counts, timeout, busy, env));
+        control.spawn(move || watchdog::run(router, workers, log, counts, timeout, busy, env));
     }
 
     /// Returns the constructors for new generations of this node's replicas.

@@ -6,9 +6,9 @@
 
 use super::stream::{StreamSink, read};
 use super::{Closed, Peer};
+use crate::actors::thread::Thread;
 use crate::net::frame;
 use actix::Addr;
-use actix_rt::ArbiterHandle;
 use quorate_cluster::link::{BusyTimestamp, StreamId};
 use quorate_transport::stream::{DetachedStream, Stream, Writer};
 use quorate_wire::Packet;
@@ -22,7 +22,7 @@ const QUEUED_WRITES_MAX: usize = 16;
 #[derive(Clone, Debug)]
 pub struct ControlThread {
     /// The handle that starts actors and tasks on the control thread.
-    pub arbiter: ArbiterHandle,
+    pub thread: Thread,
     /// Signalled by the watchdog while the node is busy.
     pub busy: watch::Receiver<BusyTimestamp>,
 }
@@ -41,22 +41,20 @@ impl ControlThread {
         let (frames, queue) = mpsc::channel(QUEUED_WRITES_MAX);
         let (guard, dropped) = oneshot::channel();
         let (stream, busy) = (stream.detach(), self.busy.clone());
-        self.arbiter.spawn_fn(move || {
-            actix_rt::spawn(async move {
-                let (open_reader, reader_opened) = oneshot::channel();
-                let served = match stream.and_then(DetachedStream::split) {
-                    Ok((reader, writer)) => tokio::select! {
-                        biased;
-                        () = read(reader, rest, id, reader_opened, peer.clone()) => Ok(()),
-                        written = write(&writer, queue, opened, open_reader, busy) => written,
-                        _ = dropped => Ok(()),
-                    },
-                    Err(error) => Err(error),
-                };
-                if let Err(error) = served {
-                    peer.do_send(Closed { stream: id, reason: error.to_string() });
-                }
-            });
+        self.thread.spawn(async move || {
+            let (open_reader, reader_opened) = oneshot::channel();
+            let served = match stream.and_then(DetachedStream::split) {
+                Ok((reader, writer)) => tokio::select! {
+                    biased;
+                    () = read(reader, rest, id, reader_opened, peer.clone()) => Ok(()),
+                    written = write(&writer, queue, opened, open_reader, busy) => written,
+                    _ = dropped => Ok(()),
+                },
+                Err(error) => Err(error),
+            };
+            if let Err(error) = served {
+                peer.do_send(Closed { stream: id, reason: error.to_string() });
+            }
         });
         StreamSink::Control { frames, _guard: guard }
     }

@@ -10,6 +10,7 @@ use super::{Session, catalog};
 use crate::actors::bucket::BucketQuery;
 use crate::actors::exporter::{Advance, Exporter};
 use crate::actors::wal_writer::SyncLog;
+use crate::net::credentials::random;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::dump::export::{ExportSource, ExportStep};
 use quorate_commands::node_query::WorkerRequest;
@@ -53,9 +54,7 @@ impl Session {
     /// Sends the cluster's data as an RDB file, and ends the Session. If the export fails before
     /// its first byte, appends an error reply instead.
     pub(super) async fn send_rdb(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
-        let mut random = [0; 20];
-        aws_lc_rs::rand::fill(&mut random).map_err(|_| io::Error::other("no random numbers"))?;
-        let marker: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
+        let marker: String = random::<20>()?.iter().map(|byte| format!("{byte:02x}")).collect();
         // The backup's name has 16 digits.
         let name = &marker[..16];
         let before = self.output.sent();

@@ -523,12 +523,12 @@ mod tests {
     use crate::actors::failpoint::Failpoint;
     use quorate_consensus::Members;
     use quorate_store::tables::KeyHasher;
-    use quorate_wal::{RealDisk, Snapshots};
+    use quorate_wal::{NodeDisk, Snapshots};
 
     const P: PartitionId = PartitionId(1);
 
     fn snapshot(at: &std::path::Path, index: u64, meta: &[u8]) -> (Snapshots, Vec<u8>) {
-        let snapshots = Snapshots::open(RealDisk, at).expect("a directory");
+        let snapshots = Snapshots::open(NodeDisk, at).expect("a directory");
         let mut writer = snapshots.create(P, index, meta).expect("a file");
         writer.append(b"not replica data").expect("written");
         let made = writer.finish().expect("a snapshot");

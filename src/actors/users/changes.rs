@@ -15,7 +15,7 @@ use quorate_base::ids::PartitionId;
 use quorate_batch::{OpResult, Replies};
 use quorate_commands::catalog::{CatalogQuery, CatalogReply};
 use quorate_config::Config;
-use quorate_wal::private;
+use quorate_wal::{NodeDisk, private};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -287,7 +287,7 @@ impl Handler<Save> for UserStore {
         };
         let users = self.users();
         let write = move || {
-            private::replace(&file, &users.acl_file())
+            private::replace(&NodeDisk, &file, &users.acl_file())
                 .map(|()| UsersEdit::Saved(users.all().clone()))
         };
         self.change_after(write, client, ctx);

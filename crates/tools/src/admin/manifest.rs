@@ -6,7 +6,7 @@
 
 use super::settings::Overrides;
 use quorate_commands::stats::runs;
-use quorate_wal::private;
+use quorate_wal::{RealDisk, private};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::path::Path;
@@ -119,7 +119,7 @@ impl Manifest {
         // The directory entries of the backup files must be durable before the manifest appears.
         let synced = File::open(dir).and_then(|dir| dir.sync_all());
         synced.map_err(|error| format!("{}: {error}", dir.display()))?;
-        private::replace(&dir.join(MANIFEST), &text).map_err(|error| error.to_string())
+        private::replace(&RealDisk, &dir.join(MANIFEST), &text).map_err(|error| error.to_string())
     }
 
     /// Reads and validates the manifest in `dir`. Checks the names and sizes of the backup files,

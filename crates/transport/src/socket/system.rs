@@ -1,0 +1,32 @@
+//! The operating system's sockets.
+
+use super::BACKLOG;
+use std::io;
+use std::net::SocketAddr;
+use tokio::net::TcpSocket;
+
+pub use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+pub use tokio::net::{TcpListener, TcpStream};
+
+/// A connection that is not registered with any thread's runtime.
+pub type LooseStream = std::net::TcpStream;
+
+/// Listens on `host:port`.
+///
+/// # Errors
+/// Fails if `host` does not resolve to a local address, or if the port is in use.
+pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
+    let bind = |address: SocketAddr| {
+        let socket = match address {
+            SocketAddr::V4(_) => TcpSocket::new_v4()?,
+            SocketAddr::V6(_) => TcpSocket::new_v6()?,
+        };
+        // Let a restarted node bind while its old connections are still in TIME_WAIT.
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        socket.listen(BACKLOG)
+    };
+    let mut addresses = tokio::net::lookup_host((host, port)).await?;
+    let no_host = || io::Error::new(io::ErrorKind::NotFound, "no such host");
+    bind(addresses.next().ok_or_else(no_host)?)
+}

@@ -1,0 +1,57 @@
+//! A handle of a thread that runs actors and tasks.
+
+use actix::dev::channel::channel;
+use actix::{Actor, Addr, Context};
+use std::fmt::Debug;
+use std::sync::Arc;
+
+/// The capacity of a mailbox, in messages, unless its actor sets another. This is actix's default.
+const MAILBOX: usize = 16;
+
+/// A thread with a tokio runtime: an actix arbiter in the binary, or a simulated thread.
+pub trait Executor: Debug + Send + Sync {
+    /// Runs `job` on the thread, after all earlier jobs. Drops it if the thread has exited.
+    fn execute(&self, job: Box<dyn FnOnce() + Send>);
+
+    /// Returns the CPU time of the thread in ms, or `None` if the thread has exited.
+    fn cpu_ms(&self) -> Option<u64>;
+}
+
+/// A shared handle of an [`Executor`].
+#[derive(Clone, Debug)]
+pub struct Thread(Arc<dyn Executor>);
+
+impl Thread {
+    /// Creates a handle of `executor`.
+    pub fn new(executor: impl Executor + 'static) -> Thread {
+        Thread(Arc::new(executor))
+    }
+
+    /// Runs `job` on the thread.
+    pub fn execute(&self, job: impl FnOnce() + Send + 'static) {
+        self.0.execute(Box::new(job));
+    }
+
+    /// Runs the task that `create` returns on the thread. The task need not be `Send`.
+    pub fn spawn<F: Future<Output = ()> + 'static>(
+        &self,
+        create: impl FnOnce() -> F + Send + 'static,
+    ) {
+        self.execute(|| drop(actix_rt::spawn(create())));
+    }
+
+    /// Creates an actor on the thread, and starts it.
+    pub fn start<A: Actor<Context = Context<A>>>(
+        &self,
+        create: impl FnOnce() -> A + Send + 'static,
+    ) -> Addr<A> {
+        let (sender, mailbox) = channel(MAILBOX);
+        self.spawn(|| Context::with_receiver(mailbox).into_future(create()));
+        Addr::new(sender)
+    }
+
+    /// Returns the CPU time of the thread in ms, or `None` if the thread has exited.
+    pub fn cpu_ms(&self) -> Option<u64> {
+        self.0.cpu_ms()
+    }
+}

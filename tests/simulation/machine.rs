@@ -1,0 +1,384 @@
+//! A node's machine: its disk and clocks, and a supervisor that restarts its process.
+
+use crate::run::fail;
+use crate::scenario::Timing;
+use crate::threads::Threads;
+use crate::trace;
+use fastrand::Rng;
+use quorate::actors::node::{self, NodeEnv, NodeSecurity, ThreadLayout};
+use quorate_base::ids::{Millis, NodeId, Now};
+use quorate_config::Config;
+use quorate_transport::socket::network;
+use quorate_wal::faulty::FaultyDisk;
+use quorate_wal::faulty::mounted::MountedDisk;
+use std::cell::{Cell, RefCell};
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+/// The true wall-clock time at the start of a run, in ms since the Unix epoch.
+pub const EPOCH_MS: u64 = 1_800_000_000_000;
+
+/// The largest error of a clock's rate, in thousandths. Leases allow 10% between two clocks.
+const DRIFT_MAX: i64 = 40;
+
+/// The supervisor's delay before it restarts a process that has exited by itself.
+const RESTART_DELAY: Duration = Duration::from_millis(500);
+
+/// The time after which a process that is due to be killed at some operation is killed anyway.
+const KILL_DELAY_MAX: Duration = Duration::from_millis(300);
+
+/// The time limit of an orderly shutdown, as in the binary.
+const STOP_MAX: Duration = Duration::from_secs(15);
+
+thread_local! {
+    /// The machine whose code is running.
+    static RUNNING: RefCell<Option<Rc<Machine>>> = const { RefCell::new(None) };
+}
+
+/// A lasting state that a fault imposes on a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// The supervisor starts no process.
+    Down,
+    Paused,
+    Offline,
+    SlowDisk,
+    HungDisk,
+    FullDisk,
+}
+
+/// The way in which a process ends. Each one destroys more than the one before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Exit {
+    Crash,
+    PowerLoss,
+    LostDisk,
+}
+
+pub struct Machine {
+    pub id: u16,
+    pub address: IpAddr,
+    pub timing: Timing,
+    /// Wakes the machine's task after a fault, a repair or the wake-up of a thread.
+    pub changed: Arc<Notify>,
+    config: Arc<Config>,
+    rng: RefCell<Rng>,
+    disk: RefCell<FaultyDisk>,
+    clock: Clock,
+    /// One element for each fault that imposes a condition.
+    conditions: RefCell<Vec<Condition>>,
+    /// The pending exit, and the time at which it occurs at the latest.
+    exit: Cell<Option<(Exit, Duration)>>,
+    /// Set to request an orderly shutdown.
+    is_stopping: watch::Sender<bool>,
+    /// Whether the process runs and has passed the startup barrier.
+    is_serving: Cell<bool>,
+    has_served: Cell<bool>,
+    /// Whether the current process has a reason to exit by itself.
+    may_exit: Cell<bool>,
+    /// The last time at which the node could not be expected to answer its clients.
+    disturbed: Cell<Duration>,
+}
+
+struct Clock {
+    /// The start of the run, on the host's tokio clock.
+    origin: Cell<Option<Instant>>,
+    /// The error of the rate, in thousandths.
+    drift: i64,
+    wall_offset_ms: Cell<i64>,
+    /// The reading of [`Clock::ms`] at the last boot, which also identifies the boot.
+    booted_ms: Cell<u64>,
+}
+
+impl Clock {
+    /// The monotonic time at which a booted machine starts its process, in ms.
+    const BOOT_MS: u64 = 20_000;
+
+    fn ms(&self) -> u64 {
+        let ms = self.origin.get().map_or(0, |origin| origin.elapsed().as_millis() as i64);
+        (ms + ms * self.drift / 1000).cast_unsigned()
+    }
+
+    fn now(&self) -> Now {
+        let ms = self.ms();
+        let wall = Millis((EPOCH_MS + ms).saturating_add_signed(self.wall_offset_ms.get()));
+        Now { wall, mono: ms - self.booted_ms.get() + Clock::BOOT_MS }
+    }
+}
+
+/// Returns the id of the node whose code is running, if any.
+pub fn running_node() -> Option<u16> {
+    RUNNING.with_borrow(|machine| machine.as_ref().map(|machine| machine.id))
+}
+
+fn with_running<T>(access: impl FnOnce(&Machine) -> T) -> T {
+    RUNNING.with_borrow(|machine| access(machine.as_ref().expect("a running node")))
+}
+
+impl Machine {
+    pub fn new(
+        id: u16,
+        address: IpAddr,
+        config: Arc<Config>,
+        timing: Timing,
+        mut rng: Rng,
+    ) -> Machine {
+        let skew = i64::from(timing.has_skew);
+        let clock = Clock {
+            origin: Cell::new(None),
+            drift: skew * rng.i64(-DRIFT_MAX..=DRIFT_MAX),
+            wall_offset_ms: Cell::new(skew * rng.i64(-5_000..=5_000)),
+            booted_ms: Cell::new(0),
+        };
+        Machine {
+            id,
+            address,
+            timing,
+            changed: Arc::default(),
+            config,
+            disk: RefCell::new(FaultyDisk::new(rng.u64(..))),
+            rng: RefCell::new(rng),
+            clock,
+            conditions: RefCell::default(),
+            exit: Cell::new(None),
+            is_stopping: watch::Sender::new(false),
+            is_serving: Cell::new(false),
+            has_served: Cell::new(false),
+            may_exit: Cell::new(false),
+            disturbed: Cell::default(),
+        }
+    }
+
+    pub fn is(&self, condition: Condition) -> bool {
+        self.conditions.borrow().contains(&condition)
+    }
+
+    pub fn is_serving(&self) -> bool {
+        self.is_serving.get() && self.exit.get().is_none() && !*self.is_stopping.borrow()
+    }
+
+    /// Returns whether the node has ever passed the startup barrier.
+    pub fn has_served(&self) -> bool {
+        self.has_served.get()
+    }
+
+    /// Returns whether the node has been paused, offline or not serving at any time since `since`.
+    pub fn is_disturbed(&self, since: Duration) -> bool {
+        self.is_disturbed_now() || self.disturbed.get() >= since
+    }
+
+    fn is_disturbed_now(&self) -> bool {
+        !self.is_serving() || self.is(Condition::Paused) || self.is(Condition::Offline)
+    }
+
+    /// Records the time if the node is disturbed. Must precede any change that may end that state.
+    fn note_disturbance(&self) {
+        if self.is_disturbed_now() {
+            self.disturbed.set(trace::now());
+        }
+    }
+
+    /// Imposes a condition, or lifts it once.
+    pub fn set(&self, condition: Condition, is_imposed: bool) {
+        self.note_disturbance();
+        let mut conditions = self.conditions.borrow_mut();
+        match conditions.iter().position(|other| *other == condition) {
+            Some(index) if !is_imposed => drop(conditions.swap_remove(index)),
+            _ => conditions.push(condition),
+        }
+        drop(conditions);
+        if condition == Condition::Offline {
+            network::with(|network| network.set_offline(self.address, is_imposed));
+        }
+        self.apply_disk_conditions();
+        self.changed.notify_one();
+    }
+
+    fn apply_disk_conditions(&self) {
+        let (disk, is_full) = (self.disk.borrow(), self.is(Condition::FullDisk));
+        disk.limit(if is_full { disk.bytes() } else { u64::MAX });
+        if is_full || self.is(Condition::HungDisk) {
+            self.may_exit.set(true);
+        }
+    }
+
+    pub fn fail_sync(&self, after: u64) {
+        self.may_exit.set(true);
+        self.disk.borrow().fail_sync(after);
+    }
+
+    pub fn cancel_sync_failure(&self) {
+        self.disk.borrow().fail_sync(u64::MAX);
+    }
+
+    pub fn step_wall_clock(&self, ms: i64) {
+        trace!(format!("node {}", self.id), "the wall clock jumps by {ms} ms");
+        self.clock.wall_offset_ms.update(|offset| offset + ms);
+    }
+
+    pub fn shut_down(&self) {
+        self.is_stopping.send_replace(true);
+    }
+
+    pub fn kill(&self, exit: Exit) {
+        self.kill_by(exit, trace::now());
+    }
+
+    pub fn kill_after_disk_operations(&self, exit: Exit, operations: u64) {
+        self.disk.borrow().fail_after(operations);
+        self.kill_by(exit, trace::now() + KILL_DELAY_MAX);
+    }
+
+    pub fn kill_after_socket_writes(&self, exit: Exit, writes: u64) {
+        network::with(|network| network.limit_writes(self.address, Some(writes)));
+        self.kill_by(exit, trace::now() + KILL_DELAY_MAX);
+    }
+
+    fn kill_by(&self, exit: Exit, deadline: Duration) {
+        let (earlier, due) = self.exit.get().unwrap_or((exit, deadline));
+        self.exit.set(Some((exit.max(earlier), deadline.min(due))));
+        self.changed.notify_one();
+    }
+
+    /// Returns whether the process must execute nothing more.
+    pub fn is_exiting(&self) -> bool {
+        self.exit.get().is_some_and(|(_, deadline)| {
+            trace::now() >= deadline
+                || self.disk.borrow().has_failed()
+                || network::with(|network| network.is_mute(self.address))
+        })
+    }
+
+    /// Runs code of this machine's node.
+    pub fn enter<T>(self: &Rc<Self>, code: impl FnOnce() -> T) -> T {
+        RUNNING.set(Some(self.clone()));
+        MountedDisk::mount(self.disk.borrow().clone());
+        network::with(|network| network.running_host = Some(self.address));
+        let result = code();
+        network::with(|network| network.running_host = None);
+        RUNNING.set(None);
+        result
+    }
+
+    /// Runs the node, and restarts it after each exit.
+    pub async fn supervise(self: Rc<Self>) {
+        self.clock.origin.set(Some(Instant::now()));
+        loop {
+            let mut threads = self.launch();
+            threads.run().await;
+            self.is_serving.set(false);
+            // A killed process runs no destructors, so the destructors here must have no effect.
+            network::with(|network| network.limit_writes(self.address, Some(0)));
+            let mut is_off = self.apply_exit();
+            drop(threads);
+            sleep(if self.is(Condition::Down) { Duration::from_millis(2) } else { RESTART_DELAY })
+                .await;
+            // A machine whose process is down can still lose its power or its disk.
+            while self.is(Condition::Down) || self.exit.get().is_some() {
+                match self.exit.get() {
+                    Some(_) => is_off += self.apply_exit(),
+                    None => self.changed.notified().await,
+                }
+            }
+            (0..is_off).for_each(|_| self.set(Condition::Offline, false));
+            network::with(|network| network.limit_writes(self.address, None));
+            self.disk.borrow().clear_failures();
+        }
+    }
+
+    /// Applies the pending exit to the disk and the network. Returns 1 if the machine went offline.
+    fn apply_exit(&self) -> usize {
+        let Some((exit, _)) = self.exit.take() else { return 0 };
+        trace!(format!("node {}", self.id), "the process ends: {exit:?}");
+        if exit == Exit::Crash {
+            self.disk.borrow().kill();
+        } else {
+            self.disk.borrow().cut_power();
+            if exit == Exit::LostDisk {
+                self.disk.replace(FaultyDisk::new(self.rng.borrow_mut().u64(..)));
+            }
+            network::with(|network| network.cut_power(self.address));
+            self.set(Condition::Offline, true);
+            self.clock.booted_ms.set(self.clock.ms());
+        }
+        self.disk.borrow().fail_after(0);
+        usize::from(exit != Exit::Crash)
+    }
+
+    /// Starts a process, as `--role node` does.
+    fn launch(self: &Rc<Self>) -> Threads {
+        trace!(format!("node {}", self.id), "the process starts");
+        self.may_exit.set(false);
+        self.is_stopping.send_replace(false);
+        self.apply_disk_conditions();
+        let mut threads = Threads::new(self.clone(), self.rng.borrow_mut().fork());
+        let layout = ThreadLayout {
+            workers: (0..self.config.threads).map(|_| threads.spawn(false)).collect(),
+            log: threads.spawn(true),
+            files: threads.spawn(true),
+            control: threads.spawn(false),
+        };
+        let (config, id, stopping) = (self.config.clone(), self.id, self.is_stopping.subscribe());
+        layout.workers[0].clone().spawn(move || serve(config, NodeId(id), layout, stopping));
+        threads
+    }
+}
+
+/// Runs a node on its first worker thread until it has shut down.
+async fn serve(
+    config: Arc<Config>,
+    id: NodeId,
+    layout: ThreadLayout,
+    mut is_stopping: watch::Receiver<bool>,
+) {
+    let clock = || with_running(|machine| machine.clock.now());
+    let env = NodeEnv {
+        clock,
+        usage: || None,
+        disk_usage: |_| None,
+        started: clock().wall,
+        boot: || with_running(|machine| format!("boot-{}", machine.clock.booted_ms.get())),
+        stop: exit_fatally,
+        failpoint: Default::default(),
+    };
+    let (_reloader, credentials) = watch::channel(Arc::default());
+    let security = NodeSecurity { declared: config.security.users().unwrap(), credentials };
+    let (shutdown, _requests) = mpsc::channel(1);
+    let has_peers = config.nodes().len() > 1;
+    let mut node = match node::start(config, id, layout, env, security, shutdown).await {
+        Ok(node) => node,
+        Err(error) => return exit_fatally(&error.to_string()),
+    };
+    let formed = node.take_formed().unwrap();
+    tokio::task::spawn_local(async {
+        if formed.await.is_ok() {
+            with_running(|machine| {
+                machine.note_disturbance();
+                machine.is_serving.set(true);
+                machine.has_served.set(true);
+            });
+        }
+    });
+    let _ = is_stopping.wait_for(|is_stopping| *is_stopping).await;
+    let _ = timeout(STOP_MAX, node.stop(has_peers)).await;
+    with_running(|machine| machine.kill(Exit::Crash));
+}
+
+/// Ends the running process. Only a failing disk is a reason for a node to exit by itself.
+fn exit_fatally(reason: &str) {
+    with_running(|machine| {
+        if machine.is_exiting() {
+            return;
+        }
+        trace!(format!("node {}", machine.id), "exits: {reason}");
+        if !machine.may_exit.get() {
+            fail("a node exits only if its disk fails", &format!("node {}: {reason}", machine.id));
+        }
+        network::with(|network| network.limit_writes(machine.address, Some(0)));
+        machine.kill(Exit::Crash);
+    });
+}

@@ -1,0 +1,182 @@
+//! One run of a scenario under turmoil.
+//!
+//! 1. The machines start, and the faults follow their schedule.
+//! 2. Once every node has served, the workloads start.
+//! 3. The last fault is repaired, and every node must serve again.
+//! 4. The workloads finish and check their histories. Then the cluster is checked.
+//!
+//! A run takes a whole process, because the seed must also determine the state of the libraries.
+
+use crate::machine::{EPOCH_MS, Machine};
+use crate::scenario::{Scenario, host};
+use crate::{entropy, trace, workloads};
+use fastrand::Rng;
+use futures::FutureExt;
+use futures::future::{join_all, try_join_all};
+use quorate_transport::socket::network;
+use std::cell::RefCell;
+use std::process::ExitCode;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+use tokio::sync::watch;
+use tokio::task::spawn_local;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+/// The time within which all nodes must serve after the last repair.
+const RECOVERY_MAX: Duration = Duration::from_secs(60);
+
+/// The time within which the workloads must finish after all nodes serve.
+const CHECKS_MAX: Duration = Duration::from_secs(600);
+
+/// A broken promise.
+#[derive(Clone, Debug)]
+pub struct Violation {
+    /// The promise, such as "no acknowledged write is lost".
+    pub property: &'static str,
+    pub detail: String,
+}
+
+/// A workload's view of the run.
+#[derive(Clone)]
+pub struct Context {
+    pub scenario: Rc<Scenario>,
+    machines: Rc<[Rc<Machine>]>,
+    begun: Instant,
+    is_healed: watch::Receiver<bool>,
+    rng: Rc<RefCell<Rng>>,
+}
+
+impl Context {
+    /// Returns whether faults may still occur. Clients keep working until then.
+    pub fn is_running(&self) -> bool {
+        self.begun.elapsed() < self.scenario.duration
+    }
+
+    /// Waits until all faults are repaired and all nodes have restarted.
+    pub async fn healed(&self) {
+        let _ = self.is_healed.clone().wait_for(|is_healed| *is_healed).await;
+    }
+
+    /// Returns a new seeded generator.
+    pub fn rng(&self) -> Rng {
+        self.rng.borrow_mut().fork()
+    }
+
+    /// Returns whether a node was paused, offline or restarting at any time since `since`.
+    pub fn is_disturbed(&self, node: u16, since: Instant) -> bool {
+        let since = (since - self.begun).saturating_sub(Duration::from_millis(1));
+        self.machines[usize::from(node) - 1].is_disturbed(since)
+    }
+
+    async fn all_serving(&self) {
+        while !self.machines.iter().all(|machine| machine.is_serving()) {
+            sleep(Duration::from_millis(20)).await;
+        }
+    }
+}
+
+/// Prints the outcome of a failed run, and exits. [`crate::search`] parses the line.
+pub fn fail(property: &str, detail: &str) -> ! {
+    println!("violated after {:.3} s: {property}\n{detail}", trace::now().as_secs_f64());
+    std::process::exit(1)
+}
+
+/// Runs a scenario, prints its outcome and exits.
+pub fn run(scenario: Scenario) -> ExitCode {
+    let mut rng = Rng::with_seed(!scenario.seed);
+    entropy::seed(rng.u64(..));
+    // tokio would catch the panic of a task, whereas the binary aborts.
+    std::panic::set_hook(Box::new(|panic| {
+        fail("no code panics", &format!("{panic}\n{}", std::backtrace::Backtrace::capture()))
+    }));
+    // The threads for long scripts need a System, although no workload uses them.
+    let _system = actix_rt::System::new();
+    scenario.describe();
+    network::with(|network| network.buffer_bytes = scenario.timing.socket_bytes);
+    let mut sim = turmoil::Builder::new()
+        .rng_seed(rng.u64(..))
+        .epoch(UNIX_EPOCH + Duration::from_millis(EPOCH_MS))
+        .simulation_duration(Duration::MAX)
+        .max_message_latency(scenario.timing.latency)
+        .ephemeral_ports(10_000..=u16::MAX)
+        // The sockets count bytes instead of segments.
+        .tcp_capacity(1 << 24)
+        .enable_random_order()
+        .build();
+    let config = Arc::new(scenario.config());
+    let mut machines = Vec::new();
+    for id in 1..=scenario.shape.nodes {
+        let address = sim.lookup(host(id));
+        let machine =
+            Rc::new(Machine::new(id, address, config.clone(), scenario.timing, rng.fork()));
+        machines.push(machine.clone());
+        sim.host(host(id), move || {
+            let machine = machine.clone();
+            async move {
+                machine.supervise().await;
+                Ok(())
+            }
+        });
+    }
+    sim.client("clients", async move {
+        if let Err(Violation { property, detail }) = direct(scenario, machines.into(), rng).await {
+            fail(property, &detail);
+        }
+        Ok(())
+    });
+    while !sim.step().expect("the hosts return no errors") {
+        trace::set_now(sim.elapsed());
+    }
+    let (seconds, bytes) = (trace::now().as_secs_f64(), network::with(|net| net.bytes_written));
+    println!("passed after {seconds:.3} s: {bytes} bytes sent");
+    // Destructors would run outside their simulated hosts.
+    std::process::exit(0)
+}
+
+/// Injects the faults and runs the workloads.
+async fn direct(
+    scenario: Scenario,
+    machines: Rc<[Rc<Machine>]>,
+    rng: Rng,
+) -> Result<(), Violation> {
+    let (begun, (healed, is_healed)) = (Instant::now(), watch::channel(false));
+    let (scenario, rng) = (Rc::new(scenario), Rc::new(RefCell::new(rng)));
+    let context = Context { scenario: scenario.clone(), machines, begun, is_healed, rng };
+    let inject =
+        |fault| spawn_local(crate::faults::Fault::run(fault, context.machines.clone(), begun));
+    let faults: Vec<_> = scenario.faults.iter().cloned().map(inject).collect();
+    let supervise = async {
+        join_all(faults).await;
+        sleep_until(begun + scenario.duration).await;
+        // A sync that has not failed yet must not fail during the checks.
+        context.machines.iter().for_each(|machine| machine.cancel_sync_failure());
+        if timeout(RECOVERY_MAX, context.all_serving()).await.is_err() {
+            let idle = context.machines.iter().filter(|machine| !machine.is_serving());
+            let idle: Vec<u16> = idle.map(|machine| machine.id).collect();
+            let detail = format!("nodes {idle:?} do not serve after {RECOVERY_MAX:?}");
+            return Violation { property: "all nodes serve after the faults end", detail };
+        }
+        trace!("fault", "all faults are repaired, and all nodes serve");
+        healed.send_replace(true);
+        sleep(CHECKS_MAX).await;
+        let detail = format!("the workloads have not finished after {CHECKS_MAX:?}");
+        Violation { property: "clients make progress after the faults end", detail }
+    };
+    let work = async {
+        while !context.machines.iter().all(|machine| machine.has_served()) {
+            sleep(Duration::from_millis(20)).await;
+        }
+        let start = |workload| {
+            spawn_local(workloads::run(workload, context.clone())).map(|result| result.unwrap())
+        };
+        try_join_all(scenario.workloads.iter().copied().map(start)).await?;
+        context.healed().await;
+        workloads::check_cluster(context.clone()).await
+    };
+    tokio::select! {
+        biased;
+        result = work => result,
+        violation = supervise => Err(violation),
+    }
+}

@@ -1,0 +1,138 @@
+//! The choices that a seed makes: the cluster's shape and settings, its workloads and its faults.
+//!
+//! Each seed uses only some workloads and some kinds of faults. Mixing all of them would keep every
+//! run in the same few states (Groce et al. 2012, "Swarm Testing").
+
+use crate::Overrides;
+use crate::faults::{self, Fault, FaultKind};
+use crate::workloads::{self, Workload};
+use fastrand::Rng;
+use quorate_config::Config;
+use std::fmt::Write;
+use std::time::Duration;
+
+pub const CLIENT_PORT: u16 = 7001;
+pub const PEER_PORT: u16 = 7101;
+pub const HTTP_PORT: u16 = 7201;
+
+/// Returns the name of a node's host.
+pub fn host(node: u16) -> String {
+    format!("node{node}")
+}
+
+/// The size of a cluster.
+#[derive(Clone, Copy, Debug)]
+pub struct Shape {
+    /// The number of nodes. Their ids start at 1.
+    pub nodes: u16,
+    /// The number of replicas of table 0, whose durability is `sync`.
+    pub replicas: u16,
+    pub workers: usize,
+    pub partitions: u16,
+}
+
+/// The speed of a healthy network and of healthy machines.
+#[derive(Clone, Copy, Debug)]
+pub struct Timing {
+    /// The longest delay of a packet.
+    pub latency: Duration,
+    /// The socket buffer of each direction of a connection, in bytes.
+    pub socket_bytes: usize,
+    /// The longest wait of a thread for its disk, in ms.
+    pub disk_ms: u64,
+    /// The share of wake-ups after which a thread waits for a processor, in percent.
+    pub preempted_percent: u32,
+    /// Whether the nodes' clocks have different offsets and rates.
+    pub has_skew: bool,
+}
+
+/// Everything that determines a run.
+#[derive(Debug)]
+pub struct Scenario {
+    pub seed: u64,
+    pub shape: Shape,
+    pub timing: Timing,
+    pub workloads: Vec<Workload>,
+    pub faults: Vec<Fault>,
+    /// The time at which the last fault is repaired and the clients stop.
+    pub duration: Duration,
+    /// The nodes' `cluster.yaml`.
+    pub yaml: String,
+    /// The size of a log segment in bytes, which may be smaller than the file allows.
+    segment_bytes: u64,
+}
+
+impl Scenario {
+    pub fn new(seed: u64, overrides: &Overrides) -> Scenario {
+        // Each choice has its own generator, so that a change to one leaves the others as they are.
+        let mut root = Rng::with_seed(seed);
+        let [mut shapes, mut loads, mut schedule] = [(); 3].map(|()| root.fork());
+        let rng = &mut shapes;
+        let nodes = pick(rng, &[1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5, 7]);
+        let nodes = overrides.nodes.unwrap_or(nodes);
+        let replicas = match nodes {
+            ..3 => 1,
+            3..5 => 3,
+            _ => pick(rng, &[3, 3, 5]),
+        };
+        let shape =
+            Shape { nodes, replicas, workers: rng.usize(1..=4), partitions: pick(rng, &[2, 3, 5]) };
+        let timing = Timing {
+            latency: Duration::from_millis(pick(rng, &[1, 3, 10, 30])),
+            socket_bytes: pick(rng, &[4 << 10, 64 << 10, 1 << 20]),
+            disk_ms: pick(rng, &[0, 2, 10]),
+            preempted_percent: pick(rng, &[0, 2, 20]),
+            has_skew: rng.bool(),
+        };
+        let segment_bytes = pick(rng, &[16 << 10, 64 << 10, 1 << 20]);
+        let workloads = match &overrides.workloads[..] {
+            [] => workloads::choose(&mut loads, &shape),
+            chosen => chosen.to_vec(),
+        };
+        let yaml = yaml(&shape, rng) + &workloads::tables(&workloads, &mut loads, &shape);
+        let (faults, duration) = faults::schedule(&mut schedule, &shape, &overrides.faults);
+        Scenario { seed, shape, timing, workloads, faults, duration, yaml, segment_bytes }
+    }
+
+    pub fn has_fault(&self, kind: FaultKind) -> bool {
+        self.faults.iter().any(|fault| fault.kind == kind)
+    }
+
+    /// Returns the nodes' configuration, with a log so short that a light load causes snapshots.
+    pub fn config(&self) -> Config {
+        let mut config = Config::parse("cluster.yaml", &self.yaml).expect("a valid configuration");
+        config.replication.segment = self.segment_bytes;
+        config.replication.retain = self.segment_bytes / 4;
+        config.replication.snapshot_after = self.segment_bytes * 2;
+        config
+    }
+
+    /// Adds a description of the scenario to the trace.
+    pub fn describe(&self) {
+        let Scenario { seed, shape, timing, workloads, segment_bytes, .. } = self;
+        trace!("scenario", "seed {seed}, {:?}, workloads {workloads:?}", self.duration);
+        trace!("scenario", "{shape:?}, log segments of {segment_bytes} bytes");
+        trace!("scenario", "{timing:?}");
+        self.yaml.lines().for_each(|line| trace!("config", "{line}"));
+        self.faults.iter().for_each(|fault| trace!("schedule", "{fault}"));
+    }
+}
+
+fn yaml(shape: &Shape, rng: &mut Rng) -> String {
+    let Shape { nodes, replicas, workers, partitions } = shape;
+    // The name seeds the placement of keys.
+    let mut text = format!("cluster: simulated-{}\ninsecure: true\nnodes:\n", rng.u16(..));
+    for id in 1..=*nodes {
+        let ports = format!("client: {CLIENT_PORT}, peer: {PEER_PORT}, http: {HTTP_PORT}");
+        writeln!(text, "  - {{ id: {id}, host: {}, {ports} }}", host(id)).unwrap();
+    }
+    writeln!(text, "data: /data\nthreads: {workers}\npartitions: {partitions}").unwrap();
+    writeln!(text, "defaults: {{ replicas: {replicas}, durability: sync }}").unwrap();
+    writeln!(text, "limits: {{ pipeline: {} }}", pick(rng, &[4, 64, 4096])).unwrap();
+    text
+}
+
+/// Returns a random element.
+pub fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
+    choices[rng.usize(..choices.len())]
+}

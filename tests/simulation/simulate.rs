@@ -1,0 +1,92 @@
+//! The whole-cluster simulator: production nodes, clients and faults on one thread, under a seed.
+//!
+//! `docs/internals/simulation.md` describes its use and its blind spots.
+//!
+//! | Module | Contents |
+//! | --- | --- |
+//! | [`scenario`] | The configuration, workloads and faults that a seed selects |
+//! | [`faults`] | The kinds of faults, and their injection |
+//! | [`machine`], [`threads`] | A node's host, disk, clocks and process, and the process's threads |
+//! | [`workloads`] | The clients and their checks |
+//! | [`run`] | One run of a scenario under turmoil |
+//! | [`search`] | Runs of many seeds, and the reduction of a failing seed's faults |
+//! | [`trace`], [`entropy`] | The readable trace, and the seeding of libraries |
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_macros)]
+#![allow(unreachable_pub, missing_docs)]
+
+#[macro_use]
+mod trace;
+
+mod entropy;
+mod faults;
+mod machine;
+mod run;
+mod scenario;
+mod search;
+mod threads;
+mod workloads;
+
+use clap::{Args, Parser};
+use faults::FaultKind;
+use log::LevelFilter;
+use scenario::Scenario;
+use std::process::ExitCode;
+use workloads::Workload;
+
+/// Runs whole Quorate clusters in simulated time, with faults
+#[derive(Parser)]
+#[command(name = "simulate")]
+enum Command {
+    /// Runs one seed, and prints its trace
+    Replay(Replay),
+    /// Runs many seeds on all cores, and reduces the faults of each failing seed
+    Search(search::Search),
+    /// Runs the saved seeds, and verifies that a seed always gives the same trace
+    Verify,
+}
+
+#[derive(Args)]
+struct Replay {
+    seed: u64,
+    /// Inject only the faults with these numbers; an empty list injects none
+    #[arg(long, value_delimiter = ',', num_args = 0.., value_name = "NUMBERS")]
+    only: Option<Vec<usize>>,
+    /// Level of the nodes' log lines in the trace
+    #[arg(long, default_value = "info", value_name = "LEVEL")]
+    log: LevelFilter,
+    /// Print only the outcome
+    #[arg(long)]
+    quiet: bool,
+    #[command(flatten)]
+    overrides: Overrides,
+}
+
+/// Options that replace a seed's own choices.
+#[derive(Args, Clone, Debug, Default)]
+pub struct Overrides {
+    /// Run these workloads
+    #[arg(long = "workload", value_delimiter = ',', value_name = "NAMES")]
+    workloads: Vec<Workload>,
+    /// Inject faults of these kinds
+    #[arg(long = "fault", value_delimiter = ',', value_name = "KINDS")]
+    faults: Vec<FaultKind>,
+    /// Run this many nodes
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=7))]
+    nodes: Option<u16>,
+}
+
+fn main() -> ExitCode {
+    match Command::parse() {
+        Command::Replay(replay) => {
+            let mut scenario = Scenario::new(replay.seed, &replay.overrides);
+            if let Some(only) = &replay.only {
+                scenario.faults.retain(|fault| only.contains(&fault.number));
+            }
+            trace::start(!replay.quiet, replay.log);
+            run::run(scenario)
+        }
+        Command::Search(search) => search.run(),
+        Command::Verify => search::verify(),
+    }
+}
