@@ -17,8 +17,11 @@ use crate::actors::wal_writer::{self as disk, Stop, WalWriter};
 use actix::fut::{ActorFuture, ActorFutureExt, WrapFuture};
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult};
 use quorate_base::ids::Term;
-use quorate_base::ids::{Incarnation, LastSeen, NodeId, Now, PartitionId};
+use quorate_base::ids::{
+    ClusterId, ClusterIdState, Incarnation, LastSeen, NodeId, Now, PartitionId,
+};
 use quorate_cluster::barrier::{self, Barrier, Hello, Readiness};
+use quorate_cluster::cluster_id::Probe;
 use quorate_commands::stats;
 use quorate_txn::coordinator::{self, ClientId, Transactions};
 use quorate_txn::protocol::{ToCoordinator, TxnRequest, TxnResult};
@@ -74,7 +77,8 @@ pub struct Coordinator {
     /// The latest generation of this node's replicas that other nodes have seen. A new generation
     /// must exceed it.
     seen: u32,
-    /// The data directory, which stores the incarnation. Set only on a node without a log.
+    /// The data directory, which stores the incarnation and the cluster id. Set only on a node
+    /// without a log.
     record: Option<Directory>,
     stop: Stop,
     failpoint: Failpoint,
@@ -120,6 +124,11 @@ pub struct Start {
 #[rtype(result = "()")]
 pub struct NodeUp(pub Hello);
 
+/// A notification that dialling a node has had a new result.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct NodeProbed(pub NodeId, pub Probe);
+
 /// A notification that a node is unreachable.
 #[derive(Message)]
 #[rtype(result = "()")]
@@ -145,6 +154,11 @@ pub struct NodeSuspected {
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct NodeReady(pub NodeId, pub Incarnation);
+
+/// A notification that a connected node is part of a formed cluster.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct NodeFormed(pub NodeId);
 
 /// A notification that a node leads a partition as of a term.
 #[derive(Message)]
@@ -179,6 +193,8 @@ pub struct Observe;
 pub struct Report {
     /// The node's readiness.
     pub readiness: Readiness,
+    /// The cluster's id, once it is settled.
+    pub cluster_id: Option<ClusterId>,
     /// The number of transactions in progress.
     pub active: usize,
     /// The cumulative transaction counters.
@@ -271,6 +287,9 @@ impl Coordinator {
         let Some(router) = self.router.clone() else { return };
         for effect in effects {
             match effect {
+                barrier::BarrierEffect::StoreId(state) => self.store_id(state, ctx),
+                barrier::BarrierEffect::Exit(reason) => return (self.stop)(&reason),
+                barrier::BarrierEffect::Resume => self.serve(),
                 barrier::BarrierEffect::AnnounceReady => self.announce_ready(&router, ctx),
                 barrier::BarrierEffect::Form => self.form(ctx),
                 barrier::BarrierEffect::Join => self.rejoin_empty(ctx),
@@ -282,6 +301,44 @@ impl Coordinator {
         let readiness = self.barrier.readiness();
         for bucket in &router.buckets {
             bucket.do_send(bucket::SetReadiness(readiness.clone()));
+        }
+    }
+
+    /// Persists a new cluster id, then reconnects with it. The links stay closed during the write,
+    /// because a peer would take a link as proof that this node still has its earlier id.
+    fn store_id(&mut self, state: ClusterIdState, ctx: &mut Context<Self>) {
+        self.announce_id(ClusterIdState::Unknown);
+        if let Some(log) = &self.log {
+            let stored = log.send(disk::StoreClusterId(state)).into_actor(self);
+            ctx.spawn(stored.map(move |stored, coordinator, ctx| {
+                if stored.unwrap_or(false) {
+                    coordinator.on_id_stored(state, ctx);
+                }
+            }));
+        } else if self.store_id_without_log(state) {
+            self.on_id_stored(state, ctx);
+        }
+    }
+
+    /// Persists the cluster id if the node has no log. Returns false if the node must stop.
+    fn store_id_without_log(&mut self, state: ClusterIdState) -> bool {
+        let Some(record) = &mut self.record else { return true };
+        record.set_cluster_id(state).map_err(|error| (self.stop)(&error.to_string())).is_ok()
+    }
+
+    fn on_id_stored(&mut self, state: ClusterIdState, ctx: &mut Context<Self>) {
+        if let Some(id) = state.settled() {
+            log::info!(target: "barrier", "the upgraded cluster has been assigned the id {id}");
+        }
+        self.announce_id(state);
+        let mut effects = Vec::new();
+        self.barrier.id_stored(&mut effects);
+        self.apply_barrier_effects(effects, ctx);
+    }
+
+    fn announce_id(&self, state: ClusterIdState) {
+        for peer in self.router.iter().flat_map(|router| router.peers.values()) {
+            peer.do_send(peer::SetClusterId(state));
         }
     }
 
@@ -414,8 +471,17 @@ impl Coordinator {
 
     /// Starts serving. The cluster remains formed from now on.
     fn serve(&mut self) {
+        // A node with a log has settled its id together with the formation.
+        let state = self.barrier.hello().cluster_id;
+        if !self.store_id_without_log(state) {
+            return;
+        }
+        if let Some(id) = state.id() {
+            log::info!(target: "barrier", "the cluster id is {id}");
+        }
         let Some(router) = &self.router else { return };
         self.replicas.update_hello(router);
+        router.peers.values().for_each(|peer| peer.do_send(SendPacket(Packet::Formed)));
         if let Some(formed) = self.formed.take() {
             // The caller that started the node may have stopped waiting.
             let _ = formed.send(());
@@ -474,7 +540,9 @@ impl Coordinator {
             return;
         }
         self.last_wait_log = Instant::now();
-        if let Readiness::Waiting(missing) = self.barrier.readiness() {
+        if let Some(disagreement) = self.barrier.disagreement() {
+            log::warn!(target: "barrier", "{disagreement}");
+        } else if let Readiness::Waiting(missing) = self.barrier.readiness() {
             let missing: Vec<String> = missing.iter().map(NodeId::to_string).collect();
             log::warn!(target: "barrier", "waiting for nodes {}", missing.join(", "));
         }
@@ -522,10 +590,6 @@ impl Handler<Wire> for Coordinator {
         (self.router, self.log) = (Some(wire.0), wire.1);
         let mut effects = Vec::new();
         self.barrier.start(&mut effects);
-        if self.barrier.readiness() == Readiness::Formed && effects.is_empty() {
-            // The cluster was formed before this process started.
-            self.serve();
-        }
         self.apply_barrier_effects(effects, ctx);
     }
 }
@@ -578,6 +642,13 @@ impl Handler<NodeUp> for Coordinator {
         self.transactions.node_up(hello.node, hello.incarnation, now, &mut self.effects);
         if let Some(router) = &self.router {
             self.replicas.on_node_up(&hello, router);
+            // This node may have formed during the handshake.
+            if let Some(peer) = router.peers.get(&hello.node)
+                && self.formed.is_none()
+                && !hello.formed
+            {
+                peer.do_send(SendPacket(Packet::Formed));
+            }
         }
         self.seen = self.seen.max(hello.seen.generation);
         let mut effects = Vec::new();
@@ -586,10 +657,21 @@ impl Handler<NodeUp> for Coordinator {
         if self.awaits_generations && self.barrier.is_connected_to_all() {
             self.choose_generation(ctx);
         }
-        if self.formed.is_none() && self.replicas.is_older_than(self.seen) {
+        let has_generations = self.formed.is_none() || self.barrier.is_resuming();
+        if has_generations && self.replicas.is_older_than(self.seen) {
             self.on_stale_incarnation(hello.node, hello.seen, ctx);
         }
         self.resolve_unverified(ctx);
+    }
+}
+
+impl Handler<NodeProbed> for Coordinator {
+    type Result = ();
+
+    fn handle(&mut self, NodeProbed(node, probe): NodeProbed, ctx: &mut Context<Self>) {
+        let mut effects = Vec::new();
+        self.barrier.probed(node, probe, &mut effects);
+        self.apply_barrier_effects(effects, ctx);
     }
 }
 
@@ -675,12 +757,23 @@ impl Handler<NodeReady> for Coordinator {
     }
 }
 
+impl Handler<NodeFormed> for Coordinator {
+    type Result = ();
+
+    fn handle(&mut self, NodeFormed(node): NodeFormed, ctx: &mut Context<Self>) {
+        let mut effects = Vec::new();
+        self.barrier.peer_formed(node, &mut effects);
+        self.apply_barrier_effects(effects, ctx);
+    }
+}
+
 impl Handler<Observe> for Coordinator {
     type Result = MessageResult<Observe>;
 
     fn handle(&mut self, _: Observe, _: &mut Context<Self>) -> MessageResult<Observe> {
         MessageResult(Report {
             readiness: self.barrier.readiness(),
+            cluster_id: self.barrier.hello().cluster_id.settled(),
             active: self.transactions.active(),
             counts: self.transactions.counts(),
         })

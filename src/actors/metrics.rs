@@ -27,7 +27,7 @@ use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{
     Actor, Addr, AsyncContext, Context, Handler, Message, ResponseActFuture, ResponseFuture,
 };
-use quorate_base::ids::{Incarnation, NodeId, PartitionId, TABLES};
+use quorate_base::ids::{ClusterId, Incarnation, NodeId, PartitionId, TABLES};
 use quorate_cluster::barrier::Readiness;
 use quorate_cluster::slots::SlotRanges;
 use quorate_commands::spec;
@@ -131,6 +131,8 @@ struct Rates {
 /// state of the peers, and the reports of the local replicas.
 #[derive(Clone, Debug, Default)]
 struct NodeDetails {
+    /// The cluster's id, once it is settled.
+    cluster_id: Option<ClusterId>,
     /// The counters since the last `CONFIG RESETSTAT`.
     counted: Counters,
     /// The statistics of each command since the last reset.
@@ -537,6 +539,7 @@ impl Metrics {
         let never_connected = self.router.peers.keys().filter(|node| !details.met.contains(node));
         json!({
             "cluster": self.config.cluster(),
+            "cluster_id": details.cluster_id.map(|id| id.to_string()),
             "node": self.own.id.0,
             "version": env!("CARGO_PKG_VERSION"),
             "uptime_ms": now.wall.0.saturating_sub(self.env.started.0),
@@ -748,6 +751,7 @@ async fn collect(
     let (lock_waiters, lock_wait) = router.locks.send(CountWaiting).await.ok()?;
     (snapshot.lock_waiters, details.timings.lock_wait) = (lock_waiters as u64, lock_wait);
     let report = router.coordinator.send(coordinator::Observe).await.ok()?;
+    details.cluster_id = report.cluster_id;
     snapshot.active = report.active as u64;
     snapshot.commits = report.counts.commits;
     snapshot.aborts = report.counts.aborts;

@@ -34,7 +34,7 @@ use crate::net::frame::{Incoming, Outgoing};
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, SpawnHandle};
 use handshake::{dial_and_handshake, nonce};
-use quorate_base::ids::{Elapsed, Incarnation, LastSeen, NodeId, Now, PartitionId};
+use quorate_base::ids::{ClusterIdState, Elapsed, Incarnation, LastSeen, NodeId, Now, PartitionId};
 use quorate_batch::Batch;
 use quorate_cluster::availability::AvailabilityEvent;
 use quorate_cluster::barrier::Hello;
@@ -125,6 +125,11 @@ pub struct Seen(pub u32);
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct SetIncarnation(pub Incarnation);
+
+/// Sets this node's cluster id, and closes a link that was made under another one.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct SetClusterId(pub ClusterIdState);
 
 /// Sends a packet, or drops it if the node is unreachable.
 #[derive(Message)]
@@ -288,7 +293,7 @@ impl Peer {
                 ctx.run_later(Duration::from_millis(after_ms), |peer, ctx| peer.tick(ctx));
             }
             LinkEffect::CancelDial => {
-                log::debug!(target: "peer", "node {other}: timed out");
+                log::debug!(target: "peer", "node {other}: dial cancelled");
                 if let Some(attempt) = self.attempt.take() {
                     ctx.cancel_future(attempt);
                 }
@@ -387,6 +392,11 @@ impl Peer {
             LinkEffect::StaleIncarnation(seen) => {
                 if let Some(router) = &self.router {
                     router.coordinator.do_send(coordinator::StaleIncarnation(other, seen));
+                }
+            }
+            LinkEffect::Probed(probe) => {
+                if let Some(router) = &self.router {
+                    router.coordinator.do_send(coordinator::NodeProbed(other, probe));
                 }
             }
             LinkEffect::Warn(warning) => log::warn!(target: "peer", "{warning}"),
@@ -565,6 +575,16 @@ impl Handler<SetIncarnation> for Peer {
     }
 }
 
+impl Handler<SetClusterId> for Peer {
+    type Result = ();
+
+    fn handle(&mut self, SetClusterId(state): SetClusterId, ctx: &mut Context<Self>) {
+        let now = self.now_ms();
+        self.link.set_cluster_id(state, now, &mut self.effects);
+        self.apply_effects(ctx);
+    }
+}
+
 impl Handler<SendPacket> for Peer {
     type Result = ();
 
@@ -596,6 +616,7 @@ impl Handler<UpdateHello> for Peer {
     fn handle(&mut self, UpdateHello(unverified): UpdateHello, _: &mut Context<Self>) {
         let own = self.link.own_mut();
         (own.formed, own.unverified) = (true, unverified);
+        own.cluster_id.settle();
     }
 }
 

@@ -20,7 +20,7 @@ use actix::fut::ActorFuture;
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult};
 use bytes::Bytes;
 use quorate_base::error::{Error, Result};
-use quorate_base::ids::{Incarnation, LastSeen, NodeId, PartitionId};
+use quorate_base::ids::{ClusterIdState, Incarnation, LastSeen, NodeId, PartitionId};
 use quorate_cluster::watchdog::LARGE_WRITE_BYTES;
 use quorate_config::Durability;
 use quorate_consensus::{Fetch, Persist};
@@ -186,6 +186,11 @@ pub struct Pinned(pub Vec<PartitionId>);
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Wire(pub Vec<Addr<Bucket>>, pub Option<Addr<SnapshotStore>>);
+
+/// Records the cluster id durably. Returns false if that failed and the node must stop.
+#[derive(Message)]
+#[rtype(result = "bool")]
+pub struct StoreClusterId(pub ClusterIdState);
 
 /// Records durably that the node is ready for cluster formation. Returns false if that failed and
 /// the node must stop.
@@ -550,6 +555,15 @@ impl Handler<Wire> for WalWriter {
     fn handle(&mut self, Wire(buckets, snapshot_store): Wire, _: &mut Context<Self>) {
         self.waiting = vec![PendingAcks::default(); buckets.len()];
         (self.buckets, self.snapshot_store) = (buckets, snapshot_store);
+    }
+}
+
+impl Handler<StoreClusterId> for WalWriter {
+    type Result = bool;
+
+    fn handle(&mut self, StoreClusterId(state): StoreClusterId, _: &mut Context<Self>) -> bool {
+        let stored = self.directory.set_cluster_id(state);
+        stored.map_err(|error| (self.stop)(&error.to_string())).is_ok()
     }
 }
 

@@ -303,6 +303,7 @@ mod tests {
             seen: LastSeen { incarnation: Incarnation(8), generation: 2 },
             nonce: 0,
             settings: Vec::new(),
+            cluster_id: Default::default(),
         };
         vec![Packet::Hello(hello), Packet::Ready, Packet::Pong(3)]
     }

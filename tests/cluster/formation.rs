@@ -4,6 +4,7 @@ use crate::harness::ports::is_free;
 use crate::harness::{
     Cluster, PARTITIONS, TIMEOUT, dial, eventually, expect, health, http, read_to_end,
 };
+use std::fs;
 use std::io::Write;
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -166,6 +167,77 @@ fn partition_count_mismatch_is_rejected_and_both_sides_log_why() {
         &["refuse", "cluster.yaml differs in partitions", "'24' on node 3", "'12' on node"],
         &["refuse", "cluster.yaml differs in partitions", "'24' on node 3", "'12' on node"],
     );
+}
+
+/// Returns a node's cluster id, once the node has one other than the legacy id.
+fn cluster_id(cluster: &Cluster, id: u16) -> String {
+    eventually(&format!("node {id} has a cluster id"), TIMEOUT, || {
+        let cluster_id = cluster.status(id)?["cluster_id"].as_str()?.to_owned();
+        (cluster_id != "0000000000000000").then_some(cluster_id)
+    })
+}
+
+#[test]
+fn directory_of_a_cluster_with_the_same_name_is_rejected() {
+    let mut cluster = Cluster::start();
+    assert_eq!(cluster.connect(1).call("MSET a 1 b 2 c 3"), "OK");
+    let own = cluster_id(&cluster, 1);
+
+    // The other cluster starts later, so it has seen newer incarnations of nodes 1 and 2.
+    let mut other = Cluster::new(3);
+    other.write("cluster.yaml", &other.yaml(cluster.name(), PARTITIONS));
+    other.start_all();
+    assert_eq!(other.connect(1).call("MSET a x b y c z"), "OK");
+    let foreign = cluster_id(&other, 3);
+    other.ids().for_each(|id| other.kill(id));
+
+    cluster.kill(3);
+    fs::remove_dir_all(cluster.data(3)).unwrap();
+    fs::rename(other.data(3), cluster.data(3)).unwrap();
+    cluster.spawn(3);
+    assert_eq!(cluster.process(3).wait().code(), Some(1));
+    cluster.wait_log(3, &["belongs to another cluster", &own, &foreign, "an empty one"]);
+    for id in [1, 2] {
+        cluster.wait_log(id, &["refused node 3", &own, &foreign]);
+        assert_eq!(cluster.log(id).matches(&foreign).count(), 1);
+    }
+
+    // An empty directory takes the id of its peers, which have kept running.
+    cluster.kill(3);
+    fs::remove_dir_all(cluster.data(3)).unwrap();
+    cluster.start_all();
+    assert_eq!(cluster_id(&cluster, 3), own);
+    eventually("the data is intact", TIMEOUT, || {
+        (cluster.connect(3).call("MGET a b c") == r#"["1" "2" "3"]"#).then_some(())
+    });
+}
+
+#[test]
+fn upgraded_cluster_serves_with_a_majority_and_acquires_an_id_with_all_nodes() {
+    let mut cluster = Cluster::start();
+    assert_eq!(cluster.connect(1).call("MSET a 1 b 2 c 3"), "OK");
+    cluster.ids().for_each(|id| cluster.kill(id));
+    for id in cluster.ids() {
+        let file = cluster.data(id).join("identity");
+        let text = fs::read_to_string(&file).unwrap();
+        let lines = text.split_inclusive('\n').filter(|line| !line.starts_with("cluster_id: "));
+        fs::write(&file, lines.collect::<String>()).unwrap();
+        cluster.edit_identity(id, "format", "7");
+    }
+    let wait_for_data = |cluster: &Cluster, id| {
+        eventually("the data is served", TIMEOUT, || {
+            (cluster.connect(id).call("MGET a b c") == r#"["1" "2" "3"]"#).then_some(())
+        })
+    };
+    cluster.spawn(2);
+    cluster.spawn(3);
+    cluster.wait_ready(2);
+    wait_for_data(&cluster, 2);
+
+    cluster.spawn(1);
+    let ids: Vec<String> = cluster.ids().map(|id| cluster_id(&cluster, id)).collect();
+    assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
+    wait_for_data(&cluster, 1);
 }
 
 #[test]

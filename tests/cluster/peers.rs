@@ -37,11 +37,30 @@ fn first(stream: &mut TcpStream) -> Packet {
 /// Accepts a connection on `listener`, which impersonates a peer. Returns the dialling node's
 /// `Hello` and the stream.
 fn accept_hello(listener: &TcpListener) -> (Hello, TcpStream) {
-    let (mut stream, _) = listener.accept().expect("the node dials");
-    stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+    let mut stream = loop {
+        let (stream, _) = listener.accept().expect("the node dials");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+        // A node cancels its dial when its cluster id changes, possibly before it sends anything.
+        if !matches!(stream.peek(&mut [0]), Ok(0)) {
+            break stream;
+        }
+    };
     match first(&mut stream) {
         Packet::Hello(hello) => (hello, stream),
         other => panic!("expected a hello, got {other:?}"),
+    }
+}
+
+/// Responds to the dials of node 1 as a new node 2, until node 1 has proposed a cluster id. Returns
+/// the first `Hello` with that id, and its stream.
+pub fn accept_proposal(listener: &TcpListener) -> (Hello, TcpStream) {
+    loop {
+        let (hello, mut stream) = accept_hello(listener);
+        if hello.cluster_id.id().is_some() {
+            return (hello, stream);
+        }
+        // The node may have cancelled this dial.
+        let _ = stream.write_all(&framed(&Packet::Hello(Hello { node: NodeId(2), ..hello })));
     }
 }
 
@@ -59,7 +78,7 @@ fn failed_handshakes_are_logged_with_their_reason() {
     let port = cluster.ports(1).peer;
     let listener = TcpListener::bind(("127.0.0.1", cluster.ports(2).peer)).expect("a free port");
     cluster.spawn(1);
-    let (own, mut dialled) = accept_hello(&listener);
+    let (own, mut dialled) = accept_proposal(&listener);
     // Node 1 has dialled a program that is not a node.
     let _ = dialled.write_all(b"\x05\0\0\0hello");
     let here = listener.local_addr().expect("an address").to_string();

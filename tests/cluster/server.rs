@@ -776,8 +776,7 @@ fn invalid_frame_after_the_handshake_closes_the_link() {
         (u32::MAX.to_le_bytes().to_vec(), "lost node 2: frame of 4294967295 bytes"),
     ] {
         // The test impersonates node 2. Node 1 dials it, and so supplies a valid `Hello` to copy.
-        let (mut dialled, _) = listener.accept().unwrap();
-        let Packet::Hello(hello) = read_packet(&mut dialled) else { panic!("a hello") };
+        let (hello, mut dialled) = crate::peers::accept_proposal(&listener);
         assert_eq!(hello.node, NodeId(1), "the hello is from node 1");
         let nonce = hello.nonce;
         let own = Hello { node: NodeId(2), ..hello };

@@ -16,6 +16,67 @@ impl fmt::Display for NodeId {
     }
 }
 
+/// A random number that identifies a cluster, and is shown as 16 hexadecimal digits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterId(pub u64);
+
+impl ClusterId {
+    /// The id of every cluster that formed before ids existed, until it has agreed on its own.
+    pub const LEGACY: ClusterId = ClusterId(0);
+
+    /// Creates an id from random bytes. It is never [`ClusterId::LEGACY`].
+    pub fn from_random(bytes: [u8; 8]) -> ClusterId {
+        ClusterId(u64::from_le_bytes(bytes).max(1))
+    }
+}
+
+impl fmt::Display for ClusterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// A node's cluster id, and whether it is final.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClusterIdState {
+    /// The node has no id, and links with no other node.
+    #[default]
+    Unknown,
+    /// The node has not served under this id yet, and may still change it.
+    Proposed(ClusterId),
+    /// The node has formed or joined the cluster with this id.
+    Settled(ClusterId),
+}
+
+impl ClusterIdState {
+    /// Returns the id, whether it is proposed or settled.
+    pub fn id(self) -> Option<ClusterId> {
+        match self {
+            ClusterIdState::Unknown => None,
+            ClusterIdState::Proposed(id) | ClusterIdState::Settled(id) => Some(id),
+        }
+    }
+
+    /// Returns the id if it is settled.
+    pub fn settled(self) -> Option<ClusterId> {
+        match self {
+            ClusterIdState::Settled(id) => Some(id),
+            ClusterIdState::Unknown | ClusterIdState::Proposed(_) => None,
+        }
+    }
+
+    /// Makes a proposed id final.
+    pub fn settle(&mut self) {
+        *self = self.id().map_or(ClusterIdState::Unknown, ClusterIdState::Settled);
+    }
+
+    /// Returns whether a change to `next` abandons a proposal. The node must then forget its
+    /// readiness and the incarnations that it has seen, which may belong to another cluster.
+    pub fn is_abandoned_by(self, next: ClusterIdState) -> bool {
+        matches!(self, ClusterIdState::Proposed(id) if id != ClusterId::LEGACY && next.id() != Some(id))
+    }
+}
+
 /// The number of tables in a cluster. `SELECT` accepts `0..TABLES`.
 pub const TABLES: usize = 16;
 

@@ -11,13 +11,17 @@
 //! founding member whenever it learns of the formation, even after a power failure during it,
 //! because it has acknowledged nothing yet. A node without the record that connects to a formed
 //! node must have lost its disk.
+//!
+//! Nodes connect only if they have the same [cluster id](crate::cluster_id), so the barrier first
+//! obtains one.
 
-use quorate_base::ids::{Incarnation, LastSeen, NodeId, PartitionId};
+use crate::cluster_id::{IdSurvey, Probe};
+use quorate_base::ids::{ClusterId, ClusterIdState, Incarnation, LastSeen, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The version of the protocol between nodes. Nodes with different versions reject each other.
-pub const PROTOCOL_VERSION: u32 = 17;
+pub const PROTOCOL_VERSION: u32 = 18;
 
 /// The handshake message with which a node identifies itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +58,9 @@ pub struct Hello {
     /// They are sent only to a peer's configured address, never in the answer to a dial.
     #[serde(default)]
     pub settings: Vec<(String, String)>,
+    /// The sender's cluster id, which is durable on its disk.
+    #[serde(default)]
+    pub cluster_id: ClusterIdState,
 }
 
 impl Hello {
@@ -138,6 +145,12 @@ pub enum Readiness {
 /// An action that the barrier's caller must perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BarrierEffect {
+    /// Close all links, persist this cluster id, then call [`Barrier::id_stored`] and reconnect.
+    StoreId(ClusterIdState),
+    /// Stop the node for this reason: its data directory belongs to another cluster.
+    Exit(String),
+    /// Start serving in the cluster that was formed before this process started.
+    Resume,
     /// Persist that this node is ready, then send `Ready` to every other node.
     AnnounceReady,
     /// Start serving as a founding member: all nodes were ready, including this one with its
@@ -160,15 +173,36 @@ pub struct Barrier {
     /// Whether this node has ever been ready, including in an earlier incarnation. On meeting a
     /// formed node, it decides between `Form` and `Join`.
     was_ready: bool,
+    survey: IdSurvey,
+    /// The cluster id that is being persisted. The node has no id in the meantime.
+    storing: Option<ClusterIdState>,
+    /// Whether the node was formed at startup, and has not emitted `Resume` yet.
+    is_resuming: bool,
 }
 
 impl Barrier {
     /// Creates the barrier of the node whose handshake is `own`, with none of `others` connected
     /// yet. `was_ready` is whether the disk records that an earlier incarnation was ready.
-    pub fn new(own: Hello, others: impl IntoIterator<Item = NodeId>, was_ready: bool) -> Barrier {
-        let others = others.into_iter().filter(|node| *node != own.node).collect();
-        let (met, ready) = (BTreeMap::new(), BTreeMap::new());
-        Barrier { own, others, met, ready, sent_ready: false, was_ready }
+    /// `candidate` is a random id, which the node uses if it has to propose one.
+    pub fn new(
+        own: Hello,
+        others: impl IntoIterator<Item = NodeId>,
+        was_ready: bool,
+        candidate: ClusterId,
+    ) -> Barrier {
+        let others: BTreeSet<NodeId> =
+            others.into_iter().filter(|node| *node != own.node).collect();
+        Barrier {
+            survey: IdSurvey::new(own.node, others.iter().copied(), candidate),
+            storing: None,
+            is_resuming: own.formed,
+            own,
+            others,
+            met: BTreeMap::new(),
+            ready: BTreeMap::new(),
+            sent_ready: false,
+            was_ready,
+        }
     }
 
     /// Returns this node's current handshake.
@@ -186,15 +220,21 @@ impl Barrier {
         self.own.incarnation = incarnation;
     }
 
-    /// Starts the barrier. A single-node cluster is formed immediately.
+    /// Starts the barrier. A single-node cluster forms as soon as its id is stored.
     pub fn start(&mut self, effects: &mut Vec<BarrierEffect>) {
         self.advance(effects);
     }
 
     /// Returns whether the node may serve, or else the nodes that it waits for.
     pub fn readiness(&self) -> Readiness {
-        if self.own.formed {
+        if self.own.formed && !self.is_resuming {
             return Readiness::Formed;
+        }
+        // Nodes without an id are not linked, but may already reach each other.
+        let silent = self.others.iter().filter(|node| !self.survey.has_answered(**node));
+        let silent: Vec<NodeId> = silent.copied().collect();
+        if !silent.is_empty() {
+            return Readiness::Waiting(silent);
         }
         let without = |known: &BTreeMap<NodeId, Incarnation>| -> Vec<NodeId> {
             self.others.iter().filter(|node| !known.contains_key(node)).copied().collect()
@@ -209,16 +249,55 @@ impl Barrier {
         self.sent_ready
     }
 
+    /// Returns whether the node was formed at startup, and still waits for its peers' cluster ids.
+    pub fn is_resuming(&self) -> bool {
+        self.is_resuming
+    }
+
+    /// Describes the peers' disagreement, if it keeps this node from choosing a cluster id.
+    pub fn disagreement(&self) -> Option<String> {
+        let is_undecided = self.own.cluster_id.id().is_none() && self.storing.is_none();
+        self.survey.disagreement().filter(|_| is_undecided)
+    }
+
+    /// Records the result of dialling a node.
+    pub fn probed(&mut self, node: NodeId, probe: Probe, effects: &mut Vec<BarrierEffect>) {
+        self.survey.record(node, probe);
+        self.advance(effects);
+    }
+
+    /// Records that the id of the last [`BarrierEffect::StoreId`] is durable.
+    pub fn id_stored(&mut self, effects: &mut Vec<BarrierEffect>) {
+        if let Some(state) = self.storing.take() {
+            self.own.cluster_id = state;
+        }
+        self.advance(effects);
+    }
+
     /// Records that the link to a node is up, and that [`Hello::check_compatible`] accepted its
     /// handshake.
     pub fn met(&mut self, hello: &Hello, effects: &mut Vec<BarrierEffect>) {
+        if hello.cluster_id.id() != self.own.cluster_id.id() {
+            // The link was made under an earlier id, and is about to close.
+            return;
+        }
         self.met.insert(hello.node, hello.incarnation);
         // Discard a `Ready` from an earlier incarnation. A `Ready` from this incarnation may arrive
         // before the link is reported.
         self.ready
             .retain(|node, incarnation| *node != hello.node || *incarnation == hello.incarnation);
-        if hello.formed && !self.own.formed {
-            self.own.formed = true;
+        if hello.formed {
+            self.peer_formed(hello.node, effects);
+        } else {
+            self.advance(effects);
+        }
+    }
+
+    /// Records that a connected node is formed. It may have formed after its handshake, and then
+    /// never repeats a `Ready` that was lost.
+    pub fn peer_formed(&mut self, node: NodeId, effects: &mut Vec<BarrierEffect>) {
+        if !self.own.formed && self.met.contains_key(&node) {
+            self.form();
             effects.push(if self.was_ready { BarrierEffect::Form } else { BarrierEffect::Join });
         }
         self.advance(effects);
@@ -246,6 +325,21 @@ impl Barrier {
     }
 
     fn advance(&mut self, effects: &mut Vec<BarrierEffect>) {
+        if self.storing.is_some() {
+            return;
+        }
+        let state = self.own.cluster_id;
+        if let Some(next) = self.survey.next(state, self.is_connected_to_all()) {
+            return self.change_id(next, effects);
+        }
+        if let Some(reason) = self.survey.rejection(state) {
+            return effects.push(BarrierEffect::Exit(reason));
+        }
+        let Some(id) = state.id() else { return };
+        if self.is_resuming && self.survey.may_resume(id) {
+            self.is_resuming = false;
+            effects.push(BarrierEffect::Resume);
+        }
         if self.own.formed || !self.is_connected_to_all() {
             return;
         }
@@ -255,105 +349,30 @@ impl Barrier {
             effects.push(BarrierEffect::AnnounceReady);
         }
         if self.ready.len() == self.others.len() {
-            self.own.formed = true;
+            self.form();
             effects.push(BarrierEffect::Form);
         }
+    }
+
+    /// Withdraws the current cluster id, and starts persisting `next`.
+    fn change_id(&mut self, next: ClusterIdState, effects: &mut Vec<BarrierEffect>) {
+        self.was_ready &= !self.own.cluster_id.is_abandoned_by(next);
+        (self.own.cluster_id, self.storing) = (ClusterIdState::Unknown, Some(next));
+        if !self.own.formed {
+            self.met.clear();
+            self.ready.clear();
+            self.sent_ready = false;
+        }
+        effects.push(BarrierEffect::StoreId(next));
+    }
+
+    fn form(&mut self) {
+        self.own.formed = true;
+        self.own.cluster_id.settle();
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use quorate_testkit::golden::Args;
-    use std::fmt::Write;
-
-    fn hello(node: u16, incarnation: u64, formed: bool) -> Hello {
-        Hello {
-            version: PROTOCOL_VERSION,
-            cluster: "quorate".into(),
-            node: NodeId(node),
-            incarnation: Incarnation(incarnation),
-            digest: 0xabc,
-            formed,
-            unverified: Vec::new(),
-            seen: LastSeen::default(),
-            nonce: 0,
-            settings: vec![("partitions".into(), "12".into())],
-        }
-    }
-
-    /// Runs golden tests against one node's barrier.
-    struct BarrierRunner(Option<Barrier>);
-
-    impl goldenscript::Runner for BarrierRunner {
-        type Command = goldenscript::Command;
-
-        fn run(
-            &mut self,
-            command: &goldenscript::Command,
-            _: &goldenscript::Context,
-        ) -> Result<String, Box<dyn std::error::Error>> {
-            let mut args = Args::new(command);
-            let mut effects = Vec::new();
-            let mut output = String::new();
-            match command.name.as_str() {
-                "node" => {
-                    let own: u16 = args.next()?;
-                    let others: u16 = args.key("of", 3)?;
-                    let was_ready: bool = args.key("was_ready", false)?;
-                    let all = (1..=others).map(NodeId);
-                    let mut barrier = Barrier::new(hello(own, 1, false), all, was_ready);
-                    barrier.start(&mut effects);
-                    self.0 = Some(barrier);
-                }
-                "connect" => {
-                    let node: u16 = args.next()?;
-                    let incarnation: u64 = args.key("incarnation", 1)?;
-                    let formed: bool = args.key("formed", false)?;
-                    self.barrier()?.met(&hello(node, incarnation, formed), &mut effects);
-                }
-                "ready" => {
-                    let node: u16 = args.next()?;
-                    let incarnation = Incarnation(args.key("incarnation", 1)?);
-                    self.barrier()?.ready(NodeId(node), incarnation, &mut effects);
-                }
-                "lose" => {
-                    let node: u16 = args.next()?;
-                    self.barrier()?.on_disconnected(NodeId(node));
-                }
-                "check" => {
-                    let mut other = hello(args.key("node", 2)?, 1, false);
-                    other.version = args.key("version", other.version)?;
-                    other.cluster = args.key("cluster", other.cluster)?;
-                    other.digest = args.key("digest", other.digest)?;
-                    other.settings[0].1 = args.key("partitions", "12".to_owned())?;
-                    match self.barrier()?.hello().check_compatible(&other) {
-                        Ok(()) => writeln!(output, "accepted")?,
-                        Err(reason) => writeln!(output, "refused: {reason}")?,
-                    }
-                }
-                name => return Err(format!("unknown command {name}").into()),
-            }
-            args.end()?;
-            for effect in effects {
-                writeln!(output, "{effect:?}")?;
-            }
-            writeln!(output, "{:?}", self.barrier()?.readiness())?;
-            Ok(output)
-        }
-    }
-
-    impl BarrierRunner {
-        fn barrier(&mut self) -> Result<&mut Barrier, String> {
-            self.0.as_mut().ok_or_else(|| "no node yet".to_owned())
-        }
-    }
-
-    #[test]
-    fn scripts() {
-        for name in ["formation", "restart", "mismatched_peers"] {
-            let path = format!("tests/golden/barrier/{name}");
-            goldenscript::run(&mut BarrierRunner(None), path).unwrap();
-        }
-    }
-}
+mod schedules;
+#[cfg(test)]
+pub(crate) mod tests;

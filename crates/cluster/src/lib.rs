@@ -45,6 +45,7 @@
 //! | [`challenge`] | Authenticates peers with the cluster's shared secret. |
 //! | [`link`] | Manages the connections to one peer: handshake, failure detection and the serving lease. |
 //! | [`barrier`] | Delays the first start until all nodes are ready. |
+//! | [`cluster_id`] | Agrees on the id that distinguishes clusters of the same name. |
 //! | [`availability`] | Tracks the nodes that clients may be sent to. |
 //! | [`unverified`] | Decides whether an unverified replica is replaced or trusted. |
 //! | [`watchdog`] | Distinguishes a busy node from a hung one. |
@@ -54,6 +55,7 @@
 pub mod availability;
 pub mod barrier;
 pub mod challenge;
+pub mod cluster_id;
 pub mod link;
 pub mod slots;
 pub mod topology;

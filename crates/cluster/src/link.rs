@@ -22,6 +22,9 @@
 //! The claim is the first packet after the hellos, so traffic on an established link never delays
 //! the peer's verification.
 //!
+//! Nodes with different [cluster ids](crate::cluster_id) exchange hellos, which report the ids, and
+//! then close the connection.
+//!
 //! **Dialling.** The node dials the peer at startup and whenever the outbound stream closes. An
 //! attempt times out after [`DIAL_MS_MAX`]. The backoff doubles after each failure, from
 //! [`BACKOFF_MS_MIN`] to [`BACKOFF_MS_MAX`], and a hello from the peer resets it. There is no
@@ -64,11 +67,14 @@
 //! a forwarded write ([`Link::may_abandon_writes`]).
 
 mod log_limiter;
+mod validation;
 
 use crate::barrier::Hello;
-use quorate_base::ids::{Incarnation, LastSeen, NodeId, Now};
+use crate::cluster_id::Probe;
+use quorate_base::ids::{ClusterIdState, Incarnation, LastSeen, NodeId, Now};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
+use validation::{HelloVerdict, claim, validate};
 
 pub use log_limiter::LogRateLimiter;
 
@@ -221,6 +227,8 @@ pub enum LinkEffect {
     /// The peer has seen an incarnation of this node that the data directory does not know, so the
     /// directory is stale.
     StaleIncarnation(LastSeen),
+    /// The peer has reported a new cluster id, or its first dial has failed.
+    Probed(Probe),
     /// Log this message for the operator.
     Warn(String),
 }
@@ -230,9 +238,9 @@ pub enum LinkEffect {
 pub enum HandshakeResult {
     /// Respond with this handshake, and keep the stream open until it is verified.
     Accept(Hello),
-    /// The dialler's incarnation is stale. Respond with this handshake, which reports the newer
-    /// one, and close the stream.
-    Stale(Hello),
+    /// The dialler has a stale incarnation or another cluster id. Respond with this handshake,
+    /// which shows it the difference, and close the stream.
+    Inform(Hello),
     /// Close the stream without a response.
     Close,
     /// Reject the handshake as incompatible.
@@ -295,6 +303,8 @@ pub struct Link {
     other: NodeId,
     suspect_ms: u64,
     dialling: Dialling,
+    /// The last result of dialling that was reported.
+    probe: Probe,
     dialled: Option<DialledStream>,
     /// The verified incoming stream.
     accepted: Option<AcceptedStream>,
@@ -387,6 +397,7 @@ impl Link {
             other,
             suspect_ms: suspect_ms.clamp(PINGS * TICK_MS, SUSPECT_MS_MAX),
             dialling: Dialling::Idle,
+            probe: Probe::Pending,
             dialled: None,
             accepted: None,
             pending: VecDeque::new(),
@@ -440,13 +451,28 @@ impl Link {
         }
     }
 
-    /// Returns whether the peer has seen an incarnation of this node that the data directory does
-    /// not know, which shows that the directory is a stale copy or replaces a lost one.
-    fn is_own_incarnation_stale(&self, hello: &Hello) -> bool {
-        let (seen, own) = (hello.seen.incarnation, self.own.incarnation);
-        let past = &self.past_incarnations;
-        let is_unknown = past.first().is_some_and(|first| seen > *first) && !past.contains(&seen);
-        seen > own || seen < own && is_unknown
+    /// Sets this node's cluster id, and reconnects with it.
+    pub fn set_cluster_id(
+        &mut self,
+        state: ClusterIdState,
+        now_ms: u64,
+        effects: &mut Vec<LinkEffect>,
+    ) {
+        let earlier = std::mem::replace(&mut self.own.cluster_id, state);
+        if earlier.id() == state.id() {
+            return;
+        }
+        if earlier.is_abandoned_by(state) {
+            self.own.seen = LastSeen::default();
+        }
+        // Handshakes in progress carry the earlier id.
+        if let Dialling::InProgress { .. } = self.dialling {
+            effects.push(LinkEffect::CancelDial);
+        }
+        effects.extend(self.pending.drain(..).map(|held| LinkEffect::Close(held.stream)));
+        (self.dialling, self.backoff_ms) = (Dialling::Due(0), BACKOFF_MS_MIN);
+        self.go_down("this node is changing its cluster id", now_ms, effects);
+        effects.push(LinkEffect::Dial);
     }
 
     /// Sets a newer incarnation for this node, and reconnects with it.
@@ -613,9 +639,18 @@ impl Link {
             Dialling::InProgress { since_ms, .. } if self.ran_ms >= since_ms + DIAL_MS_MAX => {
                 effects.push(LinkEffect::CancelDial);
                 self.dialling = Dialling::Idle;
+                self.report(Probe::Failed, effects);
                 self.retry(now_ms, effects);
             }
             _ => {}
+        }
+    }
+
+    /// Emits the result of a dial if it has changed. A failure does not replace a response.
+    fn report(&mut self, probe: Probe, effects: &mut Vec<LinkEffect>) {
+        if probe != self.probe && (probe != Probe::Failed || self.probe == Probe::Pending) {
+            self.probe = probe;
+            effects.push(LinkEffect::Probed(probe));
         }
     }
 
@@ -635,23 +670,42 @@ impl Link {
             return effects.push(LinkEffect::Close(stream));
         };
         self.dialling = Dialling::Idle;
-        let result =
-            self.own.check_compatible(&hello).and_then(|()| match hello.node == self.other {
-                true => Ok(()),
-                false => Err(format!(
-                    "node {} responded at the address of node {}",
-                    hello.node, self.other
-                )),
-            });
-        if let Err(reason) = result {
-            effects.push(LinkEffect::Close(stream));
-            self.warn(format!("refused node {}: {reason}", self.other), now_ms, effects);
-            return self.retry(now_ms, effects);
+        let answered = Probe::Answered(claim(&self.own, &self.past_incarnations, &hello));
+        let (probe, warning) =
+            match validate(&self.own, &self.past_incarnations, self.other, &hello) {
+                HelloVerdict::Incompatible(reason) => {
+                    (Probe::Failed, Some(format!("refused node {}: {reason}", self.other)))
+                }
+                HelloVerdict::OtherId { warning } => (answered, warning),
+                HelloVerdict::Member { is_own_stale: true } => {
+                    effects.extend([
+                        LinkEffect::Close(stream),
+                        LinkEffect::StaleIncarnation(hello.seen),
+                    ]);
+                    return self.retry(now_ms, effects);
+                }
+                HelloVerdict::Member { is_own_stale: false } => {
+                    self.report(answered, effects);
+                    return self.keep_dialled(stream, nonce, hello, now_ms, effects);
+                }
+            };
+        effects.push(LinkEffect::Close(stream));
+        if let Some(warning) = warning {
+            self.warn(warning, now_ms, effects);
         }
-        if self.is_own_incarnation_stale(&hello) {
-            effects.extend([LinkEffect::Close(stream), LinkEffect::StaleIncarnation(hello.seen)]);
-            return self.retry(now_ms, effects);
-        }
+        self.report(probe, effects);
+        self.retry(now_ms, effects);
+    }
+
+    /// Keeps a dialled stream with a valid response, and echoes the peer's nonces on it.
+    fn keep_dialled(
+        &mut self,
+        stream: StreamId,
+        nonce: u64,
+        hello: Hello,
+        now_ms: u64,
+        effects: &mut Vec<LinkEffect>,
+    ) {
         self.backoff_ms = BACKOFF_MS_MIN;
         for one in self.accepted.iter_mut().chain(&mut self.pending) {
             one.claimed_ms.get_or_insert(now_ms);
@@ -671,6 +725,7 @@ impl Link {
     ) {
         let Dialling::InProgress { .. } = self.dialling else { return };
         self.dialling = Dialling::Idle;
+        self.report(Probe::Failed, effects);
         let other = self.other;
         match failure {
             // The old process's streams were read to their end before this dial.
@@ -719,11 +774,27 @@ impl Link {
     ) -> HandshakeResult {
         // Omit the port, which changes with every retry and would defeat log deduplication.
         let host = from.rsplit_once(':').map_or(from, |(host, _)| host);
-        if let Err(reason) = self.own.check_compatible(&hello) {
-            let warning = format!("refused node {} at {host}: {reason}", self.other);
-            self.warn(warning, now_ms, effects);
-            return HandshakeResult::Reject;
-        }
+        let is_own_stale = match validate(&self.own, &self.past_incarnations, self.other, &hello) {
+            HelloVerdict::Incompatible(reason) => {
+                let warning = format!("refused node {} at {host}: {reason}", self.other);
+                self.warn(warning, now_ms, effects);
+                return HandshakeResult::Reject;
+            }
+            HelloVerdict::OtherId { warning } => {
+                if let Some(warning) = warning {
+                    self.warn(warning, now_ms, effects);
+                }
+                // Check a new id at the peer's configured address. Dialling back for a known one
+                // would make the two nodes dial each other without a pause.
+                if !matches!(self.probe, Probe::Answered(known) if known.state == hello.cluster_id)
+                {
+                    self.backoff_ms = BACKOFF_MS_MIN;
+                    self.dial_at_once(effects);
+                }
+                return HandshakeResult::Inform(self.own.clone());
+            }
+            HelloVerdict::Member { is_own_stale } => is_own_stale,
+        };
         if hello.incarnation < self.own.seen.incarnation {
             // The dialler is a leftover process, or has lost its data directory. The response shows
             // it which incarnations it must not reuse.
@@ -731,9 +802,9 @@ impl Link {
                 (hello.node, hello.incarnation.0, self.own.seen.incarnation.0);
             let reason = format!("stale incarnation of node {node}: {incarnation} < {seen}");
             self.warn(reason, now_ms, effects);
-            return HandshakeResult::Stale(self.own.clone());
+            return HandshakeResult::Inform(self.own.clone());
         }
-        if self.is_own_incarnation_stale(&hello) {
+        if is_own_stale {
             // The handshake is unverified, so check its claim by dialling the peer's configured
             // address.
             self.dial_at_once(effects);

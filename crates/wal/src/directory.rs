@@ -7,6 +7,8 @@
 //! The identity file records the **layout**: the number of partitions and the nodes that hold them.
 //! With a different layout, the node would look for keys in the wrong places. The file also stores:
 //!
+//! - **cluster_id**: the cluster's random id. It is stored as **proposed_id** until the cluster has
+//!   formed.
 //! - **ready**: set before the node announces that it is ready to form the cluster. The cluster
 //!   forms once all nodes are ready, and no node acknowledges anything earlier. A ready directory
 //!   that is not yet formed has therefore lost nothing. A directory that was never ready, in a
@@ -27,7 +29,9 @@
 
 use super::disk::{Disk, File, NodeDisk, failed, write_failed};
 use quorate_base::error::{Corrupt, Error, Result};
-use quorate_base::ids::{Incarnation, LastSeen, Millis, NodeId, PartitionId, WriterName};
+use quorate_base::ids::{
+    ClusterId, ClusterIdState, Incarnation, LastSeen, Millis, NodeId, PartitionId, WriterName,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
@@ -76,6 +80,7 @@ pub struct Inspection {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct IdentityFile {
     owner: Identity,
+    cluster_id: ClusterIdState,
     /// The layout's fields as ordered name-value pairs.
     layout: Vec<(String, String)>,
     incarnation: Incarnation,
@@ -100,16 +105,16 @@ struct IdentityFile {
 }
 
 /// The format version that this build writes.
-const FORMAT: &str = "7";
+const FORMAT: &str = "8";
 /// The older formats that are readable. Such a directory becomes [`FORMAT`] when the node starts.
-const UPGRADABLE_FORMAT: [&str; 3] = ["4", "5", "6"];
+const UPGRADABLE_FORMAT: [&str; 4] = ["4", "5", "6", "7"];
 /// Unsupported older formats, which encoded values or transactions differently.
 const UNSUPPORTED_FORMATS: [&str; 3] = ["1", "2", "3"];
 const IDENTITY: &str = "identity";
 /// An empty file that marks the directory as a stale copy. The node does not start while it exists.
 const STALE: &str = "stale";
-/// One node with the directory of another cluster of the same name can make all intact directories
-/// appear stale. Replacing them would lose the cluster's data.
+/// One node with a directory from a clone of the cluster can make all intact directories appear
+/// stale. Replacing them would lose the cluster's data.
 const STALE_REMEDY: &str = "if a majority of the nodes is healthy, move it away and restart the \
     node to rejoin with new replicas; otherwise keep it, because another node may have started \
     with the wrong directory, and see \"Replace a data directory\" in the runbooks";
@@ -251,6 +256,28 @@ impl<D: Disk> Directory<D> {
         self.is_new
     }
 
+    /// Returns the cluster id. A directory that formed before ids existed has
+    /// [`ClusterId::LEGACY`].
+    pub fn cluster_id(&self) -> ClusterIdState {
+        match self.record.cluster_id {
+            ClusterIdState::Unknown if self.record.formed => {
+                ClusterIdState::Settled(ClusterId::LEGACY)
+            }
+            state => state,
+        }
+    }
+
+    /// Persists the cluster id. Call this before announcing the id to another node.
+    pub fn set_cluster_id(&mut self, state: ClusterIdState) -> Result<()> {
+        self.change(|record| {
+            if record.cluster_id.is_abandoned_by(state) {
+                record.ready = false;
+                record.seen.clear();
+            }
+            record.cluster_id = state;
+        })
+    }
+
     /// Returns whether the node has been ready to form the cluster, in this run or an earlier one.
     pub fn is_ready(&self) -> bool {
         self.record.ready
@@ -267,9 +294,9 @@ impl<D: Disk> Directory<D> {
     }
 
     /// Persists that the cluster has formed, so that a restart waits for a majority instead of all
-    /// nodes. The flag is never cleared.
+    /// nodes, and settles the cluster id. The flag is never cleared.
     pub fn mark_formed(&mut self) -> Result<()> {
-        self.change(|record| record.formed = true)
+        self.change(IdentityFile::form)
     }
 
     /// Returns the generation of this node's replica of `partition`, starting at 1.
@@ -298,7 +325,7 @@ impl<D: Disk> Directory<D> {
             record.replaced.clear();
             record.writers.clear();
             record.unverified.clear();
-            record.formed = true;
+            record.form();
         })?;
         Ok(self.record.replica)
     }
@@ -503,6 +530,7 @@ fn load<D: Disk>(
         layout.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
     let new = IdentityFile {
         owner,
+        cluster_id: ClusterIdState::Unknown,
         layout,
         incarnation: Incarnation::default(),
         past: Vec::new(),
@@ -634,6 +662,11 @@ fn describe_layout_change(name: &str, was: &str, now: &str) -> String {
 }
 
 impl IdentityFile {
+    fn form(&mut self) {
+        self.formed = true;
+        self.cluster_id.settle();
+    }
+
     fn placement(&self) -> Option<&str> {
         self.layout.iter().find(|(name, _)| name == PLACEMENT).map(|(_, value)| value.as_str())
     }
@@ -662,12 +695,17 @@ impl IdentityFile {
         let IdentityFile { formed, boot, clean, .. } = self;
         let layout = self.layout.iter().map(|(name, value)| format!("{LAYOUT}{name}: {value}\n"));
         let layout: String = layout.collect();
+        let cluster_id = match self.cluster_id {
+            ClusterIdState::Unknown => String::new(),
+            ClusterIdState::Proposed(id) => format!("proposed_id: {id}\n"),
+            ClusterIdState::Settled(id) => format!("cluster_id: {id}\n"),
+        };
         let boot = boot.as_deref().unwrap_or("none");
         let formed = if *formed { "yes" } else { "no" };
         let stopped = if *clean { "cleanly" } else { "not yet" };
         let text = format!(
-            "{HEAD}format: {FORMAT}\ncluster: {cluster}\nnode: {node}\n{layout}{}{}{}{}replica: {replica}\n\
-             {}{}{}{}formed: {formed}\n{}boot: {boot}\nstopped: {stopped}\n",
+            "{HEAD}format: {FORMAT}\ncluster: {cluster}\n{cluster_id}node: {node}\n{layout}\
+             {}{}{}{}replica: {replica}\n{}{}{}{}formed: {formed}\n{}boot: {boot}\nstopped: {stopped}\n",
             line("life", (incarnation.0 > 0).then(|| incarnation.0.to_string()).into_iter()),
             line("past", self.past.iter().map(|one| one.0.to_string())),
             line("segment", (self.segment > 0).then(|| self.segment.to_string()).into_iter()),
@@ -694,10 +732,16 @@ impl IdentityFile {
 
     fn parse(text: &str) -> Option<IdentityFile> {
         let word = |name| field(text, name);
+        let id = |digits| u64::from_str_radix(digits, 16).ok().map(ClusterId);
         let record = IdentityFile {
             owner: Identity {
                 cluster: word("cluster")?.to_owned(),
                 node: NodeId(word("node")?.parse().ok()?),
+            },
+            cluster_id: match (word("cluster_id"), word("proposed_id")) {
+                (Some(digits), _) => ClusterIdState::Settled(id(digits)?),
+                (None, Some(digits)) => ClusterIdState::Proposed(id(digits)?),
+                (None, None) => ClusterIdState::Unknown,
             },
             layout: text
                 .lines()

@@ -51,6 +51,8 @@ pub enum Packet {
     /// The sender is connected to all nodes, and is ready to form a new cluster (the startup
     /// barrier).
     Ready,
+    /// The sender is part of a formed cluster, which its handshake may not have said yet.
+    Formed,
     /// Operations for partitions that the receiver serves.
     Execute {
         /// The id of the request on this link. A ping can revoke the request by this id.
@@ -420,6 +422,7 @@ impl Packet {
             | Packet::VerifyNonce(_)
             | Packet::NonceVerified(..)
             | Packet::Ready
+            | Packet::Formed
             // A chunked packet is validated after reassembly.
             | Packet::Chunk { .. }
             | Packet::Executed { .. }

@@ -25,7 +25,7 @@ use crate::metrics::LogCounts;
 use crate::net::credentials::{LatestCredentials, random};
 use actix::{Actor, Addr};
 use quorate_base::error::{Error, Result};
-use quorate_base::ids::{Incarnation, LastSeen, NodeId, PartitionId, TABLES};
+use quorate_base::ids::{ClusterId, Incarnation, LastSeen, NodeId, PartitionId, TABLES};
 use quorate_batch::machine::Quorum;
 use quorate_cluster::barrier::{Barrier, Hello, PROTOCOL_VERSION};
 use quorate_cluster::link::BusyTimestamp;
@@ -63,6 +63,8 @@ struct StartupContext {
     layout: ThreadLayout,
     env: NodeEnv,
     setup: WorkerSetup,
+    /// The random id that this node proposes if the cluster has none.
+    candidate_id: ClusterId,
     /// The channel on which the watchdog reports that this node is busy. The control connections
     /// forward each report to the other nodes.
     busy: watch::Sender<BusyTimestamp>,
@@ -123,8 +125,19 @@ pub async fn start(
     let lua_seed = random().map_err(|error| Error::Io("seeding Lua's hash".into(), error))?;
     let lua_seed = u64::from_le_bytes(lua_seed);
     let setup = setup(&config, &own, env, lua_seed, &users, credentials.clone(), shutdown);
-    let plan =
-        StartupContext { setup, config, own, id, layout, env, busy: watch::Sender::default() };
+    let candidate_id =
+        random().map_err(|error| Error::Io("choosing a cluster id".into(), error))?;
+    let candidate_id = ClusterId::from_random(candidate_id);
+    let plan = StartupContext {
+        setup,
+        candidate_id,
+        config,
+        own,
+        id,
+        layout,
+        env,
+        busy: watch::Sender::default(),
+    };
 
     let topology = Arc::new(Topology::new(persisted.placement.clone()));
     let cores = plan.place(&mut persisted, &topology)?;
@@ -442,6 +455,7 @@ impl StartupContext {
             seen: LastSeen::default(),
             nonce: 0,
             settings: self.config.shared_settings(),
+            cluster_id: persisted.directory().map(Directory::cluster_id).unwrap_or_default(),
         }
     }
 
@@ -480,7 +494,7 @@ impl StartupContext {
             transactions.set_durability_level(id, durability_level(self.config.class_of(id)))
         });
         let coordinator = Coordinator::new(
-            Barrier::new(hello, peers.keys().copied(), was_ready),
+            Barrier::new(hello, peers.keys().copied(), was_ready, self.candidate_id),
             transactions,
             self.env.clock,
             formed_sender,

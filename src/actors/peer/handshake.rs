@@ -204,9 +204,9 @@ async fn refuse(mut stream: Stream) {
     let _ = timeout(HANDSHAKE_MAX, write_packet(&mut stream, &Packet::Refused)).await;
 }
 
-/// Replies to a dialler with a stale incarnation, so that it learns of the newer one, and closes
-/// the connection.
-async fn report_stale_incarnation(mut stream: Stream, own: Hello) {
+/// Replies to a dialler with a stale incarnation or another cluster id, so that it learns of the
+/// difference, and closes the connection.
+async fn inform(mut stream: Stream, own: Hello) {
     let _ = timeout(HANDSHAKE_MAX, write_packet(&mut stream, &hello_reply(own))).await;
 }
 
@@ -221,9 +221,7 @@ impl Handler<HelloReceived> for Peer {
                 self.open(stream, rest, !self.link.dials_data(), ctx);
                 self.queue_on(id, &hello_reply(own), ctx);
             }
-            HandshakeResult::Stale(own) => {
-                drop(actix_rt::spawn(report_stale_incarnation(stream, own)))
-            }
+            HandshakeResult::Inform(own) => drop(actix_rt::spawn(inform(stream, own))),
             HandshakeResult::Close => drop(stream),
             HandshakeResult::Reject => drop(actix_rt::spawn(refuse(stream))),
         }

@@ -183,6 +183,7 @@ impl Peer {
                     router.coordinator.do_send(coordinator::NodeReady(self.other, incarnation));
                 }
             }
+            Packet::Formed => router.coordinator.do_send(coordinator::NodeFormed(self.other)),
             Packet::VerifyNonce(nonce) => {
                 self.on_link_message(stream, LinkMessage::VerifyNonce(nonce), ctx)
             }

@@ -3,6 +3,7 @@
 
 use super::tests::hello;
 use super::*;
+use crate::barrier::tests::parse_id;
 use quorate_testkit::golden::{Args, run_all};
 use std::collections::VecDeque;
 use std::error::Error;
@@ -26,6 +27,8 @@ struct LinkRunner {
     nonce: u64,
     /// The time of the extra tick that the link requested, if any.
     due: Option<u64>,
+    /// Whether the results of dials are printed.
+    shows_probes: bool,
 }
 
 #[test]
@@ -35,6 +38,7 @@ fn scripts() {
         now: BEGIN_MS,
         nonce: NONCE,
         due: None,
+        shows_probes: false,
     });
 }
 
@@ -84,6 +88,7 @@ fn describe(effect: &LinkEffect) -> String {
         LinkEffect::StaleIncarnation(seen) => {
             format!("this node is stale, peer has seen incarnation {}", seen.incarnation.0)
         }
+        LinkEffect::Probed(probe) => format!("probed: {probe:?}"),
         LinkEffect::Warn(reason) => format!("warn: {reason}"),
     }
 }
@@ -110,6 +115,7 @@ impl LinkRunner {
                     }
                     continue;
                 }
+                LinkEffect::Probed(_) if !self.shows_probes => continue,
                 LinkEffect::Retry(ms) => self.due = Some(self.now + ms),
                 _ => {}
             }
@@ -211,12 +217,14 @@ fn failure(how: &str) -> Result<DialFailure, Box<dyn Error>> {
     })
 }
 
-/// Parses a handshake from `[node=ID] [incarnation=N] [seen=N] [nonce=NONCE] [cluster=NAME]`.
+/// Parses a handshake from `[node=ID] [incarnation=N] [seen=N] [nonce=NONCE] [cluster=NAME]
+/// [id=ID]`.
 fn parse_hello(args: &mut Args<'_>) -> Result<Hello, Box<dyn Error>> {
     let mut hello = hello(args.key("node", 2)?, args.key("incarnation", 1)?);
     hello.seen.incarnation = Incarnation(args.key("seen", 0)?);
     hello.nonce = args.key("nonce", 0)?;
     hello.cluster = args.key("cluster", hello.cluster)?;
+    hello.cluster_id = parse_id(&args.key("id", "a".to_owned())?)?;
     Ok(hello)
 }
 
@@ -247,6 +255,11 @@ impl goldenscript::Runner for LinkRunner {
                 let other = parse_hello(&mut args)?;
                 effects = self.link(other);
             }
+            "show_probes" => self.shows_probes = true,
+            "set_id" => {
+                let state = parse_id(&args.next::<String>()?)?;
+                self.link.set_cluster_id(state, self.now, &mut effects);
+            }
             "begin" => self.link.begin(&mut effects),
             // answered STREAM ..: the dialled node responds with its handshake.
             "answered" => {
@@ -267,7 +280,7 @@ impl goldenscript::Runner for LinkRunner {
                 let handshake = self.link.on_hello(stream, hello, &from, self.now, &mut effects);
                 let handshake = match handshake {
                     HandshakeResult::Accept(_) => "answered, pending verification",
-                    HandshakeResult::Stale(_) => "rejected as a stale incarnation",
+                    HandshakeResult::Inform(_) => "answered and closed",
                     HandshakeResult::Close => "closed",
                     HandshakeResult::Reject => "refused",
                 };

@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::barrier::PROTOCOL_VERSION;
+use quorate_base::ids::ClusterId;
 use std::collections::{BTreeMap, BTreeSet};
 
 const SUSPECT_MS: u64 = 600;
@@ -19,6 +20,7 @@ pub(super) fn hello(node: u16, incarnation: u64) -> Hello {
         seen: LastSeen::default(),
         nonce: 0,
         settings: Vec::new(),
+        cluster_id: ClusterIdState::Settled(ClusterId(0xa)),
     }
 }
 
@@ -187,7 +189,7 @@ impl LinkPair {
             Event::Tick => link.tick(self.now, self.now, &mut effects),
             Event::IncomingHello(stream, hello) => {
                 match link.on_hello(stream, hello, "somewhere", self.now, &mut effects) {
-                    HandshakeResult::Accept(own) | HandshakeResult::Stale(own) => {
+                    HandshakeResult::Accept(own) | HandshakeResult::Inform(own) => {
                         self.send(1 - side, Event::Answered(stream, own));
                     }
                     HandshakeResult::Close | HandshakeResult::Reject => {
@@ -299,7 +301,7 @@ impl LinkPair {
                     }
                 }
                 LinkEffect::Down(_) => self.lost[side].extend(self.of_link[side]),
-                LinkEffect::Seen(_) | LinkEffect::Revoke => continue,
+                LinkEffect::Seen(_) | LinkEffect::Probed(_) | LinkEffect::Revoke => continue,
                 _ => {}
             }
             self.effects[side].push(effect);
@@ -569,12 +571,14 @@ fn abandoned_request_is_never_executed_under_network_faults() {
 
 #[test]
 fn incarnation_between_two_recorded_ones_proves_a_stale_directory() {
-    let link = Link::new(hello(1, 40), NodeId(2), SUSPECT_MS);
-    let link = link.with_past_incarnations([10, 30].map(Incarnation));
+    let (own, past) = (hello(1, 40), [10, 30].map(Incarnation));
     let is_stale = |seen| {
         let mut other = hello(2, 1);
         other.seen.incarnation = Incarnation(seen);
-        link.is_own_incarnation_stale(&other)
+        matches!(
+            validate(&own, &past, NodeId(2), &other),
+            HelloVerdict::Member { is_own_stale: true }
+        )
     };
     assert_eq!([5, 10, 30, 40].map(is_stale), [false; 4]);
     assert_eq!([20, 35, 50].map(is_stale), [true; 3]);

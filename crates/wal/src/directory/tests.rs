@@ -28,6 +28,7 @@ fn state_survives_power_loss() {
     assert!(directory.is_new() && !directory.is_formed());
     assert_eq!(directory.replica_of(PartitionId(3)), 1);
     directory.mark_running("boot-1\n", Millis(5), []).expect("marked");
+    directory.set_cluster_id(ClusterIdState::Proposed(ClusterId(0xab))).expect("stored");
     directory.mark_ready().expect("marked");
     directory.mark_formed().expect("marked");
     drop(directory);
@@ -52,11 +53,41 @@ fn state_survives_power_loss() {
     let (fields, _) = text.split_once("crc: ").expect("a checksum");
     assert_eq!(
         fields,
-        "# Whose data this directory holds. Kept by the node; do not edit.\nformat: 7\n\
-         cluster: shop\nnode: 2\nlayout.partitions: 12\nlayout.nodes: 1 2 3\nlife: 6\npast: 5\n\
+        "# Whose data this directory holds. Kept by the node; do not edit.\nformat: 8\n\
+         cluster: shop\ncluster_id: 00000000000000ab\nnode: 2\n\
+         layout.partitions: 12\nlayout.nodes: 1 2 3\nlife: 6\npast: 5\n\
          replica: 1700000000\nready: yes\nformed: yes\n\
          boot: boot-2\nstopped: cleanly\n"
     );
+}
+
+#[test]
+fn abandoned_proposal_takes_readiness_and_seen_incarnations_with_it() {
+    let disk = FaultyDisk::new(1);
+    let mut directory = open(&disk).expect("a new directory");
+    let [first, second] = [1, 2].map(|id| ClusterIdState::Proposed(ClusterId(id)));
+    let seen = LastSeen { incarnation: Incarnation(9), generation: 1 };
+    directory.set_cluster_id(first).expect("stored");
+    directory.mark_seen(NodeId(1), seen).expect("marked");
+    directory.mark_ready().expect("marked");
+    drop(directory);
+
+    disk.cut_power();
+    let mut directory = open(&disk).expect("the directory");
+    assert_eq!(directory.cluster_id(), first);
+    directory.set_cluster_id(second).expect("stored");
+    assert!(!directory.is_ready());
+    assert_eq!(directory.last_seen(NodeId(1)), LastSeen::default());
+    directory.reset_replicas(5, 0).expect("a new generation");
+    assert_eq!(directory.cluster_id(), ClusterIdState::Settled(ClusterId(2)));
+}
+
+#[test]
+fn directory_that_formed_without_an_id_has_the_legacy_id() {
+    let mut directory = open(&FaultyDisk::new(1)).expect("a new directory");
+    assert_eq!(directory.cluster_id(), ClusterIdState::Unknown);
+    directory.mark_formed().expect("marked");
+    assert_eq!(directory.cluster_id(), ClusterIdState::Settled(ClusterId::LEGACY));
 }
 
 #[test]
@@ -204,13 +235,13 @@ fn a_damaged_identity_is_refused() {
         let error = open(&disk).err().expect("refused");
         assert!(matches!(error, Error::Corrupt(_)), "{length} bytes: {error}");
     }
-    let newer = String::from_utf8(whole).expect("text").replace("format: 7", "format: 8");
+    let newer = String::from_utf8(whole).expect("text").replace("format: 8", "format: 9");
     let (fields, _) = newer.split_once("crc: ").expect("a checksum");
     let crc = crc32fast::hash(fields.as_bytes());
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
-    let expected = format!("{DIR}/identity has unknown format 8; upgrade Quorate");
+    let expected = format!("{DIR}/identity has unknown format 9; upgrade Quorate");
     assert_eq!(refusal(open(&disk)), expected);
-    let fields = fields.replace("format: 8", "format: 3");
+    let fields = fields.replace("format: 9", "format: 3");
     let crc = crc32fast::hash(fields.as_bytes());
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
     assert!(refusal(open(&disk)).contains("has unsupported format 3"));
@@ -418,7 +449,7 @@ fn identity_file_of_an_earlier_build_is_read_and_upgraded() {
     assert!(has_valid_checksum(EARLIER_IDENTITY));
     let record = IdentityFile::parse(EARLIER_IDENTITY).expect("an upgrade reads the file");
     let (fields, _) = EARLIER_IDENTITY.split_once("crc: ").expect("a checksum");
-    assert!(record.text().starts_with(&fields.replace("format: 6", "format: 7")));
+    assert!(record.text().starts_with(&fields.replace("format: 6", "format: 8")));
     assert!(IdentityFile::parse(&EARLIER_IDENTITY.replace("Whose", "Other")).is_some());
     assert!(IdentityFile::parse(&format!("{EARLIER_IDENTITY}unknown: 1\n")).is_none());
 }

@@ -1,0 +1,225 @@
+//! Tests of three barriers under seeded schedules, with crashes, broken links, delayed responses,
+//! slow disks and one lost disk.
+
+use super::tests::hello;
+use super::*;
+use crate::cluster_id::PeerClaim;
+use std::collections::VecDeque;
+
+const NODES: usize = 3;
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Stored {
+    id: ClusterIdState,
+    ready: bool,
+    formed: bool,
+}
+
+/// An event on its way from a link to the barrier.
+enum Notice {
+    Probed(Probe),
+    Up(Hello),
+    Ready,
+    Formed,
+    Down,
+}
+
+struct Process {
+    barrier: Barrier,
+    /// The effects that wait for the disk, in order.
+    writes: VecDeque<BarrierEffect>,
+    /// The undelivered events of each link, in order.
+    notices: [VecDeque<Notice>; NODES],
+}
+
+struct Model {
+    random: u64,
+    disks: [Stored; NODES],
+    processes: Vec<Process>,
+    linked: [[bool; NODES]; NODES],
+    wiped: Option<usize>,
+}
+
+fn node_id(node: usize) -> NodeId {
+    NodeId(node as u16 + 1)
+}
+
+impl Model {
+    fn new(seed: u64, disk: Stored) -> Model {
+        let mut model = Model {
+            random: seed,
+            disks: [disk; NODES],
+            processes: Vec::new(),
+            linked: Default::default(),
+            wiped: None,
+        };
+        model.processes = (0..NODES).map(|node| model.boot(node)).collect();
+        model
+    }
+
+    fn below(&mut self, bound: usize) -> usize {
+        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        (self.random >> 33) as usize % bound
+    }
+
+    fn boot(&mut self, node: usize) -> Process {
+        let disk = self.disks[node];
+        let own = Hello { cluster_id: disk.id, ..hello(node_id(node).0, 1, disk.formed) };
+        let candidate = ClusterId(self.below(1 << 30) as u64 + 1);
+        let barrier = Barrier::new(own, (0..NODES).map(node_id), disk.ready, candidate);
+        Process { barrier, writes: VecDeque::new(), notices: Default::default() }
+    }
+
+    /// Returns the handshake that a node sends, which contains only durable state.
+    fn announced(&self, node: usize) -> Hello {
+        let (disk, barrier) = (self.disks[node], &self.processes[node].barrier);
+        let cluster_id = if barrier.storing.is_some() { ClusterIdState::Unknown } else { disk.id };
+        Hello { cluster_id, ..hello(node_id(node).0, 1, disk.formed) }
+    }
+
+    fn notify(&mut self, node: usize, other: usize, notice: Notice) {
+        self.processes[node].notices[other].push_back(notice);
+    }
+
+    fn probe(&mut self, node: usize, other: usize) {
+        let claim = PeerClaim { state: self.announced(other).cluster_id, knows_directory: true };
+        self.notify(node, other, Notice::Probed(Probe::Answered(claim)));
+    }
+
+    fn dial(&mut self, node: usize, other: usize) {
+        if node == other || self.linked[node][other] {
+            return;
+        }
+        let [own, theirs] = [node, other].map(|one| self.announced(one).cluster_id.id());
+        self.probe(node, other);
+        if own.is_some() && own == theirs {
+            self.probe(other, node);
+            for (one, peer) in [(node, other), (other, node)] {
+                self.linked[one][peer] = true;
+                self.notify(one, peer, Notice::Up(self.announced(peer)));
+            }
+        }
+    }
+
+    fn unlink(&mut self, node: usize, other: usize) {
+        for (one, peer) in [(node, other), (other, node)] {
+            if std::mem::take(&mut self.linked[one][peer]) {
+                self.notify(one, peer, Notice::Down);
+            }
+        }
+    }
+
+    fn crash(&mut self, node: usize) {
+        (0..NODES).for_each(|other| self.unlink(node, other));
+        self.processes[node] = self.boot(node);
+    }
+
+    fn deliver(&mut self, node: usize, other: usize) {
+        let (Process { barrier, notices, .. }, mut effects) = (&mut self.processes[node], vec![]);
+        match notices[other].pop_front() {
+            Some(Notice::Probed(probe)) => barrier.probed(node_id(other), probe, &mut effects),
+            Some(Notice::Up(hello)) => barrier.met(&hello, &mut effects),
+            Some(Notice::Formed) => barrier.peer_formed(node_id(other), &mut effects),
+            Some(Notice::Ready) => barrier.ready(node_id(other), Incarnation(1), &mut effects),
+            Some(Notice::Down) => barrier.on_disconnected(node_id(other)),
+            None => {}
+        }
+        self.queue(node, effects);
+    }
+
+    fn queue(&mut self, node: usize, effects: Vec<BarrierEffect>) {
+        if effects.iter().any(|effect| matches!(effect, BarrierEffect::StoreId(_))) {
+            (0..NODES).for_each(|other| self.unlink(node, other));
+        }
+        self.processes[node].writes.extend(effects);
+    }
+
+    fn write(&mut self, node: usize) {
+        let (disk, process) = (&mut self.disks[node], &mut self.processes[node]);
+        match process.writes.pop_front() {
+            Some(BarrierEffect::StoreId(state)) => {
+                disk.ready &= !disk.id.is_abandoned_by(state);
+                disk.id = state;
+                let mut effects = Vec::new();
+                process.barrier.id_stored(&mut effects);
+                self.queue(node, effects);
+            }
+            Some(BarrierEffect::AnnounceReady) => {
+                disk.ready = true;
+                for other in 0..NODES {
+                    if self.linked[node][other] && self.processes[node].barrier.has_sent_ready() {
+                        self.notify(other, node, Notice::Ready);
+                    }
+                }
+            }
+            Some(effect @ (BarrierEffect::Form | BarrierEffect::Join)) => {
+                let is_founder = effect == BarrierEffect::Form;
+                assert!(is_founder || self.wiped == Some(node), "an intact disk counts as lost");
+                disk.formed = true;
+                disk.id.settle();
+                for other in 0..NODES {
+                    if self.linked[node][other] {
+                        self.notify(other, node, Notice::Formed);
+                    }
+                }
+            }
+            Some(BarrierEffect::Exit(reason)) => panic!("{reason}"),
+            Some(BarrierEffect::Resume) | None => {}
+        }
+    }
+
+    fn step(&mut self, has_faults: bool) {
+        let (node, other) = (self.below(NODES), self.below(NODES));
+        match self.below(100) {
+            0 if has_faults => self.crash(node),
+            1 if has_faults => self.unlink(node, other),
+            2 if has_faults && self.wiped.is_none() => {
+                (self.disks[node], self.wiped) = (Stored::default(), Some(node));
+                self.crash(node);
+            }
+            3 if has_faults && !self.linked[node][other] => {
+                let Process { barrier, notices, .. } = &self.processes[node];
+                if notices[other].is_empty() && !barrier.survey.has_answered(node_id(other)) {
+                    self.notify(node, other, Notice::Probed(Probe::Failed));
+                }
+            }
+            ..15 => self.dial(node, other),
+            15..30 => self.write(node),
+            _ => self.deliver(node, other),
+        }
+    }
+
+    /// Returns the settled id of each node that has its cluster's own.
+    fn settled(&self) -> Vec<ClusterId> {
+        let ids = self.disks.iter().filter_map(|disk| disk.id.settled());
+        ids.filter(|id| *id != ClusterId::LEGACY).collect()
+    }
+}
+
+/// Checks that the nodes never settle on different ids, and that all settle once the faults end.
+fn check_schedules(disk: Stored) {
+    for seed in 0..2_000 {
+        let mut model = Model::new(seed, disk);
+        let faulty_steps = model.below(600);
+        for step in 0.. {
+            model.step(step < faulty_steps);
+            let ids = model.settled();
+            assert!(ids.iter().all(|id| *id == ids[0]), "seed {seed}: {:?}", model.disks);
+            if step >= faulty_steps && ids.len() == NODES {
+                break;
+            }
+            assert!(step < 10_000, "seed {seed} is stuck: {:?}", model.disks);
+        }
+    }
+}
+
+#[test]
+fn new_cluster_forms_with_one_id() {
+    check_schedules(Stored::default());
+}
+
+#[test]
+fn upgraded_cluster_acquires_one_id() {
+    let id = ClusterIdState::Settled(ClusterId::LEGACY);
+    check_schedules(Stored { id, ready: true, formed: true });
+}

@@ -1,0 +1,196 @@
+//! Agreement on the cluster id, which distinguishes clusters that have the same name.
+//!
+//! Two nodes link only if their ids are equal. Each dial's response reports the peer's id, whether
+//! or not the nodes then link. A node decides from these *probes*, and persists an id before it
+//! announces it.
+//!
+//! **Choosing.** An id is *proposed* until the node's cluster forms, and *settled* afterwards. A
+//! node without a settled id holds no data. It takes the id from the first rule that applies:
+//!
+//! | Probes | Id |
+//! | --- | --- |
+//! | A majority of the nodes has settled on one id. | That id |
+//! | The first dial of some peer has not ended. | None yet |
+//! | The settled ids differ. | None, until an operator intervenes |
+//! | The settled ids are equal. | That id |
+//! | Another node has the lowest node id, and is thus the *proposer*. | The proposer's id |
+//! | Some peer has not responded. | None yet |
+//! | All peers hold the same proposal, because the proposer lost its disk. | That id |
+//! | Otherwise | A random id |
+//!
+//! The [barrier](crate::barrier) forms the cluster only when all nodes are linked, so all have
+//! persisted the same id by then.
+//!
+//! **Restarting.** A node with a settled id exits if a majority of the nodes has settled on another
+//! one. It serves only once a majority shares its id, or its first dial of every peer has ended.
+//!
+//! **Upgrading.** A cluster that formed before ids existed runs under [`ClusterId::LEGACY`]. Once
+//! the proposer is linked to all nodes, it replaces that id with a random one. Another node follows
+//! only a peer that has seen one of its incarnations, which a foreign directory cannot show.
+
+use quorate_base::ids::{ClusterId, ClusterIdState, NodeId};
+use std::collections::BTreeMap;
+
+/// The cluster id in a peer's handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerClaim {
+    /// The peer's cluster id.
+    pub state: ClusterIdState,
+    /// Whether the peer has seen an incarnation that this node's data directory records.
+    pub knows_directory: bool,
+}
+
+impl PeerClaim {
+    /// Returns the peer's id if it belongs to another cluster than a node in state `own`.
+    pub(crate) fn foreign_id(self, own: ClusterIdState) -> Option<ClusterId> {
+        let (own, other) = (own.settled()?, self.state.settled()?);
+        let is_upgrade = self.knows_directory && [own, other].contains(&ClusterId::LEGACY);
+        (own != other && !is_upgrade).then_some(other)
+    }
+}
+
+/// The result of dialling a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Probe {
+    /// The first dial has not ended.
+    Pending,
+    /// All dials have failed.
+    Failed,
+    /// The peer's latest response. A later failure does not erase it, so that a lost packet cannot
+    /// decide between two peers that disagree.
+    Answered(PeerClaim),
+}
+
+/// One node's probes of its peers, and the decisions that follow from them.
+#[derive(Debug)]
+pub(crate) struct IdSurvey {
+    node: NodeId,
+    /// The random id that this node uses if it has to propose one.
+    candidate: ClusterId,
+    probes: BTreeMap<NodeId, Probe>,
+}
+
+impl IdSurvey {
+    pub(crate) fn new(
+        node: NodeId,
+        others: impl IntoIterator<Item = NodeId>,
+        candidate: ClusterId,
+    ) -> IdSurvey {
+        let probes = others.into_iter().map(|other| (other, Probe::Pending)).collect();
+        IdSurvey { node, candidate, probes }
+    }
+
+    pub(crate) fn record(&mut self, node: NodeId, probe: Probe) {
+        self.probes.entry(node).and_modify(|known| *known = probe);
+    }
+
+    /// Returns the id to which a node in state `own` must change, if any.
+    pub(crate) fn next(
+        &self,
+        own: ClusterIdState,
+        is_linked_to_all: bool,
+    ) -> Option<ClusterIdState> {
+        match own.settled() {
+            Some(ClusterId::LEGACY) => self.upgrade(is_linked_to_all).map(ClusterIdState::Settled),
+            Some(_) => None,
+            None => {
+                self.choose(own).filter(|id| own.id() != Some(*id)).map(ClusterIdState::Proposed)
+            }
+        }
+    }
+
+    /// Returns the reason to exit, if a majority of the nodes belongs to another cluster.
+    pub(crate) fn rejection(&self, own: ClusterIdState) -> Option<String> {
+        let other = self.majority(|claim| claim.foreign_id(own))?;
+        Some(format!(
+            "the data directory belongs to another cluster: its cluster id is {}, but a majority \
+             of the nodes has {other}; start node {} with its own directory, or with an empty one \
+             if that is lost",
+            own.id()?,
+            self.node
+        ))
+    }
+
+    /// Returns whether a restarted node with id `own` has learnt enough about its peers to serve.
+    pub(crate) fn may_resume(&self, own: ClusterId) -> bool {
+        let agreeing = self.claims().filter(|(_, claim)| claim.state.id() == Some(own));
+        self.is_majority(agreeing.count() + 1) || self.is_complete()
+    }
+
+    /// Describes the peers' settled ids, if they differ.
+    pub(crate) fn disagreement(&self) -> Option<String> {
+        let (first, first_id) = self.settled().next()?;
+        let (second, second_id) = self.settled().find(|(_, id)| *id != first_id)?;
+        Some(format!(
+            "cannot choose a cluster: node {first} has cluster id {first_id}, and node {second} \
+             has {second_id}; restart the node that has another cluster's data directory with its \
+             own directory, or with an empty one"
+        ))
+    }
+
+    pub(crate) fn has_answered(&self, node: NodeId) -> bool {
+        matches!(self.probes.get(&node), Some(Probe::Answered(_)))
+    }
+
+    /// Applies the table in the module's documentation.
+    fn choose(&self, own: ClusterIdState) -> Option<ClusterId> {
+        if let Some(id) = self.majority(|claim| claim.state.settled()) {
+            return Some(id);
+        }
+        if !self.is_complete() {
+            return None;
+        }
+        if let Some((_, id)) = self.settled().next() {
+            return self.settled().all(|(_, other)| other == id).then_some(id);
+        }
+        let proposer = self.proposer();
+        if proposer != self.node {
+            return self.claims().find(|(node, _)| *node == proposer)?.1.state.id();
+        }
+        if own.id().is_some() || self.claims().count() < self.probes.len() {
+            return own.id();
+        }
+        // The peers may be ready under their proposal, and one of them may be about to form.
+        let mut proposals = self.claims().map(|(_, claim)| claim.state.id());
+        let first = proposals.next().flatten();
+        Some(first.filter(|_| proposals.all(|other| other == first)).unwrap_or(self.candidate))
+    }
+
+    /// Returns the id that replaces [`ClusterId::LEGACY`], once there is one.
+    fn upgrade(&self, is_linked_to_all: bool) -> Option<ClusterId> {
+        let known = self.claims().filter(|(_, claim)| claim.knows_directory);
+        let mut ids = known.filter_map(|(_, claim)| claim.state.settled());
+        // A link to every node shows that none of them has an id yet.
+        let may_propose = is_linked_to_all && self.proposer() == self.node;
+        ids.find(|id| *id != ClusterId::LEGACY).or(may_propose.then_some(self.candidate))
+    }
+
+    fn proposer(&self) -> NodeId {
+        self.probes.keys().copied().fold(self.node, NodeId::min)
+    }
+
+    fn is_complete(&self) -> bool {
+        self.probes.values().all(|probe| *probe != Probe::Pending)
+    }
+
+    fn claims(&self) -> impl Iterator<Item = (NodeId, PeerClaim)> {
+        self.probes.iter().filter_map(|(node, probe)| match probe {
+            Probe::Answered(claim) => Some((*node, *claim)),
+            Probe::Pending | Probe::Failed => None,
+        })
+    }
+
+    fn settled(&self) -> impl Iterator<Item = (NodeId, ClusterId)> {
+        self.claims().filter_map(|(node, claim)| Some((node, claim.state.settled()?)))
+    }
+
+    /// Returns the id that `vote` yields for a majority of all nodes, this one included.
+    fn majority(&self, vote: impl Fn(PeerClaim) -> Option<ClusterId>) -> Option<ClusterId> {
+        let votes = || self.claims().filter_map(|(_, claim)| vote(claim));
+        votes().find(|id| self.is_majority(votes().filter(|other| other == id).count()))
+    }
+
+    fn is_majority(&self, nodes: usize) -> bool {
+        2 * nodes > self.probes.len() + 1
+    }
+}

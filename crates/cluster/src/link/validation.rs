@@ -1,0 +1,65 @@
+//! Validation of a peer's handshake, whether it opens a dial or responds to one.
+//!
+//! The order of the checks matters. Incarnations and generations have a meaning only within one
+//! cluster, so they are compared only if the cluster ids are equal.
+
+use crate::barrier::Hello;
+use crate::cluster_id::PeerClaim;
+use quorate_base::ids::{Incarnation, NodeId};
+
+/// The result of validating a handshake.
+#[derive(Debug)]
+pub(super) enum HelloVerdict {
+    /// The peer's version or configuration differs, for this reason.
+    Incompatible(String),
+    /// The cluster ids differ, or one of the nodes has none yet.
+    OtherId {
+        /// The line to log if the peer belongs to another cluster.
+        warning: Option<String>,
+    },
+    /// The peer belongs to this cluster.
+    Member {
+        /// Whether the peer has seen an incarnation of this node that the data directory does not
+        /// know. The directory is then a stale copy, or replaces a lost one.
+        is_own_stale: bool,
+    },
+}
+
+/// Validates a handshake that should come from node `other`. `past` lists this node's recent
+/// incarnations, oldest first.
+pub(super) fn validate(
+    own: &Hello,
+    past: &[Incarnation],
+    other: NodeId,
+    hello: &Hello,
+) -> HelloVerdict {
+    if let Err(reason) = own.check_compatible(hello) {
+        return HelloVerdict::Incompatible(reason);
+    }
+    if hello.node != other {
+        let reason = format!("node {} responded at the address of node {other}", hello.node);
+        return HelloVerdict::Incompatible(reason);
+    }
+    let id = own.cluster_id.id();
+    if id.is_none() || id != hello.cluster_id.id() {
+        let foreign = claim(own, past, hello).foreign_id(own.cluster_id);
+        let warning = foreign.zip(id).map(|(theirs, ours)| {
+            format!(
+                "refused node {other}: its cluster id is {theirs}, but this node's is {ours}; one \
+                 of the two has the data directory of another cluster"
+            )
+        });
+        return HelloVerdict::OtherId { warning };
+    }
+    let seen = hello.seen.incarnation;
+    let is_unknown = past.first().is_some_and(|first| seen > *first) && !past.contains(&seen);
+    let is_own_stale = seen > own.incarnation || seen < own.incarnation && is_unknown;
+    HelloVerdict::Member { is_own_stale }
+}
+
+/// Returns what a compatible handshake says about its sender's cluster.
+pub(super) fn claim(own: &Hello, past: &[Incarnation], hello: &Hello) -> PeerClaim {
+    let seen = hello.seen.incarnation;
+    let knows_directory = seen == own.incarnation || past.contains(&seen);
+    PeerClaim { state: hello.cluster_id, knows_directory }
+}
