@@ -29,6 +29,9 @@ const RECOVERY_MAX: Duration = Duration::from_secs(60);
 /// The time within which the workloads must finish after all nodes serve.
 const CHECKS_MAX: Duration = Duration::from_secs(600);
 
+/// The CPU time of a run in seconds, after which the kernel ends it. That reveals endless loops.
+const CPU_LIMIT: libc::rlimit = libc::rlimit { rlim_cur: 600, rlim_max: 600 };
+
 /// A broken promise.
 #[derive(Clone, Debug)]
 pub struct Violation {
@@ -90,6 +93,8 @@ pub fn run(scenario: Scenario) -> ExitCode {
     std::panic::set_hook(Box::new(|panic| {
         fail("no code panics", &format!("{panic}\n{}", std::backtrace::Backtrace::capture()))
     }));
+    // SAFETY: the call only reads its argument.
+    unsafe { libc::setrlimit(libc::RLIMIT_CPU, &CPU_LIMIT) };
     // The threads for long scripts need a System, although no workload uses them.
     let _system = actix_rt::System::new();
     scenario.describe();

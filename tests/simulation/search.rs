@@ -35,6 +35,9 @@ pub struct Search {
     /// Report every failing seed without reducing its faults, instead of stopping at the first
     #[arg(long)]
     keep_going: bool,
+    /// Do not reduce the faults of the first failing seed
+    #[arg(long)]
+    no_reduce: bool,
     #[command(flatten)]
     overrides: Overrides,
 }
@@ -72,8 +75,9 @@ impl Overrides {
             (!names.is_empty()).then(|| format!(" --{option} {}", names.join(",")))
         }
         let nodes = self.nodes.map(|nodes| format!(" --nodes {nodes}"));
-        let options = [list("workload", &self.workloads), list("fault", &self.faults), nodes];
-        options.into_iter().flatten().collect()
+        let mutant = self.mutant.as_ref().map(|name| format!(" --mutant {name}"));
+        let (workloads, faults) = (list("workload", &self.workloads), list("fault", &self.faults));
+        [workloads, faults, nodes, mutant].into_iter().flatten().collect()
     }
 }
 
@@ -84,7 +88,7 @@ impl Search {
         let (runs, failures) = self.run_seeds(first);
         match failures.iter().min_by_key(|(seed, _)| *seed) {
             None => return ExitCode::SUCCESS,
-            Some((seed, outcome)) if !self.keep_going => self.report(*seed, outcome),
+            Some((seed, outcome)) if !self.keep_going && !self.no_reduce => self.report(*seed, outcome),
             Some(_) => println!("{} of {runs} seeds failed", failures.len()),
         }
         ExitCode::FAILURE

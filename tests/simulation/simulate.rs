@@ -74,6 +74,9 @@ pub struct Overrides {
     /// Run this many nodes
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=7))]
     nodes: Option<u16>,
+    /// Enable a deliberate bug. Only the program that mutants.py builds contains them
+    #[arg(long, hide = true)]
+    mutant: Option<String>,
 }
 
 fn main() -> ExitCode {
@@ -84,7 +87,8 @@ fn main() -> ExitCode {
                 scenario.faults.retain(|fault| only.contains(&fault.number));
             }
             trace::start(!replay.quiet, replay.log);
-            run::run(scenario)
+            let mutant: &'static str = replay.overrides.mutant.unwrap_or_default().leak();
+            quorate_base::rules::broken(mutant, || run::run(scenario))
         }
         Command::Search(search) => search.run(),
         Command::Verify => search::verify(),
