@@ -2,7 +2,7 @@
 # Runs the tests. CONTRIBUTING.md describes each suite.
 #
 #   ./test.sh              unit, simulation and process tests; needs only Rust and a C compiler
-#   ./test.sh all          also the five suites below
+#   ./test.sh all          also the six suites below
 #   ./test.sh redis        compares replies with Redis 8 and Valkey 9; needs .ci/install
 #   ./test.sh clients      redis-py, two browsers and Prometheus; needs Python 3.11 with venv,
 #                          Chromium, prometheus and promtool
@@ -10,6 +10,7 @@
 #                          Go with go-redis, and HAProxy
 #   ./test.sh examples     the examples in the README and the manual; needs Python 3.11,
 #                          redis-server, redis-cli and curl
+#   ./test.sh simulation   whole clusters in simulated time, under faults; needs Python 3.11 and git
 #   ./test.sh memory       the store and the Lua binding under AddressSanitizer
 #
 # Packages for Python and Node.js are installed under target/.
@@ -62,6 +63,18 @@ examples() {
         python3 -B -m unittest discover --start-directory tests/examples
 }
 
+# The first seed is derived from the sources. Every change therefore gets new seeds, and a failure in
+# CI can be repeated.
+simulation() {
+    step "whole-cluster simulation"
+    require python3 git
+    tests/simulation/mutants.py --check
+    cargo simulate verify
+    local first
+    first=$(git ls-files --stage src crates tests/simulation | cksum)
+    cargo simulate search --first "${first% *}" --seconds 180
+}
+
 # Stable Rust ships the sanitizer's runtime, but accepts the flag only with RUSTC_BOOTSTRAP. An explicit
 # target keeps the sanitizer out of build scripts. CFLAGS instruments the Lua interpreter.
 #
@@ -96,17 +109,18 @@ python_tests() {
 }
 
 case ${1:-rust} in
-    rust | redis | clients | frameworks | examples | memory) "${1:-rust}" ;;
+    rust | redis | clients | frameworks | examples | simulation | memory) "${1:-rust}" ;;
     all)
         rust
         redis
         clients
         frameworks
         examples
+        simulation
         memory
         ;;
     *)
-        echo "usage: ./test.sh [all|redis|clients|frameworks|examples|memory]" >&2
+        echo "usage: ./test.sh [all|redis|clients|frameworks|examples|simulation|memory]" >&2
         exit 2
         ;;
 esac

@@ -3,7 +3,7 @@
 use crate::run::fail;
 use crate::scenario::Timing;
 use crate::threads::Threads;
-use crate::trace;
+use crate::{heap, trace};
 use fastrand::Rng;
 use quorate::actors::node::{self, NodeEnv, NodeSecurity, ThreadLayout};
 use quorate_base::ids::{Millis, NodeId, Now};
@@ -253,12 +253,20 @@ impl Machine {
         })
     }
 
+    /// Returns the bytes of memory that the node uses, and the bytes of its files.
+    pub fn usage(&self) -> (usize, usize) {
+        let disk = self.disk.borrow();
+        (heap::live_bytes(self.id).saturating_sub(disk.memory()), disk.bytes() as usize)
+    }
+
     /// Runs code of this machine's node.
     pub fn enter<T>(self: &Rc<Self>, code: impl FnOnce() -> T) -> T {
         RUNNING.set(Some(self.clone()));
         MountedDisk::mount(self.disk.borrow().clone());
         network::with(|network| network.running_host = Some(self.address));
+        heap::charge_to(self.id);
         let result = code();
+        heap::charge_to(0);
         network::with(|network| network.running_host = None);
         RUNNING.set(None);
         result

@@ -29,6 +29,10 @@ const RECOVERY_MAX: Duration = Duration::from_secs(60);
 /// The time within which the workloads must finish after all nodes serve.
 const CHECKS_MAX: Duration = Duration::from_secs(600);
 
+/// The most memory and disk space that a node may use, in bytes. The workloads hold less than 8 MiB.
+const MEMORY_MAX: usize = 96 << 20;
+const DISK_MAX: usize = 96 << 20;
+
 /// The CPU time of a run in seconds, after which the kernel ends it. That reveals endless loops.
 const CPU_LIMIT: libc::rlimit = libc::rlimit { rlim_cur: 600, rlim_max: 600 };
 
@@ -183,5 +187,24 @@ async fn direct(
         biased;
         result = work => result,
         violation = supervise => Err(violation),
+        violation = check_usage(&context.machines) => Err(violation),
     }
+}
+
+/// Samples the nodes' memory and disk space, and returns once either exceeds its bound.
+async fn check_usage(machines: &[Rc<Machine>]) -> Violation {
+    for sample in 0_u32.. {
+        sleep(Duration::from_millis(500)).await;
+        for machine in machines {
+            let ((memory, disk), id) = (machine.usage(), machine.id);
+            let detail = || format!("{} KiB of memory, {} KiB of files", memory >> 10, disk >> 10);
+            if memory > MEMORY_MAX || disk > DISK_MAX {
+                let detail = format!("node {id} uses {}", detail());
+                return Violation { property: "memory and disk space are bounded", detail };
+            } else if sample % 20 == 0 {
+                trace!(format!("node {id}"), "uses {}", detail());
+            }
+        }
+    }
+    unreachable!("a run ends before the samples do")
 }

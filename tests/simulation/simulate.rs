@@ -10,7 +10,8 @@
 //! | [`workloads`] | The clients and their checks |
 //! | [`run`] | One run of a scenario under turmoil |
 //! | [`search`] | Runs of many seeds, and the reduction of a failing seed's faults |
-//! | [`trace`], [`entropy`] | The readable trace, and the seeding of libraries |
+//! | [`trace`] | The readable trace |
+//! | [`entropy`], [`heap`] | The seeding of libraries, and the memory of each node |
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::disallowed_macros)]
 #![allow(unreachable_pub, missing_docs)]
@@ -20,6 +21,7 @@ mod trace;
 
 mod entropy;
 mod faults;
+mod heap;
 mod machine;
 mod run;
 mod scenario;

@@ -144,6 +144,15 @@ impl FaultyDisk {
         self.state().used()
     }
 
+    /// Returns the memory in which the disk holds its files, in bytes.
+    pub fn memory(&self) -> usize {
+        let of_file = |file: &Inode| {
+            let pending: usize = file.pending.iter().map(|(_, bytes)| bytes.capacity()).sum();
+            file.visible.capacity() + file.durable.capacity() + pending
+        };
+        self.state().nodes.values().map(of_file).sum()
+    }
+
     /// Lets `operations` more mutating operations succeed, and fails all later ones.
     pub fn fail_after(&self, operations: u64) {
         self.state().operations_left = Some(operations);
