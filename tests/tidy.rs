@@ -1,17 +1,33 @@
 //! Checks the sources against the project rules that neither the compiler nor Clippy can check.
 //!
 //! The manifests define which crate may use which. The tables below cover the rest: the layers
-//! inside the top-level crate, the standard library's I/O, and the crates that may contain
-//! `unsafe`.
+//! inside the top-level crate, import cycles inside the other crates, the standard library's I/O,
+//! and the crates that may contain `unsafe`.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::iter::repeat;
 use std::path::{Path, PathBuf};
 
 /// The modules of the top-level crate, lowest first. A module may use only the modules before it.
 const LAYERS: &[&str] = &["metrics", "net", "actors", "cli"];
+
+/// The crates whose top-level modules still import each other in a cycle. Do not add to this list.
+const CRATES_WITH_CYCLES: &[&str] = &[
+    "config",
+    "consensus",
+    "console",
+    "loadgen",
+    "lua",
+    "partition",
+    "pubsub",
+    "scripting",
+    "store",
+    "tools",
+    "wal",
+];
 
 /// The crates that make decisions. They have no clock, socket, file, thread or random source.
 const CORES: &[&str] = &[
@@ -114,6 +130,7 @@ const IO_PATHS: &[(&str, &[&str])] = &[
 /// Files and directories that are compiled for tests only, in addition to every `tests.rs`.
 const TEST_SOURCES: &[&str] = &[
     "crates/cluster/src/link/golden",
+    "crates/commands/src/dump/round_trip",
     "crates/consensus/src/simulation",
     "crates/partition/src/golden",
     "crates/sim",
@@ -206,6 +223,28 @@ fn type_names_are_unique_across_cores() {
     // Errors for the operator never appear in a core.
     sources.retain(|source| source.path != "crates/base/src/error.rs");
     assert_none(check_names(&sources));
+}
+
+#[test]
+fn modules_have_no_import_cycles() {
+    let mut crates: BTreeMap<String, Vec<Source>> = BTreeMap::new();
+    for source in read_files("crates", ".rs") {
+        if source.path.contains("/src/") && !is_test(&source) {
+            crates.entry(crate_of(&source.path).to_owned()).or_default().push(source);
+        }
+    }
+    let broken = crates.iter().filter_map(|(name, sources)| {
+        match (cyclic_imports(sources), CRATES_WITH_CYCLES.contains(&name.as_str())) {
+            (cycle, true) if cycle.is_empty() => {
+                Some(format!("remove `{name}` from the exceptions"))
+            }
+            (cycle, false) if !cycle.is_empty() => {
+                Some(format!("crates/{name} has an import cycle: {}", cycle.join(", ")))
+            }
+            _ => None,
+        }
+    });
+    assert_none(broken.collect());
 }
 
 #[test]
@@ -357,6 +396,49 @@ fn check_layers(source: &Source, code: &str) -> Violations {
         }
     }
     broken
+}
+
+/// Returns the imports between a crate's top-level modules that lie on a cycle, such as `a -> b`.
+///
+/// A module includes its submodules. An item that the crate's root re-exports belongs to the module
+/// that defines it, and any other item of the root belongs to the module `lib`.
+fn cyclic_imports(sources: &[Source]) -> Vec<String> {
+    let mut files = Vec::new();
+    for Source { path, text } in sources {
+        let path = &path[path.find("src/").expect("a source directory")..];
+        files.push((identifier(&path["src/".len()..]), path, without_tests(&without_text(text))));
+    }
+    let modules: BTreeSet<&str> = files.iter().map(|(module, ..)| module.as_str()).collect();
+    let root = files.iter().find(|(module, ..)| module == "lib").map_or("", |(.., code)| code);
+    let mut exported = BTreeMap::new();
+    let mut imports = BTreeSet::new();
+    for statement in root.split(';') {
+        let is_named = |module: &&&str| !find_offsets(statement, &format!("{module}::")).is_empty();
+        for module in modules.iter().filter(is_named) {
+            match statement.split_once("pub use ") {
+                Some((_, names)) => {
+                    exported.extend(names.split(|c| !is_word(c)).zip(repeat(*module)))
+                }
+                None => drop(imports.insert(("lib", *module))),
+            }
+        }
+    }
+    for (module, path, code) in files.iter().filter(|(module, ..)| module != "lib") {
+        for (_, name) in modules_used(path, code) {
+            let used = modules.get(name.as_str()).or(exported.get(name.as_str()));
+            imports.insert((module, used.copied().unwrap_or("lib")));
+        }
+    }
+    let reaches = |from: &str, to: &str| {
+        let (mut seen, mut pending) = (BTreeSet::new(), vec![from]);
+        while let Some(module) = pending.pop() {
+            let used = imports.iter().filter(|(user, _)| *user == module).map(|(_, used)| *used);
+            pending.extend(used.filter(|used| seen.insert(*used)));
+        }
+        seen.contains(to)
+    };
+    let cyclic = imports.iter().filter(|(user, used)| user != used && reaches(used, user));
+    cyclic.map(|(user, used)| format!("{user} -> {used}")).collect()
 }
 
 /// Returns the top-level modules that the code reaches through `crate::` or a chain of `super::`,
@@ -705,6 +787,29 @@ mod planted {
         );
         assert_violation("src/actors/node.rs", "use super::super::cli::run;", "must not use `cli`");
         assert_clean("src/actors/node.rs", "use crate::{metrics, net};\nuse super::router;");
+    }
+
+    #[test]
+    fn import_cycle_is_rejected() {
+        let cycle = |files: &[(&str, &str)]| {
+            let source = |(name, text): &(&str, &str)| Source {
+                path: format!("crates/txn/src/{name}.rs"),
+                text: (*text).into(),
+            };
+            cyclic_imports(&files.iter().map(source).collect::<Vec<_>>()).join(", ")
+        };
+        let (a, b) = (("a", "use super::b::B;"), ("b", "fn f() { crate::c::g(); }"));
+        assert_eq!(
+            cycle(&[a, b, ("c", "use crate::{a, d};"), ("d", "")]),
+            "a -> b, b -> c, c -> a"
+        );
+        assert_eq!(cycle(&[a, ("b/inner", "use super::super::a;")]), "a -> b, b -> a");
+        let through_root = |root| cycle(&[a, ("b", "use crate::A;"), ("lib", root)]);
+        assert_eq!(through_root("pub use a::{A, C};"), "a -> b, b -> a");
+        assert_eq!(through_root("pub struct A(a::C);"), "a -> b, b -> lib, lib -> a");
+        assert_eq!(through_root("pub use a::C;\npub struct A;"), "");
+        assert_eq!(cycle(&[a, b, ("c", "#[cfg(test)]\nuse crate::a;")]), "");
+        assert_eq!(cycle(&[("a", "use inner::I;"), ("a/inner", "use super::A;")]), "");
     }
 
     #[test]

@@ -816,7 +816,8 @@ fn request(
                     // protocol version.
                     state.output.send_messages();
                 }
-                let then = run(client, &worker.stats(), argv, &mut reply);
+                let then =
+                    quorate_commands::session::run(run, client, &worker.stats(), argv, &mut reply);
                 state.output.set_resp3(client.resp3);
                 let took = begun.elapsed();
                 worker.record_time(spec, CommandClass::Other, took);
@@ -836,7 +837,13 @@ fn request(
                 // These commands are rare, and `CLIENT PAUSE` needs an exact time to compute its
                 // deadline.
                 client.active_at = worker.setup.steady();
-                return match run(client, &worker.stats(), argv, &mut reply) {
+                return match quorate_commands::session::query(
+                    run,
+                    client,
+                    &worker.stats(),
+                    argv,
+                    &mut reply,
+                ) {
                     Some(query) => Some(Next::NodeQuery(query)),
                     None => {
                         note_untimed(spec, argv, client, worker);
@@ -951,7 +958,7 @@ fn note_reads(spec: &Spec, argv: Argv<'_>, state: &mut State) {
         }
         None => visit_keys_read(spec, argv, client.table, &mut note),
     }
-    if !spec.is_client_subcommand() && !spec.begins_transaction() {
+    if !spec::is_client_subcommand(spec) && !spec.begins_transaction() {
         client.tracking.caching = None;
     }
 }

@@ -2,49 +2,12 @@
 //! the commands.
 
 use super::argv::Argv;
-use super::client::{Client, SessionAction};
-use super::error::SYNTAX;
+use super::command::{
+    ADMIN, CommandGroup, Doc, LOADING, NO_KEYS, NOSCRIPT, Run, STALE, SessionCall, Spec, help,
+};
+pub use super::command::{AclCommand, AclQuery};
+use super::error::{CommandResult, SYNTAX, wrong_subcommand};
 use super::reply::Reply;
-use super::spec::{ADMIN, CommandGroup, Doc, LOADING, NO_KEYS, NOSCRIPT, Run, STALE, Spec};
-use super::stats::NodeStats;
-
-/// A command that needs access to the cluster's users.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AclCommand {
-    /// `AUTH`.
-    Auth,
-    /// `HELLO`, which can also authenticate.
-    Hello,
-    /// A read-only `ACL` subcommand.
-    Query(AclQuery),
-    /// `ACL GENPASS`.
-    GeneratePassword,
-    /// `ACL LOG`.
-    Log,
-    /// `ACL SETUSER`.
-    SetUser,
-    /// `ACL DELUSER`.
-    DeleteUsers,
-    /// `ACL LOAD`.
-    Load,
-    /// `ACL SAVE`.
-    Save,
-}
-
-/// The read-only `ACL` subcommands.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AclQuery {
-    /// `ACL CAT`.
-    Categories,
-    /// `ACL USERS`.
-    Names,
-    /// `ACL LIST`.
-    List,
-    /// `ACL GETUSER`.
-    User,
-    /// `ACL DRYRUN`.
-    DryRun,
-}
 
 const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
     Doc {
@@ -108,7 +71,7 @@ impl AclCommand {
             AclCommand::GeneratePassword
             | AclCommand::Log
             | AclCommand::Query(AclQuery::Categories) => {
-                super::wrong_subcommand("acl", argv.get(1), reply);
+                reply.error(&wrong_subcommand("acl", argv.get(1)));
             }
             _ => return true,
         }
@@ -138,12 +101,7 @@ pub fn redacted(argv: Argv<'_>) -> impl ExactSizeIterator<Item = &[u8]> {
     (0..argv.len()).map(move |at| if at < public { argv.get(at) } else { b"(redacted)" })
 }
 
-fn whoami(client: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    reply.bulk(client.user_name());
-    SessionAction::Continue
-}
-
-fn help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    super::help("ACL", ACL, reply);
-    SessionAction::Continue
+fn whoami(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    reply.bulk(call.client.user_name());
+    Ok(())
 }

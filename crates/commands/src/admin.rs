@@ -2,14 +2,16 @@
 
 use super::argv::{Argv, ArgvBuf};
 use super::call::Call;
-use super::client::{Client, SessionAction};
-use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
-use super::node_query::{NodeQuery, NodeReplyFormat, ShutdownMode, WorkerRequest};
-use super::reply::Reply;
-use super::spec::{
-    ADMIN, ADMINISTRATION, ALLOW_BUSY, BLOCKING, CONNECTION, CommandGroup, Doc, FAST, Keys,
-    LOADING, NO_KEYS, NO_MULTI, NOSCRIPT, READONLY, Run, STALE, Spec, Split, data,
+use super::command::node_query::{
+    NodeQuery, NodeReplyFormat, NodeResult, ShutdownMode, WorkerRequest, broadcast,
 };
+use super::command::{
+    ADMIN, ADMINISTRATION, ALLOW_BUSY, BLOCKING, CONNECTION, CommandGroup, Doc, FAST, Keys,
+    LOADING, NO_KEYS, NO_MULTI, NOSCRIPT, NodeCall, READONLY, Run, STALE, SessionCall, Spec, Split,
+    data, help,
+};
+use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX, wrong_subcommand};
+use super::reply::Reply;
 use super::stats::{NodeStats, REDIS_VERSION};
 use super::{codes, unsupported};
 use quorate_store::number::parse_int;
@@ -49,7 +51,7 @@ pub(super) const COMMANDS: &[Spec] = &[
 const MEMORY: &[Spec] = &[
     Spec { name: "doctor", arity: 2, flags: 0, keys: NO_KEYS, run: Run::Node(memory_doctor),
         doc: doc("4.0.0", "Returns a readable report on memory usage.", "") },
-    Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(memory_help),
+    Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("4.0.0", "Lists the subcommands.", "") },
     Spec { name: "malloc-stats", arity: 2, flags: 0, keys: NO_KEYS, run: Run::Session(malloc_stats),
         doc: doc("4.0.0", "Reports that allocator statistics are unavailable.", "") },
@@ -63,7 +65,7 @@ const MEMORY: &[Spec] = &[
 
 #[rustfmt::skip]
 const MODULE: &[Spec] = &[
-    Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(module_help),
+    Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "Lists the subcommands.", "") },
     Spec { name: "list", arity: 2, flags: ADMIN | NOSCRIPT, keys: NO_KEYS, run: Run::Session(module_list),
         doc: doc("4.0.0", "Returns an empty list, because modules are not supported.", "") },
@@ -75,105 +77,84 @@ const MODULE: &[Spec] = &[
         doc: doc("4.0.0", "Always fails, because modules are not supported.", "name") },
 ];
 
-fn module_help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    super::help("MODULE", MODULE, reply);
-    SessionAction::Continue
-}
-
-fn module_list(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
+fn module_list(_: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     reply.array(0);
-    SessionAction::Continue
+    Ok(())
 }
 
-fn no_modules(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    reply.error("ERR modules are not supported: use FUNCTION LOAD to add Lua functions");
-    SessionAction::Continue
+fn no_modules(_: SessionCall<'_>, _: &mut Reply<'_>) -> CommandResult {
+    Err("ERR modules are not supported: use FUNCTION LOAD to add Lua functions".into())
 }
 
 /// Implements `LOLWUT`. Clients look for `Redis ver.` in the reply. Redis draws a picture for some
 /// values of `VERSION`, and returns only the version line for the rest, as Quorate does for all.
-fn lolwut(_: &mut Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    let has_version = argv.len() >= 3 && argv.get(1).eq_ignore_ascii_case(b"version");
-    if has_version && parse_int(argv.get(2)).is_none() {
-        reply.error(&NOT_AN_INTEGER);
-    } else {
-        let version = env!("CARGO_PKG_VERSION");
-        let text = format!("Quorate {version}, compatible with Redis ver. {REDIS_VERSION}\n");
-        reply.verbatim("txt", text.as_bytes());
+fn lolwut(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let has_version = call.argv.len() >= 3 && call.argv.get(1).eq_ignore_ascii_case(b"version");
+    if has_version && parse_int(call.argv.get(2)).is_none() {
+        return Err(NOT_AN_INTEGER);
     }
-    SessionAction::Continue
+    let version = env!("CARGO_PKG_VERSION");
+    let text = format!("Quorate {version}, compatible with Redis ver. {REDIS_VERSION}\n");
+    reply.verbatim("txt", text.as_bytes());
+    Ok(())
 }
 
 /// Implements `SHUTDOWN`. A stopping node always syncs its log and never writes a snapshot, which
 /// satisfies both `SAVE` and `NOSAVE`. The exception is a table without a log: `SAVE` then fails,
 /// unless `FORCE` accepts the loss.
-fn shutdown(
-    _: &Client,
-    stats: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> Option<NodeQuery> {
+fn shutdown(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
     const OPTIONS: [&[u8]; 5] = [b"nosave", b"save", b"now", b"force", b"abort"];
     let is_known = |arg: &[u8]| OPTIONS.iter().any(|option| arg.eq_ignore_ascii_case(option));
     let [no_save, save, now, force, abort] =
-        OPTIONS.map(|option| argv.from(1).any(|arg| arg.eq_ignore_ascii_case(option)));
+        OPTIONS.map(|option| call.argv.from(1).any(|arg| arg.eq_ignore_ascii_case(option)));
     let is_of_valkey =
         |arg: &[u8]| arg.eq_ignore_ascii_case(b"safe") || arg.eq_ignore_ascii_case(b"failover");
-    if argv.from(1).any(is_of_valkey) {
-        reply.error(unsupported::SHUTDOWN_MODE);
-        return None;
+    if call.argv.from(1).any(is_of_valkey) {
+        return Err(unsupported::SHUTDOWN_MODE.into());
     }
-    if !argv.from(1).all(is_known) || no_save && save || abort && (no_save || save || now || force)
+    if !call.argv.from(1).all(is_known)
+        || no_save && save
+        || abort && (no_save || save || now || force)
     {
-        reply.error(&SYNTAX);
-        return None;
+        return Err(SYNTAX);
     }
-    let unlogged = stats.unlogged_tables();
+    let unlogged = call.stats.unlogged_tables();
     if save && !force && !unlogged.is_empty() {
-        reply.error(&format!(
+        return Err(format!(
             "ERR Errors trying to SHUTDOWN. Tables with durability none ({unlogged}) cannot be \
              saved: run admin backup, then SHUTDOWN NOSAVE"
-        ));
-        return None;
+        )
+        .into());
     }
-    Some(match (abort, now) {
+    Ok(Some(match (abort, now) {
         (true, _) => NodeQuery::AbortShutdown,
         (false, true) => NodeQuery::Shutdown(ShutdownMode::Now),
         (false, false) => NodeQuery::Shutdown(ShutdownMode::HandOver),
-    })
+    }))
 }
 
-fn role(_: &mut Client, stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
+fn role(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     reply.array(3);
     reply.bulk(b"master");
-    reply.int(stats.applied_entries as i64);
+    reply.int(call.stats.applied_entries as i64);
     reply.array(0);
-    SessionAction::Continue
+    Ok(())
 }
 
-fn time(client: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
+fn time(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     reply.array(2);
-    reply.bulk_int((client.micros / 1_000_000) as i64);
-    reply.bulk_int((client.micros % 1_000_000) as i64);
-    SessionAction::Continue
+    reply.bulk_int((call.client.micros / 1_000_000) as i64);
+    reply.bulk_int((call.client.micros % 1_000_000) as i64);
+    Ok(())
 }
 
 /// Implements `WAIT`, which never blocks. An acknowledged write is already on its quorum, including
 /// the leader, so waiting could not improve the reported guarantee.
-fn wait(
-    client: &mut Client,
-    stats: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    match (parse_int(argv.get(1)), timeout(argv.get(2))) {
-        (None, _) => reply.error(&NOT_AN_INTEGER),
-        (_, Err(error)) => reply.error(&error),
-        (Some(_), Ok(())) => {
-            reply.int(client.written.guarantee(client.table, stats).followers.into());
-        }
-    }
-    SessionAction::Continue
+fn wait(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    parse_int(call.argv.get(1)).ok_or(NOT_AN_INTEGER)?;
+    timeout(call.argv.get(2))?;
+    reply.int(call.client.written.guarantee(call.client.table, call.stats).followers.into());
+    Ok(())
 }
 
 fn timeout(arg: &[u8]) -> CommandResult {
@@ -187,35 +168,29 @@ fn timeout(arg: &[u8]) -> CommandResult {
 /// Implements `WAITAOF`. A write that is synced before its acknowledgement is on the disks of a
 /// majority. One of these disks is reported as local, and the rest as replicas. For other writes no
 /// disk is guaranteed, so both counts are 0.
-fn wait_aof(
-    client: &mut Client,
-    stats: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    let guarantee = client.written.guarantee(client.table, stats);
-    let counts = [parse_int(argv.get(1)), parse_int(argv.get(2))];
-    match (counts, timeout(argv.get(3))) {
-        ([None, _], _) => reply.error(&NOT_AN_INTEGER),
-        ([Some(local), _], _) if !(0..=1).contains(&local) => {
-            reply.error("ERR value is out of range, value must between 0 and 1");
-        }
-        ([_, None], _) => reply.error(&NOT_AN_INTEGER),
-        ([_, Some(..0)], _) => reply.error("ERR value is out of range, must be positive"),
-        (_, Err(error)) => reply.error(&error),
-        ([Some(1), _], _) if !guarantee.is_logged => reply
-            .error("ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled."),
-        (_, Ok(())) => {
-            reply.array(2);
-            reply.int(guarantee.is_synced.into());
-            reply.int(if guarantee.is_synced { guarantee.followers.into() } else { 0 });
-        }
+fn wait_aof(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let guarantee = call.client.written.guarantee(call.client.table, call.stats);
+    let local = parse_int(call.argv.get(1)).ok_or(NOT_AN_INTEGER)?;
+    if !(0..=1).contains(&local) {
+        return Err("ERR value is out of range, value must between 0 and 1".into());
     }
-    SessionAction::Continue
+    if parse_int(call.argv.get(2)).ok_or(NOT_AN_INTEGER)? < 0 {
+        return Err("ERR value is out of range, must be positive".into());
+    }
+    timeout(call.argv.get(3))?;
+    if local == 1 && !guarantee.is_logged {
+        return Err(
+            "ERR WAITAOF cannot be used when numlocal is set but appendonly is disabled.".into()
+        );
+    }
+    reply.array(2);
+    reply.int(guarantee.is_synced.into());
+    reply.int(if guarantee.is_synced { guarantee.followers.into() } else { 0 });
+    Ok(())
 }
 
-fn monitor(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Monitor)
+fn monitor(_: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    Ok(Some(NodeQuery::Monitor))
 }
 
 /// The maximum duration of `DEBUG SLEEP`, in seconds.
@@ -223,30 +198,21 @@ const SLEEP_SECONDS_MAX: f64 = 3600.0;
 
 /// Implements `DEBUG`. As in Redis, the handler parses its own subcommands, so errors in a queued
 /// `DEBUG` surface only during `EXEC`.
-fn debug(_: &Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<NodeQuery> {
-    let (name, value) = (argv.get(1), argv.get(2));
-    let is = |arg: &str, len| name.eq_ignore_ascii_case(arg.as_bytes()) && argv.len() == len;
-    match () {
-        () if is("help", 2) => debug_help(reply),
-        () if is("sleep", 3) => match seconds(value) {
-            Some(seconds) => return Some(NodeQuery::Sleep((seconds * 1000.0) as u64)),
-            None => reply.error("ERR value is not a valid float or out of range"),
-        },
-        () if is("set-active-expire", 3) => match parse_int(value) {
-            Some(on) => {
-                return Some(NodeQuery::Broadcast(
-                    WorkerRequest::SetActiveExpiry(on != 0),
-                    NodeReplyFormat::Ok,
-                ));
-            }
-            None => reply.error(&NOT_AN_INTEGER),
-        },
-        () => match unsupported::debug(name) {
-            Some(error) => reply.error(&error),
-            None => super::wrong_subcommand("debug", name, reply),
-        },
+fn debug(call: NodeCall<'_>, reply: &mut Reply<'_>) -> NodeResult {
+    let (name, value) = (call.argv.get(1), call.argv.get(2));
+    let is = |arg: &str, len| name.eq_ignore_ascii_case(arg.as_bytes()) && call.argv.len() == len;
+    if is("help", 2) {
+        debug_help(reply);
+        Ok(None)
+    } else if is("sleep", 3) {
+        let seconds = seconds(value).ok_or("ERR value is not a valid float or out of range")?;
+        Ok(Some(NodeQuery::Sleep((seconds * 1000.0) as u64)))
+    } else if is("set-active-expire", 3) {
+        let is_on = parse_int(value).ok_or(NOT_AN_INTEGER)? != 0;
+        broadcast(WorkerRequest::SetActiveExpiry(is_on), NodeReplyFormat::Ok)
+    } else {
+        Err(unsupported::debug(name).map_or_else(|| wrong_subcommand("debug", name), Into::into))
     }
-    None
 }
 
 fn seconds(arg: &[u8]) -> Option<f64> {
@@ -292,8 +258,8 @@ fn memory_usage(call: &mut Call<'_>) -> CommandResult {
 /// itself.
 const SLOT_BYTES: usize = 8;
 
-fn memory_stats(_: &Client, _: &NodeStats, argv: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Collect(show_memory_stats, argv.from(0).collect::<ArgvBuf>()))
+fn memory_stats(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    Ok(Some(NodeQuery::Collect(show_memory_stats, call.argv.from(0).collect::<ArgvBuf>())))
 }
 
 fn show_memory_stats(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
@@ -312,13 +278,8 @@ fn show_memory_stats(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
     }
 }
 
-fn memory_doctor(
-    _: &Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    _: &mut Reply<'_>,
-) -> Option<NodeQuery> {
-    Some(NodeQuery::Collect(show_memory_doctor, argv.from(0).collect::<ArgvBuf>()))
+fn memory_doctor(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    Ok(Some(NodeQuery::Collect(show_memory_doctor, call.argv.from(0).collect::<ArgvBuf>())))
 }
 
 fn show_memory_doctor(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
@@ -334,21 +295,11 @@ fn show_memory_doctor(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {
     reply.verbatim("txt", text.as_bytes());
 }
 
-fn malloc_stats(
-    _: &mut Client,
-    _: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
+fn malloc_stats(_: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     reply.verbatim("txt", b"Stats not supported for the current allocator");
-    SessionAction::Continue
+    Ok(())
 }
 
-fn purge(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Broadcast(WorkerRequest::ReleaseMemory, NodeReplyFormat::Ok))
-}
-
-fn memory_help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    super::help("MEMORY", MEMORY, reply);
-    SessionAction::Continue
+fn purge(_: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    broadcast(WorkerRequest::ReleaseMemory, NodeReplyFormat::Ok)
 }

@@ -1,5 +1,9 @@
 //! The arguments of a client request, starting with the command name.
 
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER};
+use quorate_base::ids::TableIndex;
+use quorate_store::number::parse_int;
+
 /// The byte range of one argument, relative to the start of the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
@@ -116,4 +120,17 @@ impl<W: AsRef<[u8]>> FromIterator<W> for ArgvBuf {
         }
         argv_buf
     }
+}
+
+pub(super) const NO_TABLE: CommandError = CommandError::new(&"ERR DB index is out of range");
+
+/// Parses a table number. As in Redis, a number outside the range of C's `int` has its own error.
+pub(super) fn table_index(arg: &[u8]) -> CommandResult<TableIndex> {
+    let number = parse_int(arg).ok_or(NOT_AN_INTEGER)?;
+    if i32::try_from(number).is_err() {
+        return Err(
+            "ERR value is out of range, value must between -2147483648 and 2147483647".into()
+        );
+    }
+    u8::try_from(number).ok().and_then(TableIndex::new).ok_or(NO_TABLE)
 }

@@ -3,11 +3,11 @@
 
 use super::call::{Call, VALUE_BYTES_MAX};
 use super::codes;
-use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
-use super::spec::{
+use super::command::{
     CommandGroup, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, Keys, READONLY, SCANS_VALUES, Spec, Split,
     WRITE, data,
 };
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::tables::{Encoding, Expires};

@@ -33,11 +33,13 @@
 //! This module has no clock or socket: the Session reports timeouts.
 
 use super::argv::{Argv, ArgvBuf};
-use super::blocking::{BlockingArgs, on_one_key, parse_blocking_args};
+use super::blocking::AWAITED_KEYS_MAX;
+use super::blocking_plan::{BlockingArgs, on_one_key, parse_blocking_args};
 use super::codes;
+use super::command::Spec;
 use super::error::{CommandError, SYNTAX};
-use super::plan::{Plan, ReplyLayout, RoutingContext, all_or_nothing, plan};
-use super::spec::Spec;
+use super::plan::{Plan, all_or_nothing, plan};
+use super::routing::{ReplyLayout, RoutingContext};
 use super::streams::read::XreadRequest;
 use super::waits::{
     KeyStatus, NOT_EMPTY, QueueStep, WaitCondition, decode_condition, parse_wait_reply, push,
@@ -49,9 +51,6 @@ use quorate_store::waiters::Waiter;
 use quorate_txn::protocol::{LockKey, LockRequest, Mode, TxnRequest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-
-/// The maximum number of keys that one call can block on.
-pub(crate) const AWAITED_KEYS_MAX: usize = 1 << 15;
 
 /// The number of keys whose queues are joined one partition at a time, at one round trip each. The
 /// remaining queues are joined together. A deadlock among the remaining queues ends when a leader

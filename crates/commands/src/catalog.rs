@@ -5,8 +5,8 @@
 //! is safe to retry.
 
 use super::call::Call;
+use super::command::{NO_KEYS, SCRIPTING, Spec, Split, WRITE, data};
 use super::error::CommandResult;
-use super::spec::{NO_KEYS, SCRIPTING, Spec, Split, WRITE, data};
 use super::{codes, scripts};
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::{Batch, OpHead};

@@ -5,17 +5,18 @@
 //! to those ([`super::cluster_mode`]), whichever port they asked on. It is built from fresh
 //! statistics, because a client that follows `MOVED` expects the map to agree at once.
 
-use super::argv::{Argv, ArgvBuf};
+use super::argv::{Argv, ArgvBuf, table_index};
 use super::call::Call;
-use super::client::{Client, SessionAction};
-use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
-use super::node_query::{NodeQuery, NodeReplyFormat, StatsFn, WorkerRequest};
-use super::rename::table_index;
-use super::reply::Reply;
-use super::spec::{
-    ADMIN, CONNECTION, CommandGroup, DANGEROUS, Doc, FAST, LOADING, Merge, NO_KEYS, NO_MULTI,
-    NOSCRIPT, READONLY, Run, STALE, Spec, Split, TableScope, WRITE, data, data_with_keys,
+use super::command::node_query::{
+    NodeQuery, NodeReplyFormat, NodeResult, StatsFn, WorkerRequest, broadcast,
 };
+use super::command::{
+    ADMIN, CONNECTION, CommandGroup, DANGEROUS, Doc, FAST, LOADING, Merge, NO_KEYS, NO_MULTI,
+    NOSCRIPT, NodeCall, READONLY, Run, STALE, SessionCall, Spec, Split, TableScope, WRITE, data,
+    data_with_keys, help,
+};
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
+use super::reply::Reply;
 use super::stats::{NodeInfo, NodeStats, PartitionInfo};
 use super::{checkpoint, codes, fence, holds};
 use quorate_base::ids::{NodeId, PartitionId, Slot, TABLES, TableSet};
@@ -63,7 +64,7 @@ const CLUSTER: &[Spec] = &[
         doc: doc("7.0.0", "Returns the chunk of a partition's backup at a position, or an empty chunk at the end.", "partition token position") },
     Spec { name: "release", arity: -3, flags: BACKUP, keys: NO_KEYS, run: data(codes::CLUSTER_RELEASE, release_backup, Split::AllPartitions { merge: Merge::Status, locked: false, over: TableScope::AllButSkipped }),
         doc: doc("7.0.0", "Releases the snapshots held by the named backup.", "name [SKIP table [table ...]]") },
-    Spec { name: "backupdone", arity: 2, flags: ADMIN | DANGEROUS | NOSCRIPT | NO_MULTI, keys: NO_KEYS, run: Run::Node(|_, _, _, _| Some(NodeQuery::RecordBackup)),
+    Spec { name: "backupdone", arity: 2, flags: ADMIN | DANGEROUS | NOSCRIPT | NO_MULTI, keys: NO_KEYS, run: Run::Node(|_, _| Ok(Some(NodeQuery::RecordBackup))),
         doc: doc("7.0.0", "Records the current time as that of the last complete backup, for monitoring.", "") },
     Spec { name: "hold", arity: 3, flags: WRITE | MIGRATION, keys: NO_KEYS, run: data(codes::CLUSTER_HOLD, holds::hold, CHANGE_CLASS),
         doc: doc("7.0.0", "Suspends expiry and eviction in the selected table's storage class, until the named hold is removed.", "name") },
@@ -77,15 +78,15 @@ const CLUSTER: &[Spec] = &[
         doc: doc("7.0.0", "Returns the lowest epoch that each partition of the selected table accepts, or 0 for none.", "") },
     Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "Lists the subcommands.", "") },
-    Spec { name: "info", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _, _, _| collect(info)),
+    Spec { name: "info", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _| collect(info)),
         doc: doc("3.0.0", "Returns the cluster's status.", "") },
     Spec { name: "keyslot", arity: 3, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(keyslot),
         doc: doc("3.0.0", "Returns the hash slot of a key.", "key") },
     Spec { name: "myid", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Session(myid),
         doc: doc("3.0.0", "Returns this node's ID.", "") },
-    Spec { name: "nodes", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _, _, _| collect(nodes)),
+    Spec { name: "nodes", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _| collect(nodes)),
         doc: doc("3.0.0", "Describes the cluster's nodes, one per line.", "") },
-    Spec { name: "shards", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _, _, _| collect(shards)),
+    Spec { name: "shards", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _| collect(shards)),
         doc: doc("7.0.0", "Returns the slot ranges and their leaders, grouped by node.", "") },
     Spec { name: "snapshot", arity: 2, flags: ADMIN | DANGEROUS, keys: NO_KEYS, run: Run::Node(snapshot),
         doc: doc("7.0.0", "Triggers snapshots of this node's partitions and returns their count.", "") },
@@ -93,7 +94,7 @@ const CLUSTER: &[Spec] = &[
         doc: doc("7.0.0", "Requests a leadership transfer to a node and returns whether this node handed over the partition.", "partition node") },
     Spec { name: "verify", arity: 4, flags: WRITE | ADMIN | NO_MULTI, keys: NO_KEYS, run: data(codes::CLUSTER_VERIFY, verify, Split::Partition),
         doc: doc("7.0.0", "Makes every replica of a partition compute a digest of its data at the same log index.", "partition token") },
-    Spec { name: "slots", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _, _, _| collect(slots)),
+    Spec { name: "slots", arity: 2, flags: STALE | LOADING, keys: NO_KEYS, run: Run::Node(|_, _| collect(slots)),
         doc: doc("3.0.0", "Returns the leader of each slot range.", "") },
 ];
 
@@ -218,20 +219,14 @@ fn release_backup(call: &mut Call<'_>) -> CommandResult {
     Ok(())
 }
 
-fn transfer(
-    _: &Client,
-    stats: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> Option<NodeQuery> {
-    let number = |at| parse_int(argv.get(at)).and_then(|number| u16::try_from(number).ok());
+fn transfer(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    let stats = call.stats;
+    let number = |at| parse_int(call.argv.get(at)).and_then(|number| u16::try_from(number).ok());
     let (Some(partition), Some(node)) = (number(2), number(3)) else {
-        reply.error(&NOT_AN_INTEGER);
-        return None;
+        return Err(NOT_AN_INTEGER);
     };
     if !stats.cluster.iter().any(|one| one.node == node) {
-        reply.error(&format!("ERR unknown node {node}"));
-        return None;
+        return Err(format!("ERR unknown node {node}").into());
     }
     // Each storage class has its own partitions. The count is 0 during a node's first second,
     // before the statistics are filled in.
@@ -239,55 +234,42 @@ fn transfer(
         stats.classes.iter().map(|class| if class.is_eventual { class.replicas } else { 1 });
     let count = stats.partitions.len() * ranges.sum::<usize>();
     if count > 0 && usize::from(partition) >= count {
-        reply.error(&format!("ERR unknown partition {partition}: expected 0 to {}", count - 1));
-        return None;
+        return Err(
+            format!("ERR unknown partition {partition}: expected 0 to {}", count - 1).into()
+        );
     }
     // Only the partitions of table 0 can be checked here. Other storage classes have higher
     // partition numbers.
     let held = stats.partitions.get(usize::from(partition));
     if held.is_some_and(|held| held.leader != node && !held.followers.contains(&node)) {
-        reply.error(&format!("ERR node {node} has no replica of partition {partition}"));
-        return None;
+        return Err(format!("ERR node {node} has no replica of partition {partition}").into());
     }
-    Some(NodeQuery::Broadcast(
-        WorkerRequest::SetLeader(PartitionId(partition), NodeId(node)),
-        NodeReplyFormat::Sum,
-    ))
+    broadcast(WorkerRequest::SetLeader(PartitionId(partition), NodeId(node)), NodeReplyFormat::Sum)
 }
 
-fn snapshot(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Broadcast(WorkerRequest::Snapshot, NodeReplyFormat::Sum))
+fn snapshot(_: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    broadcast(WorkerRequest::Snapshot, NodeReplyFormat::Sum)
 }
 
-fn collect(show: StatsFn) -> Option<NodeQuery> {
-    Some(NodeQuery::Collect(show, ArgvBuf::default()))
+fn collect(show: StatsFn) -> NodeResult {
+    Ok(Some(NodeQuery::Collect(show, ArgvBuf::default())))
 }
 
-fn set_readonly<const IS_ON: bool>(
-    client: &mut Client,
-    _: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    client.is_readonly = IS_ON;
+fn set_readonly<const IS_ON: bool>(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    call.client.is_readonly = IS_ON;
     reply.ok();
-    SessionAction::Continue
+    Ok(())
 }
 
-fn help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    super::help("CLUSTER", CLUSTER, reply);
-    SessionAction::Continue
+fn keyslot(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    reply.int(slot_of(call.argv.get(2)).0.into());
+    Ok(())
 }
 
-fn keyslot(_: &mut Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    reply.int(slot_of(argv.get(2)).0.into());
-    SessionAction::Continue
-}
-
-fn myid(_: &mut Client, stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    let own = stats.cluster.iter().find(|node| node.node == stats.node);
+fn myid(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let own = call.stats.cluster.iter().find(|node| node.node == call.stats.node);
     reply.bulk(own.map_or("", |node| &node.name).as_bytes());
-    SessionAction::Continue
+    Ok(())
 }
 
 fn info(stats: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) {

@@ -9,10 +9,10 @@
 //! A **master** is a node that leads at least one partition of table 0, and therefore appears in
 //! `CLUSTER SLOTS`.
 
-use super::Redis;
 use super::argv::Argv;
-use super::plan::{ReplyLayout, ReplyPiece, RoutingContext};
-use super::spec::{Merge, Run, Spec};
+use super::command::{Merge, Run, Spec};
+use super::routing::{ReplyLayout, ReplyPiece, RoutingContext};
+use super::spec::Redis;
 use super::stats::NodeInfo;
 use quorate_base::ids::{NodeId, PartitionId, Slot};
 use quorate_batch::machine::StateMachine;

@@ -1,19 +1,21 @@
 //! Connection commands, such as `HELLO`, `PING`, `SELECT` and `CLIENT`.
 
-use super::acl::AclCommand;
-use super::argv::Argv;
-use super::client::{Client, ReplyMode, SessionAction, is_valid_name, text};
-use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, clip};
-use super::node_query::{ClientFilter, ClientType, NodeQuery, NodeReplyFormat, WorkerRequest};
-use super::pubsub::PubSubCall;
-use super::reply::Reply;
-use super::spec::{
-    ADMIN, ALLOW_BUSY, CommandGroup, Doc, FAST, LOADING, NO_AUTH, NO_KEYS, NOSCRIPT, Run, STALE,
-    Spec,
+use super::argv::{Argv, table_index};
+use super::command::client::{Client, ReplyMode, SessionAction, is_valid_name, redirection, text};
+use super::command::node_query::{
+    ClientFilter, ClientType, NodeReplyFormat, NodeResult, WorkerRequest, broadcast,
 };
-use super::stats::{NodeStats, REDIS_VERSION};
-use super::{tracking, unsupported};
-use quorate_base::ids::{Millis, TableIndex};
+use super::command::{
+    ADMIN, ALLOW_BUSY, AclCommand, CommandGroup, Doc, FAST, LOADING, NO_AUTH, NO_KEYS, NOSCRIPT,
+    NodeCall, PubSubCall, Run, STALE, SessionCall, Spec, help,
+};
+use super::error::{
+    CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, clip, wrong_arity_text, wrong_subcommand,
+};
+use super::reply::Reply;
+use super::stats::REDIS_VERSION;
+use super::unsupported;
+use quorate_base::ids::Millis;
 use quorate_store::number::parse_int;
 
 const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
@@ -44,13 +46,13 @@ const CLIENT_FLAGS: u32 = NOSCRIPT | LOADING | STALE;
 
 #[rustfmt::skip]
 const CLIENT: &[Spec] = &[
-    Spec { name: "caching", arity: 3, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(tracking::caching),
+    Spec { name: "caching", arity: 3, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(caching),
         doc: doc("6.0.0", "Controls whether the keys read by the next command are tracked.", "YES | NO") },
     Spec { name: "getname", arity: 2, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(client_getname),
         doc: doc("2.6.9", "Returns the connection's name.", "") },
-    Spec { name: "getredir", arity: 2, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(tracking::getredir),
+    Spec { name: "getredir", arity: 2, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(getredir),
         doc: doc("6.0.0", "Returns the ID of the client that receives this connection's invalidations.", "") },
-    Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(client_help),
+    Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "Lists the subcommands.", "") },
     Spec { name: "id", arity: 2, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(client_id),
         doc: doc("5.0.0", "Returns the connection's ID.", "") },
@@ -74,7 +76,7 @@ const CLIENT: &[Spec] = &[
         doc: doc("2.6.9", "Assigns a name to the connection.", "connection-name") },
     Spec { name: "tracking", arity: -3, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::PubSub(PubSubCall::Track),
         doc: doc("6.0.0", "Turns invalidation messages for client-side caching on or off.", "ON | OFF [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]") },
-    Spec { name: "trackinginfo", arity: 2, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(tracking::info),
+    Spec { name: "trackinginfo", arity: 2, flags: CLIENT_FLAGS, keys: NO_KEYS, run: Run::Session(tracking_info),
         doc: doc("6.2.0", "Returns the connection's tracking settings.", "") },
     Spec { name: "unblock", arity: -3, flags: ADMIN | CLIENT_FLAGS, keys: NO_KEYS, run: Run::Node(client_unblock),
         doc: doc("5.0.0", "Ends the wait of a blocked client on this node.", "client-id [TIMEOUT | ERROR]") },
@@ -82,64 +84,44 @@ const CLIENT: &[Spec] = &[
         doc: doc("6.2.0", "Ends CLIENT PAUSE.", "") },
 ];
 
-fn ping(
-    client: &mut Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    match argv.len() {
+fn ping(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    match call.argv.len() {
         // A RESP2 subscriber expects replies in the shape of a pub/sub message.
-        1 | 2 if client.topics.any() && !client.resp3 => {
+        1 | 2 if call.client.topics.any() && !call.client.resp3 => {
             reply.array(2);
             reply.bulk(b"pong");
-            reply.bulk(argv.get(1));
+            reply.bulk(call.argv.get(1));
         }
         1 => reply.simple("PONG"),
-        2 => reply.bulk(argv.get(1)),
-        _ => super::wrong_arity("ping", reply),
+        2 => reply.bulk(call.argv.get(1)),
+        _ => return Err(wrong_arity_text("ping").into()),
     }
-    SessionAction::Continue
+    Ok(())
 }
 
-fn echo(_: &mut Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    reply.bulk(argv.get(1));
-    SessionAction::Continue
+fn echo(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    reply.bulk(call.argv.get(1));
+    Ok(())
 }
 
-fn quit(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
+fn quit(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     reply.ok();
-    SessionAction::Close
+    *call.action = SessionAction::Close;
+    Ok(())
 }
 
-fn reset(client: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    client.reset();
+fn reset(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    call.client.reset();
     reply.set_resp3(false);
     reply.simple("RESET");
-    SessionAction::Reset
+    *call.action = SessionAction::Reset;
+    Ok(())
 }
 
-fn select(
-    client: &mut Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    let Some(index) = parse_int(argv.get(1)) else { return reply_error(reply, &NOT_AN_INTEGER) };
-    if i32::try_from(index).is_err() {
-        // Redis reads the index as a C int.
-        let (min, max) = (i32::MIN, i32::MAX);
-        let text = format!("ERR value is out of range, value must between {min} and {max}");
-        return reply_error(reply, &text);
-    }
-    match u8::try_from(index).ok().and_then(TableIndex::new) {
-        None => reply.error("ERR DB index is out of range"),
-        Some(table) => {
-            client.table = table;
-            reply.ok();
-        }
-    }
-    SessionAction::Continue
+fn select(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    call.client.table = table_index(call.argv.get(1))?;
+    reply.ok();
+    Ok(())
 }
 
 const INVALID_NAME: CommandError =
@@ -219,242 +201,165 @@ pub fn hello(client: &mut Client, options: HelloOptions<'_>, reply: &mut Reply<'
     reply.array(0);
 }
 
-fn reply_error(reply: &mut Reply<'_>, error: &(impl AsRef<[u8]> + ?Sized)) -> SessionAction {
-    reply.error(error);
-    SessionAction::Continue
+fn client_id(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    reply.int(call.client.id as i64);
+    Ok(())
 }
 
-fn client_id(
-    client: &mut Client,
-    _: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    reply.int(client.id as i64);
-    SessionAction::Continue
-}
-
-fn client_getname(
-    client: &mut Client,
-    _: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    let name = client.name.as_bytes();
+fn client_getname(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let name = call.client.name.as_bytes();
     reply.bulk_or_nil((!name.is_empty()).then_some(name));
-    SessionAction::Continue
+    Ok(())
 }
 
-fn client_setname(
-    client: &mut Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    if !is_valid_name(argv.get(2)) {
-        return reply_error(reply, &INVALID_NAME);
+fn client_setname(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    if !is_valid_name(call.argv.get(2)) {
+        return Err(INVALID_NAME);
     }
-    client.name = text(argv, 2);
+    call.client.name = text(call.argv, 2);
     reply.ok();
-    SessionAction::Continue
+    Ok(())
 }
 
-fn client_setinfo(
-    client: &mut Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    let option = argv.get(2);
+fn client_setinfo(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let option = call.argv.get(2);
     let (field, label) = match () {
-        () if option.eq_ignore_ascii_case(b"lib-name") => (&mut client.lib_name, "lib-name"),
-        () if option.eq_ignore_ascii_case(b"lib-ver") => (&mut client.lib_ver, "lib-ver"),
+        () if option.eq_ignore_ascii_case(b"lib-name") => (&mut call.client.lib_name, "lib-name"),
+        () if option.eq_ignore_ascii_case(b"lib-ver") => (&mut call.client.lib_ver, "lib-ver"),
         () => {
             let shown = clip(option, usize::MAX);
-            reply.error_bytes(&[b"ERR Unrecognized option '".as_slice(), shown, b"'"].concat());
-            return SessionAction::Continue;
+            return Err([b"ERR Unrecognized option '".as_slice(), shown, b"'"].concat().into());
         }
     };
-    if !is_valid_name(argv.get(3)) {
-        let text = format!("ERR {label} cannot contain spaces, newlines or special characters.");
-        return reply_error(reply, &text);
+    if !is_valid_name(call.argv.get(3)) {
+        return Err(
+            format!("ERR {label} cannot contain spaces, newlines or special characters.").into()
+        );
     }
-    *field = text(argv, 3);
+    *field = text(call.argv, 3);
     reply.ok();
-    SessionAction::Continue
+    Ok(())
 }
 
-fn client_info(
-    client: &mut Client,
-    _: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    let now = client.active_at;
-    reply.verbatim("txt", client.info().describe(now).as_bytes());
-    SessionAction::Continue
+fn client_info(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let now = call.client.active_at;
+    reply.verbatim("txt", call.client.info().describe(now, call.commands.full_name).as_bytes());
+    Ok(())
 }
 
-fn client_list(
-    _: &Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> Option<NodeQuery> {
+fn client_list(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    let argv = call.argv;
     let option = |name: &str| argv.get(2).eq_ignore_ascii_case(name.as_bytes());
     let mut selection = ClientFilter::default();
     match argv.len() {
         2 => {}
-        4 if option("type") => selection.of_type = Some(client_type(argv.get(3), reply)?),
+        4 if option("type") => selection.of_type = Some(client_type(argv.get(3))?),
         4.. if option("id") => {
             let id = |arg| parse_int(arg).map(|id| id as u64);
-            let Some(mut ids) = argv.from(3).map(id).collect::<Option<Vec<u64>>>() else {
-                return reject(reply, "ERR Invalid client ID");
-            };
+            let mut ids = argv
+                .from(3)
+                .map(id)
+                .collect::<Option<Vec<u64>>>()
+                .ok_or("ERR Invalid client ID")?;
             ids.sort_unstable();
             selection.ids = Some(ids);
         }
-        _ => {
-            return reject(
-                reply,
-                &unsupported::client_filter(argv.from(2)).map_or(SYNTAX, Into::into),
-            );
-        }
+        _ => return Err(unsupported::client_filter(argv.from(2)).map_or(SYNTAX, Into::into)),
     }
-    Some(NodeQuery::Broadcast(WorkerRequest::Clients, NodeReplyFormat::Clients(selection)))
+    broadcast(WorkerRequest::Clients, NodeReplyFormat::Clients(selection))
 }
 
-fn reject(reply: &mut Reply<'_>, error: &(impl AsRef<[u8]> + ?Sized)) -> Option<NodeQuery> {
-    reply.error(error);
-    None
+fn client_type(arg: &[u8]) -> CommandResult<ClientType> {
+    let unknown = || [b"ERR Unknown client type '", clip(arg, usize::MAX), b"'"].concat().into();
+    ClientType::named(arg).ok_or_else(unknown)
 }
 
-/// Parses a client type. Writes an error reply and returns `None` if the type is unknown.
-fn client_type(arg: &[u8], reply: &mut Reply<'_>) -> Option<ClientType> {
-    let named = ClientType::named(arg);
-    if named.is_none() {
-        let shown = clip(arg, usize::MAX);
-        reply.error_bytes(&[b"ERR Unknown client type '".as_slice(), shown, b"'"].concat());
-    }
-    named
-}
-
-fn client_kill(
-    client: &Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> Option<NodeQuery> {
+fn client_kill(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    let argv = call.argv;
     let mut selection = ClientFilter::default();
     if argv.len() == 3 {
         selection.address = Some(argv.get(2).to_vec());
-        return Some(NodeQuery::Broadcast(
-            WorkerRequest::Kill(Box::new(selection)),
-            NodeReplyFormat::Killed,
-        ));
+        return broadcast(WorkerRequest::Kill(Box::new(selection)), NodeReplyFormat::Killed);
     }
     if !argv.len().is_multiple_of(2) {
-        return reject(reply, &SYNTAX);
+        return Err(SYNTAX);
     }
-    selection.except = Some(client.id);
+    selection.except = Some(call.client.id);
     for at in (2..argv.len()).step_by(2) {
         let (option, value) = (argv.get(at), argv.get(at + 1));
         let is = |name: &str| option.eq_ignore_ascii_case(name.as_bytes());
         match () {
             () if is("id") => match parse_int(value) {
                 Some(id @ 1..) => selection.ids = Some(vec![id as u64]),
-                _ => return reject(reply, "ERR client-id should be greater than 0"),
+                _ => return Err("ERR client-id should be greater than 0".into()),
             },
             () if is("addr") => selection.address = Some(value.to_vec()),
             () if is("laddr") => selection.local_address = Some(value.to_vec()),
-            () if is("type") => selection.of_type = Some(client_type(value, reply)?),
+            () if is("type") => selection.of_type = Some(client_type(value)?),
             () if is("user") => selection.user = Some(value.to_vec()),
             () if is("maxage") => match parse_int(value) {
                 Some(seconds @ 1..) => {
                     let age = seconds.unsigned_abs().saturating_mul(1000);
-                    selection.connected_by = Some(Millis(client.active_at.0.saturating_sub(age)));
+                    selection.connected_by =
+                        Some(Millis(call.client.active_at.0.saturating_sub(age)));
                 }
-                Some(_) => return reject(reply, "ERR maxage should be greater than 0"),
-                None => return reject(reply, "ERR maxage is not an integer or out of range"),
+                Some(_) => return Err("ERR maxage should be greater than 0".into()),
+                None => return Err("ERR maxage is not an integer or out of range".into()),
             },
             () if is("skipme") && value.eq_ignore_ascii_case(b"yes") => {
-                selection.except = Some(client.id);
+                selection.except = Some(call.client.id);
             }
             () if is("skipme") && value.eq_ignore_ascii_case(b"no") => selection.except = None,
-            () if is("skipme") => return reject(reply, &SYNTAX),
-            () => {
-                return reject(
-                    reply,
-                    &unsupported::client_filter([option]).map_or(SYNTAX, Into::into),
-                );
-            }
+            () if is("skipme") => return Err(SYNTAX),
+            () => return Err(unsupported::client_filter([option]).map_or(SYNTAX, Into::into)),
         }
     }
-    Some(NodeQuery::Broadcast(WorkerRequest::Kill(Box::new(selection)), NodeReplyFormat::Sum))
+    broadcast(WorkerRequest::Kill(Box::new(selection)), NodeReplyFormat::Sum)
 }
 
-fn client_pause(
-    client: &Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> Option<NodeQuery> {
+fn client_pause(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    let argv = call.argv;
     let mode = argv.get(3);
     let writes_only = match argv.len() {
         3 => false,
         4 if mode.eq_ignore_ascii_case(b"write") => true,
         4 if mode.eq_ignore_ascii_case(b"all") => false,
-        4 => return reject(reply, "ERR CLIENT PAUSE mode must be WRITE or ALL"),
-        _ => {
-            super::wrong_subcommand("client", argv.get(1), reply);
-            return None;
-        }
+        4 => return Err("ERR CLIENT PAUSE mode must be WRITE or ALL".into()),
+        _ => return Err(wrong_subcommand("client", argv.get(1))),
     };
     match parse_int(argv.get(2)) {
-        None => reject(reply, "ERR timeout is not an integer or out of range"),
-        Some(..0) => reject(reply, "ERR timeout is negative"),
+        None => return Err("ERR timeout is not an integer or out of range".into()),
+        Some(..0) => return Err("ERR timeout is negative".into()),
         Some(ms) => {
-            let until = Millis(client.active_at.0.saturating_add(ms as u64));
-            Some(NodeQuery::Broadcast(
-                WorkerRequest::Pause { until, writes_only },
-                NodeReplyFormat::Ok,
-            ))
+            let until = Millis(call.client.active_at.0.saturating_add(ms as u64));
+            broadcast(WorkerRequest::Pause { until, writes_only }, NodeReplyFormat::Ok)
         }
     }
 }
 
-fn client_unpause(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Broadcast(WorkerRequest::Unpause, NodeReplyFormat::Ok))
+fn client_unpause(_: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    broadcast(WorkerRequest::Unpause, NodeReplyFormat::Ok)
 }
 
-fn client_no_touch(
-    _: &mut Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    match switch(argv.get(2)) {
-        Some(true) => reply.error(
+fn client_no_touch(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    match switch(call.argv.get(2)) {
+        Some(true) => return Err(
             "ERR CLIENT NO-TOUCH ON is not supported by Quorate: inspect keys with SCAN, EXISTS, \
-             TYPE, TTL and OBJECT, which do not count as accesses",
+             TYPE, TTL and OBJECT, which do not count as accesses"
+                .into(),
         ),
         Some(false) => reply.ok(),
-        None => reply.error(&SYNTAX),
+        None => return Err(SYNTAX),
     }
-    SessionAction::Continue
+    Ok(())
 }
 
 /// Records the flag. As in Redis without `maxmemory-clients`, no connection is evicted either way.
-fn client_no_evict(
-    client: &mut Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    let Some(is_on) = switch(argv.get(2)) else { return reply_error(reply, &SYNTAX) };
-    client.no_evict = is_on;
+fn client_no_evict(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let is_on = switch(call.argv.get(2)).ok_or(SYNTAX)?;
+    call.client.no_evict = is_on;
     reply.ok();
-    SessionAction::Continue
+    Ok(())
 }
 
 /// Parses `ON` or `OFF`.
@@ -463,13 +368,9 @@ fn switch(arg: &[u8]) -> Option<bool> {
     (is_on || arg.eq_ignore_ascii_case(b"off")).then_some(is_on)
 }
 
-fn client_reply(
-    client: &mut Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    let arg = argv.get(2);
+fn client_reply(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let client = call.client;
+    let arg = call.argv.get(2);
     match () {
         () if arg.eq_ignore_ascii_case(b"on") => {
             client.reply_mode = ReplyMode::On;
@@ -481,38 +382,86 @@ fn client_reply(
                 client.reply_mode = ReplyMode::SkipNext;
             }
         }
-        () => reply.error(&SYNTAX),
+        () => return Err(SYNTAX),
     }
-    SessionAction::Continue
+    Ok(())
 }
 
-fn client_unblock(
-    _: &Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> Option<NodeQuery> {
+fn client_unblock(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    let argv = call.argv;
     let reason = argv.get(3);
     let by_error = reason.eq_ignore_ascii_case(b"error");
     match parse_int(argv.get(2)) {
         _ if argv.len() > 4
             || argv.len() == 4 && !by_error && !reason.eq_ignore_ascii_case(b"timeout") =>
         {
-            reject(reply, "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
+            return Err("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR".into());
         }
-        None => reject(reply, &NOT_AN_INTEGER),
+        None => return Err(NOT_AN_INTEGER),
         Some(id) => {
             // Client ids start at 1, so 0 matches no client.
             let client = u64::try_from(id).unwrap_or(0);
-            Some(NodeQuery::Broadcast(
-                WorkerRequest::Unblock { client, by_error },
-                NodeReplyFormat::Sum,
-            ))
+            broadcast(WorkerRequest::Unblock { client, by_error }, NodeReplyFormat::Sum)
         }
     }
 }
 
-fn client_help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    super::help("CLIENT", CLIENT, reply);
-    SessionAction::Continue
+fn caching(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let is = |arg: &str| call.argv.get(2).eq_ignore_ascii_case(arg.as_bytes());
+    let mode = &mut call.client.tracking;
+    match () {
+        () if !mode.opts_in && !mode.opts_out => return Err(
+            "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN \
+             or OPTOUT mode enabled"
+                .into(),
+        ),
+        () if is("yes") && !mode.opts_in => {
+            return Err(
+                "ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode."
+                    .into(),
+            );
+        }
+        () if is("no") && !mode.opts_out => {
+            return Err(
+                "ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode."
+                    .into(),
+            );
+        }
+        () if is("yes") || is("no") => {
+            mode.caching = Some(is("yes"));
+            reply.ok();
+        }
+        () => return Err(SYNTAX),
+    }
+    Ok(())
+}
+
+fn getredir(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    reply.int(redirection(&call.client.tracking));
+    Ok(())
+}
+
+fn tracking_info(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let mode = &call.client.tracking;
+    let flags = [
+        (mode.is_on, "on"),
+        (!mode.is_on, "off"),
+        (mode.is_broadcast, "bcast"),
+        (mode.opts_in, "optin"),
+        (mode.opts_in && mode.caching.is_some(), "caching-yes"),
+        (mode.opts_out, "optout"),
+        (mode.opts_out && mode.caching.is_some(), "caching-no"),
+        (mode.no_loop, "noloop"),
+        (mode.is_broken, "broken_redirect"),
+    ];
+    reply.map(3);
+    reply.bulk(b"flags");
+    reply.set(flags.iter().filter(|(is, _)| *is).count());
+    flags.iter().filter(|(is, _)| *is).for_each(|(_, name)| reply.bulk(name.as_bytes()));
+    reply.bulk(b"redirect");
+    reply.int(redirection(mode));
+    reply.bulk(b"prefixes");
+    reply.array(mode.prefixes.len());
+    mode.prefixes.iter().for_each(|prefix| reply.bulk(prefix));
+    Ok(())
 }

@@ -7,13 +7,12 @@
 //! whole cluster.
 
 use super::argv::Argv;
-use super::client::{Client, SessionAction};
-use super::migrate;
+use super::command::{
+    CommandGroup, Keys, MOVABLE_KEYS, NO_KEYS, READONLY, SORTS, SessionCall, Spec,
+};
+use super::error::CommandResult;
 use super::reply::Reply;
-use super::sort;
-use super::spec::{self, CommandGroup, Keys, MOVABLE_KEYS, NO_KEYS, READONLY, SORTS, Spec};
-use super::stats::NodeStats;
-use super::strings;
+use super::{migrate, sort, strings};
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::{Batch, OpHead};
 use quorate_store::number::parse_int;
@@ -475,59 +474,37 @@ fn keys_of<'a>(spec: &Spec, argv: Argv<'a>) -> Option<Vec<(&'a [u8], &'static [&
     Some(keys)
 }
 
-pub(super) fn getkeys(
-    _: &mut Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    let argv = argv.tail(2);
-    if let Some(keys) = keys_or_error(argv, reply) {
-        reply.array(keys.len());
-        keys.iter().for_each(|(key, _)| reply.bulk(key));
-    }
-    SessionAction::Continue
+pub(super) fn getkeys(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let keys = inner_keys(&call)?;
+    reply.array(keys.len());
+    keys.iter().for_each(|(key, _)| reply.bulk(key));
+    Ok(())
 }
 
-pub(super) fn getkeysandflags(
-    _: &mut Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    let argv = argv.tail(2);
-    if let Some(keys) = keys_or_error(argv, reply) {
-        reply.array(keys.len());
-        for (key, flags) in keys {
-            reply.array(2);
-            reply.bulk(key);
-            simple_set(flags.iter().copied(), reply);
-        }
+pub(super) fn getkeysandflags(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let keys = inner_keys(&call)?;
+    reply.array(keys.len());
+    for (key, flags) in keys {
+        reply.array(2);
+        reply.bulk(key);
+        simple_set(flags.iter().copied(), reply);
     }
-    SessionAction::Continue
+    Ok(())
 }
 
-/// Returns the keys of a request with their flags. Writes an error reply and returns `None` if the
-/// request is invalid or the command takes no keys.
-fn keys_or_error<'a>(
-    argv: Argv<'a>,
-    reply: &mut Reply<'_>,
-) -> Option<Vec<(&'a [u8], &'static [&'static str])>> {
-    match spec::find(argv) {
-        None => reply.error("ERR Invalid command specified"),
-        Some(spec) if key_specs(spec).is_empty() => {
-            reply.error("ERR The command has no key arguments");
-        }
-        Some(spec) if !spec.accepts_arity(argv.len()) => {
-            reply.error("ERR Invalid number of arguments specified for command");
-        }
-        Some(spec) => {
-            let keys = keys_of(spec, argv).or_else(|| spec.callee().map(|_| Vec::new()));
-            if keys.is_none() {
-                reply.error("ERR Invalid arguments specified for command");
-            }
-            return keys;
-        }
+/// Returns the keys of the request inside `COMMAND GETKEYS`, with their flags. Fails if the request
+/// is invalid or the command takes no keys.
+fn inner_keys<'a>(
+    call: &SessionCall<'a>,
+) -> CommandResult<Vec<(&'a [u8], &'static [&'static str])>> {
+    let argv = call.argv.tail(2);
+    let spec = (call.commands.find)(argv).ok_or("ERR Invalid command specified")?;
+    if key_specs(spec).is_empty() {
+        return Err("ERR The command has no key arguments".into());
     }
-    None
+    if !spec.accepts_arity(argv.len()) {
+        return Err("ERR Invalid number of arguments specified for command".into());
+    }
+    let keys = keys_of(spec, argv).or_else(|| spec.callee().map(|_| Vec::new()));
+    Ok(keys.ok_or("ERR Invalid arguments specified for command")?)
 }

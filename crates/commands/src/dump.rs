@@ -31,6 +31,7 @@ mod legacy;
 mod libraries;
 mod listpack;
 mod lzf;
+mod native;
 mod opcode;
 mod part;
 mod payload;
@@ -47,19 +48,20 @@ mod write;
 
 use super::call::Call;
 use super::codes;
-use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
-use super::spec::{
+use super::command::{
     ADMIN, CommandGroup, DANGEROUS, DENYOOM, Doc, GROWS_VALUES, KEY, READONLY, RETURNS_VALUES,
     SCANS_VALUES, Spec, Split, WRITE, data,
 };
+use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
 use build::build;
 pub use convert::convert;
 use dumped::{Dumped, unpacked_bytes};
-use input::PayloadReader;
+use input::{BAD_DATA, BAD_FOOTER, PayloadReader, RESTORED_BYTES_MAX};
 pub use libraries::{read_libraries, write_libraries};
+use native::{ENCODED, PIECE, STREAM_PART};
 pub use part::{ValueEnd, ValuePart, decode, decode_parts};
+use payload::VERSION_WITH_EXPIRY;
 pub use payload::sealed;
-use payload::{PayloadWriter, VERSION_WITH_EXPIRY};
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
 use quorate_store::access_stats::AccessStats;
@@ -68,7 +70,7 @@ use quorate_store::large::Large;
 use quorate_store::number::parse_int;
 use quorate_store::packed::Packed;
 use quorate_store::packed::intset::IntSet;
-use quorate_store::tables::{Dialect, Expires, KeyHasher, Tables};
+use quorate_store::tables::{Dialect, Expires, Tables};
 use quorate_store::value::{Encoding, Value, ValueBuf};
 pub use read_file::{RdbError, RdbKey, RdbProblem, RdbReader, RdbRecord};
 use std::borrow::Cow;
@@ -93,79 +95,6 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: Doc { group: CommandGroup::Cluster, ..doc("7.0.0", "Creates a key from a value in a backup.",
             "key ttl payload [MORE payload ...] [REPLACE] [ABSTTL]") } },
 ];
-
-/// The maximum decompressed size of a restored value in bytes, equal to the size limit of an
-/// argument. A payload of a few megabytes can expand to many times its size, and every replica
-/// builds the value in one uninterrupted step.
-const RESTORED_BYTES_MAX: usize = 64 << 20;
-
-/// The native payload type for a whole value, followed by the encoding number and the content.
-/// Redis does not have this type.
-const ENCODED: u8 = 0xf0;
-
-/// The native payload type for one piece of a large collection. It is followed by the encoding
-/// number, the collection's progress before this piece (8 bytes), and the piece.
-const PIECE: u8 = 0xf1;
-
-/// The native payload type for one part of a stream from an RDB file. It has the layout of
-/// [`PIECE`], with the number of entries in the earlier parts as the progress.
-const STREAM_PART: u8 = 0xf2;
-
-/// The errors for an invalid payload.
-const BAD_FOOTER: CommandError =
-    CommandError::new(&"ERR DUMP payload version or checksum are wrong");
-const BAD_DATA: CommandError = CommandError::new(&"ERR Bad data format");
-
-/// Serialises a value in its internal encoding, as a payload for `RESTORE-NATIVE`. Redis cannot
-/// read this payload.
-fn payload(value: Value<'_>) -> Vec<u8> {
-    let mut payload = PayloadWriter::new(ENCODED, value.bytes() + 1);
-    payload.raw(&[value.encoding().number()]);
-    match value {
-        Value::Encoded(_, content) => payload.raw(content),
-        Value::Large(large) => large.write_whole(payload.bytes_mut()),
-    }
-    payload.finish()
-}
-
-/// Splits a large collection into payloads of about `bytes` bytes each. Restoring them in order
-/// under one key rebuilds the collection. Restoring a piece again has no effect.
-fn pieces(large: &Large, bytes: usize) -> impl Iterator<Item = Vec<u8>> {
-    let encoding = large.encoding();
-    let mut made = Large::new(encoding, KeyHasher::unseeded());
-    let mut next = Some(0);
-    std::iter::from_fn(move || {
-        let (at, made) = (next?, made.as_mut()?);
-        let mut piece = Vec::new();
-        next = large.piece(at, bytes, &mut piece);
-        let payload = piece_payload(encoding, made.progress().unwrap_or(0), &piece);
-        let taken = made.take(&piece);
-        assert!(taken.is_ok(), "a collection must accept its own pieces: {taken:?}");
-        Some(payload)
-    })
-}
-
-fn piece_payload(encoding: Encoding, progress: u64, piece: &[u8]) -> Vec<u8> {
-    positioned_payload(PIECE, encoding, progress, piece.len(), |bytes| {
-        bytes.extend_from_slice(piece)
-    })
-}
-
-/// Returns a payload of type [`PIECE`] or [`STREAM_PART`], whose piece of about `capacity` bytes
-/// `write` appends.
-fn positioned_payload(
-    code: u8,
-    encoding: Encoding,
-    progress: u64,
-    capacity: usize,
-    write: impl FnOnce(&mut Vec<u8>),
-) -> Vec<u8> {
-    let mut payload = PayloadWriter::new(code, capacity + 9);
-    payload.raw(&[encoding.number()]);
-    payload.raw(&progress.to_le_bytes());
-    write(payload.bytes_mut());
-    payload.finish()
-}
 
 /// The payload formats that a command accepts.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -177,3 +177,11 @@ pub fn refusal_text(refusal: &Refusal) -> String {
         Refusal::Stopping => "CLUSTERDOWN the node is stopping".into(),
     }
 }
+
+/// Returns the error for an unknown subcommand or invalid subcommand arguments. Redis uses this
+/// wording when a handler detects the problem instead of the command table.
+pub(crate) fn wrong_subcommand(container: &str, name: &[u8]) -> CommandError {
+    let begin = b"ERR unknown subcommand or wrong number of arguments for '";
+    let end = format!("'. Try {} HELP.", container.to_ascii_uppercase());
+    [begin, clip(name, ECHOED_BYTES_MAX), end.as_bytes()].concat().into()
+}

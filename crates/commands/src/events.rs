@@ -7,7 +7,7 @@
 
 use super::call::Call;
 use super::codes;
-use super::spec::{self, CODES, Data, READONLY, Spec};
+use super::command::{Data, READONLY, SCRIPTING, Spec, same};
 use super::strings::{self, msetex};
 use quorate_base::ids::TableIndex;
 use quorate_batch::{Args, Op};
@@ -71,32 +71,19 @@ const EVENT_NAMES: &[(&str, &str)] = &[
     ("delconsumer", "xgroup-delconsumer"),
 ];
 
-/// The default event of each operation, indexed by opcode.
-static OF_CODE: [EventCode; CODES] = {
-    let mut events = [CHANGED; CODES];
-    let mut code = 0;
-    while code < CODES {
-        if let Some(spec) = spec::spec_of(code) {
-            events[code] = default_event(spec.name);
-        }
-        code += 1;
-    }
-    events
-};
-
 /// Returns the event that [`EVENT_NAMES`] lists for `command`, or else the event with the same
 /// name. Falls back to the unnamed event `CHANGED`.
-const fn default_event(command: &str) -> EventCode {
+pub(super) const fn default_event(command: &str) -> EventCode {
     let mut at = 0;
     while at < EVENT_NAMES.len() {
-        if spec::same(EVENT_NAMES[at].0.as_bytes(), command.as_bytes()) {
+        if same(EVENT_NAMES[at].0.as_bytes(), command.as_bytes()) {
             return event(EVENT_NAMES[at].1);
         }
         at += 1;
     }
     let mut at = 1;
     while at < EVENTS.len() {
-        if spec::same(EVENTS[at].0.as_bytes(), command.as_bytes()) {
+        if same(EVENTS[at].0.as_bytes(), command.as_bytes()) {
             return EventCode(at as u8);
         }
         at += 1;
@@ -164,16 +151,17 @@ impl StreamSize {
     }
 }
 
-/// Runs an operation and records its keyspace events.
+/// Runs an operation and records its keyspace events. The second half of the pair is the
+/// [`default_event`] of the command.
 #[cold]
 pub(super) fn run_with_events(
     spec: &Spec,
     data: &Data,
-    op: &Op<'_>,
+    (op, default_event): (&Op<'_>, EventCode),
     call: &mut Call<'_>,
     run: impl FnOnce(&mut Call<'_>),
 ) {
-    if spec.flags & spec::SCRIPTING != 0 {
+    if spec.flags & SCRIPTING != 0 {
         // A script effect records its events when it runs the command that it wraps.
         return run(call);
     }
@@ -217,7 +205,7 @@ pub(super) fn run_with_events(
     if let Some(events) = call.tables.events_mut() {
         events.end();
     }
-    record_events(spec, op, call, &keys);
+    record_events(spec, op, default_event, call, &keys);
 }
 
 /// Returns the indices of the keys that duplicate an earlier key, so that most commands emit only
@@ -236,9 +224,15 @@ fn repeated(keys: &[KeyBefore<'_>]) -> BTreeSet<usize> {
 }
 
 /// Records the events for the keys that an operation modified.
-fn record_events(spec: &Spec, op: &Op<'_>, call: &mut Call<'_>, keys: &[KeyBefore<'_>]) {
+fn record_events(
+    spec: &Spec,
+    op: &Op<'_>,
+    default_event: EventCode,
+    call: &mut Call<'_>,
+    keys: &[KeyBefore<'_>],
+) {
     let (now, hasher) = (call.now, call.tables.hasher());
-    if spec.doc.syntax.is_empty() && OF_CODE[usize::from(op.head.code.0)] == CHANGED {
+    if spec.doc.syntax.is_empty() && default_event == CHANGED {
         // Replication between eventual replicas emits no named event, because the replica that
         // served the client has already emitted it.
         let touched =
@@ -247,7 +241,6 @@ fn record_events(spec: &Spec, op: &Op<'_>, call: &mut Call<'_>, keys: &[KeyBefor
         let Some(recorder) = call.tables.events_mut() else { return };
         return touched.iter().for_each(|one| recorder.record(one.table, &one.key, CHANGED));
     }
-    let default_event = OF_CODE[usize::from(op.head.code.0)];
     let moves = matches!(spec.name, "rename" | "renamenx" | "move");
     // A list move emits the destination's push event before the source's pop event.
     let pushes_first = matches!(spec.name, "lmove" | "blmove" | "rpoplpush" | "brpoplpush");
@@ -419,12 +412,10 @@ mod tests {
             "zmpop",
             "bzmpop",
         ];
-        let all = spec::all().flat_map(|spec| std::iter::once(spec).chain(spec.subcommands()));
+        let all =
+            crate::spec::all().flat_map(|spec| std::iter::once(spec).chain(spec.subcommands()));
         let writes = all.filter(|spec| spec.access() == Access::Write);
-        let has_none = |spec: &&Spec| {
-            let data = spec.data();
-            data.is_some_and(|data| OF_CODE[usize::from(data.code.0)] == CHANGED)
-        };
+        let has_none = |spec: &&Spec| spec.data().is_some() && default_event(spec.name) == CHANGED;
         let without = writes.filter(has_none);
         let without: Vec<&str> = without.map(|spec| spec.name).collect();
         let unknown: Vec<_> = without.iter().filter(|name| !silent.contains(name)).collect();

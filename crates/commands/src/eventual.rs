@@ -7,15 +7,14 @@
 //! `V.GET` returns all siblings with a *context*, which identifies the writes that the client has
 //! seen. `V.SET` and `V.DEL` take a context and replace only the siblings that it covers.
 
-use super::argv::Argv;
 use super::call::Call;
 use super::codes;
-use super::error::{CommandError, CommandResult, SYNTAX};
-use super::reply::Reply;
-use super::spec::{
+use super::command::{
     ADMIN, CommandGroup, DENYOOM, Data, Doc, FAST, KEY, NO_KEYS, READONLY, SCRIPTING, Spec, Split,
     WRITE, data,
 };
+use super::error::{CommandError, CommandResult, SYNTAX};
+use super::reply::Reply;
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::Quorum;
@@ -150,29 +149,6 @@ pub(super) fn refusal<'a>(
         )
         .into()
     })
-}
-
-/// Returns an error message if a command requires more than the table's number of `replicas`.
-///
-/// This check belongs to planning, not to the handler: the log may hold such commands from earlier
-/// versions, and they must replay unchanged.
-pub(super) fn quorum_refusal(spec: &Spec, argv: Argv<'_>, replicas: u8) -> Option<CommandError> {
-    let (at, option) = match spec.name {
-        "v.get" => (2, "READ"),
-        "v.set" => (4, "WRITE"),
-        "v.del" => (3, "WRITE"),
-        _ => return None,
-    };
-    if argv.len() != at + 2 || !argv.get(at).eq_ignore_ascii_case(option.as_bytes()) {
-        return None;
-    }
-    let wanted = parse_int(argv.get(at + 1)).filter(|wanted| *wanted > i64::from(replicas))?;
-    Some(
-        format!(
-            "ERR {option} {wanted} exceeds the table's replica count: expected at most {replicas}"
-        )
-        .into(),
-    )
 }
 
 /// Returns the read and write quorums of an operation. `V.GET key READ n`,

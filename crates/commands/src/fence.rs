@@ -14,14 +14,14 @@
 
 use super::argv::Argv;
 use super::call::Call;
-use super::error::{CommandError, CommandResult};
-use super::spec::{
-    self, ADMIN, CommandGroup, DENYOOM, Data, Doc, GROWS_VALUES, Keys, NO_MULTI, NOSCRIPT, Spec,
-    Split, WRITE, data,
+use super::command::{
+    ADMIN, CommandGroup, DENYOOM, Data, Doc, GROWS_VALUES, Keys, NO_MULTI, NOSCRIPT, Spec, Split,
+    WRITE, data,
 };
-use super::{codes, events};
+use super::error::{CommandError, CommandResult};
+use super::{codes, dump, events, keys, strings};
 use quorate_base::ids::TableIndex;
-use quorate_batch::{Args, Op, OpHead};
+use quorate_batch::{Args, Op, OpCode, OpHead};
 use quorate_store::number::parse_int;
 use quorate_store::tables::{Expires, Tables};
 
@@ -86,14 +86,14 @@ pub(super) fn list(call: &mut Call<'_>) -> CommandResult {
 fn command(args: Args<'_>) -> Option<(&'static Spec, Data, Args<'_>)> {
     let is_get = |at| args.get(at).eq_ignore_ascii_case(b"get");
     // This runs for every key of a load, and is cheaper than a lookup by name.
-    let code = match args.get(1) {
-        b"SET" if !(4..args.len()).any(is_get) => codes::SET,
-        b"SETRANGE" => codes::SETRANGE,
-        b"PEXPIREAT" => codes::PEXPIREAT,
-        b"RESTORE-NATIVE" => codes::RESTORE_NATIVE,
+    let spec = match args.get(1) {
+        b"SET" if !(4..args.len()).any(is_get) => const { find(strings::COMMANDS, codes::SET) },
+        b"SETRANGE" => const { find(strings::COMMANDS, codes::SETRANGE) },
+        b"PEXPIREAT" => const { find(keys::COMMANDS, codes::PEXPIREAT) },
+        b"RESTORE-NATIVE" => const { find(dump::COMMANDS, codes::RESTORE_NATIVE) },
         _ => return None,
     };
-    let (spec, data) = spec::by_code(code)?;
+    let data = spec.data()?;
     spec.accepts_arity(args.len() - 1).then(|| (spec, data, args.tail(2)))
 }
 
@@ -141,6 +141,18 @@ fn fenced(call: &mut Call<'_>) -> CommandResult {
     }
     let Call { partition, table, hash, .. } = *call;
     let head = OpHead { code: data.code, partition, table, resp3: call.reply.resp3(), hash };
-    events::run_with_events(spec, &data, &Op { head, args }, call, |call| call.run(data.run));
+    let event = events::default_event(spec.name);
+    events::run_with_events(spec, &data, (&Op { head, args }, event), call, |call| {
+        call.run(data.run)
+    });
     Ok(())
+}
+
+/// Returns the spec with this opcode. A missing opcode is a compile error.
+const fn find(specs: &'static [Spec], code: OpCode) -> &'static Spec {
+    let mut at = 0;
+    while !matches!(specs[at].data(), Some(data) if data.code.0 == code.0) {
+        at += 1;
+    }
+    &specs[at]
 }

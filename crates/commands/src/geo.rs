@@ -6,13 +6,13 @@
 mod geohash;
 
 use super::call::Call;
-use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
-use super::reply::Reply;
-use super::sorted_sets::{NOT_A_FLOAT, ZaddOptions, add, store_at};
-use super::spec::{
+use super::command::{
     CommandGroup, DENYOOM, Doc, KEY, MOVABLE_KEYS, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec,
     Split, TWO_KEYS, WRITE, data, data_with_keys,
 };
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
+use super::reply::Reply;
+use super::sorted_sets::{NOT_A_FLOAT, ZaddOptions, add, store_at};
 use super::{codes, double, unsupported};
 use geohash::{GeoPoint, GeoShape, SearchArea};
 use quorate_base::ids::TableIndex;

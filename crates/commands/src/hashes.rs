@@ -5,16 +5,16 @@
 
 use super::call::Call;
 use super::codes;
+use super::command::{
+    CommandGroup, DENYOOM, Doc, FAST, KEY, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split,
+    WRITE, data,
+};
 use super::error::{
     CommandError, CommandResult, NOT_AN_INTEGER, NOT_NEGATABLE, SYNTAX, wrong_arity_text,
 };
 use super::float::{Float, is_infinite};
+use super::iteration::{ElementScan, write_scan_reply};
 use super::reply::Reply;
-use super::scan::{ElementScan, write_scan_reply};
-use super::spec::{
-    CommandGroup, DENYOOM, Doc, FAST, KEY, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split,
-    WRITE, data,
-};
 use super::strings::Unit;
 use quorate_base::ids::Millis;
 use quorate_batch::Args;

@@ -7,17 +7,14 @@
 
 mod sketch;
 
-use super::argv::Argv;
 use super::call::Call;
-use super::client::{Client, SessionAction};
 use super::codes;
+use super::command::{
+    ADMIN, CommandGroup, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, KEYS, Keys, NO_KEYS, READONLY, Run,
+    SCANS_VALUES, SessionCall, Spec, Split, WRITE, data,
+};
 use super::error::{CommandError, CommandResult, clip};
 use super::reply::Reply;
-use super::spec::{
-    ADMIN, CommandGroup, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, KEYS, Keys, NO_KEYS, READONLY, Run,
-    SCANS_VALUES, Spec, Split, WRITE, data,
-};
-use super::stats::NodeStats;
 use quorate_store::tables::{Encoding, Expires, KeyRef};
 pub(super) use sketch::DENSE_BYTES;
 use sketch::{Corrupted, InvalidSketch, REGISTERS, Sketch, SketchBuf, add_to_dense};
@@ -207,10 +204,10 @@ fn make_dense(call: &mut Call<'_>, key: KeyRef<'_>) -> CommandResult<bool> {
     Ok(true)
 }
 
-fn pfselftest(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
+fn pfselftest(_: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     match sketch::self_test(SPARSE_BYTES_MAX) {
         Ok(()) => reply.ok(),
-        Err(reason) => reply.error(&format!("ERR TESTFAILED {reason}")),
+        Err(reason) => return Err(format!("ERR TESTFAILED {reason}").into()),
     }
-    SessionAction::Continue
+    Ok(())
 }

@@ -2,9 +2,13 @@
 
 use super::call::Call;
 use super::codes;
+use super::command::{
+    CommandGroup, Doc, FAST, KEY, KEYS, Merge, READONLY, Spec, Split, WRITE, data,
+};
 use super::error::{CommandResult, NOT_AN_INTEGER, clip};
-use super::spec::{CommandGroup, Doc, FAST, KEY, KEYS, Merge, READONLY, Spec, Split, WRITE, data};
+use super::strings::{self, Unit};
 use quorate_base::ids::Millis;
+use quorate_batch::Op;
 use quorate_store::number::parse_int;
 
 const fn doc(
@@ -220,4 +224,30 @@ fn set_expiry(call: &mut Call<'_>, command: &str, unit: i64, relative: bool) -> 
     }
     call.reply.int(1);
     Ok(())
+}
+
+/// Returns the unit and the unparsed value of the expiry that an operation sets.
+pub(super) fn expiry_argument<'a>(name: &str, op: &Op<'a>) -> Option<(Unit, &'a [u8])> {
+    let args = op.args;
+    let option = || {
+        let options = (1..args.len().saturating_sub(1))
+            .take_while(|at| !args.get(*at).eq_ignore_ascii_case(b"fields"));
+        options.filter_map(|at| Some((Unit::named(args.get(at))?, args.get(at + 1)))).last()
+    };
+    let unit = match name {
+        "set" if args.len() <= 2 => return None,
+        "set" => return strings::expiry_option(args),
+        "msetex" => return strings::msetex::expiry_option(args),
+        "getex" | "hgetex" | "hsetex" => return option(),
+        "setex" | "expire" | "hexpire" => Unit::Seconds,
+        "expireat" | "hexpireat" => Unit::UnixSeconds,
+        "pexpireat" | "hpexpireat" => Unit::UnixMilliseconds,
+        "restore" if args.get(1) == b"0" => return None,
+        "restore" if args.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(b"absttl")) => {
+            Unit::UnixMilliseconds
+        }
+        "psetex" | "pexpire" | "hpexpire" | "restore" => Unit::Milliseconds,
+        _ => return None,
+    };
+    Some((unit, args.get(1)))
 }

@@ -1,4 +1,4 @@
-//! The slow log and the latency monitor, with the `SLOWLOG` and `LATENCY` commands.
+//! The slow log and the latency monitor.
 //!
 //! A command is timed from the moment it is dispatched. For keys on the session's own worker
 //! thread, this covers execution, as in Redis, plus any wait for a lock. For other keys, it runs
@@ -8,16 +8,10 @@
 //! slow batch is logged under its first command, with the number of other commands in it. Each
 //! worker thread has its own log, but entry IDs are unique per node.
 
-use super::argv::{Argv, ArgvBuf};
-use super::client::{Client, SessionAction};
 use super::error::clip;
-use super::node_query::{NodeQuery, NodeReplyFormat, WorkerRequest};
 use super::reply::Reply;
-use super::spec::{ADMIN, CommandGroup, Doc, LOADING, NO_KEYS, NOSCRIPT, Run, STALE, Spec};
-use super::stats::{CommandStats, NodeStats};
 use quorate_base::ids::Millis;
-use quorate_store::number::parse_int;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 /// The maximum number of arguments in a slow log entry, and of bytes per argument.
 const ARGS_MAX: usize = 32;
@@ -25,51 +19,6 @@ const ARG_BYTES_MAX: usize = 128;
 
 /// The maximum number of samples retained per event.
 const SAMPLES_MAX: usize = 160;
-
-const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
-    let complexity = "O(N), where N is the number of entries";
-    Doc { group: CommandGroup::Server, since, complexity, summary, syntax }
-}
-
-const FLAGS: u32 = ADMIN | LOADING | STALE;
-
-#[rustfmt::skip]
-pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "latency", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: LATENCY, bare: None },
-        doc: doc("2.8.13", "Groups the subcommands for the latency monitor.", "") },
-    Spec { name: "slowlog", arity: -2, flags: 0, keys: NO_KEYS, run: Run::Container { subcommands: SLOWLOG, bare: None },
-        doc: doc("2.2.12", "Groups the subcommands for the slow log.", "") },
-];
-
-#[rustfmt::skip]
-const LATENCY: &[Spec] = &[
-    Spec { name: "doctor", arity: 2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_doctor),
-        doc: doc("2.8.13", "Returns a readable report on latency spikes.", "") },
-    Spec { name: "graph", arity: 3, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_graph),
-        doc: doc("2.8.13", "Draws an event's latency samples as a text graph.", "event") },
-    Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(latency_help),
-        doc: doc("2.8.13", "Lists the subcommands.", "") },
-    Spec { name: "histogram", arity: -2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_histogram),
-        doc: doc("7.0.0", "Returns the distribution of each command's durations.", "[command [command ...]]") },
-    Spec { name: "history", arity: 3, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_history),
-        doc: doc("2.8.13", "Returns an event's latency samples.", "event") },
-    Spec { name: "latest", arity: 2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_latest),
-        doc: doc("2.8.13", "Returns the newest latency sample of every event.", "") },
-    Spec { name: "reset", arity: -2, flags: FLAGS | NOSCRIPT, keys: NO_KEYS, run: Run::Node(latency_reset),
-        doc: doc("2.8.13", "Discards the latency samples of events.", "[event [event ...]]") },
-];
-
-#[rustfmt::skip]
-const SLOWLOG: &[Spec] = &[
-    Spec { name: "get", arity: -2, flags: FLAGS, keys: NO_KEYS, run: Run::Node(slowlog_get),
-        doc: doc("2.2.12", "Returns the newest entries of the slow log.", "[count]") },
-    Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(slowlog_help),
-        doc: doc("6.2.0", "Lists the subcommands.", "") },
-    Spec { name: "len", arity: 2, flags: FLAGS, keys: NO_KEYS, run: Run::Node(slowlog_len),
-        doc: doc("2.2.12", "Counts the entries of the slow log.", "") },
-    Spec { name: "reset", arity: 2, flags: FLAGS, keys: NO_KEYS, run: Run::Node(slowlog_reset),
-        doc: doc("2.2.12", "Empties the slow log.", "") },
-];
 
 /// An entry of the slow log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -131,12 +80,13 @@ impl SlowArgs {
     }
 
     /// Returns the argument after the command's name if it is a key, and whether it is truncated.
-    /// The note about omitted bytes is not part of the key.
-    pub fn first_key(&self) -> Option<(&[u8], bool)> {
+    /// Callers pass [`begins_with_key`](crate::spec::begins_with_key). The note about omitted bytes
+    /// is not part of the key.
+    pub fn first_key(&self, begins_with_key: fn(&[u8], usize) -> bool) -> Option<(&[u8], bool)> {
         let mut args = self.iter();
-        let (spec, key) = (super::spec::lookup(args.next()?)?, args.next()?);
-        let is_key = spec.data().is_some() && spec.keys.positions(self.iter().count()).next()? == 1;
-        is_key.then(|| (&key[..key.len().min(ARG_BYTES_MAX)], key.len() > ARG_BYTES_MAX))
+        let (name, key) = (args.next()?, args.next()?);
+        begins_with_key(name, self.iter().count())
+            .then(|| (&key[..key.len().min(ARG_BYTES_MAX)], key.len() > ARG_BYTES_MAX))
     }
 }
 
@@ -337,128 +287,6 @@ impl LatencyEvents {
         }
         reply.verbatim("txt", text.as_bytes());
     }
-}
-
-fn slowlog_get(
-    _: &Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> Option<NodeQuery> {
-    let count = match argv.len() {
-        2 => Some(10),
-        3 => parse_int(argv.get(2)),
-        _ => {
-            super::wrong_subcommand("slowlog", argv.get(1), reply);
-            return None;
-        }
-    };
-    match count {
-        Some(-1) => {
-            Some(NodeQuery::Broadcast(WorkerRequest::SlowLog, NodeReplyFormat::SlowLog(usize::MAX)))
-        }
-        Some(count @ 0..) => Some(NodeQuery::Broadcast(
-            WorkerRequest::SlowLog,
-            NodeReplyFormat::SlowLog(count as usize),
-        )),
-        _ => {
-            reply.error("ERR count should be greater than or equal to -1");
-            None
-        }
-    }
-}
-
-fn slowlog_len(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Broadcast(WorkerRequest::SlowLog, NodeReplyFormat::SlowLogLen))
-}
-
-fn slowlog_reset(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Broadcast(WorkerRequest::ResetSlowLog, NodeReplyFormat::Ok))
-}
-
-fn slowlog_help(
-    _: &mut Client,
-    _: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    super::help("SLOWLOG", SLOWLOG, reply);
-    SessionAction::Continue
-}
-
-fn latency_latest(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Broadcast(WorkerRequest::Spikes, NodeReplyFormat::Latest))
-}
-
-fn latency_histogram(
-    _: &Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    _: &mut Reply<'_>,
-) -> Option<NodeQuery> {
-    Some(NodeQuery::Collect(show_histograms, argv.from(2).collect::<ArgvBuf>()))
-}
-
-/// Writes the histograms of the named commands, or of all commands if none is named. A container
-/// such as `CONFIG` stands for all of its subcommands.
-fn show_histograms(stats: &NodeStats, names: Argv<'_>, reply: &mut Reply<'_>) {
-    let wanted: BTreeSet<String> =
-        names.from(0).filter_map(super::server::named).map(|(_, name)| name).collect();
-    let is_shown = |(name, command): &&(String, CommandStats)| {
-        let container = name.split('|').next().unwrap_or_default();
-        command.durations.count() > 0
-            && (names.is_empty() || wanted.contains(name) || wanted.contains(container))
-    };
-    reply.map(stats.calls.iter().filter(is_shown).count());
-    for (name, command) in stats.calls.iter().filter(is_shown) {
-        reply.bulk(name.as_bytes());
-        command.durations.write(reply);
-    }
-}
-
-fn latency_history(
-    _: &Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    _: &mut Reply<'_>,
-) -> Option<NodeQuery> {
-    Some(NodeQuery::Broadcast(
-        WorkerRequest::Spikes,
-        NodeReplyFormat::History(argv.get(2).to_vec()),
-    ))
-}
-
-fn latency_graph(
-    _: &Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    _: &mut Reply<'_>,
-) -> Option<NodeQuery> {
-    Some(NodeQuery::Broadcast(WorkerRequest::Spikes, NodeReplyFormat::Graph(argv.get(2).to_vec())))
-}
-
-fn latency_doctor(_: &Client, _: &NodeStats, _: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Broadcast(WorkerRequest::Spikes, NodeReplyFormat::Doctor))
-}
-
-fn latency_reset(
-    _: &Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    _: &mut Reply<'_>,
-) -> Option<NodeQuery> {
-    let events = argv.from(2).map(<[u8]>::to_vec).collect();
-    Some(NodeQuery::Broadcast(WorkerRequest::ResetSpikes(events), NodeReplyFormat::Sum))
-}
-
-fn latency_help(
-    _: &mut Client,
-    _: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    super::help("LATENCY", LATENCY, reply);
-    SessionAction::Continue
 }
 
 #[cfg(test)]

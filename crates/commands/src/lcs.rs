@@ -3,10 +3,10 @@
 
 use super::call::Call;
 use super::codes;
-use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
-use super::spec::{
+use super::command::{
     CommandGroup, Doc, Keys, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, data,
 };
+use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
 use quorate_store::number::parse_int;
 
 /// The maximum number of cells in the dynamic-programming table, which limits the product of the

@@ -7,15 +7,15 @@ pub(super) mod steps;
 
 use super::call::Call;
 use super::codes;
-use super::error::{
-    CommandError, CommandResult, NOT_AN_INTEGER, NOT_NEGATABLE, SYNTAX, wrong_arity_text,
-};
-use super::reply::Reply;
-use super::spec::{
+use super::command::{
     CommandGroup, DENYOOM, Doc, FAST, KEY, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES,
     SCANS_VALUES, Spec, Split, TWO_KEYS, WRITE, counted, counted_keys, data, data_with_keys,
     in_steps,
 };
+use super::error::{
+    CommandError, CommandResult, NOT_AN_INTEGER, NOT_NEGATABLE, SYNTAX, wrong_arity_text,
+};
+use super::reply::Reply;
 use quorate_batch::Args;
 use quorate_store::list::{ListEnd, ListRef};
 use quorate_store::number::parse_int;

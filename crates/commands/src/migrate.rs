@@ -2,17 +2,15 @@
 //! because it needs a connection to that server.
 
 use super::argv::Argv;
-use super::client::Client;
-use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
-use super::node_query::NodeQuery;
-use super::reply::Reply;
-use super::spec::{
-    CommandGroup, DANGEROUS, Doc, Keys, MOVABLE_KEYS, NO_MULTI, NOSCRIPT, Run, Spec, WRITE,
+pub use super::command::node_query::Migration;
+use super::command::node_query::{NodeQuery, NodeResult};
+use super::command::{
+    CommandGroup, DANGEROUS, Doc, Keys, MOVABLE_KEYS, NO_MULTI, NOSCRIPT, NodeCall, Run, Spec,
+    WRITE,
 };
-use super::stats::NodeStats;
+use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
+use super::reply::Reply;
 use quorate_store::number::parse_int;
-use std::collections::BTreeSet;
-use std::fmt;
 
 /// The positions of the single key, and of the first option.
 const KEY_AT: usize = 3;
@@ -30,40 +28,8 @@ pub(super) const COMMANDS: &[Spec] = &[
             syntax: "host port key destination-db timeout [COPY] [REPLACE] [AUTH password | AUTH2 username password] [KEYS key [key ...]]" } },
 ];
 
-/// A parsed `MIGRATE`.
-#[derive(Clone, Default)]
-pub struct Migration {
-    /// The target's host name or address.
-    pub host: String,
-    /// The target's port.
-    pub port: u16,
-    /// The database on the target.
-    pub database: i64,
-    /// The longest time without progress on the connection, in ms.
-    pub timeout_ms: u64,
-    /// Whether the keys also remain here.
-    pub is_copy: bool,
-    /// Whether existing keys on the target are overwritten.
-    pub replaces: bool,
-    /// The arguments of `AUTH` on the target, if any.
-    pub login: Vec<Vec<u8>>,
-    /// The keys to move.
-    pub keys: BTreeSet<Vec<u8>>,
-}
-
-impl fmt::Debug for Migration {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The password is omitted.
-        let Migration { host, port, database, timeout_ms, is_copy, replaces, login, keys } = self;
-        let (login, keys) = (login.len(), keys.len());
-        write!(f, "{keys} keys to {host}:{port}/{database}, {timeout_ms} ms, copy {is_copy}, ")?;
-        write!(f, "replace {replaces}, {login} login arguments")
-    }
-}
-
-fn migrate(_: &Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<NodeQuery> {
-    let migration = parse(argv).map_err(|error| reply.error(&error)).ok()?;
-    Some(NodeQuery::Migrate(Box::new(migration)))
+fn migrate(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    Ok(Some(NodeQuery::Migrate(Box::new(parse(call.argv)?))))
 }
 
 /// Returns the keys that a request names. Permissions are checked against the same keys that are

@@ -1,15 +1,12 @@
 //! `OBJECT`: reports a value's encoding, idle time, access frequency and reference count.
 
-use super::argv::Argv;
 use super::call::Call;
-use super::client::{Client, SessionAction};
 use super::codes;
+use super::command::{
+    CommandGroup, Doc, Keys, LOADING, NO_KEYS, READONLY, Run, STALE, SessionCall, Spec, Split, data,
+};
 use super::error::CommandResult;
 use super::reply::Reply;
-use super::spec::{
-    CommandGroup, Doc, Keys, LOADING, NO_KEYS, READONLY, Run, STALE, Spec, Split, data,
-};
-use super::stats::NodeStats;
 use quorate_store::large::Large;
 use quorate_store::number::parse_int;
 use quorate_store::tables::Encoding;
@@ -137,10 +134,10 @@ const HELP: [&str; 13] = [
     "    <key>.",
 ];
 
-fn help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
+fn help(_: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     reply.array(HELP.len() + 2);
     HELP.iter().for_each(|line| reply.simple(line));
     reply.simple("HELP");
     reply.simple("    Prints this help.");
-    SessionAction::Continue
+    Ok(())
 }

@@ -7,14 +7,14 @@
 //! replica would load the file and then silently fall behind, so it is refused.
 
 use super::argv::Argv;
-use super::client::{Client, SessionAction};
-use super::error::{CommandResult, SYNTAX};
-use super::node_query::NodeQuery;
-use super::reply::Reply;
-use super::spec::{
+use super::command::client::SyncOptions;
+use super::command::node_query::{NodeQuery, NodeResult};
+use super::command::{
     ADMIN, ADMINISTRATION, ALLOW_BUSY, CommandGroup, Doc, FAST, LOADING, NO_KEYS, NO_MULTI,
-    NOSCRIPT, Run, STALE, Spec,
+    NOSCRIPT, NodeCall, Run, STALE, SessionCall, Spec,
 };
+use super::error::{CommandResult, SYNTAX};
+use super::reply::Reply;
 use super::stats::NodeStats;
 use super::unsupported::NO_REPLICATION;
 
@@ -30,73 +30,43 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("1.0.0", "Returns the time of this node's last SAVE or BGSAVE, or else its start time.", "") },
     Spec { name: "replconf", arity: -1, flags: ADMIN | NOSCRIPT | LOADING | STALE | ALLOW_BUSY, keys: NO_KEYS, run: Run::Session(replconf),
         doc: doc("3.0.0", "Sets the options of a later SYNC.", "[CAPA capability] [RDB-ONLY 0 | 1] [RDB-FILTER-ONLY functions]") },
-    Spec { name: "save", arity: 1, flags: ADMIN | NOSCRIPT | NO_MULTI, keys: NO_KEYS, run: Run::Node(|_, stats, _, reply| save("OK", stats, reply)),
+    Spec { name: "save", arity: 1, flags: ADMIN | NOSCRIPT | NO_MULTI, keys: NO_KEYS, run: Run::Node(|call, _| save("OK", call.stats)),
         doc: doc("1.0.0", "Syncs this node's log to disk. It writes no RDB file.", "") },
     Spec { name: "sync", arity: 1, flags: ADMIN | NOSCRIPT | NO_MULTI, keys: NO_KEYS, run: Run::Node(sync),
         doc: Doc { complexity: "O(N), where N is the size of the data", ..doc("1.0.0", "Sends one moment of the whole cluster as an RDB file, for `redis-cli --rdb`. Replicas are refused.", "") } },
 ];
 
-/// The options of a connection's `SYNC`.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SyncOptions {
-    /// Whether the client accepts an end marker in place of the file's size.
-    accepts_marker: bool,
-    /// Whether the client expects no commands after the file.
-    is_rdb_only: bool,
-    /// Whether the file should contain only the function libraries.
-    pub omits_keys: bool,
-}
-
-fn save(status: &'static str, stats: &NodeStats, reply: &mut Reply<'_>) -> Option<NodeQuery> {
+fn save(status: &'static str, stats: &NodeStats) -> NodeResult {
     let unlogged = stats.unlogged_tables();
     if !unlogged.is_empty() {
-        reply.error(&format!(
+        return Err(format!(
             "ERR tables with durability none ({unlogged}) cannot be saved: run `quorate --role \
              admin export` for an RDB file, or `quorate --role admin backup`"
-        ));
-        return None;
+        )
+        .into());
     }
-    Some(NodeQuery::Save(status))
+    Ok(Some(NodeQuery::Save(status)))
 }
 
-fn bgsave(
-    _: &Client,
-    stats: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> Option<NodeQuery> {
-    if argv.len() > 2 || argv.len() == 2 && !argv.get(1).eq_ignore_ascii_case(b"schedule") {
-        reply.error(&SYNTAX);
-        return None;
+fn bgsave(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    if call.argv.len() > 2
+        || call.argv.len() == 2 && !call.argv.get(1).eq_ignore_ascii_case(b"schedule")
+    {
+        return Err(SYNTAX);
     }
     // Clients compare the reply with Redis's.
-    save("Background saving started", stats, reply)
+    save("Background saving started", call.stats)
 }
 
-fn lastsave(
-    _: &mut Client,
-    stats: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    reply.int(stats.last_save().cast_signed());
-    SessionAction::Continue
+fn lastsave(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    reply.int(call.stats.last_save().cast_signed());
+    Ok(())
 }
 
-fn replconf(
-    client: &mut Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    match sync_options(client.sync, argv) {
-        Ok(options) => {
-            client.sync = options;
-            reply.ok();
-        }
-        Err(error) => reply.error(&error),
-    }
-    SessionAction::Continue
+fn replconf(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    call.client.sync = sync_options(call.client.sync, call.argv)?;
+    reply.ok();
+    Ok(())
 }
 
 /// Returns `options` with the changes that a `REPLCONF` requests.
@@ -118,10 +88,9 @@ fn sync_options(mut options: SyncOptions, argv: Argv<'_>) -> CommandResult<SyncO
     Ok(options)
 }
 
-fn sync(client: &Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> Option<NodeQuery> {
-    if !(client.sync.is_rdb_only && client.sync.accepts_marker) {
-        reply.error(&format!("ERR SYNC needs REPLCONF rdb-only 1 capa eof: {NO_REPLICATION}"));
-        return None;
+fn sync(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    if !(call.client.sync.is_rdb_only && call.client.sync.accepts_marker) {
+        return Err(format!("ERR SYNC needs REPLCONF rdb-only 1 capa eof: {NO_REPLICATION}").into());
     }
-    Some(NodeQuery::SendRdb)
+    Ok(Some(NodeQuery::SendRdb))
 }

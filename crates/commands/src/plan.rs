@@ -8,40 +8,26 @@
 //! argument order. `MSET a 1 a 2` therefore leaves 2, and `DEL a a` counts 1. A [`ReplyLayout`]
 //! records where each operation's reply belongs in the final reply.
 
-use super::acl::AclCommand;
-use super::argv::Argv;
-use super::error::{CommandError, MALFORMED_REPLY, NOT_AN_INTEGER, SYNTAX, wrong_arity_text};
-use super::pubsub::PubSubCall;
-use super::reply::Reply;
+use super::argv::{Argv, table_index};
+use super::command::{
+    AclCommand, BLOCKING, Data, Merge, NodeFn, PubSubCall, Run, ScriptCommand, SessionFn, Spec,
+    Split, TableScope,
+};
+use super::error::{CommandError, NOT_AN_INTEGER, SYNTAX, wrong_arity_text};
+use super::eventual;
+use super::routing::ReplyPiece;
+pub use super::routing::{ReplyLayout, RoutingContext};
 use super::scan::ClusterScan;
-use super::scripts::ScriptCommand;
-use super::spec::{BLOCKING, Data, Merge, NodeFn, Run, SessionFn, Spec, Split, TableScope};
+use super::spec::Redis;
 use super::streams::read::XreadRequest;
-use super::{Redis, blocking, cluster, codes, eventual, rename, sort};
+use super::{blocking_plan, cluster, codes, sort};
 use quorate_base::ids::{PartitionId, Slot, TableIndex};
 use quorate_batch::machine::StateMachine;
-use quorate_batch::{Batch, OpHead, Replies};
-use quorate_cluster::slots::{Partitions, SlotMap};
+use quorate_batch::{Batch, OpHead};
 use quorate_store::number::parse_int;
-use quorate_store::tables::{Access, KeyHasher};
+use quorate_store::tables::Access;
 use quorate_txn::protocol::{LockKey, LockRequest, Mode, TxnPart, TxnRequest};
-use smallvec::SmallVec;
 use std::collections::BTreeMap;
-
-/// The state needed to route a connection's commands to partitions.
-#[derive(Clone, Copy)]
-pub struct RoutingContext<'a> {
-    /// The map from a table's keys to partitions.
-    pub slot_map: &'a SlotMap,
-    /// The hasher that locates a key within a partition.
-    pub hasher: KeyHasher,
-    /// The connection's selected table.
-    pub table: TableIndex,
-    /// Whether the connection uses RESP3.
-    pub resp3: bool,
-    /// The maximum key length in bytes.
-    pub key_bytes_max: usize,
-}
 
 /// The execution plan of a command.
 #[derive(Debug)]
@@ -93,51 +79,6 @@ pub fn route_one(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Opt
     (key.len() <= place.key_bytes_max).then(|| place.head(data, key))
 }
 
-impl RoutingContext<'_> {
-    #[inline(always)]
-    pub(super) fn head(&self, data: &Data, key: &[u8]) -> OpHead {
-        OpHead {
-            code: data.code,
-            partition: self.partition_of(key),
-            table: self.table,
-            resp3: self.resp3,
-            hash: self.hasher.hash(key),
-        }
-    }
-
-    /// Returns the operation header for a command, addressed to the partition of its first key.
-    /// Unlike `head`, this finds the key itself, even if its position depends on other arguments.
-    pub(super) fn head_of(&self, spec: &Spec, data: &Data, argv: Argv<'_>) -> OpHead {
-        if spec.keys.first > 0 {
-            return self.head(data, argv.get(spec.keys.first as usize));
-        }
-        // The key positions depend on other arguments. If there are no keys, any partition can
-        // report the error.
-        let mut probe = Batch::new();
-        probe.push(self.head(data, b""), argv.from(1));
-        let mut first = None;
-        Redis::keys(&probe.op(0), &mut |_, key| {
-            first.get_or_insert_with(|| self.head(data, key));
-        });
-        first.unwrap_or_else(|| self.head(data, b""))
-    }
-
-    /// Returns the partition that holds a key of the selected table.
-    #[inline]
-    pub(super) fn partition_of(&self, key: &[u8]) -> PartitionId {
-        self.slot_map.partition_of_key(self.table, key)
-    }
-
-    /// Returns the partitions of the selected table.
-    pub(super) fn partitions(&self) -> Partitions {
-        self.slot_map.partitions_of(self.table)
-    }
-
-    fn head_without_keys(&self, data: &Data, partition: PartitionId) -> OpHead {
-        OpHead { code: data.code, partition, table: self.table, resp3: self.resp3, hash: 0 }
-    }
-}
-
 /// Returns the execution plan for a command. The caller must have checked the arity.
 pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
     if !spec.has_complete_pairs(argv.len()) {
@@ -158,7 +99,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
     let swaps = matches!(data.split, Split::AllPartitions { over: TableScope::Two, .. });
     let eventual = |table| place.slot_map.is_eventual(table);
     if is_eventual && matches!(spec.name, "flushdb" | "hold" | "unhold" | "fence" | "fences")
-        || swaps && rename::swapped(argv).is_some_and(|(one, two)| eventual(one) || eventual(two))
+        || swaps && swapped(argv).is_some_and(|(one, two)| eventual(one) || eventual(two))
     {
         return Plan::Rejected(format!(
             "ERR {} is not supported on eventual tables: replicas share no common point in time",
@@ -167,9 +108,8 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
     }
     if is_eventual
         && has_keys
-        && let Some(reason) = eventual::refusal(spec, argv.from(1)).or_else(|| {
-            eventual::quorum_refusal(spec, argv, place.slot_map.eventual_replicas(place.table))
-        })
+        && let Some(reason) = eventual::refusal(spec, argv.from(1))
+            .or_else(|| quorum_refusal(spec, argv, place.slot_map.eventual_replicas(place.table)))
     {
         return Plan::Rejected(reason);
     }
@@ -195,7 +135,7 @@ pub fn plan(spec: &Spec, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
                     };
                     return all_partitions(spec, data, merge, locked, partitions, argv, place);
                 }
-                TableScope::Two => match rename::swapped(argv) {
+                TableScope::Two => match swapped(argv) {
                     Some((one, other)) if !place.slot_map.share_partitions(one, other) => {
                         return Plan::Rejected(format!(
                             "ERR cannot swap tables {one} and {other}: they have different storage classes"
@@ -435,7 +375,7 @@ impl PartsBuilder {
 
 fn gather(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) -> Plan {
     if spec.flags & BLOCKING != 0
-        && let Err(error) = blocking::check(spec, argv)
+        && let Err(error) = blocking_plan::check(spec, argv)
     {
         return Plan::Rejected(error);
     }
@@ -482,97 +422,30 @@ fn gather(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) 
     }
 }
 
-/// The location of each piece of a split command's reply, in key order, and the rule for merging
-/// the pieces.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplyLayout {
-    pub(super) merge: Merge,
-    pub(super) pieces: Vec<ReplyPiece>,
-}
-
-/// The location of one operation's reply: the index of the transaction part, and the operation's
-/// index within it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ReplyPiece {
-    pub(super) part: u32,
-    pub(super) op: u32,
-}
-
-impl ReplyPiece {
-    pub(super) fn reply<'r>(&self, replies: &'r [Replies]) -> Option<&'r [u8]> {
-        let part = replies.get(self.part as usize)?;
-        let op = self.op as usize;
-        (op < part.len()).then(|| part.get(op))
+/// Returns an error message if a command requires more than the table's number of `replicas`.
+///
+/// This check belongs to planning, not to the handler: the log may hold such commands from earlier
+/// versions, and they must replay unchanged.
+fn quorum_refusal(spec: &Spec, argv: Argv<'_>, replicas: u8) -> Option<CommandError> {
+    let (at, option) = match spec.name {
+        "v.get" => (2, "READ"),
+        "v.set" => (4, "WRITE"),
+        "v.del" => (3, "WRITE"),
+        _ => return None,
+    };
+    if argv.len() != at + 2 || !argv.get(at).eq_ignore_ascii_case(option.as_bytes()) {
+        return None;
     }
+    let wanted = parse_int(argv.get(at + 1)).filter(|wanted| *wanted > i64::from(replicas))?;
+    Some(
+        format!(
+            "ERR {option} {wanted} exceeds the table's replica count: expected at most {replicas}"
+        )
+        .into(),
+    )
 }
 
-impl ReplyLayout {
-    /// Merges the partitions' replies into one. `replies` must be in the order of
-    /// [`TxnRequest::parts`], or of the batches in [`Plan::FanOut`]. If any piece is an error, the
-    /// first error becomes the whole reply.
-    pub fn merge(&self, replies: &[Replies], reply: &mut Reply<'_>) {
-        let Some(pieces) = self.collect(replies) else {
-            return reply.error(&MALFORMED_REPLY);
-        };
-        match pieces {
-            Merged::Error(error) => reply.raw(error),
-            Merged::First(first) => reply.raw(first),
-            Merged::Sum(sum) => reply.int(sum),
-            Merged::Elements(elements) => {
-                reply.array(elements.len());
-                elements.into_iter().for_each(|element| reply.raw(element));
-            }
-            Merged::Streams(streams) if streams.is_empty() => reply.nil_array(),
-            Merged::Streams(streams) => {
-                match reply.resp3() {
-                    true => reply.map(streams.len()),
-                    false => reply.array(streams.len()),
-                }
-                streams.into_iter().for_each(|stream| reply.raw(stream));
-            }
-        }
-    }
-
-    fn collect<'r>(&self, replies: &'r [Replies]) -> Option<Merged<'r>> {
-        let mut encoded = SmallVec::<[_; 8]>::with_capacity(self.pieces.len());
-        for piece in &self.pieces {
-            encoded.push(piece.reply(replies)?);
-        }
-        if let Some(error) = encoded.iter().find(|reply| reply.first() == Some(&b'-')) {
-            return Some(Merged::Error(error));
-        }
-        Some(match self.merge {
-            Merge::Status => Merged::First(encoded.first()?),
-            Merge::Last => Merged::First(encoded.last()?),
-            Merge::Sum => {
-                let mut numbers = encoded.iter().map(|reply| integer(reply));
-                Merged::Sum(numbers.try_fold(0i64, |sum, number| sum.checked_add(number?))?)
-            }
-            Merge::Array => {
-                let elements = encoded.iter().map(|reply| reply.strip_prefix(b"*1\r\n"));
-                Merged::Elements(elements.collect::<Option<_>>()?)
-            }
-            Merge::Streams => {
-                let is_nil = |reply: &[u8]| [&b"*-1\r\n"[..], b"_\r\n"].contains(&reply);
-                let found = encoded.iter().filter(|reply| !is_nil(reply));
-                let one = |reply: &&'r [u8]| {
-                    reply.strip_prefix(b"*1\r\n").or_else(|| reply.strip_prefix(b"%1\r\n"))
-                };
-                Merged::Streams(found.map(one).collect::<Option<_>>()?)
-            }
-        })
-    }
-}
-
-enum Merged<'r> {
-    Error(&'r [u8]),
-    First(&'r [u8]),
-    Sum(i64),
-    Elements(Vec<&'r [u8]>),
-    Streams(Vec<&'r [u8]>),
-}
-
-/// Parses an encoded integer reply.
-pub(super) fn integer(reply: &[u8]) -> Option<i64> {
-    parse_int(reply.strip_prefix(b":")?.strip_suffix(b"\r\n")?)
+/// Returns the two tables of a `SWAPDB` request, or `None` if either is invalid.
+fn swapped(argv: Argv<'_>) -> Option<(TableIndex, TableIndex)> {
+    Some((table_index(argv.get(1)).ok()?, table_index(argv.get(2)).ok()?))
 }

@@ -4,12 +4,12 @@
 //! subscribers of the whole cluster.
 
 use super::argv::Argv;
-use super::client::{Client, SessionAction};
-use super::reply::Reply;
-use super::spec::{
-    CommandGroup, Doc, FAST, KEY, KEYS, LOADING, NO_KEYS, NOSCRIPT, PUBSUB, Run, STALE, Spec,
+use super::command::{
+    CommandGroup, Doc, FAST, KEY, KEYS, LOADING, NO_KEYS, NOSCRIPT, PUBSUB, Run, STALE, Spec, help,
 };
-use super::stats::NodeStats;
+pub use super::command::{PubSubCall, SubscriptionQuery};
+use super::error::wrong_subcommand;
+use super::reply::Reply;
 use TopicKind::{Channel, Pattern, Shard};
 use quorate_pubsub::{SubscriptionTable, TopicKind};
 use quorate_store::glob;
@@ -21,42 +21,6 @@ const fn doc(
     syntax: &'static str,
 ) -> Doc {
     Doc { group: CommandGroup::PubSub, since, complexity, summary, syntax }
-}
-
-/// The action of a pub/sub command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PubSubCall {
-    /// Subscribes to the topics in the arguments.
-    Subscribe(TopicKind),
-    /// Unsubscribes from the topics in the arguments, or from all topics of this kind if there are
-    /// no arguments.
-    Unsubscribe(TopicKind),
-    /// Publishes a message.
-    Publish(TopicKind),
-    /// Reports on the cluster's subscriptions.
-    Query(SubscriptionQuery),
-    /// Configures client tracking, which sends invalidation messages for keys that the client may
-    /// have cached.
-    Track,
-}
-
-impl PubSubCall {
-    /// Returns whether the command is confirmed by push messages instead of a regular reply.
-    /// `CLIENT REPLY` does not suppress those.
-    pub fn is_pushed(self) -> bool {
-        matches!(self, PubSubCall::Subscribe(_) | PubSubCall::Unsubscribe(_))
-    }
-}
-
-/// A `PUBSUB` query about subscriptions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SubscriptionQuery {
-    /// Lists the channels that have subscribers, optionally filtered by a pattern.
-    Channels(TopicKind),
-    /// Counts the subscribers of each given channel.
-    Subscribers(TopicKind),
-    /// Counts the subscribed patterns.
-    Patterns,
 }
 
 const FLAGS: u32 = PUBSUB | LOADING | STALE;
@@ -102,11 +66,6 @@ const SUBCOMMANDS: &[Spec] = &[
         doc: doc("7.0.0", COUNTS, "Counts the subscribers of shard channels, on all nodes.", "[shardchannel [shardchannel ...]]") },
 ];
 
-fn help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    super::help("PUBSUB", SUBCOMMANDS, reply);
-    SessionAction::Continue
-}
-
 /// Writes the reply to a `PUBSUB` query. With `only_node`, it covers only this node's clients, as
 /// in Redis Cluster, whose clients add up the replies of all nodes.
 pub fn write_query_reply<L>(
@@ -122,7 +81,7 @@ pub fn write_query_reply<L>(
     };
     match query {
         SubscriptionQuery::Channels(_) if argv.len() > 3 => {
-            super::wrong_subcommand("pubsub", argv.get(1), reply);
+            reply.error(&wrong_subcommand("pubsub", argv.get(1)));
         }
         SubscriptionQuery::Channels(_) if argv.get(2).len() > glob::PATTERN_BYTES_MAX => {
             reply.error(glob::LONG_PATTERN);

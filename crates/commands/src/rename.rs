@@ -1,17 +1,16 @@
 //! Commands that copy or move values between keys or tables: `COPY`, `MOVE`, `RENAME`, `RENAMENX`
 //! and `SWAPDB`.
 
-use super::argv::Argv;
+use super::argv::{NO_TABLE, table_index};
 use super::call::Call;
 use super::codes;
-use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
-use super::spec::{
+use super::command::{
     CommandGroup, DANGEROUS, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, KEYSPACE, MOVES_VALUE, Merge,
     NO_KEYS, SCANS_VALUES, Spec, Split, TWO_KEYS, TableScope, WRITE, data, data_with_keys,
 };
+use super::error::{CommandError, CommandResult, SYNTAX};
 use quorate_base::ids::TableIndex;
 use quorate_batch::Args;
-use quorate_store::number::parse_int;
 use quorate_store::tables::{Expires, KeyRef, ValueBuf};
 
 const fn doc(
@@ -41,19 +40,7 @@ pub(super) const COMMANDS: &[Spec] = &[
         doc: doc("4.0.0", "O(N), where N is the number of partitions", "Swaps the contents of two tables atomically.", "index1 index2") },
 ];
 
-const NO_TABLE: CommandError = CommandError::new(&"ERR DB index is out of range");
 const SAME: CommandError = CommandError::new(&"ERR source and destination objects are the same");
-
-/// Parses a table number. As in Redis, a number outside the range of C's `int` has its own error.
-pub(super) fn table_index(arg: &[u8]) -> CommandResult<TableIndex> {
-    let number = parse_int(arg).ok_or(NOT_AN_INTEGER)?;
-    if i32::try_from(number).is_err() {
-        return Err(
-            "ERR value is out of range, value must between -2147483648 and 2147483647".into()
-        );
-    }
-    u8::try_from(number).ok().and_then(TableIndex::new).ok_or(NO_TABLE)
-}
 
 impl Call<'_> {
     /// Copies the value and expiry of `from` to `to`. Returns whether `from` exists.
@@ -166,11 +153,6 @@ fn move_to(call: &mut Call<'_>) -> CommandResult {
     }
     call.reply.int(i64::from(moved));
     Ok(())
-}
-
-/// Returns the two tables of a `SWAPDB` request, or `None` if either is invalid.
-pub(super) fn swapped(argv: Argv<'_>) -> Option<(TableIndex, TableIndex)> {
-    Some((table_index(argv.get(1)).ok()?, table_index(argv.get(2)).ok()?))
 }
 
 fn swapdb(call: &mut Call<'_>) -> CommandResult {

@@ -6,6 +6,7 @@
 
 use super::double;
 use quorate_batch::machine::LARGEST_REPLY_BYTES_MAX;
+use quorate_store::number::parse_int;
 
 /// A writer that appends encoded replies to a buffer.
 pub struct Reply<'a> {
@@ -283,6 +284,11 @@ impl<'a> Reply<'a> {
         line[at] = kind;
         self.out.extend_from_slice(&line[at..]);
     }
+}
+
+/// Parses an encoded integer reply.
+pub(super) fn integer(reply: &[u8]) -> Option<i64> {
+    parse_int(reply.strip_prefix(b":")?.strip_suffix(b"\r\n")?)
 }
 
 #[cfg(test)]

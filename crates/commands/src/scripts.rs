@@ -2,60 +2,16 @@
 
 use super::argv::Argv;
 use super::call::Call;
-use super::client::{Client, SessionAction};
 pub use super::codes::{CALL, KILL, READ_ONLY_CALL, REVOKE};
-use super::error::{CommandResult, NOT_AN_INTEGER};
-use super::reply::Reply;
-use super::spec::{
+use super::command::{
     ALLOW_BUSY, CommandGroup, DENYOOM, Doc, Flags, LOADING, MOVABLE_KEYS, NO_KEYS,
-    NO_MANDATORY_KEYS, NOSCRIPT, READONLY, Run, SCRIPTING, SKIP_MONITOR, STALE, Spec, Split, WRITE,
-    data,
+    NO_MANDATORY_KEYS, NOSCRIPT, READONLY, Run, SCRIPTING, SKIP_MONITOR, STALE, SessionCall, Spec,
+    Split, WRITE, data, help,
 };
-use super::stats::NodeStats;
+pub use super::command::{Callee, ScriptCommand};
+use super::error::{CommandResult, NOT_AN_INTEGER, wrong_subcommand};
+use super::reply::Reply;
 use quorate_store::number::parse_int;
-
-/// A command that calls or manages scripts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ScriptCommand {
-    /// `EVAL`, `EVALSHA`, `FCALL` and their read-only variants.
-    Call(Callee),
-    /// `SCRIPT LOAD`.
-    Load,
-    /// `SCRIPT EXISTS`.
-    Exists,
-    /// `SCRIPT FLUSH`.
-    Flush,
-    /// `SCRIPT KILL` and `FUNCTION KILL`.
-    Kill {
-        /// Whether the command is `FUNCTION KILL`.
-        function: bool,
-    },
-    /// `FUNCTION LOAD`.
-    LoadLibrary,
-    /// `FUNCTION DELETE`.
-    DeleteLibrary,
-    /// `FUNCTION FLUSH`.
-    FlushLibraries,
-    /// `FUNCTION RESTORE`.
-    RestoreLibraries,
-    /// `FUNCTION DUMP`.
-    DumpLibraries,
-    /// `FUNCTION LIST`.
-    ListLibraries,
-    /// `FUNCTION STATS`.
-    Stats,
-}
-
-/// The way in which a call's first argument identifies the script.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Callee {
-    /// The script's source code.
-    Source,
-    /// The script's SHA-1 digest.
-    Digest,
-    /// The name of a function.
-    Function,
-}
 
 pub(super) const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
     let complexity = "Depends on the script";
@@ -97,7 +53,7 @@ const FUNCTION: &[Spec] = &[
         doc: doc("7.0.0", "Serializes all libraries.", "") },
     Spec { name: "flush", arity: -2, flags: ABOUT | WRITE, keys: NO_KEYS, run: Run::Script(ScriptCommand::FlushLibraries),
         doc: doc("7.0.0", "Deletes all libraries on all nodes.", "[ASYNC | SYNC]") },
-    Spec { name: "help", arity: 2, flags: LOADING | STALE | SCRIPTING, keys: NO_KEYS, run: Run::Session(function_help),
+    Spec { name: "help", arity: 2, flags: LOADING | STALE | SCRIPTING, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("7.0.0", "Lists the subcommands.", "") },
     Spec { name: "kill", arity: 2, flags: ABOUT | ALLOW_BUSY, keys: NO_KEYS, run: Run::Script(ScriptCommand::Kill { function: true }),
         doc: doc("7.0.0", "Stops long-running functions on all nodes and discards their writes.", "") },
@@ -119,7 +75,7 @@ const SCRIPT: &[Spec] = &[
         doc: doc("2.6.0", "Checks which of the given scripts are loaded.", "sha1 [sha1 ...]") },
     Spec { name: "flush", arity: -2, flags: ABOUT, keys: NO_KEYS, run: Run::Script(ScriptCommand::Flush),
         doc: doc("2.6.0", "Removes all loaded scripts from all nodes.", "[ASYNC | SYNC]") },
-    Spec { name: "help", arity: 2, flags: LOADING | STALE | SCRIPTING, keys: NO_KEYS, run: Run::Session(script_help),
+    Spec { name: "help", arity: 2, flags: LOADING | STALE | SCRIPTING, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "Lists the subcommands.", "") },
     Spec { name: "kill", arity: 2, flags: ABOUT | ALLOW_BUSY, keys: NO_KEYS, run: Run::Script(ScriptCommand::Kill { function: false }),
         doc: doc("2.6.0", "Stops long-running scripts on all nodes and discards their writes.", "") },
@@ -171,7 +127,7 @@ impl ScriptCommand {
         let has_mode = [&b"sync"[..], b"async"].iter().any(is_mode);
         match (self, argv.len()) {
             (ScriptCommand::FlushLibraries, 4..) | (ScriptCommand::RestoreLibraries, 5..) => {
-                super::wrong_subcommand("function", argv.get(1), reply);
+                reply.error(&wrong_subcommand("function", argv.get(1)));
             }
             (ScriptCommand::FlushLibraries, 3) if !has_mode => {
                 reply.error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option");
@@ -185,26 +141,13 @@ impl ScriptCommand {
     }
 }
 
-fn debug(_: &mut Client, _: &NodeStats, argv: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    match argv.get(2).to_ascii_lowercase().as_slice() {
+fn debug(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    match call.argv.get(2).to_ascii_lowercase().as_slice() {
         b"no" => reply.ok(),
-        b"yes" | b"sync" => reply.error("ERR script debugging is not supported: use redis.log"),
-        _ => reply.error("ERR Use SCRIPT DEBUG YES/SYNC/NO"),
+        b"yes" | b"sync" => {
+            return Err("ERR script debugging is not supported: use redis.log".into());
+        }
+        _ => return Err("ERR Use SCRIPT DEBUG YES/SYNC/NO".into()),
     }
-    SessionAction::Continue
-}
-
-fn function_help(
-    _: &mut Client,
-    _: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    super::help("FUNCTION", FUNCTION, reply);
-    SessionAction::Continue
-}
-
-fn script_help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    super::help("SCRIPT", SCRIPT, reply);
-    SessionAction::Continue
+    Ok(())
 }

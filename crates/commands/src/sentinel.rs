@@ -32,14 +32,14 @@
 //! A node can fail between a client's question and its subscription. A new subscriber therefore
 //! also receives `+sdown` for the nodes that are already unavailable.
 
-use super::acl::AclCommand;
 use super::argv::Argv;
-use super::client::{Client, SessionAction};
-use super::error::{ECHOED_BYTES_MAX, clip};
-use super::pubsub::{self, PubSubCall};
+use super::command::client::{Client, SessionAction};
+use super::command::{AclCommand, PubSubCall, Run};
+use super::error::{ECHOED_BYTES_MAX, clip, wrong_arity_text};
 use super::reply::Reply;
-use super::spec::Run;
+use super::resolve::{resolve, unknown_command};
 use super::stats::{NodeStats, REDIS_VERSION};
+use super::{pubsub, session};
 use quorate_base::ids::NodeId;
 use quorate_cluster::availability::HostSet;
 use quorate_pubsub::{Subscriptions, TopicKind};
@@ -144,8 +144,8 @@ impl SentinelConnection {
         } else if is(&"sentinel") {
             view.answer(client, argv, reply);
         } else if !SHARED.iter().any(is) {
-            super::unknown_command(argv, reply);
-        } else if let Some(spec) = super::resolve(argv, reply) {
+            unknown_command(argv, reply);
+        } else if let Some(spec) = resolve(argv, reply) {
             client.last = Some(spec);
             match spec.run {
                 _ if is(&"client") && !CLIENT.contains(&spec.name) => {
@@ -171,12 +171,12 @@ impl SentinelConnection {
                     client.topics = self.topics.counts();
                 }
                 Run::Session(run) => {
-                    let then = run(client, stats, argv, reply);
+                    let then = session::run(run, client, stats, argv, reply);
                     if then == SessionAction::Close {
                         return SentinelAction::Close;
                     }
                 }
-                _ => super::unknown_command(argv, reply),
+                _ => unknown_command(argv, reply),
             }
         }
         SentinelAction::Continue
@@ -270,7 +270,7 @@ impl SentinelView {
         let subcommand = clip(argv.get(1), ECHOED_BYTES_MAX).to_ascii_lowercase();
         let subcommand = String::from_utf8_lossy(&subcommand);
         let arity = match &*subcommand {
-            "" => return super::wrong_arity("sentinel", reply),
+            "" => return reply.error(&wrong_arity_text("sentinel")),
             "masters" => 2,
             "ckquorum" | "get-master-addr-by-name" | "master" => 3,
             "replicas" | "sentinels" | "slaves" => 3,
@@ -284,7 +284,7 @@ impl SentinelView {
         let is_known = argv.get(2) == self.name.as_bytes();
         match &*subcommand {
             _ if argv.len() != arity => {
-                super::wrong_arity(&format!("sentinel|{subcommand}"), reply)
+                reply.error(&wrong_arity_text(&format!("sentinel|{subcommand}")))
             }
             "masters" => write_instances(&[self.describe_master(master, client)], reply),
             "get-master-addr-by-name" if is_known && master.is_available => {

@@ -2,16 +2,19 @@
 
 use super::argv::{Argv, ArgvBuf};
 use super::call::Call;
-use super::client::{Client, SessionAction};
+use super::command::node_query::{
+    NodeQuery, NodeReplyFormat, NodeResult, WorkerRequest, broadcast,
+};
+use super::command::{
+    ADMIN, CONNECTION, CommandGroup, CommandTable, DANGEROUS, Doc, FAST, KEYSPACE, LOADING, Merge,
+    NO_KEYS, NOSCRIPT, NodeCall, READONLY, Run, STALE, SessionCall, Spec, Split, TableScope, WRITE,
+    data, help,
+};
 use super::describe::{describe, getkeys, getkeysandflags};
 use super::error::{CommandResult, SYNTAX};
-use super::node_query::{NodeQuery, NodeReplyFormat, WorkerRequest};
+use super::iteration::pattern;
 use super::reply::Reply;
 use super::settings::SettingsChange;
-use super::spec::{
-    self, ADMIN, CONNECTION, CommandGroup, DANGEROUS, Doc, FAST, KEYSPACE, LOADING, Merge, NO_KEYS,
-    NOSCRIPT, READONLY, Run, STALE, Spec, Split, TableScope, WRITE, data,
-};
 use super::stats::NodeStats;
 use super::{codes, info};
 use quorate_store::glob;
@@ -59,7 +62,7 @@ const COMMAND: &[Spec] = &[
         doc: doc("2.8.13", "O(N), where N is the number of arguments", "Returns the key arguments of a command line.", "command [arg [arg ...]]") },
     Spec { name: "getkeysandflags", arity: -3, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(getkeysandflags),
         doc: doc("7.0.0", "O(N), where N is the number of arguments", "Returns the key arguments of a command line with their access flags.", "command [arg [arg ...]]") },
-    Spec { name: "help", arity: 2, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(command_help),
+    Spec { name: "help", arity: 2, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "O(1)", "Lists the subcommands.", "") },
     Spec { name: "info", arity: -2, flags: LOADING | STALE | CONNECTION, keys: NO_KEYS, run: Run::Session(command_info),
         doc: doc("2.8.13", "O(N), where N is the number of commands", "Returns the arity, flags and key positions of commands.", "[command-name [command-name ...]]") },
@@ -71,7 +74,7 @@ const COMMAND: &[Spec] = &[
 const CONFIG: &[Spec] = &[
     Spec { name: "get", arity: -3, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Session(config_get),
         doc: doc("2.0.0", "O(N), where N is the number of settings", "Returns settings whose names match patterns.", "parameter [parameter ...]") },
-    Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(config_help),
+    Spec { name: "help", arity: 2, flags: LOADING | STALE, keys: NO_KEYS, run: Run::Session(help),
         doc: doc("5.0.0", "O(1)", "Lists the subcommands.", "") },
     Spec { name: "overrides", arity: 2, flags: ADMIN | NOSCRIPT | LOADING | STALE, keys: NO_KEYS, run: Run::Session(config_overrides),
         doc: doc("7.0.0", "O(N), where N is the number of settings", "Lists the values stored by CONFIG SET, each with this node's configured value.", "") },
@@ -120,8 +123,8 @@ pub(super) fn flushes(argv: Argv<'_>) -> bool {
     is_flush(argv.len() - 1, argv.get(1))
 }
 
-fn info(_: &Client, _: &NodeStats, argv: Argv<'_>, _: &mut Reply<'_>) -> Option<NodeQuery> {
-    Some(NodeQuery::Collect(show_info, argv.from(1).collect::<ArgvBuf>()))
+fn info(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    Ok(Some(NodeQuery::Collect(show_info, call.argv.from(1).collect::<ArgvBuf>())))
 }
 
 fn show_info(stats: &NodeStats, sections: Argv<'_>, reply: &mut Reply<'_>) {
@@ -131,206 +134,134 @@ fn show_info(stats: &NodeStats, sections: Argv<'_>, reply: &mut Reply<'_>) {
 /// The maximum number of names or patterns in one `CONFIG GET` or `CONFIG RESET`.
 const CONFIG_PATTERNS_MAX: usize = 512;
 
-/// Returns the arguments of a subcommand of `CONFIG`, or writes an error if they exceed the limits.
-fn config_patterns<'a>(name: &str, argv: Argv<'a>, reply: &mut Reply<'_>) -> Option<Vec<&'a [u8]>> {
-    let patterns: Vec<&[u8]> = argv.from(2).collect();
+/// Returns the arguments of a subcommand of `CONFIG`, or an error if they exceed the limits.
+fn config_patterns<'a>(name: &str, argv: Argv<'a>) -> CommandResult<Vec<&'a [u8]>> {
     // Bound the work, because every pattern is matched against every setting.
-    if patterns.len() > CONFIG_PATTERNS_MAX {
-        reply.error(&format!("ERR CONFIG {name} takes at most {CONFIG_PATTERNS_MAX} patterns"));
-        return None;
+    if argv.len() > 2 + CONFIG_PATTERNS_MAX {
+        return Err(
+            format!("ERR CONFIG {name} takes at most {CONFIG_PATTERNS_MAX} patterns").into()
+        );
     }
-    if patterns.iter().any(|pattern| pattern.len() > glob::PATTERN_BYTES_MAX) {
-        reply.error(glob::LONG_PATTERN);
-        return None;
-    }
-    Some(patterns)
+    argv.from(2).map(pattern).collect()
 }
 
-fn config_get(
-    _: &mut Client,
-    stats: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    let Some(patterns) = config_patterns("GET", argv, reply) else {
-        return SessionAction::Continue;
-    };
-    let settings = stats.settings.matching(patterns.into_iter());
+fn config_get(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let patterns = config_patterns("GET", call.argv)?;
+    let settings = call.stats.settings.matching(patterns.into_iter());
     reply.map(settings.len());
     for (name, value) in settings {
         reply.bulk(name);
         reply.bulk(value.as_bytes());
     }
-    SessionAction::Continue
+    Ok(())
 }
 
-fn config_set(
-    _: &Client,
-    stats: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> Option<NodeQuery> {
-    if !argv.len().is_multiple_of(2) {
-        reply.error(&SYNTAX);
+fn config_set(call: NodeCall<'_>, reply: &mut Reply<'_>) -> NodeResult {
+    if !call.argv.len().is_multiple_of(2) {
+        return Err(SYNTAX);
+    }
+    let pairs: Vec<(&[u8], &[u8])> = (2..call.argv.len())
+        .step_by(2)
+        .map(|at| (call.argv.get(at), call.argv.get(at + 1)))
+        .collect();
+    Ok(configure(SettingsChange::set(call.stats.settings.validate(&pairs)?), reply))
+}
+
+fn config_reset(call: NodeCall<'_>, reply: &mut Reply<'_>) -> NodeResult {
+    let patterns = config_patterns("RESET", call.argv)?;
+    Ok(configure(SettingsChange::reset(&patterns)?, reply))
+}
+
+/// Returns the query that makes a change. An empty change is answered at once, so it needs no
+/// quorum.
+fn configure(change: SettingsChange, reply: &mut Reply<'_>) -> Option<NodeQuery> {
+    if change == SettingsChange::default() {
+        reply.ok();
         return None;
     }
-    let pairs: Vec<(&[u8], &[u8])> =
-        (2..argv.len()).step_by(2).map(|at| (argv.get(at), argv.get(at + 1))).collect();
-    configure(stats.settings.validate(&pairs).map(SettingsChange::set), reply)
+    Some(NodeQuery::Configure(change))
 }
 
-fn config_reset(
-    _: &Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> Option<NodeQuery> {
-    let patterns = config_patterns("RESET", argv, reply)?;
-    configure(SettingsChange::reset(&patterns), reply)
-}
-
-/// Returns the query that makes a change. An invalid or empty change is answered at once, so it
-/// needs no quorum.
-fn configure(change: CommandResult<SettingsChange>, reply: &mut Reply<'_>) -> Option<NodeQuery> {
-    match change {
-        Ok(change) if change == SettingsChange::default() => reply.ok(),
-        Ok(change) => return Some(NodeQuery::Configure(change)),
-        Err(error) => reply.error(&error),
-    }
-    None
-}
-
-fn config_overrides(
-    _: &mut Client,
-    stats: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    reply.array(stats.settings.overrides().count());
-    for row in stats.settings.overrides() {
+fn config_overrides(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    reply.array(call.stats.settings.overrides().count());
+    for row in call.stats.settings.overrides() {
         reply.array(row.len());
         row.iter().for_each(|text| reply.bulk(text.as_bytes()));
     }
-    SessionAction::Continue
+    Ok(())
 }
 
-fn config_resetstat(
-    _: &Client,
-    _: &NodeStats,
-    _: Argv<'_>,
-    _: &mut Reply<'_>,
-) -> Option<NodeQuery> {
-    Some(NodeQuery::Broadcast(WorkerRequest::ResetCounters, NodeReplyFormat::Ok))
+fn config_resetstat(_: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
+    broadcast(WorkerRequest::ResetCounters, NodeReplyFormat::Ok)
 }
 
-fn config_rewrite(
-    _: &mut Client,
-    _: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
+fn config_rewrite(_: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     // Clients send this to make their changes survive a restart, which they already do.
     reply.ok();
-    SessionAction::Continue
+    Ok(())
 }
 
-fn config_help(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    super::help("CONFIG", CONFIG, reply);
-    SessionAction::Continue
-}
-
-fn command(_: &mut Client, _: &NodeStats, _: Argv<'_>, reply: &mut Reply<'_>) -> SessionAction {
-    reply.array(spec::all().count());
-    for spec in spec::all() {
+fn command(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    reply.array(call.commands.all.len());
+    for spec in call.commands.all {
         describe(spec, spec.name, reply);
     }
-    SessionAction::Continue
+    Ok(())
 }
 
-fn command_count(
-    _: &mut Client,
-    _: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    reply.count(spec::all().count());
-    SessionAction::Continue
-}
-
-fn command_help(
-    _: &mut Client,
-    _: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    super::help("COMMAND", COMMAND, reply);
-    SessionAction::Continue
+fn command_count(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    reply.count(call.commands.all.len());
+    Ok(())
 }
 
 /// The maximum number of names in one `COMMAND INFO` or `COMMAND DOCS`. Each adds kilobytes to the
 /// reply.
 const COMMAND_NAMES_MAX: usize = 1024;
 
-fn too_many_names(reply: &mut Reply<'_>) -> SessionAction {
-    reply.error(&format!("ERR COMMAND takes at most {COMMAND_NAMES_MAX} command names"));
-    SessionAction::Continue
+fn check_name_count(argv: Argv<'_>) -> CommandResult {
+    if argv.len() > 2 + COMMAND_NAMES_MAX {
+        return Err(format!("ERR COMMAND takes at most {COMMAND_NAMES_MAX} command names").into());
+    }
+    Ok(())
 }
 
-fn command_info(
-    _: &mut Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    if argv.len() > 2 + COMMAND_NAMES_MAX {
-        return too_many_names(reply);
+fn command_info(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    check_name_count(call.argv)?;
+    if call.argv.len() == 2 {
+        return command(call, reply);
     }
-    if argv.len() == 2 {
-        reply.array(spec::all().count());
-        for spec in spec::all() {
-            describe(spec, spec.name, reply);
-        }
-        return SessionAction::Continue;
-    }
-    reply.array(argv.len() - 2);
-    for name in argv.from(2) {
-        match named(name) {
+    reply.array(call.argv.len() - 2);
+    for name in call.argv.from(2) {
+        match named(call.commands, name) {
             Some((spec, full)) => describe(spec, &full, reply),
             None => reply.nil(),
         }
     }
-    SessionAction::Continue
+    Ok(())
 }
 
 /// Looks up a name of the form `command` or `container|subcommand`. Returns the spec and its full
 /// name.
-pub(super) fn named(name: &[u8]) -> Option<(&'static Spec, String)> {
+fn named(commands: &CommandTable, name: &[u8]) -> Option<(&'static Spec, String)> {
     let mut parts = name.splitn(2, |byte| *byte == b'|');
-    let spec = spec::lookup(parts.next()?)?;
+    let spec = (commands.lookup)(parts.next()?)?;
     let Some(second) = parts.next() else { return Some((spec, spec.name.to_string())) };
     let mut subcommands = spec.subcommands().iter();
     let sub = subcommands.find(|sub| sub.name.as_bytes().eq_ignore_ascii_case(second))?;
     Some((sub, format!("{}|{}", spec.name, sub.name)))
 }
 
-fn command_docs(
-    _: &mut Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    if argv.len() > 2 + COMMAND_NAMES_MAX {
-        return too_many_names(reply);
-    }
-    let specs: Vec<(&Spec, String)> = match argv.len() {
-        2 => spec::all().map(|spec| (spec, spec.name.to_string())).collect(),
-        _ => argv.from(2).filter_map(named).collect(),
+fn command_docs(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    check_name_count(call.argv)?;
+    let specs: Vec<(&Spec, String)> = match call.argv.len() {
+        2 => call.commands.all.iter().map(|&spec| (spec, spec.name.to_string())).collect(),
+        _ => call.argv.from(2).filter_map(|name| named(call.commands, name)).collect(),
     };
     reply.map(specs.len());
     for (spec, name) in specs {
         document(spec, &name, reply);
     }
-    SessionAction::Continue
+    Ok(())
 }
 
 fn document(spec: &Spec, name: &str, reply: &mut Reply<'_>) {
@@ -390,12 +321,8 @@ impl Filter<'_> {
     }
 }
 
-fn command_list(
-    _: &mut Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
+fn command_list(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    let argv = call.argv;
     let by = |kind: &str| {
         argv.get(2).eq_ignore_ascii_case(b"filterby")
             && argv.get(3).eq_ignore_ascii_case(kind.as_bytes())
@@ -404,21 +331,14 @@ fn command_list(
         2 => Filter::All,
         5 if by("module") => Filter::Module,
         5 if by("aclcat") => Filter::Category(argv.get(4)),
-        5 if by("pattern") && argv.get(4).len() > glob::PATTERN_BYTES_MAX => {
-            reply.error(glob::LONG_PATTERN);
-            return SessionAction::Continue;
-        }
-        5 if by("pattern") => Filter::Pattern(argv.get(4)),
-        _ => {
-            reply.error(&SYNTAX);
-            return SessionAction::Continue;
-        }
+        5 if by("pattern") => Filter::Pattern(pattern(argv.get(4))?),
+        _ => return Err(SYNTAX),
     };
     let mut names = Vec::new();
-    for spec in spec::all() {
+    for spec in call.commands.all {
         let full = |sub: &Spec| format!("{}|{}", spec.name, sub.name);
         let subcommands = spec.subcommands().iter().map(|sub| (sub, full(sub)));
-        for (row, name) in std::iter::once((spec, spec.name.to_string())).chain(subcommands) {
+        for (row, name) in std::iter::once((*spec, spec.name.to_string())).chain(subcommands) {
             if filter.matches(row, &name) {
                 names.push(name);
             }
@@ -428,5 +348,5 @@ fn command_list(
     for name in names {
         reply.bulk(name.as_bytes());
     }
-    SessionAction::Continue
+    Ok(())
 }

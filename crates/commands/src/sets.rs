@@ -2,13 +2,13 @@
 
 use super::call::Call;
 use super::codes;
-use super::error::{CommandResult, MALFORMED_REPLY, NOT_AN_INTEGER, NOT_NEGATABLE, SYNTAX};
-use super::reply::Reply;
-use super::scan::{ElementScan, write_scan_reply};
-use super::spec::{
+use super::command::{
     CommandGroup, DENYOOM, Doc, FAST, KEY, KEYS, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES,
     SCANS_VALUES, Spec, Split, Steps, TWO_KEYS, WRITE, counted, data, data_with_keys, in_steps,
 };
+use super::error::{CommandResult, MALFORMED_REPLY, NOT_AN_INTEGER, NOT_NEGATABLE, SYNTAX};
+use super::iteration::{ElementScan, write_scan_reply};
+use super::reply::Reply;
 use quorate_base::ids::Millis;
 use quorate_batch::machine::Answered;
 use quorate_store::collection::SET_ENTRIES;

@@ -9,11 +9,11 @@
 use super::argv::Argv;
 use super::call::Call;
 use super::codes;
-use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX, refusal_text};
-use super::spec::{
+use super::command::{
     CommandGroup, DANGEROUS, DENYOOM, Doc, KEY, MOVABLE_KEYS, READONLY, RETURNS_VALUES,
     SCANS_VALUES, SORTS, Spec, Split, WRITE, data_with_keys,
 };
+use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX, refusal_text};
 use quorate_base::ids::TableIndex;
 use quorate_batch::Args;
 use quorate_batch::refusal::Refusal;

@@ -8,15 +8,15 @@ mod steps;
 pub(super) use steps::OPERATIONS;
 
 use super::call::Call;
-use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, wrong_arity_text};
-use super::lists::estimate_element_bytes;
-use super::reply::Reply;
-use super::scan::{ElementScan, write_scan_reply};
-use super::spec::{
+use super::command::{
     CommandGroup, DENYOOM, Doc, FAST, KEY, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES,
     SCANS_VALUES, Spec, Split, TWO_KEYS, WRITE, counted, counted_after_destination, data,
     data_with_keys, in_steps,
 };
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, wrong_arity_text};
+use super::iteration::{ElementScan, write_scan_reply};
+use super::lists::estimate_element_bytes;
+use super::reply::Reply;
 use super::{codes, double};
 use combination::{zdiff, zdiffstore, zinter, zintercard, zinterstore, zunion, zunionstore};
 use quorate_batch::Args;

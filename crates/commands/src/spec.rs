@@ -1,32 +1,24 @@
-//! The command table, with one [`Spec`] per command.
+//! The command table, with one [`Spec`] per command, and the state machine that dispatches on it.
 //!
-//! A spec holds the command's arity, key positions, flags and handler, its strategy for keys in
-//! several partitions, and its `COMMAND DOCS` entry. Each command group defines its specs in the
-//! module that holds its handlers. This module joins the groups and looks up specs by name or by
-//! opcode.
+//! Each command group defines its specs in the module that holds its handlers. This module joins
+//! the groups and looks up specs by name or by opcode. A script's [`effects`] are operations that
+//! run other operations, so they are part of this module.
 //!
 //! Both indexes are built at compile time, so a duplicate name or opcode is a compile error.
 
-use super::acl::{self, AclCommand};
+pub mod effects;
+mod machine;
+
+pub use super::command::*;
+pub use machine::Redis;
+
 use super::argv::Argv;
-use super::call::DataFn;
-use super::client::{Client, SessionAction};
-use super::node_query::NodeQuery;
-use super::pubsub::{self, PubSubCall};
-use super::reply::Reply;
-use super::scripts::{self, Callee, ScriptCommand};
-use super::stats::NodeStats;
 use super::{
-    admin, bits, blocking, catalog, cluster, codes, connection, dump, effects, eventual, fence,
-    geo, hashes, hyperloglog, keys, latency, lcs, lists, migrate, object, persistence, rename,
-    scan, server, sets, sort, sorted_sets, streams, strings, transaction, waits,
+    acl, admin, bits, blocking, catalog, cluster, connection, diagnostics, dump, eventual, fence,
+    geo, hashes, hyperloglog, iteration, keys, lcs, lists, migrate, object, persistence, pubsub,
+    rename, scripts, server, sets, sort, sorted_sets, streams, strings, waits, watch,
 };
-use quorate_base::ids::TableIndex;
-use quorate_batch::machine::{Answered, Scope};
-use quorate_batch::{Args, OpCode};
-use quorate_store::number::parse_int;
-use quorate_store::tables::Access;
-use std::ops::Range;
+use quorate_batch::OpCode;
 
 /// The specs of all client commands, one slice per module. If two names collide in the name index,
 /// the later one needs a second probe, so add rare commands at the end.
@@ -35,9 +27,9 @@ const GROUPS: [&[Spec]; 30] = [
     server::COMMANDS,
     admin::COMMANDS,
     cluster::COMMANDS,
-    latency::COMMANDS,
+    diagnostics::COMMANDS,
     keys::COMMANDS,
-    scan::COMMANDS,
+    iteration::COMMANDS,
     rename::COMMANDS,
     object::COMMANDS,
     dump::COMMANDS,
@@ -55,7 +47,7 @@ const GROUPS: [&[Spec]; 30] = [
     streams::COMMANDS,
     hyperloglog::COMMANDS,
     geo::COMMANDS,
-    transaction::COMMANDS,
+    watch::COMMANDS,
     blocking::COMMANDS,
     pubsub::COMMANDS,
     scripts::COMMANDS,
@@ -72,666 +64,6 @@ const OPERATIONS: [&[Spec]; 6] = [
     eventual::OPERATIONS,
     sorted_sets::OPERATIONS,
 ];
-
-/// The specification of one command: an entry of the command table.
-#[derive(Debug)]
-pub struct Spec {
-    /// The name in lower case. A subcommand's name does not include its container's name.
-    pub name: &'static str,
-    /// The number of arguments, including the command name. A negative value `-n` means at least
-    /// `n`.
-    pub arity: i16,
-    /// The command's flag bits, such as [`WRITE`].
-    pub flags: Flags,
-    /// The positions of the key arguments.
-    pub keys: Keys,
-    /// The handler, and where it runs.
-    pub run: Run,
-    /// The user-facing documentation.
-    pub doc: Doc,
-}
-
-/// A command's entry in `COMMAND DOCS`.
-#[derive(Clone, Copy, Debug)]
-pub struct Doc {
-    /// The group in the command reference.
-    pub group: CommandGroup,
-    /// The Redis version that introduced the command.
-    pub since: &'static str,
-    /// The time complexity.
-    pub complexity: &'static str,
-    /// A one-sentence description.
-    pub summary: &'static str,
-    /// The syntax of the arguments after the command name.
-    pub syntax: &'static str,
-}
-
-/// A set of command flags. The constants of this module define the bits.
-pub type Flags = u32;
-
-/// The command may modify data.
-pub const WRITE: Flags = 1 << 0;
-/// The command only reads data.
-pub const READONLY: Flags = 1 << 1;
-/// The command may allocate memory, so it is rejected when memory is full.
-pub const DENYOOM: Flags = 1 << 2;
-/// The command is administrative.
-pub const ADMIN: Flags = 1 << 3;
-/// The command is not allowed in scripts.
-pub const NOSCRIPT: Flags = 1 << 4;
-/// The command is allowed before the node is ready, unless it accesses data. Other commands receive
-/// a `-LOADING` error.
-pub const LOADING: Flags = 1 << 5;
-/// Redis allows the command on a replica with stale data. Quorate only reports this flag in
-/// `COMMAND`.
-pub(crate) const STALE: Flags = 1 << 6;
-/// The command takes constant or logarithmic time. This selects the ACL category `@fast` and the
-/// latency event `fast-command`.
-pub const FAST: Flags = 1 << 7;
-/// The command is allowed before authentication.
-pub const NO_AUTH: Flags = 1 << 8;
-/// Redis allows the command while a script has exceeded its time limit. Quorate only reports this
-/// flag in `COMMAND`.
-pub(crate) const ALLOW_BUSY: Flags = 1 << 9;
-/// The command is not allowed in a `MULTI` transaction.
-pub const NO_MULTI: Flags = 1 << 10;
-/// Adds a command without [`ADMIN`] to the ACL category `@dangerous`. Hidden from `COMMAND`.
-pub(crate) const DANGEROUS: Flags = 1 << 11;
-/// Adds a command outside the generic group to the ACL category `@keyspace`. Hidden from `COMMAND`.
-pub(crate) const KEYSPACE: Flags = 1 << 12;
-/// Adds a command outside the connection group to the ACL category `@connection`. Hidden from
-/// `COMMAND`.
-pub(crate) const CONNECTION: Flags = 1 << 13;
-
-/// Adds a command without [`ADMIN`] to the ACL categories `@admin` and `@dangerous`. Hidden from
-/// `COMMAND`.
-pub(crate) const ADMINISTRATION: Flags = 1 << 14;
-/// Adds a command to the ACL category `@scripting`. Hidden from `COMMAND`.
-pub(crate) const SCRIPTING: Flags = 1 << 15;
-/// Puts a command in the ACL categories `@list`, `@set` and `@sortedset` instead of `@keyspace`.
-/// Hidden from `COMMAND`.
-pub(crate) const SORTS: Flags = 1 << 16;
-/// The key positions depend on the other arguments, as with `numkeys` in `LMPOP`. `COMMAND` reports
-/// this as `movablekeys`.
-pub(crate) const MOVABLE_KEYS: Flags = 1 << 17;
-/// The command is excluded from the slow log.
-pub(crate) const SKIP_SLOWLOG: Flags = 1 << 18;
-
-/// The reply may be as large as the values of the command's keys. Hidden from `COMMAND`.
-pub(crate) const RETURNS_VALUES: Flags = 1 << 19;
-/// The command may grow a value by more than the size of its arguments, as `SETRANGE` does, so its
-/// growth is estimated before it runs. Hidden from `COMMAND`.
-pub(crate) const GROWS_VALUES: Flags = 1 << 20;
-
-/// The command may scan the whole values of its keys, even if its reply is short. Their size counts
-/// towards a transaction's cost limit. Hidden from `COMMAND`.
-pub(crate) const SCANS_VALUES: Flags = 1 << 21;
-
-/// The command may block until data arrives.
-pub const BLOCKING: Flags = 1 << 22;
-/// The command belongs to pub/sub.
-pub(crate) const PUBSUB: Flags = 1 << 23;
-/// `COMMAND` reports `skip_monitor`, which Redis sets on commands that it sends to `MONITOR`
-/// clients before they run.
-pub(crate) const SKIP_MONITOR: Flags = 1 << 24;
-/// The command may be called without keys.
-pub(crate) const NO_MANDATORY_KEYS: Flags = 1 << 25;
-/// The command needs memory in another table, although Redis does not flag it as `DENYOOM`.
-pub(crate) const MOVES_VALUE: Flags = 1 << 29;
-
-/// The command depends on the block size of streams: see
-/// [`with_block_size`](crate::with_block_size). Hidden from `COMMAND`.
-pub const STREAM_BLOCKS: Flags = 1 << 30;
-
-/// The flags that `COMMAND` reports, in reply order.
-const FLAG_NAMES: [(Flags, &str); 17] = [
-    (WRITE, "write"),
-    (READONLY, "readonly"),
-    (DENYOOM, "denyoom"),
-    (ADMIN, "admin"),
-    (PUBSUB, "pubsub"),
-    (NOSCRIPT, "noscript"),
-    (BLOCKING, "blocking"),
-    (LOADING, "loading"),
-    (STALE, "stale"),
-    (SKIP_MONITOR, "skip_monitor"),
-    (SKIP_SLOWLOG, "skip_slowlog"),
-    (FAST, "fast"),
-    (NO_AUTH, "no_auth"),
-    (NO_MANDATORY_KEYS, "no_mandatory_keys"),
-    (ALLOW_BUSY, "allow_busy"),
-    (NO_MULTI, "no_multi"),
-    (MOVABLE_KEYS, "movablekeys"),
-];
-
-/// A group of commands in the command reference.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CommandGroup {
-    /// Keys of any type.
-    Generic,
-    /// Strings.
-    String,
-    /// Strings as arrays of bits.
-    Bitmap,
-    /// Hashes.
-    Hash,
-    /// Lists.
-    List,
-    /// Sets.
-    Set,
-    /// Sorted sets.
-    SortedSet,
-    /// Streams.
-    Stream,
-    /// HyperLogLogs, which are strings.
-    HyperLogLog,
-    /// Geospatial indexes, which are stored as sorted sets.
-    Geo,
-    /// Connection management.
-    Connection,
-    /// Server management.
-    Server,
-    /// `MULTI` and related commands.
-    Transactions,
-    /// Cluster management.
-    Cluster,
-    /// Publish and subscribe.
-    PubSub,
-    /// Scripts and functions.
-    Scripting,
-}
-
-impl CommandGroup {
-    /// Returns whether the group's commands operate on hashes, lists, sets, sorted sets, streams or
-    /// geospatial indexes.
-    #[inline]
-    pub(crate) fn is_collection(self) -> bool {
-        use CommandGroup::{Geo, Hash, List, Set, SortedSet, Stream};
-        matches!(self, Hash | List | Set | SortedSet | Stream | Geo)
-    }
-
-    /// Returns the group's name in `COMMAND DOCS`.
-    pub fn name(self) -> &'static str {
-        match self {
-            CommandGroup::Generic => "generic",
-            CommandGroup::String => "string",
-            CommandGroup::Bitmap => "bitmap",
-            CommandGroup::Hash => "hash",
-            CommandGroup::List => "list",
-            CommandGroup::Set => "set",
-            CommandGroup::SortedSet => "sorted-set",
-            CommandGroup::Stream => "stream",
-            CommandGroup::HyperLogLog => "hyperloglog",
-            CommandGroup::Geo => "geo",
-            CommandGroup::Connection => "connection",
-            CommandGroup::Server => "server",
-            CommandGroup::Transactions => "transactions",
-            CommandGroup::Cluster => "cluster",
-            CommandGroup::PubSub => "pubsub",
-            CommandGroup::Scripting => "scripting",
-        }
-    }
-}
-
-/// The positions of a command's keys, in Redis's convention: the command name is at position 0, and
-/// a negative `last` counts from the end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keys {
-    /// The position of the first key, or 0 if there are no keys.
-    pub first: i16,
-    /// The position of the last key.
-    pub last: i16,
-    /// The distance between consecutive keys.
-    pub step: i16,
-}
-
-/// No keys.
-pub(crate) const NO_KEYS: Keys = Keys { first: 0, last: 0, step: 0 };
-/// One key, the first argument.
-pub const KEY: Keys = Keys { first: 1, last: 1, step: 1 };
-/// Two keys, the first two arguments.
-pub(crate) const TWO_KEYS: Keys = Keys { first: 1, last: 2, step: 1 };
-/// Every argument is a key.
-pub(crate) const KEYS: Keys = Keys { first: 1, last: -1, step: 1 };
-/// Alternating keys and values, starting with a key.
-pub(crate) const PAIRS: Keys = Keys { first: 1, last: -1, step: 2 };
-
-impl Keys {
-    /// Returns the key positions in a request of `len` arguments, including the command name.
-    #[inline]
-    pub fn positions(self, len: usize) -> impl Iterator<Item = usize> {
-        let last = match self.last {
-            last if last < 0 => len as i64 + i64::from(last),
-            last => i64::from(last).min(len as i64 - 1),
-        };
-        let first = i64::from(self.first);
-        let end = if first == 0 { 0 } else { last + 1 };
-        (first..end.max(first)).step_by(self.step.max(1) as usize).map(|at| at as usize)
-    }
-
-    /// Returns the number of keys in a request of `len` arguments, including the command name.
-    #[inline]
-    pub fn count(self, len: usize) -> usize {
-        match self {
-            KEY => usize::from(len > 1),
-            keys => keys.positions(len).count(),
-        }
-    }
-}
-
-/// Returns the indexes of the keys that follow the `numkeys` argument at index `at`. The range is
-/// empty if `numkeys` is not a valid count or exceeds the number of remaining arguments.
-///
-/// The spec of such a command has [`MOVABLE_KEYS`] and [`NO_KEYS`], and lists its keys through a
-/// [`VisitKeysFn`].
-pub(super) fn counted_keys(args: Args<'_>, at: usize) -> Range<usize> {
-    let number = if at < args.len() { parse_int(args.get(at)) } else { None };
-    let number = number.and_then(|number| usize::try_from(number).ok());
-    match number.filter(|&number| number < args.len() - at) {
-        Some(number) => at + 1..at + 1 + number,
-        None => 0..0,
-    }
-}
-
-/// A handler that runs in the session.
-pub type SessionFn = fn(&mut Client, &NodeStats, Argv<'_>, &mut Reply<'_>) -> SessionAction;
-
-/// A handler that runs in the session and returns a node-wide query, or `None` if it has already
-/// written the reply.
-pub type NodeFn = fn(&Client, &NodeStats, Argv<'_>, &mut Reply<'_>) -> Option<NodeQuery>;
-
-/// A command's handler, and where it runs.
-#[derive(Debug)]
-pub enum Run {
-    /// Runs in the partitions that hold the command's keys.
-    Data(Data),
-    /// Runs in the session, without access to data.
-    Session(SessionFn),
-    /// Runs in the session and changes the state of its transaction.
-    Control(Control),
-    /// Runs in the session, which queries all worker threads of the node.
-    Node(NodeFn),
-    /// Runs in the session, using the subscription table of its worker thread.
-    PubSub(PubSubCall),
-    /// Runs in the session, which looks up scripts and dispatches them.
-    Script(ScriptCommand),
-    /// Runs in the session, using the cluster's ACL users.
-    Acl(AclCommand),
-    /// A container such as `CONFIG`, whose first argument names a subcommand.
-    Container {
-        /// The specs of the subcommands.
-        subcommands: &'static [Spec],
-        /// The handler for a call without a subcommand, if the container allows that.
-        bare: Option<SessionFn>,
-    },
-}
-
-/// A command that controls the connection's transaction.
-#[derive(Clone, Copy, Debug)]
-pub enum Control {
-    /// Starts queuing commands.
-    Multi,
-    /// Executes the queued commands.
-    Exec,
-    /// Discards the queued commands.
-    Discard,
-    /// Makes the next transaction conditional on keys. The operation reads their versions.
-    Watch(Data),
-    /// Stops watching all keys. The operation releases the watches in their partitions.
-    Unwatch(Data),
-}
-
-/// The execution details of a command that accesses data.
-#[derive(Clone, Copy, Debug)]
-pub struct Data {
-    /// The opcode in batches and logs. An opcode must never change or be reused.
-    pub code: OpCode,
-    /// The handler that runs the command within one partition.
-    pub run: DataFn,
-    /// The strategy for keys in several partitions.
-    pub split: Split,
-    /// A function that lists the command's keys, if the spec's key positions cannot describe them
-    /// all.
-    pub visit_keys: Option<VisitKeysFn>,
-    /// A two-step form of a [`Split::Gather`] command that avoids transferring whole values. It is
-    /// used only if the keys are in several partitions.
-    pub steps: Option<&'static Steps>,
-}
-
-/// The two-step form of a cross-partition command that needs only a small part of each value.
-///
-/// The first step locks the keys and runs a read query on each. The second step decides from the
-/// results which operations each partition runs. For example, `LMOVE` reads one element, then pops
-/// it from the source and pushes it to the destination.
-#[derive(Debug)]
-pub struct Steps {
-    /// Emits the queries, each a key and a read-only operation. If it emits none, as for invalid
-    /// arguments or a large `COUNT`, the coordinator runs the command on whole values instead.
-    pub query: QueryFn,
-    /// Writes the reply from the query results, and emits the follow-up operations. The results may
-    /// include errors, which this function must handle.
-    pub conclude: ConcludeFn,
-}
-
-/// A function that emits a command's queries, each as a key, an opcode and arguments.
-pub type QueryFn = fn(Args<'_>, &mut EmitQuery<'_>);
-
-/// The callback that receives each query: its key, operation and arguments.
-pub type EmitQuery<'a> = dyn FnMut(&[u8], OpCode, &[&[u8]]) + 'a;
-
-/// A function that takes a command's arguments and its query results, ordered by partition, and
-/// writes the reply. It emits each follow-up operation with the index of the query whose key the
-/// operation targets.
-pub type ConcludeFn = fn(Args<'_>, &[Answered<'_>], &mut Reply<'_>, &mut EmitFollowUp<'_>);
-
-/// The callback that receives each follow-up: the index of its query, its operation and arguments.
-pub type EmitFollowUp<'a> = dyn FnMut(usize, OpCode, &[&[u8]]) + 'a;
-
-/// A function that visits every key of an operation, with the key's table. The first parameter is
-/// the selected table.
-pub type VisitKeysFn = fn(TableIndex, Args<'_>, &mut dyn FnMut(TableIndex, &[u8]));
-
-/// The strategy for running a command that may involve several partitions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Split {
-    /// The command has one key, so it is never split.
-    Single,
-    /// Like [`Split::Single`], but planning must check the quorum that the command requests.
-    Quorum,
-    /// The command becomes one operation per key, with the arguments up to the next key. The
-    /// replies are merged.
-    PerKey(Merge),
-    /// The result depends on all keys together. The keys are locked and read in their partitions,
-    /// and the command is evaluated on the coordinator.
-    Gather,
-    /// The keys follow the `STREAMS` keyword, and each has a matching ID after the key list. The
-    /// command becomes one operation per key, and the replies are concatenated. If one operation
-    /// fails, none writes.
-    Streams,
-    /// The command scans the partitions in order, from the slot encoded in its cursor.
-    Scan,
-    /// The command has no keys and no cursor, like `KEYS` and `RANDOMKEY`. It visits the partitions
-    /// in turn, in steps of bounded work.
-    Iterate,
-    /// The command has no keys and goes to the partition that owns the slot in `argv[2]`.
-    Slot,
-    /// The command has no keys and goes to the partition numbered in `argv[2]`. It is not ordered
-    /// with respect to operations on that partition's keys.
-    Partition,
-    /// The command has no keys and goes to every partition of a set of tables.
-    AllPartitions {
-        /// The set of tables.
-        over: TableScope,
-        /// The rule for merging the replies.
-        merge: Merge,
-        /// Whether the partitions are locked and run the command atomically. Otherwise each runs it
-        /// independently.
-        locked: bool,
-    },
-}
-
-/// The tables whose partitions receive a keyless command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TableScope {
-    /// The connection's selected table.
-    Table,
-    /// All tables.
-    AllTables,
-    /// All tables except those listed after the command's `SKIP` argument.
-    AllButSkipped,
-    /// The two tables named in the arguments, as in `SWAPDB`.
-    Two,
-}
-
-/// The rule for merging the replies of a split command into one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Merge {
-    /// Concatenates one-element arrays in key order, as for `MGET`.
-    Array,
-    /// Adds up integer replies.
-    Sum,
-    /// Returns the first reply. Used when there is only one, or all are identical, like the `OK`s
-    /// of `MSET`.
-    Status,
-    /// Returns the last reply. Used when the earlier operations are only guards, as in a blocked
-    /// client's pop.
-    Last,
-    /// Concatenates replies that are nil or hold one stream, as an array or a map. Returns nil if
-    /// all are nil.
-    Streams,
-}
-
-/// Returns the [`Run`] of a command that accesses data.
-pub(super) const fn data(code: OpCode, run: DataFn, split: Split) -> Run {
-    Run::Data(Data { code, run, split, visit_keys: None, steps: None })
-}
-
-/// Like [`data`], for a command whose key positions do not describe all its keys.
-pub(super) const fn data_with_keys(
-    code: OpCode,
-    run: DataFn,
-    split: Split,
-    reach: VisitKeysFn,
-) -> Run {
-    Run::Data(Data { code, run, split, visit_keys: Some(reach), steps: None })
-}
-
-/// Adds [`Steps`] to a command, for use when its keys are in several partitions.
-pub(super) const fn in_steps(run: Run, steps: &'static Steps) -> Run {
-    match run {
-        Run::Data(data) => Run::Data(Data { steps: Some(steps), ..data }),
-        other => other,
-    }
-}
-
-/// Visits the keys that follow the `numkeys` argument at the zero-based index `AT`. Visits none if
-/// `numkeys` is invalid.
-pub(super) fn counted<const AT: usize>(
-    table: TableIndex,
-    args: Args<'_>,
-    visit: &mut dyn FnMut(TableIndex, &[u8]),
-) {
-    counted_keys(args, AT).for_each(|at| visit(table, args.get(at)));
-}
-
-/// Like [`counted`], for a command whose first argument is a destination key.
-pub(super) fn counted_after_destination(
-    table: TableIndex,
-    args: Args<'_>,
-    visit: &mut dyn FnMut(TableIndex, &[u8]),
-) {
-    visit(table, args.get(0));
-    counted::<1>(table, args, visit);
-}
-
-impl Spec {
-    /// Returns whether the arity allows `len` arguments, including the command name.
-    #[inline]
-    pub fn accepts_arity(&self, len: usize) -> bool {
-        let arity = usize::from(self.arity.unsigned_abs());
-        if self.arity < 0 { len >= arity } else { len == arity }
-    }
-
-    /// Returns false if the command takes key-value pairs and a request of `len` arguments has an
-    /// incomplete pair. Redis checks this only at execution, so `MULTI` queues an `MSET` with a
-    /// missing value.
-    #[inline]
-    pub(crate) fn has_complete_pairs(&self, len: usize) -> bool {
-        self.keys.step <= 1 || (len - 1).is_multiple_of(self.keys.step as usize)
-    }
-
-    /// Returns `Access::Write` if the command has the `WRITE` flag, and `Access::Read` otherwise.
-    #[inline]
-    pub fn access(&self) -> Access {
-        if self.flags & WRITE != 0 { Access::Write } else { Access::Read }
-    }
-
-    /// Returns how much of a partition the command accesses: only its keys, the whole partition
-    /// under a lock (`FLUSHDB`), or the whole partition as an unlocked read (`DBSIZE`, `SCAN`).
-    #[inline]
-    pub fn scope(&self) -> Scope {
-        match &self.run {
-            Run::Data(Data { split: Split::AllPartitions { locked: true, .. }, .. }) => {
-                Scope::Partition
-            }
-            Run::Data(Data {
-                split:
-                    Split::AllPartitions { locked: false, .. }
-                    | Split::Scan
-                    | Split::Iterate
-                    | Split::Slot,
-                ..
-            }) => Scope::PartitionRead,
-            // A leader applies commits before its followers do, so replicas are comparable only
-            // while no transaction is open.
-            Run::Data(Data { split: Split::Partition, .. }) if self.name == "verify" => {
-                Scope::PartitionRead
-            }
-            _ => Scope::Keys,
-        }
-    }
-
-    /// Returns the execution details of a data command or of `WATCH`, and `None` for any other
-    /// command.
-    #[inline]
-    pub const fn data(&self) -> Option<Data> {
-        match self.run {
-            Run::Data(data) | Run::Control(Control::Watch(data)) => Some(data),
-            _ => None,
-        }
-    }
-
-    /// Returns the operation that the command sends to partitions, if any. Unlike [`Spec::data`],
-    /// this includes `UNWATCH`.
-    pub const fn operation(&self) -> Option<Data> {
-        match self.run {
-            Run::Control(Control::Unwatch(data)) => Some(data),
-            _ => self.data(),
-        }
-    }
-
-    /// Returns the opcode of the read-only variant of `GEORADIUS` or `GEORADIUSBYMEMBER`, and
-    /// `None` for other commands. A call without a destination key uses that variant, so that it
-    /// need not be logged.
-    pub(crate) fn read_only_code(&self) -> Option<OpCode> {
-        match self.data()?.code {
-            codes::GEORADIUS => Some(codes::GEORADIUS_RO),
-            codes::GEORADIUSBYMEMBER => Some(codes::GEORADIUSBYMEMBER_RO),
-            _ => None,
-        }
-    }
-
-    /// Returns the subcommands, which are empty unless the command is a container.
-    pub fn subcommands(&self) -> &'static [Spec] {
-        match self.run {
-            Run::Container { subcommands, .. } => subcommands,
-            _ => &[],
-        }
-    }
-
-    /// Returns the handler if the command runs entirely in the session.
-    #[inline]
-    pub fn session(&self) -> Option<SessionFn> {
-        match self.run {
-            Run::Session(run) => Some(run),
-            Run::Container { bare, .. } => bare,
-            Run::Data(_)
-            | Run::Control(_)
-            | Run::Node(_)
-            | Run::PubSub(_)
-            | Run::Script(_)
-            | Run::Acl(_) => None,
-        }
-    }
-
-    /// Returns whether the command is `QUIT` or `RESET`. Both end the connection's current state,
-    /// so `MULTI` does not queue them.
-    pub fn is_quit_or_reset(&self) -> bool {
-        self.doc.group == CommandGroup::Connection && matches!(self.name, "quit" | "reset")
-    }
-
-    /// Returns whether this is a subcommand of `CLIENT`. Such a command does not use up a pending
-    /// `CLIENT CACHING`.
-    pub fn is_client_subcommand(&self) -> bool {
-        lookup(b"client")
-            .is_some_and(|client| client.subcommands().iter().any(|sub| std::ptr::eq(sub, self)))
-    }
-
-    /// Returns how the first argument identifies the script, if the command calls one.
-    #[inline]
-    pub fn callee(&self) -> Option<Callee> {
-        match self.run {
-            Run::Script(ScriptCommand::Call(callee)) => Some(callee),
-            _ => None,
-        }
-    }
-
-    /// Returns whether the command writes, or calls a script that may write. As in Redis,
-    /// publishing a message and `PFCOUNT` count as writes. `CLIENT PAUSE WRITE` holds these
-    /// commands, and read-only scripts reject them.
-    pub fn may_write(&self) -> bool {
-        self.flags & WRITE != 0
-            || self.callee().is_some() && self.flags & READONLY == 0
-            || matches!(self.name, "publish" | "spublish" | "pfcount")
-    }
-
-    /// Returns whether the command is `MULTI`.
-    pub fn begins_transaction(&self) -> bool {
-        matches!(self.run, Run::Control(Control::Multi))
-    }
-
-    /// Returns whether the command is `EXEC`.
-    pub fn is_exec(&self) -> bool {
-        matches!(self.run, Run::Control(Control::Exec))
-    }
-
-    /// Returns whether the command is `UNWATCH`, which has no effect inside a transaction.
-    pub fn is_unwatch(&self) -> bool {
-        matches!(self.run, Run::Control(Control::Unwatch(_)))
-    }
-
-    /// Returns the flag names that `COMMAND` reports.
-    pub(crate) fn flag_names(&self) -> impl Iterator<Item = &'static str> {
-        let flags = self.flags;
-        FLAG_NAMES.iter().filter(move |(flag, _)| flags & flag != 0).map(|(_, name)| *name)
-    }
-
-    /// Returns the ACL categories that `COMMAND` reports.
-    pub fn categories(&self) -> impl Iterator<Item = &'static str> {
-        let has = |flag| self.flags & flag != 0;
-        // A container without its own handler is only in `@fast` or `@slow`.
-        let works = !matches!(self.run, Run::Container { bare: None, .. });
-        let group = |group| works && self.doc.group == group;
-        let keyspace = group(CommandGroup::Generic) && !has(SORTS) || has(KEYSPACE);
-        // Permission to read or write keys must not grant permission to back up or inspect the
-        // cluster.
-        let of_keys = !group(CommandGroup::Cluster);
-        let all = [
-            (keyspace, "@keyspace"),
-            (has(READONLY) && !has(SCRIPTING) && of_keys, "@read"),
-            (has(WRITE) && of_keys, "@write"),
-            (has(SORTS) || group(CommandGroup::Set), "@set"),
-            (has(SORTS) || group(CommandGroup::SortedSet), "@sortedset"),
-            (has(SORTS) || group(CommandGroup::List), "@list"),
-            (group(CommandGroup::Hash), "@hash"),
-            (group(CommandGroup::String), "@string"),
-            (group(CommandGroup::Bitmap), "@bitmap"),
-            (group(CommandGroup::HyperLogLog), "@hyperloglog"),
-            (group(CommandGroup::Geo), "@geo"),
-            (group(CommandGroup::Stream), "@stream"),
-            (has(PUBSUB), "@pubsub"),
-            (has(ADMIN) || has(ADMINISTRATION), "@admin"),
-            (has(FAST), "@fast"),
-            (!has(FAST), "@slow"),
-            (has(ADMIN) || has(ADMINISTRATION) || has(DANGEROUS), "@dangerous"),
-            (group(CommandGroup::Connection) || has(CONNECTION), "@connection"),
-            (group(CommandGroup::Transactions), "@transaction"),
-            (has(SCRIPTING), "@scripting"),
-            (has(BLOCKING), "@blocking"),
-        ];
-        all.into_iter().filter(|(within, _)| *within).map(|(_, name)| name)
-    }
-}
 
 /// Returns all top-level commands, group by group.
 pub fn all() -> impl Iterator<Item = &'static Spec> {
@@ -778,6 +110,19 @@ pub fn full_name(spec: &Spec) -> String {
     }
 }
 
+/// Returns whether this is a subcommand of `CLIENT`. Such a command does not use up a pending
+/// `CLIENT CACHING`.
+pub fn is_client_subcommand(spec: &Spec) -> bool {
+    lookup(b"client")
+        .is_some_and(|client| client.subcommands().iter().any(|sub| std::ptr::eq(sub, spec)))
+}
+
+/// Returns whether a request of `len` arguments for the command `name` begins with a key.
+pub fn begins_with_key(name: &[u8], len: usize) -> bool {
+    lookup(name)
+        .is_some_and(|spec| spec.data().is_some() && spec.keys.positions(len).next() == Some(1))
+}
+
 const ROWS_LEN: usize = {
     let (mut group, mut len) = (0, 0);
     while group < GROUPS.len() {
@@ -786,6 +131,8 @@ const ROWS_LEN: usize = {
     }
     len
 };
+
+pub(crate) static TABLE: CommandTable = CommandTable { all: &ROWS, lookup, find, full_name };
 
 static ROWS: [&Spec; ROWS_LEN] = ROWS_CONST;
 
@@ -861,7 +208,7 @@ const BY_CODE_CONST: [Option<&Spec>; CODES] = {
 };
 
 /// Looks up the spec of an opcode at compile time.
-pub(super) const fn spec_of(code: usize) -> Option<&'static Spec> {
+const fn spec_of(code: usize) -> Option<&'static Spec> {
     BY_CODE_CONST[code]
 }
 
@@ -872,20 +219,6 @@ const fn index_code(index: &mut [Option<&'static Spec>; CODES], spec: &'static S
         assert!(index[code].is_none(), "duplicate command code");
         index[code] = Some(spec);
     }
-}
-
-pub(super) const fn same(a: &[u8], b: &[u8]) -> bool {
-    if a.len() != b.len() {
-        return false;
-    }
-    let mut at = 0;
-    while at < a.len() {
-        if a[at] != b[at] {
-            return false;
-        }
-        at += 1;
-    }
-    true
 }
 
 /// Returns the first slot to probe for a name.

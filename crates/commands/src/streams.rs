@@ -14,12 +14,12 @@ mod references;
 use super::argv::{Argv, ArgvBuf};
 use super::call::Call;
 use super::codes;
-use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, clip, wrong_arity_text};
-use super::reply::Reply;
-use super::spec::{
+use super::command::{
     BLOCKING, CommandGroup, DENYOOM, Doc, FAST, KEY, Keys, LOADING, MOVABLE_KEYS, NO_KEYS,
     READONLY, RETURNS_VALUES, Run, STALE, STREAM_BLOCKS, Spec, Split, WRITE, data, data_with_keys,
 };
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, clip, wrong_arity_text};
+use super::reply::Reply;
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
 use quorate_store::number::parse_int;

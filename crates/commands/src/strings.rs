@@ -5,12 +5,12 @@ pub(super) mod msetex;
 
 use super::call::{Call, VALUE_BYTES_MAX};
 use super::codes;
-use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
-use super::float::{Float, is_infinite};
-use super::spec::{
+use super::command::{
     CommandGroup, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, KEYS, MOVABLE_KEYS, Merge, NO_KEYS, PAIRS,
     READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, WRITE, data, data_with_keys, in_steps,
 };
+use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
+use super::float::{Float, is_infinite};
 use compare::Comparison;
 use quorate_base::ids::Millis;
 use quorate_batch::Args;

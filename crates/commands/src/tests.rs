@@ -77,7 +77,8 @@ impl Cluster {
                 route.push_str("refused");
             }
             Plan::Session(run) => {
-                let then = run(&mut self.client, &self.stats, argv, &mut reply);
+                let then =
+                    super::session::run(run, &mut self.client, &self.stats, argv, &mut reply);
                 route.push_str("session");
                 if then != SessionAction::Continue {
                     write!(route, ", then {then:?}").unwrap();
@@ -95,7 +96,7 @@ impl Cluster {
             Plan::PubSub(call) => route.push_str(&format!("messages, {call:?}")),
             Plan::Node(run) => {
                 route.push_str("node");
-                match run(&self.client, &self.stats, argv, &mut reply) {
+                match super::session::query(run, &self.client, &self.stats, argv, &mut reply) {
                     Some(NodeQuery::Broadcast(request, show)) => {
                         let actual = match request {
                             WorkerRequest::Clients => {
@@ -103,7 +104,7 @@ impl Cluster {
                             }
                             _ => WorkerResponse::Done,
                         };
-                        show.reply(vec![actual], self.now, 128, &mut reply);
+                        show.reply(vec![actual], self.now, 128, spec::full_name, &mut reply);
                     }
                     Some(NodeQuery::Collect(show, argv)) => {
                         show(&self.stats, argv.argv(), &mut reply)

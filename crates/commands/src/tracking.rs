@@ -1,12 +1,10 @@
-//! `CLIENT TRACKING` and related commands, which configure invalidation messages for client-side
-//! caching.
+//! The options of `CLIENT TRACKING`, and the keys whose changes invalidate a client-side cache.
 
 use super::argv::Argv;
-use super::client::{Client, SessionAction};
+use super::command::client::Client;
+use super::command::{READONLY, Spec, WRITE};
 use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
-use super::reply::Reply;
-use super::stats::NodeStats;
-use super::{Redis, spec};
+use super::spec::{self, Redis};
 use quorate_base::ids::PartitionId;
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, OpCode, OpHead};
@@ -111,85 +109,10 @@ fn check_prefixes(known: &[Box<[u8]>], new: &[Box<[u8]>]) -> CommandResult {
     Ok(())
 }
 
-pub(super) fn caching(
-    client: &mut Client,
-    _: &NodeStats,
-    argv: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    let is = |arg: &str| argv.get(2).eq_ignore_ascii_case(arg.as_bytes());
-    let mode = &mut client.tracking;
-    match () {
-        () if !mode.opts_in && !mode.opts_out => reply.error(
-            "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN \
-             or OPTOUT mode enabled",
-        ),
-        () if is("yes") && !mode.opts_in => reply
-            .error("ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode."),
-        () if is("no") && !mode.opts_out => reply
-            .error("ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode."),
-        () if is("yes") || is("no") => {
-            mode.caching = Some(is("yes"));
-            reply.ok();
-        }
-        () => reply.error(&SYNTAX),
-    }
-    SessionAction::Continue
-}
-
-/// Returns the ID of the client that receives the invalidations: 0 if they are not redirected, and
-/// -1 if tracking is off.
-pub(super) fn redirection(mode: &TrackingMode) -> i64 {
-    match mode.is_on {
-        true => mode.redirect.unwrap_or(0).cast_signed(),
-        false => -1,
-    }
-}
-
-pub(super) fn getredir(
-    client: &mut Client,
-    _: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    reply.int(redirection(&client.tracking));
-    SessionAction::Continue
-}
-
-pub(super) fn info(
-    client: &mut Client,
-    _: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
-    let mode = &client.tracking;
-    let flags = [
-        (mode.is_on, "on"),
-        (!mode.is_on, "off"),
-        (mode.is_broadcast, "bcast"),
-        (mode.opts_in, "optin"),
-        (mode.opts_in && mode.caching.is_some(), "caching-yes"),
-        (mode.opts_out, "optout"),
-        (mode.opts_out && mode.caching.is_some(), "caching-no"),
-        (mode.no_loop, "noloop"),
-        (mode.is_broken, "broken_redirect"),
-    ];
-    reply.map(3);
-    reply.bulk(b"flags");
-    reply.set(flags.iter().filter(|(is, _)| *is).count());
-    flags.iter().filter(|(is, _)| *is).for_each(|(_, name)| reply.bulk(name.as_bytes()));
-    reply.bulk(b"redirect");
-    reply.int(redirection(mode));
-    reply.bulk(b"prefixes");
-    reply.array(mode.prefixes.len());
-    mode.prefixes.iter().for_each(|prefix| reply.bulk(prefix));
-    SessionAction::Continue
-}
-
 /// Visits the keys of a read-only command, or the declared keys of a script. These are the keys
 /// that `CLIENT TRACKING` tracks for the client.
 pub fn visit_keys_read(
-    spec: &spec::Spec,
+    spec: &Spec,
     argv: Argv<'_>,
     table: quorate_base::ids::TableIndex,
     visit: &mut dyn FnMut(&[u8]),
@@ -199,7 +122,7 @@ pub fn visit_keys_read(
         let keys = callee.keys(argv.get(2), argv.len() - 3).unwrap_or(0);
         return argv.from(3).take(keys).for_each(visit);
     }
-    let Some(data) = spec.data().filter(|_| spec.flags & spec::READONLY != 0) else { return };
+    let Some(data) = spec.data().filter(|_| spec.flags & READONLY != 0) else { return };
     if data.visit_keys.is_none() {
         return spec.keys.positions(argv.len()).for_each(|at| visit(argv.get(at)));
     }
@@ -211,8 +134,8 @@ pub fn visit_keys_read(
 
 /// Returns whether a command writes, and its first argument is its only key.
 /// `CLIENT TRACKING NOLOOP` uses this to recognise a client's own writes.
-pub fn writes_one_key(spec: &spec::Spec, argv: Argv<'_>) -> bool {
-    spec.flags & spec::WRITE != 0 && spec.keys.positions(argv.len()).eq([1])
+pub fn writes_one_key(spec: &Spec, argv: Argv<'_>) -> bool {
+    spec.flags & WRITE != 0 && spec.keys.positions(argv.len()).eq([1])
 }
 
 /// Returns whether the reply proves that the command changed its key exactly once.

@@ -26,92 +26,31 @@
 //! The transaction also includes the watched keys. Their partitions compare versions once all locks
 //! are held.
 
-use super::argv::{Argv, ArgvBuf};
-use super::call::{Call, KEY_BYTES_MAX};
-use super::client::Client;
+use super::argv::{Argv, ArgvBuf, table_index};
+use super::call::KEY_BYTES_MAX;
+use super::command::client::Client;
+use super::command::{Data, Merge, Spec, Split, TableScope};
 use super::error::{CommandError, CommandResult, MALFORMED_REPLY};
-use super::plan::{Plan, ReplyLayout, ReplyPiece, RoutingContext, integer, plan};
-use super::rename::table_index;
-use super::reply::Reply;
+use super::plan::{Plan, plan};
+use super::reply::{Reply, integer};
+use super::routing::{ReplyLayout, ReplyPiece, RoutingContext};
 use super::server::flushes;
-use super::spec::{
-    ALLOW_BUSY, CommandGroup, Control, Data, Doc, FAST, KEYS, LOADING, Merge, NO_KEYS, NOSCRIPT,
-    Run, SKIP_SLOWLOG, STALE, Spec, Split, TableScope, full_name,
-};
+use super::spec::{Redis, full_name, is_client_subcommand};
 use super::stats::NodeStats;
 use super::tracking::visit_keys_read;
-use super::{Redis, codes, eventual};
+use super::{codes, eventual, session};
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::machine::{Scope, StateMachine};
 use quorate_batch::{Batch, OpHead, Replies};
 use quorate_cluster::slots::SlotMap;
 use quorate_store::tables::{Access, KeyHasher};
-use quorate_store::watches::WATCHED_MAX;
 use quorate_txn::protocol::{LockKey, LockRequest, Mode, TxnPart, TxnRequest, Watched};
 use std::collections::{BTreeMap, BTreeSet};
-
-const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
-    Doc { group: CommandGroup::Transactions, since, complexity: "O(1)", summary, syntax }
-}
-
-const CONTROL: u32 = NOSCRIPT | LOADING | STALE | FAST | ALLOW_BUSY;
-
-#[rustfmt::skip]
-pub(super) const COMMANDS: &[Spec] = &[
-    Spec { name: "discard", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Discard),
-        doc: doc("2.0.0", "Aborts the transaction and drops its queued commands.", "") },
-    Spec { name: "exec", arity: 1, flags: NOSCRIPT | LOADING | STALE | SKIP_SLOWLOG, keys: NO_KEYS, run: Run::Control(Control::Exec),
-        doc: doc("1.2.0", "Executes the queued commands atomically.", "") },
-    Spec { name: "multi", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Multi),
-        doc: doc("1.2.0", "Starts queuing commands for a transaction.", "") },
-    Spec { name: "unwatch", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Unwatch(Data { code: codes::UNWATCH, run: unwatch, split: Split::Slot, visit_keys: None, steps: None })),
-        doc: doc("2.2.0", "Stops watching all keys.", "") },
-    Spec { name: "watch", arity: -2, flags: CONTROL, keys: KEYS,
-        run: Run::Control(Control::Watch(Data { code: codes::WATCH, run: versions, split: Split::PerKey(Merge::Array), visit_keys: None, steps: None })),
-        doc: doc("2.2.0", "Watches keys, so that the next EXEC aborts if any of them changes.", "key [key ...]") },
-];
 
 /// The limits on the number and total bytes of one client's watched keys. The byte limit admits any
 /// single key.
 const CLIENT_WATCHED_MAX: usize = 1 << 14;
 const CLIENT_WATCHED_BYTES_MAX: usize = KEY_BYTES_MAX;
-
-/// Handles `WATCH` in a partition: registers a watch on each key and replies with the keys'
-/// versions.
-fn versions(call: &mut Call<'_>) -> CommandResult {
-    let args = call.args;
-    let mut versions = Vec::with_capacity(args.len());
-    for (index, key) in args.iter().enumerate() {
-        let hash = call.hash_of(index);
-        let Some(version) = call.tables.watch(call.table, hash, key) else {
-            for (hash, version) in versions {
-                call.tables.watches_mut().unwatch(call.table, hash, version);
-            }
-            return Err(format!(
-                "ERR too many watched keys in partition {}: the limit is {WATCHED_MAX}; retry later",
-                call.partition
-            ).into());
-        };
-        versions.push((hash, version));
-    }
-    call.reply.array(versions.len());
-    for (_, version) in versions {
-        // Versions start from a millisecond timestamp shifted left by 20 bits, so they fit in an
-        // `i64`.
-        call.reply.int(version.cast_signed());
-    }
-    Ok(())
-}
-
-/// Releases watches. The arguments hold pairs of a key hash and its watched version, 8 bytes each.
-fn unwatch(call: &mut Call<'_>) -> CommandResult {
-    for pair in call.args.iter().flat_map(|arg| arg.as_chunks::<8>().0.as_chunks::<2>().0) {
-        let [hash, version] = pair.map(u64::from_le_bytes);
-        call.tables.watches_mut().unwatch(call.table, hash, version);
-    }
-    call.reply.ok();
-    Ok(())
-}
 
 /// The keys that a client watches.
 #[derive(Debug, Default)]
@@ -341,7 +280,7 @@ impl Queue {
     /// Returns whether `CLIENT CACHING` is queued. It then applies to the reads of the whole
     /// transaction.
     pub fn has_client_caching(&self) -> bool {
-        self.commands.iter().any(|(spec, _)| spec.name == "caching" && spec.is_client_subcommand())
+        self.commands.iter().any(|(spec, _)| spec.name == "caching" && is_client_subcommand(spec))
     }
 
     /// Marks the transaction as aborted because a command could not be queued. `EXEC` will fail
@@ -369,7 +308,7 @@ impl Queue {
         let mut draft = ExecBuilder { is_all_or_nothing, ..ExecBuilder::default() };
         for (spec, argv_buf) in self.commands {
             let place = RoutingContext { table: client.table, resp3: client.resp3, ..*place };
-            client.dry_run(spec, argv_buf.argv(), stats);
+            session::dry_run(spec, &mut client, stats, argv_buf.argv());
             let step = draft.draft(spec, argv_buf, &place);
             if is_all_or_nothing && let Some(reason) = step.obstacle_to_rollback() {
                 return Exec::Rejected(

@@ -1,14 +1,14 @@
-//! Identifies the commands that set or read a TTL, and adjusts the TTLs set by long scripts.
+//! Adjusts the TTLs set by long scripts.
 //!
 //! A script runs at a fixed timestamp, so every TTL that it sets counts from its start. Just before
 //! the commit, [`ScriptTtls`] postpones those expiries by the script's running time. They then
 //! count from the commit, and keys that were given the same TTL still expire together.
 
-use super::effects;
-use super::spec;
-use super::strings::{self, Unit};
+use super::command::CommandGroup;
+use super::keys::expiry_argument;
+use super::spec::{self, effects};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
-use quorate_batch::{Batch, Op};
+use quorate_batch::Batch;
 use quorate_store::hash::HashRef;
 use quorate_store::key_state::HeldValue;
 use quorate_store::number::parse_int;
@@ -18,41 +18,6 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The running time in milliseconds below which expiries are not postponed, unless it reaches a
 /// tenth of a TTL that the script has set.
 const IGNORED_MS: u64 = 100;
-
-/// Returns the unit and the unparsed value of the expiry that an operation sets.
-fn expiry_argument<'a>(name: &str, op: &Op<'a>) -> Option<(Unit, &'a [u8])> {
-    let args = op.args;
-    let option = || {
-        let options = (1..args.len().saturating_sub(1))
-            .take_while(|at| !args.get(*at).eq_ignore_ascii_case(b"fields"));
-        options.filter_map(|at| Some((Unit::named(args.get(at))?, args.get(at + 1)))).last()
-    };
-    let unit = match name {
-        "set" if args.len() <= 2 => return None,
-        "set" => return strings::expiry_option(args),
-        "msetex" => return strings::msetex::expiry_option(args),
-        "getex" | "hgetex" | "hsetex" => return option(),
-        "setex" | "expire" | "hexpire" => Unit::Seconds,
-        "expireat" | "hexpireat" => Unit::UnixSeconds,
-        "pexpireat" | "hpexpireat" => Unit::UnixMilliseconds,
-        "restore" if args.get(1) == b"0" => return None,
-        "restore" if args.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(b"absttl")) => {
-            Unit::UnixMilliseconds
-        }
-        "psetex" | "pexpire" | "hpexpire" | "restore" => Unit::Milliseconds,
-        _ => return None,
-    };
-    Some((unit, args.get(1)))
-}
-
-/// Returns whether an operation sets an expiry or returns a TTL. All such operations of a
-/// transaction must run at the same timestamp.
-pub(super) fn uses_clock(op: &Op<'_>) -> bool {
-    spec::by_code(op.head.code).is_some_and(|(spec, _)| {
-        matches!(spec.name, "ttl" | "pttl" | "httl" | "hpttl")
-            || expiry_argument(spec.name, op).is_some()
-    })
-}
 
 /// The relative TTLs that scripts have set in one transaction.
 #[derive(Clone, Debug, Default)]
@@ -84,7 +49,7 @@ impl ScriptTtls {
             self.expiries.insert(expiry);
             let ms = expiry.0.saturating_sub(timestamp.0);
             self.shortest_ms = Some(self.shortest_ms.map_or(ms, |shortest| shortest.min(ms)));
-            if spec.doc.group == spec::CommandGroup::Hash {
+            if spec.doc.group == CommandGroup::Hash {
                 let key = (op.head.table, op.args.get(0).to_vec());
                 self.fields.entry(key).or_default().extend(op.args.iter().map(<[u8]>::to_vec));
             }

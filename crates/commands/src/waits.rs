@@ -10,8 +10,8 @@
 
 use super::call::Call;
 use super::codes;
+use super::command::{CommandGroup, Doc, KEY, READONLY, Spec, Split, data};
 use super::error::{CommandResult, SYNTAX};
-use super::spec::{CommandGroup, Doc, KEY, READONLY, Spec, Split, data};
 use super::streams::read::{claimable, has_after};
 use quorate_base::ids::{Millis, NodeId};
 use quorate_batch::{Batch, OpHead};

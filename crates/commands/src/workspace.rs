@@ -10,12 +10,14 @@ mod whole;
 
 pub use self::replay::{REPLAY_MAX, REPLAY_SHORT, ReplayTime};
 use super::argv::Argv;
+use super::command::{DENYOOM, GROWS_VALUES, STREAM_BLOCKS, Spec};
 use super::error::{CommandError, refusal_text};
-use super::plan::{self, Plan, RoutingContext};
+use super::plan::{self, Plan};
 use super::reply::Reply;
-use super::spec::{DENYOOM, GROWS_VALUES, STREAM_BLOCKS, Spec};
+use super::routing::RoutingContext;
+use super::spec::{Redis, effects};
 use super::ttl::ScriptTtls;
-use super::{Redis, codes, effects, with_block_size};
+use super::{codes, with_block_size};
 use hashbrown::HashTable;
 use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex};
 use quorate_batch::machine::{Scope, StateMachine, TxnCost};

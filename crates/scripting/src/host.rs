@@ -14,6 +14,7 @@ use quorate_commands::client::Client;
 use quorate_commands::plan::RoutingContext;
 use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::reply::Reply;
+use quorate_commands::session;
 use quorate_commands::spec::{self, ADMIN, FAST, NOSCRIPT, Run, Spec, WRITE};
 use quorate_commands::stats::NodeStats;
 use quorate_commands::workspace::{AbortReason, Workspace};
@@ -252,7 +253,8 @@ impl<'a> ScriptHost<'a> {
             Run::Session(run) if matches!(spec.name, "select" | "time" | "wait" | "waitaof") => {
                 let mut client = Client::new(0, String::new(), String::new(), Millis(0));
                 (client.table, client.micros) = (self.place.table, self.call.micros);
-                run(
+                session::run(
+                    run,
                     &mut client,
                     &NodeStats::default(),
                     argv,

@@ -269,7 +269,13 @@ impl Session {
         }
         let now = self.worker.setup.steady();
         let slow_max = self.worker.stats().settings.size("slowlog-max-len");
-        show.reply(answers, now, slow_max, &mut Reply::new(out, self.state.client.resp3));
+        show.reply(
+            answers,
+            now,
+            slow_max,
+            spec::full_name,
+            &mut Reply::new(out, self.state.client.resp3),
+        );
         Ok(())
     }
 

@@ -18,6 +18,7 @@ use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::plan::RoutingContext;
 use quorate_commands::reply::Reply;
 use quorate_commands::scripts::{Callee, ScriptCommand};
+use quorate_commands::session;
 use quorate_commands::spec::{self, Run, Spec};
 use quorate_commands::transaction::Queue;
 use quorate_pubsub::TopicKind;
@@ -422,7 +423,7 @@ impl Session {
                 Run::Data(_) => list.push_command(spec, argv, &place, worker.seed(clocks.1)),
                 Run::Control(_) => reply.ok(),
                 _ => {
-                    client.dry_run(spec, argv, &worker.stats());
+                    session::dry_run(spec, &mut client, &worker.stats(), argv);
                     steps.push(From::Later(spec, args));
                     continue;
                 }

@@ -14,7 +14,7 @@ use quorate_commands::pubsub::PubSubCall;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{Control, NO_MULTI, Run, Spec};
 use quorate_commands::transaction::{Counts, Exec, ExecReplyPlan, Queue, Step, read_versions};
-use quorate_commands::{Redis, refusal_text};
+use quorate_commands::{Redis, refusal_text, session};
 use quorate_pubsub::TopicKind;
 use quorate_txn::protocol::{TxnRequest, TxnResult};
 use std::io;
@@ -96,7 +96,7 @@ impl Session {
         let mut reply = Reply::new(out, client.resp3);
         match plan::plan(spec, argv, &place) {
             Plan::Session(run) => {
-                run(client, &worker.stats(), argv, &mut reply);
+                session::run(run, client, &worker.stats(), argv, &mut reply);
                 self.output.set_resp3(client.resp3);
             }
             Plan::PubSub(PubSubCall::Subscribe(TopicKind::Shard)) => {
@@ -108,7 +108,7 @@ impl Session {
             }
             Plan::Acl(command) => Box::pin(self.serve_acl(command, argv, out)).await,
             Plan::Node(run) => {
-                let order = run(client, &worker.stats(), argv, &mut reply);
+                let order = session::query(run, client, &worker.stats(), argv, &mut reply);
                 if let Some(order) = order {
                     return self.execute_query(order, out).await;
                 }

@@ -284,7 +284,13 @@ impl WorkerState {
 
     fn log_denial(&self, denial: Denial, context: &'static str, user: &[u8], client: &Client) {
         let now = self.setup.steady();
-        let entry = LoggedDenial::new(denial, context, user, &client.info().describe(now), now);
+        let entry = LoggedDenial::new(
+            denial,
+            context,
+            user,
+            &client.info().describe(now, spec::full_name),
+            now,
+        );
         self.logins.denials.borrow_mut().push(entry, self.stats().settings.size("acllog-max-len"));
     }
 

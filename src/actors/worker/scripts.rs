@@ -8,6 +8,7 @@ use quorate_commands::node_query::NodeQuery;
 use quorate_commands::plan::RoutingContext;
 use quorate_commands::pubsub::{self, PubSubCall};
 use quorate_commands::reply::Reply;
+use quorate_commands::session;
 use quorate_commands::spec::{Run, Spec};
 use quorate_pubsub::CHANNEL_BYTES_MAX;
 use quorate_scripting::batching::{PredictedKeys, TxnBatcher};
@@ -147,8 +148,8 @@ impl WorkerState {
         let client =
             || Client { resp3, ..Client::new(0, String::new(), String::new(), self.now()) };
         match (&spec.run, spec.session()) {
-            (_, Some(run)) => drop(run(&mut client(), &stats, argv, reply)),
-            (Run::Node(run), _) => match run(&client(), &stats, argv, reply) {
+            (_, Some(run)) => drop(session::run(run, &mut client(), &stats, argv, reply)),
+            (Run::Node(run), _) => match session::query(*run, &client(), &stats, argv, reply) {
                 Some(NodeQuery::Collect(show, argv)) => show(&stats, argv.argv(), reply),
                 Some(_) => reply.error(NOT_ALLOWED),
                 None => {}

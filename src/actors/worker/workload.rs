@@ -91,7 +91,7 @@ impl WorkerState {
         if entry.argv.iter().count() > ARGS_MAX {
             args.push(b"...".into());
         }
-        let key = entry.argv.first_key().map(|(name, is_truncated)| {
+        let key = entry.argv.first_key(spec::begins_with_key).map(|(name, is_truncated)| {
             let key = KeyPrefix::new(0, name);
             KeyPrefix { is_truncated: is_truncated || key.is_truncated, ..key }
         });

@@ -11,7 +11,7 @@
 //! Every command is idempotent, so the caller may retry any command whose outcome is unknown. It
 //! must revoke the first attempt before the key can expire, or a late piece would recreate the key.
 
-use super::{payload, piece_payload, pieces};
+use super::native::{payload, piece_payload, pieces};
 use crate::call::VALUE_BYTES_MAX;
 use crate::object::EMBEDDED_BYTES_MAX;
 use quorate_base::ids::Millis;

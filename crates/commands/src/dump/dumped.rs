@@ -3,14 +3,14 @@
 //! `RESTORE` decodes a value whole. An import decodes a large value in *parts* of bounded size,
 //! each of which is a smaller value of the same type.
 
-use super::input::{PayloadReader, StringHead};
+use super::input::{PayloadReader, RESTORED_BYTES_MAX, StringHead};
 use super::intset::read_intset;
 use super::legacy::{read_ziplist, read_zipmap};
 use super::listpack::{EntryVisitor, PackedEntry, read_listpack};
 use super::read_stream::{StreamLayout, read_stream};
 use super::stream::DumpedStream;
 use super::strings::Strings;
-use super::{RESTORED_BYTES_MAX, code, foreign};
+use super::{code, foreign};
 use crate::call::VALUE_BYTES_MAX;
 use quorate_store::fields::EXPIRY_MAX;
 
@@ -20,10 +20,6 @@ const ELEMENT_BYTES_MAX: usize = 32 << 20;
 /// The maximum size in bytes of a listpack, ziplist, zipmap or intset in a value that is decoded in
 /// parts. Each is held in memory whole.
 const CONTAINER_BYTES_MAX: usize = 64 << 20;
-
-/// The number of bytes that each string adds to the size of a part, besides its content. It bounds
-/// the number of elements that a node inserts in one step.
-pub(super) const STRING_COST: usize = 16;
 
 /// A value, or a part of one.
 ///

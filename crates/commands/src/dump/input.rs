@@ -9,10 +9,20 @@ use super::lzf::{BACK_MAX, decompress};
 use super::payload::{
     COMPRESSED, INTEGER_8, INTEGER_16, INTEGER_32, LENGTH_14, LENGTH_32, LENGTH_64,
 };
-use super::{BAD_FOOTER, RESTORED_BYTES_MAX};
-use crate::error::CommandResult;
+use crate::error::{CommandError, CommandResult};
 use std::borrow::Cow;
 use std::io::{self, BufRead};
+
+/// The maximum decompressed size of a restored value in bytes, equal to the size limit of an
+/// argument. A payload of a few megabytes can expand to many times its size, and every replica
+/// builds the value in one uninterrupted step.
+pub(super) const RESTORED_BYTES_MAX: usize = 64 << 20;
+
+/// The errors for an invalid payload.
+pub(super) const BAD_FOOTER: CommandError =
+    CommandError::new(&"ERR DUMP payload version or checksum are wrong");
+
+pub(super) const BAD_DATA: CommandError = CommandError::new(&"ERR Bad data format");
 
 /// The newest RDB version of Redis that can be read, which is that of Redis 8.8.
 pub(super) const REDIS_VERSION_MAX: u16 = 14;

@@ -1,7 +1,6 @@
 //! The `FUNCTION DUMP` payload of Redis 7.0: an opcode and the source text of each library.
 
-use super::BAD_DATA;
-use super::input::PayloadReader;
+use super::input::{BAD_DATA, PayloadReader};
 use super::opcode::LIBRARY;
 use super::payload::{PayloadWriter, VERSION, sealed};
 use crate::error::CommandResult;

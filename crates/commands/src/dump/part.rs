@@ -4,8 +4,9 @@
 use super::build::{build, build_large};
 use super::dumped::{DecodeLimits, Dumped, ValueDecoder};
 use super::input::PayloadReader;
+use super::native::{PIECE, STREAM_PART, payload, positioned_payload};
 use super::read_file::{RdbError, RdbProblem};
-use super::{PIECE, STREAM_PART, code, foreign, payload, positioned_payload};
+use super::{code, foreign};
 use quorate_store::large::Large;
 use quorate_store::tables::{KeyHasher, Tables};
 use quorate_store::value::{ValueBuf, ValueType};

@@ -5,13 +5,14 @@
 //! group spans several parts, each pending entry therefore appears twice: without an owner, and
 //! later with its owner but without its delivery time and count.
 
-use super::dumped::{Dumped, STRING_COST, ValueDecoder};
+use super::dumped::{Dumped, ValueDecoder};
 use super::input::PayloadReader;
 use super::listpack::ListpackEntries;
 use super::stream::{
     DELETED, DumpedConsumer, DumpedGroup, DumpedPending, DumpedStream, SAME_FIELDS, UNKNOWN,
     UNOWNED, element_count,
 };
+use super::strings::STRING_COST;
 use crate::streams::NAME_BYTES_MAX;
 use quorate_store::stream::EntryId;
 

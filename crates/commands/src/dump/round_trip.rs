@@ -5,7 +5,8 @@
 //! between them. Set `PROPTEST_CASES` for a longer run.
 
 use super::backup::{Command, Commands, commands};
-use super::{BAD_DATA, ENCODED, payload, pieces, sealed};
+use super::native::{payload, pieces};
+use super::{BAD_DATA, ENCODED, sealed};
 use crate::Redis;
 use crate::argv::ArgvBuf;
 use crate::call::VALUE_BYTES_MAX;

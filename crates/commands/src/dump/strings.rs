@@ -1,6 +1,8 @@
 //! A list of byte strings that share one buffer.
 
-use super::dumped::STRING_COST;
+/// The number of bytes that each string adds to the size of a part, besides its content. It bounds
+/// the number of elements that a node inserts in one step.
+pub(super) const STRING_COST: usize = 16;
 
 /// A list of byte strings stored contiguously, in at most 4 GiB.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -133,14 +133,14 @@ fn values_round_trip_in_redis_and_native_formats() {
     for value in values {
         let built = super::build::build(value, &tables).unwrap();
         let written = write::dump_value(built.borrow(), (tables.thresholds(), Millis(1)));
-        for payload in [written, super::payload(built.borrow())] {
+        for payload in [written, super::native::payload(built.borrow())] {
             let restored =
                 super::deserialise(&payload, super::Formats::RedisAndNative, &tables).unwrap();
             assert_eq!(restored.unpacked(tables.hasher()), built);
         }
         let ValueBuf::Large(large) = built else { continue };
         let key = KeyRef { table: TableIndex::default(), hash: 1, name: b"key" };
-        let pieces: Vec<Vec<u8>> = super::pieces(&large, 500).collect();
+        let pieces: Vec<Vec<u8>> = super::native::pieces(&large, 500).collect();
         assert!(pieces.len() > 3 || large.len() < 9);
         let mut take = |payload: &[u8]| {
             let head = payload[2..10].first_chunk().copied().unwrap();

@@ -6,9 +6,9 @@
 
 use super::{held, write};
 use crate::call::Call;
+use crate::command::{Data, Spec};
 use crate::error::CommandResult;
 use crate::reply::Reply;
-use crate::spec::{Data, Spec};
 use quorate_base::ids::Millis;
 use quorate_store::eventual::crdt::{ExpiringValue, MergeIntent, MergedValue, PIECES_MAX};
 use quorate_store::eventual::record::Record;

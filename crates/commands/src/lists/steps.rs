@@ -3,9 +3,9 @@
 
 use super::{MultiPop, list_end};
 use crate::codes;
+use crate::command::{EmitFollowUp, EmitQuery, Steps, counted_keys};
 use crate::error::MALFORMED_REPLY;
 use crate::reply::Reply;
-use crate::spec::{EmitFollowUp, EmitQuery, Steps, counted_keys};
 use quorate_batch::machine::Answered;
 use quorate_batch::{Args, OpCode};
 use quorate_store::list::ListEnd;

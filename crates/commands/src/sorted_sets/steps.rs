@@ -3,9 +3,11 @@
 
 use super::{PopOptions, ScoreEnd};
 use crate::call::Call;
+use crate::command::{
+    CommandGroup, DENYOOM, Doc, KEY, Spec, Split, Steps, WRITE, counted_keys, data,
+};
 use crate::error::{CommandResult, MALFORMED_REPLY};
 use crate::lists::steps::{element, indexes_by_key};
-use crate::spec::{CommandGroup, DENYOOM, Doc, KEY, Spec, Split, Steps, WRITE, counted_keys, data};
 use crate::{codes, double};
 use quorate_batch::machine::Answered;
 use quorate_store::number::parse_int;

@@ -5,12 +5,10 @@ use super::{
     checked_name, count, integer, no_group, parse_any_id, parse_end, parse_id, parse_ids,
     parse_start, put_entry, put_id,
 };
-use crate::argv::Argv;
 use crate::call::Call;
-use crate::client::{Client, SessionAction};
-use crate::error::{CommandError, CommandResult, SYNTAX};
+use crate::command::SessionCall;
+use crate::error::{CommandError, CommandResult, SYNTAX, clip};
 use crate::reply::Reply;
-use crate::stats::NodeStats;
 use quorate_base::ids::Millis;
 use quorate_store::stream::{
     ConsumerNumber, Delivery, EntryId, EntryLog, GroupMut, GroupRef, PendingEntry, idle, increment,
@@ -40,7 +38,7 @@ fn unknown_key_or_group(key: &[u8], group: &[u8]) -> CommandError {
 /// Returns the error for invalid arguments to a subcommand.
 pub(super) fn wrong_arguments(container: &str, subcommand: &[u8]) -> CommandError {
     let mut text = b"ERR unknown subcommand or wrong number of arguments for '".to_vec();
-    text.extend_from_slice(super::super::clip(subcommand, usize::MAX));
+    text.extend_from_slice(clip(subcommand, usize::MAX));
     text.extend_from_slice(format!("'. Try {container} HELP.").as_bytes());
     text.into()
 }
@@ -296,7 +294,7 @@ pub(super) fn xclaim(call: &mut Call<'_>) -> CommandResult {
             }
             () => {
                 let mut text = b"ERR Unrecognized XCLAIM option '".to_vec();
-                text.extend_from_slice(super::super::clip(arg, usize::MAX));
+                text.extend_from_slice(clip(arg, usize::MAX));
                 text.push(b'\'');
                 return Err(text.into());
             }
@@ -495,13 +493,8 @@ const HELP: [&str; 17] = [
     "    Prints this help.",
 ];
 
-pub(super) fn help(
-    _: &mut Client,
-    _: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
+pub(super) fn help(_: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     reply.array(HELP.len());
     HELP.iter().for_each(|line| reply.simple(line));
-    SessionAction::Continue
+    Ok(())
 }

@@ -2,12 +2,10 @@
 
 use super::groups::{key_of, unknown_group, wrong_arguments};
 use super::{NO_SUCH_KEY, all_if_zero, integer, put_entries, put_entry, put_id};
-use crate::argv::Argv;
 use crate::call::Call;
-use crate::client::{Client, SessionAction};
+use crate::command::SessionCall;
 use crate::error::CommandResult;
 use crate::reply::Reply;
-use crate::stats::NodeStats;
 use quorate_store::stream::{ConsumerRef, EntryId, EntryLog, GroupRef, PendingEntry, Stream, idle};
 
 /// The default `COUNT` of `XINFO STREAM FULL`, which limits each list of entries.
@@ -188,13 +186,8 @@ const HELP: [&str; 9] = [
     "    Prints this help.",
 ];
 
-pub(super) fn help(
-    _: &mut Client,
-    _: &NodeStats,
-    _: Argv<'_>,
-    reply: &mut Reply<'_>,
-) -> SessionAction {
+pub(super) fn help(_: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     reply.array(HELP.len());
     HELP.iter().for_each(|line| reply.simple(line));
-    SessionAction::Continue
+    Ok(())
 }

@@ -6,10 +6,9 @@
 use super::{SetOptions, Unit, When, options};
 use crate::call::Call;
 use crate::codes;
+use crate::command::{EmitFollowUp, EmitQuery, Steps};
 use crate::error::{CommandResult, MALFORMED_REPLY, NOT_AN_INTEGER, SYNTAX};
-use crate::plan::integer;
-use crate::reply::Reply;
-use crate::spec::{EmitFollowUp, EmitQuery, Steps};
+use crate::reply::{Reply, integer};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_batch::Args;
 use quorate_batch::machine::Answered;

@@ -4,8 +4,9 @@
 //! long, the final states of the written keys are logged instead.
 
 use super::Workspace;
-use crate::plan::RoutingContext;
-use crate::{codes, effects};
+use crate::codes;
+use crate::routing::RoutingContext;
+use crate::spec::effects;
 use quorate_batch::OpHead;
 use quorate_store::tables::{Access, KeyRef};
 use std::time::Duration;

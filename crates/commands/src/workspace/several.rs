@@ -11,9 +11,10 @@
 //! | Anything else (`RENAME`, `SUNIONSTORE`) | The new states of the changed keys |
 
 use super::{AbortReason, Workspace};
-use crate::plan::RoutingContext;
-use crate::spec::{self, Data, Spec, Split};
-use crate::{Redis, codes, effects};
+use crate::codes;
+use crate::command::{Data, Spec, Split};
+use crate::routing::RoutingContext;
+use crate::spec::{self, Redis, effects};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_batch::machine::{Answered, StateMachine};
 use quorate_batch::source::KeySource;

@@ -6,13 +6,14 @@
 
 use super::{AbortReason, Workspace};
 use crate::argv::{Argv, ArgvBuf};
+use crate::codes;
+use crate::command::Spec;
 use crate::error::{MALFORMED_REPLY, SYNTAX};
-use crate::plan::{RoutingContext, integer};
-use crate::reply::Reply;
+use crate::reply::{Reply, integer};
+use crate::routing::RoutingContext;
 use crate::scan::{ClusterScan, bulk, page};
 use crate::server::flushes;
-use crate::spec::Spec;
-use crate::{Redis, codes};
+use crate::spec::Redis;
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::source::{KeyChange, KeySource, TableChanges};

@@ -147,7 +147,7 @@ fn long_compressed_string_is_split_without_losing_back_references() {
     let period =
         (0..8_000u32).map(|at| (at.wrapping_mul(at).wrapping_mul(2_654_435_761) >> 24) as u8);
     let string = period.collect::<Vec<u8>>().repeat(100);
-    let mut payload = crate::dump::PayloadWriter::new(crate::dump::code::STRING, 0);
+    let mut payload = crate::dump::payload::PayloadWriter::new(crate::dump::code::STRING, 0);
     payload.string(&string);
     let (payload, mut joined) = (payload.finish(), Vec::<u8>::new());
     assert!(payload.len() < string.len() / 2);

@@ -14,10 +14,11 @@
 //! | timestamp, 8 | POSTPONE |  key | milliseconds, 8 | applies to the key itself, 1 | hash fields ..
 //! ```
 
-use super::call::Call;
-use super::error::CommandResult;
-use super::spec::{self, DENYOOM, NO_KEYS, SCRIPTING, Spec, Split, WRITE, data_with_keys};
-use super::{Redis, codes, scripts};
+use super::{Redis, by_code};
+use crate::call::Call;
+use crate::command::{DENYOOM, NO_KEYS, SCRIPTING, Spec, Split, WRITE, data_with_keys};
+use crate::error::CommandResult;
+use crate::{codes, scripts};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Args, Batch, Op, OpCode, OpHead};
@@ -28,11 +29,11 @@ use quorate_store::value::{Encoding, ValueBuf};
 /// A pseudo-opcode inside an effect that installs the complete state of a key instead of replaying
 /// a command.
 const STATE: OpCode = OpCode(0);
-/// A pseudo-command that postpones the expiry of a key or of hash fields; see [`ttl`](super::ttl).
+/// A pseudo-command that postpones the expiry of a key or of hash fields; see [`ttl`](crate::ttl).
 const POSTPONE: OpCode = OpCode(u16::MAX);
 
 #[rustfmt::skip]
-pub(super) const OPERATIONS: &[Spec] = &[
+pub(crate) const OPERATIONS: &[Spec] = &[
     Spec { name: "(effect)", arity: -1, flags: WRITE | SCRIPTING, keys: NO_KEYS, run: data_with_keys(codes::EFFECT, apply, Split::Gather, visit_effect_keys),
         doc: scripts::doc("7.0.0", "Applies a write made by a script.", "") },
     Spec { name: "(growing effect)", arity: -1, flags: WRITE | DENYOOM | SCRIPTING, keys: NO_KEYS, run: data_with_keys(codes::GROWING_EFFECT, apply, Split::Gather, visit_effect_keys),
@@ -41,7 +42,7 @@ pub(super) const OPERATIONS: &[Spec] = &[
 
 /// Appends the effect of a command that ran at `timestamp`. `kind` is [`codes::GROWING_EFFECT`]
 /// if the script must be rejected when memory is exhausted, and otherwise [`codes::EFFECT`].
-pub(super) fn push<'a>(
+pub(crate) fn push<'a>(
     effects: &mut Batch,
     kind: OpCode,
     (head, timestamp): (OpHead, Millis),
@@ -55,7 +56,7 @@ pub(super) fn push<'a>(
 }
 
 /// Appends an effect that sets a key to `state`.
-pub(super) fn push_state(
+pub(crate) fn push_state(
     effects: &mut Batch,
     kind: OpCode,
     (head, timestamp): (OpHead, Millis),
@@ -76,7 +77,7 @@ pub(super) fn push_state(
 
 /// Appends an effect that postpones the expiry of `fields` by `ms` milliseconds. If `whole_key` is
 /// set, it also postpones the key's own expiry.
-pub(super) fn push_postponement(
+pub(crate) fn push_postponement(
     effects: &mut Batch,
     (partition, key, timestamp): (PartitionId, KeyRef<'_>, Millis),
     ms: u64,
@@ -102,20 +103,20 @@ pub fn noop(partition: PartitionId) -> Batch {
 fn read(args: Args<'_>) -> Option<(Millis, OpCode, Args<'_>)> {
     let (timestamp, code) = args.get(0).split_first_chunk()?;
     let code = OpCode(u16::from_le_bytes(code.try_into().ok()?));
-    let is_command = spec::by_code(code).is_some_and(|(spec, _)| spec.flags & SCRIPTING == 0);
+    let is_command = by_code(code).is_some_and(|(spec, _)| spec.flags & SCRIPTING == 0);
     (is_command || matches!(code, STATE | POSTPONE))
         .then(|| (Millis(u64::from_le_bytes(*timestamp)), code, args.tail(1)))
 }
 
 /// Returns the timestamp and the command of an effect.
-pub(super) fn command<'a>(effect: &Op<'a>) -> Option<(Millis, Op<'a>)> {
+pub(crate) fn command<'a>(effect: &Op<'a>) -> Option<(Millis, Op<'a>)> {
     let (timestamp, code, args) = read(effect.args)?;
     Some((timestamp, Op { head: OpHead { code, ..effect.head }, args }))
 }
 
 /// Returns the command inside a [`codes::GROWING_EFFECT`], or `None` for any other operation. The
 /// effect's growth is estimated from that command.
-pub(super) fn growing_command<'a>(effect: &Op<'a>) -> Option<Op<'a>> {
+pub(crate) fn growing_command<'a>(effect: &Op<'a>) -> Option<Op<'a>> {
     Some((effect.head.code == codes::GROWING_EFFECT).then(|| command(effect))??.1)
 }
 

@@ -1,14 +1,8 @@
 //! The state of a client connection, excluding its socket.
 
-use super::acl::AclCommand;
-use super::argv::Argv;
-use super::connection::{HelloOptions, hello};
-use super::persistence::SyncOptions;
-use super::reply::Reply;
-use super::spec::{self, Run, Spec};
-use super::stats::NodeStats;
-use super::tracking::redirection;
 use super::written::WrittenTables;
+use super::{FullNameFn, Spec};
+use crate::argv::Argv;
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_pubsub::{TopicCounts, TrackingMode};
 use std::sync::Arc;
@@ -155,18 +149,6 @@ impl Client {
         }
     }
 
-    /// Applies a command's effect on the connection state, such as that of `SELECT` or `HELLO`, and
-    /// discards the reply. A transaction uses this dry run to plan its later commands.
-    pub fn dry_run(&mut self, spec: &Spec, argv: Argv<'_>, stats: &NodeStats) {
-        if let Some(run) = spec.session() {
-            run(self, stats, argv, &mut Reply::new(&mut Vec::new(), false));
-        } else if let Run::Acl(AclCommand::Hello) = spec.run
-            && let Ok(options) = HelloOptions::read(argv)
-        {
-            hello(self, options, &mut Reply::new(&mut Vec::new(), false));
-        }
-    }
-
     /// Returns the user's name. As in Redis, this is `default` before authentication.
     pub fn user_name(&self) -> &[u8] {
         self.user.as_deref().unwrap_or(b"default")
@@ -174,7 +156,7 @@ impl Client {
 
     /// Restores the default connection settings for `RESET`. The library name and version are
     /// retained.
-    pub(super) fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.name.clear();
         self.table = TableIndex::default();
         self.resp3 = false;
@@ -315,7 +297,7 @@ impl ClientInfo {
     /// `argv-mem`, `obl`, `oll` and `omem-shared` are always 0, because arguments and replies use no
     /// memory beyond the connection's own buffers. `capa` is empty, because `CLIENT CAPA` is not
     /// supported.
-    pub fn describe(&self, now: Millis) -> String {
+    pub fn describe(&self, now: Millis, full_name: FullNameFn) -> String {
         let seconds_since = |then: Millis| now.0.saturating_sub(then.0) / 1000;
         let ClientUsage {
             descriptor,
@@ -357,7 +339,7 @@ impl ClientInfo {
             queued.map_or_else(|| "-1".into(), |count| count.to_string()),
             query_bytes + query_free + queued_bytes + reply_capacity + output_bytes,
             if output_bytes > 0 { "rw" } else { "r" },
-            self.last.map_or_else(|| "NULL".into(), spec::full_name),
+            self.last.map_or_else(|| "NULL".into(), full_name),
             String::from_utf8_lossy(&self.user),
             redirection(&self.tracking),
             if self.resp3 { 3 } else { 2 },
@@ -380,11 +362,31 @@ pub enum SessionAction {
 
 /// Returns whether a name is valid in a `CLIENT LIST` line, which allows only printable ASCII
 /// without spaces.
-pub(super) fn is_valid_name(name: &[u8]) -> bool {
+pub(crate) fn is_valid_name(name: &[u8]) -> bool {
     name.iter().all(|byte| (b'!'..=b'~').contains(byte))
 }
 
 /// Returns an argument as a string, replacing invalid UTF-8 with U+FFFD.
-pub(super) fn text(argv: Argv<'_>, index: usize) -> String {
+pub(crate) fn text(argv: Argv<'_>, index: usize) -> String {
     String::from_utf8_lossy(argv.get(index)).into_owned()
+}
+
+/// The options of a connection's `SYNC`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SyncOptions {
+    /// Whether the client accepts an end marker in place of the file's size.
+    pub(crate) accepts_marker: bool,
+    /// Whether the client expects no commands after the file.
+    pub(crate) is_rdb_only: bool,
+    /// Whether the file should contain only the function libraries.
+    pub omits_keys: bool,
+}
+
+/// Returns the ID of the client that receives the invalidations: 0 if they are not redirected, and
+/// -1 if tracking is off.
+pub(crate) fn redirection(mode: &TrackingMode) -> i64 {
+    match mode.is_on {
+        true => mode.redirect.unwrap_or(0).cast_signed(),
+        false => -1,
+    }
 }

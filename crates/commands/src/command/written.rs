@@ -6,11 +6,9 @@
 //! A script counts as a write to the table that was selected when it was called, and to every other
 //! table that its transaction changed.
 
-use super::argv::Argv;
-use super::rename::table_index;
-use super::scripts::ScriptCommand;
-use super::spec::{Run, Spec, WRITE};
-use super::stats::{NodeStats, WriteGuarantee};
+use super::{Run, ScriptCommand, Spec, WRITE};
+use crate::argv::{Argv, table_index};
+use crate::stats::{NodeStats, WriteGuarantee};
 use quorate_base::ids::{TableIndex, TableSet};
 
 /// The tables of one connection's writes.
@@ -48,7 +46,7 @@ impl WrittenTables {
 
     /// Returns the guarantee that all writes since the previous call meet. Without such writes, it
     /// repeats the previous result. Without any writes, it describes the `selected` table.
-    pub(super) fn guarantee(&mut self, selected: TableIndex, stats: &NodeStats) -> WriteGuarantee {
+    pub(crate) fn guarantee(&mut self, selected: TableIndex, stats: &NodeStats) -> WriteGuarantee {
         if !self.recent.is_empty() {
             self.reported = std::mem::take(&mut self.recent);
         }

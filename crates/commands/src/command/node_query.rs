@@ -5,14 +5,17 @@
 //! [`WorkerRequest`] to every worker, and [`NodeReplyFormat`] merges the responses into one reply.
 //! Workers share no state and never wait for each other.
 
-use super::argv::{Argv, ArgvBuf};
+use super::FullNameFn;
 use super::client::ClientInfo;
-use super::latency::{self, SlowLogEntry, Spike};
-use super::migrate::Migration;
-use super::reply::Reply;
-use super::settings::SettingsChange;
-use super::stats::NodeStats;
+use crate::argv::{Argv, ArgvBuf};
+use crate::error::CommandResult;
+use crate::latency::{self, SlowLogEntry, Spike};
+use crate::reply::Reply;
+use crate::settings::SettingsChange;
+use crate::stats::NodeStats;
 use quorate_base::ids::{Millis, NodeId, PartitionId};
+use std::collections::BTreeSet;
+use std::fmt;
 
 /// A command's request to its node.
 #[derive(Clone, Debug)]
@@ -40,6 +43,14 @@ pub enum NodeQuery {
     SendRdb,
     /// Moves keys to another server.
     Migrate(Box<Migration>),
+}
+
+/// The result of a node handler: a query, or `None` if the handler has written the reply.
+pub type NodeResult = CommandResult<Option<NodeQuery>>;
+
+/// Returns a [`NodeQuery::Broadcast`] as the result of a handler.
+pub(crate) fn broadcast(request: WorkerRequest, format: NodeReplyFormat) -> NodeResult {
+    Ok(Some(NodeQuery::Broadcast(request, format)))
 }
 
 /// The way in which a stopping node gives up its partitions.
@@ -212,6 +223,7 @@ impl NodeReplyFormat {
         responses: Vec<WorkerResponse>,
         now: Millis,
         slow_max: usize,
+        full_name: FullNameFn,
         reply: &mut Reply<'_>,
     ) {
         let (mut clients, mut slow, mut count) = (Vec::new(), Vec::new(), 0);
@@ -237,7 +249,7 @@ impl NodeReplyFormat {
             NodeReplyFormat::Killed => reply.error("ERR No such client"),
             NodeReplyFormat::Clients(selection) => {
                 let listed = clients.iter().filter(|info| selection.matches(info));
-                let list: String = listed.map(|info| info.describe(now)).collect();
+                let list: String = listed.map(|info| info.describe(now, full_name)).collect();
                 reply.verbatim("txt", list.as_bytes());
             }
             NodeReplyFormat::SlowLog(max) => {
@@ -249,5 +261,36 @@ impl NodeReplyFormat {
             NodeReplyFormat::Graph(event) => events.graph(event, now, reply),
             NodeReplyFormat::Doctor => events.doctor(reply),
         }
+    }
+}
+
+/// A parsed `MIGRATE`.
+#[derive(Clone, Default)]
+pub struct Migration {
+    /// The target's host name or address.
+    pub host: String,
+    /// The target's port.
+    pub port: u16,
+    /// The database on the target.
+    pub database: i64,
+    /// The longest time without progress on the connection, in ms.
+    pub timeout_ms: u64,
+    /// Whether the keys also remain here.
+    pub is_copy: bool,
+    /// Whether existing keys on the target are overwritten.
+    pub replaces: bool,
+    /// The arguments of `AUTH` on the target, if any.
+    pub login: Vec<Vec<u8>>,
+    /// The keys to move.
+    pub keys: BTreeSet<Vec<u8>>,
+}
+
+impl fmt::Debug for Migration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The password is omitted.
+        let Migration { host, port, database, timeout_ms, is_copy, replaces, login, keys } = self;
+        let (login, keys) = (login.len(), keys.len());
+        write!(f, "{keys} keys to {host}:{port}/{database}, {timeout_ms} ms, copy {is_copy}, ")?;
+        write!(f, "replace {replaces}, {login} login arguments")
     }
 }

@@ -1,0 +1,297 @@
+//! The state machine, which runs operations in a partition and estimates their cost.
+
+use super::{CODES, by_code, effects, spec_of};
+use crate::call::Call;
+use crate::command::{
+    CommandGroup, DENYOOM, GROWS_VALUES, MOVES_VALUE, RETURNS_VALUES, SCANS_VALUES, Spec,
+};
+use crate::error::refusal_text;
+use crate::events::{self, default_event};
+use crate::keys::expiry_argument;
+use crate::reply::Reply;
+use crate::{
+    bits, codes, dump, eventual, fence, hyperloglog, lists, rename, sort, sorted_sets, streams,
+    strings, waits,
+};
+use quorate_base::ids::{Millis, TableIndex};
+use quorate_batch::machine::{Answered, Quorum, Scope, StateMachine, too_long};
+use quorate_batch::refusal::Refusal;
+use quorate_batch::{Args, Op, OpCode, OpHead};
+use quorate_store::events::{CHANGED, EventCode};
+use quorate_store::number::parse_int;
+use quorate_store::tables::{Access, Tables};
+use quorate_store::waiters::WaitTarget;
+
+/// The state machine that runs Redis commands in a partition.
+#[derive(Debug)]
+pub struct Redis;
+
+impl StateMachine for Redis {
+    #[inline]
+    fn knows(code: OpCode) -> bool {
+        by_code(code).is_some()
+    }
+
+    #[inline]
+    fn access(code: OpCode) -> Access {
+        by_code(code).map_or(Access::Write, |(spec, _)| spec.access())
+    }
+
+    #[inline]
+    fn grows(code: OpCode) -> bool {
+        by_code(code).is_some_and(|(spec, _)| spec.flags & (DENYOOM | MOVES_VALUE) != 0)
+    }
+
+    fn destination(op: &Op<'_>) -> Option<TableIndex> {
+        let op = effects::growing_command(op).unwrap_or(*op);
+        rename::destination(by_code(op.head.code)?.0, op.head.table, op.args)
+    }
+
+    #[inline]
+    fn scans_values(code: OpCode) -> bool {
+        by_code(code).is_some_and(|(spec, _)| spec.doc.group.is_collection())
+    }
+
+    fn quorum(op: &Op<'_>, usual: Quorum) -> Quorum {
+        by_code(op.head.code).map_or(usual, |(spec, _)| eventual::quorum(spec, op, usual))
+    }
+
+    #[inline]
+    fn scope(code: OpCode) -> Scope {
+        by_code(code).map_or(Scope::Partition, |(spec, _)| spec.scope())
+    }
+
+    #[inline]
+    fn keys(op: &Op<'_>, visit: &mut dyn FnMut(TableIndex, &[u8])) {
+        let Some((spec, data)) = by_code(op.head.code) else { return };
+        if let Some(reach) = data.visit_keys {
+            return reach(op.head.table, op.args, visit);
+        }
+        // Key positions count the command name, but an operation's arguments omit it.
+        for position in spec.keys.positions(op.args.len() + 1) {
+            visit(op.head.table, op.args.get(position - 1));
+        }
+    }
+
+    fn repeats(code: OpCode) -> bool {
+        let names = ["srandmember", "hrandfield", "zrandmember", "sort", "sort_ro"];
+        by_code(code).is_some_and(|(spec, _)| names.contains(&spec.name))
+    }
+
+    fn uses_clock(op: &Op<'_>) -> bool {
+        by_code(op.head.code).is_some_and(|(spec, _)| {
+            matches!(spec.name, "ttl" | "pttl" | "httl" | "hpttl")
+                || expiry_argument(spec.name, op).is_some()
+        })
+    }
+
+    fn has_dynamic_keys(op: &Op<'_>) -> bool {
+        by_code(op.head.code).is_some_and(|(spec, _)| sort::has_dynamic_keys(spec, op.args.iter()))
+    }
+
+    #[inline]
+    fn reply_bytes(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
+        match by_code(op.head.code) {
+            Some((spec, _)) if spec.flags & RETURNS_VALUES != 0 => {
+                estimate_reply_bytes(spec, op.args, values)
+            }
+            _ => 0,
+        }
+    }
+
+    #[inline]
+    fn cost(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
+        match by_code(op.head.code) {
+            Some((spec, _)) if spec.flags & SCANS_VALUES != 0 => scan_cost(spec, op, values),
+            _ => 0,
+        }
+    }
+
+    fn growth(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
+        let op = &effects::growing_command(op).unwrap_or(*op);
+        let reach = match by_code(op.head.code) {
+            Some((spec, _)) if spec.name == "setrange" => strings::required_len(op.args),
+            Some((spec, _)) if matches!(spec.name, "setbit" | "bitfield") => {
+                bits::required_len(op.args)
+            }
+            Some(_) if op.head.code == codes::FENCED => {
+                fence::setrange_args(op.args).map_or(0, strings::required_len)
+            }
+            Some((spec, _)) if spec.name == "restore" => dump::expanded_len(op.args),
+            Some((spec, _)) if spec.doc.group == CommandGroup::HyperLogLog => {
+                hyperloglog::DENSE_BYTES
+            }
+            _ => 0,
+        };
+        reach.saturating_sub(values())
+    }
+
+    #[inline]
+    fn max_growth(op: &Op<'_>) -> usize {
+        match by_code(op.head.code) {
+            Some((spec, _)) if spec.flags & GROWS_VALUES != 0 => max_growth_bytes(spec, op.args),
+            _ if op.head.code == codes::GROWING_EFFECT => {
+                effects::growing_command(op).map_or(0, |command| Redis::max_growth(&command))
+            }
+            _ => 0,
+        }
+    }
+
+    fn has_failed(reply: &[u8]) -> bool {
+        reply.first() == Some(&b'-')
+    }
+
+    #[inline]
+    fn run(op: &Op<'_>, tables: &mut Tables, now: Millis, reply: &mut Vec<u8>) {
+        let mut reply = Reply::new(reply, op.head.resp3);
+        let Some((spec, data)) = by_code(op.head.code) else {
+            return reply.error("ERR this node does not support the operation");
+        };
+        let OpHead { table, hash, partition, .. } = op.head;
+        let begun = reply.bytes();
+        let mut call = Call { args: op.args, table, hash, partition, now, tables, reply };
+        let run = |call: &mut Call<'_>| {
+            let result = match call.tables.rule(table) {
+                None => (data.run)(call),
+                Some(rule) => eventual::run(spec, &data, call, rule),
+            };
+            if let Err(error) = result {
+                call.reply.replace_by_error(begun, error.as_ref());
+            }
+        };
+        match call.tables.is_recording_events() {
+            false => run(&mut call),
+            true => {
+                let event = OF_CODE[usize::from(op.head.code.0)];
+                events::run_with_events(spec, &data, (op, event), &mut call, run);
+            }
+        }
+        if call.reply.is_truncated() {
+            let refusal = refusal_text(&too_long::<Redis>(op.head));
+            call.reply.replace_by_error(begun, refusal.as_bytes());
+        }
+    }
+
+    fn available(tables: &mut Tables, target: WaitTarget<'_>) -> usize {
+        waits::available(tables, target)
+    }
+
+    fn constant_reply(op: &Op<'_>, reply: &mut Vec<u8>) -> bool {
+        let Some((spec, _)) = by_code(op.head.code) else { return false };
+        if matches!(op.head.code, codes::EFFECT | codes::GROWING_EFFECT) {
+            return true;
+        }
+        let is_ok = match spec.name {
+            "mset" => true,
+            "set" => op.args.len() == 2,
+            _ => false,
+        };
+        if is_ok {
+            Reply::new(reply, op.head.resp3).ok();
+        }
+        is_ok
+    }
+
+    fn conclude(
+        op: &Op<'_>,
+        answers: &[Answered<'_>],
+        reply: &mut Vec<u8>,
+        follows: &mut dyn FnMut(OpHead, &[&[u8]]),
+    ) {
+        let mut reply = Reply::new(reply, op.head.resp3);
+        let steps = by_code(op.head.code).and_then(|(_, data)| data.steps);
+        let Some(steps) = steps else {
+            return reply.error("ERR this node does not support the operation");
+        };
+        (steps.conclude)(op.args, answers, &mut reply, &mut |query, code, args| {
+            if let Some(Answered { op, .. }) = answers.get(query) {
+                follows(OpHead { code, ..op.head }, args);
+            }
+        });
+    }
+
+    fn refuse(refusal: &Refusal, reply: &mut Vec<u8>) {
+        Reply::new(reply, false).error(&refusal_text(refusal));
+    }
+}
+
+/// The approximate reply size in bytes of a one-byte match in `LCS`.
+const MATCH_BYTES: usize = 64;
+
+/// Estimates the reply size in bytes of a command that returns values, before the command runs.
+/// `values` returns the total size of its keys' values.
+fn estimate_reply_bytes(spec: &Spec, args: Args<'_>, values: &mut dyn FnMut() -> usize) -> usize {
+    match spec.name {
+        // Without options, `SET` cannot return the old value.
+        "set" if args.len() <= 2 => 0,
+        "getrange" | "substr" => {
+            let ends = [1, 2].map(|at| parse_int(args.get(at)));
+            match ends {
+                [Some(start @ 0..), Some(end @ 0..)] => values()
+                    .min(usize::try_from(end.saturating_sub(start).saturating_add(1)).unwrap_or(0)),
+                _ => values(),
+            }
+        }
+        "lcs" => values().saturating_mul(MATCH_BYTES),
+        "lrange" | "lpop" | "rpop" | "lmpop" | "blmpop" => {
+            lists::estimate_reply_bytes(spec.name, args, values)
+        }
+        "spop" | "srandmember" | "hrandfield" => {
+            let count = if args.len() > 1 { parse_int(args.get(1)).unwrap_or(1) } else { 1 };
+            lists::estimate_element_bytes(count.saturating_abs(), values)
+        }
+        "xrange" | "xrevrange" | "xread" | "xreadgroup" | "xclaim" | "xautoclaim" | "stream" => {
+            streams::estimate_reply_bytes(spec.name, args, values)
+        }
+        _ if spec.doc.group == CommandGroup::SortedSet => {
+            sorted_sets::estimate_reply_bytes(spec.name, args, values)
+        }
+        _ => values(),
+    }
+}
+
+/// Returns an upper bound on the bytes that a command may add to a value, however short its
+/// arguments are, as with a large `SETRANGE` offset. Returns `usize::MAX` if the growth depends on
+/// the stored data.
+fn max_growth_bytes(spec: &Spec, args: Args<'_>) -> usize {
+    let offset = || usize::try_from(parse_int(args.get(1))?).ok();
+    let bytes = match spec.name {
+        "setrange" => offset().map(|at| at.saturating_add(args.get(2).len())),
+        "fenced" => fence::setrange_args(args).map(strings::required_len),
+        "setbit" => offset().map(|at| at / 8 + 1),
+        "restore" => Some(dump::expanded_len(args)),
+        "pfadd" | "pfdebug" | "pfmerge" => Some(hyperloglog::DENSE_BYTES),
+        _ => return usize::MAX,
+    };
+    // A command with an invalid offset changes nothing.
+    bytes.unwrap_or(0)
+}
+
+/// Returns the cost of a command that scans its values. It is not inlined, so that the check for
+/// all other commands is.
+#[inline(never)]
+fn scan_cost(spec: &Spec, op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
+    match spec.name {
+        // `LCS` compares each byte of one value with each byte of the other.
+        "lcs" => (values() / 2).saturating_pow(2),
+        "restore" => dump::expanded_len(op.args),
+        "hscan" | "sscan" | "zscan" => {
+            let patterns = op.args.iter().skip(2).map(quorate_store::glob::steps_per_byte);
+            patterns.max().unwrap_or(0).saturating_mul(values())
+        }
+        _ => values(),
+    }
+}
+
+/// The default event of each operation, indexed by opcode.
+static OF_CODE: [EventCode; CODES] = {
+    let mut events = [CHANGED; CODES];
+    let mut code = 0;
+    while code < CODES {
+        if let Some(spec) = spec_of(code) {
+            events[code] = default_event(spec.name);
+        }
+        code += 1;
+    }
+    events
+};

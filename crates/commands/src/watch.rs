@@ -1,0 +1,69 @@
+//! The specs of `MULTI` and related commands, and the operations of `WATCH` and `UNWATCH` in a
+//! partition. [`transaction`](super::transaction) plans the transactions.
+
+use super::call::Call;
+use super::codes;
+use super::command::{
+    ALLOW_BUSY, CommandGroup, Control, Data, Doc, FAST, KEYS, LOADING, Merge, NO_KEYS, NOSCRIPT,
+    Run, SKIP_SLOWLOG, STALE, Spec, Split,
+};
+use super::error::CommandResult;
+use quorate_store::watches::WATCHED_MAX;
+
+const fn doc(since: &'static str, summary: &'static str, syntax: &'static str) -> Doc {
+    Doc { group: CommandGroup::Transactions, since, complexity: "O(1)", summary, syntax }
+}
+
+const CONTROL: u32 = NOSCRIPT | LOADING | STALE | FAST | ALLOW_BUSY;
+
+#[rustfmt::skip]
+pub(super) const COMMANDS: &[Spec] = &[
+    Spec { name: "discard", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Discard),
+        doc: doc("2.0.0", "Aborts the transaction and drops its queued commands.", "") },
+    Spec { name: "exec", arity: 1, flags: NOSCRIPT | LOADING | STALE | SKIP_SLOWLOG, keys: NO_KEYS, run: Run::Control(Control::Exec),
+        doc: doc("1.2.0", "Executes the queued commands atomically.", "") },
+    Spec { name: "multi", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Multi),
+        doc: doc("1.2.0", "Starts queuing commands for a transaction.", "") },
+    Spec { name: "unwatch", arity: 1, flags: CONTROL, keys: NO_KEYS, run: Run::Control(Control::Unwatch(Data { code: codes::UNWATCH, run: unwatch, split: Split::Slot, visit_keys: None, steps: None })),
+        doc: doc("2.2.0", "Stops watching all keys.", "") },
+    Spec { name: "watch", arity: -2, flags: CONTROL, keys: KEYS,
+        run: Run::Control(Control::Watch(Data { code: codes::WATCH, run: versions, split: Split::PerKey(Merge::Array), visit_keys: None, steps: None })),
+        doc: doc("2.2.0", "Watches keys, so that the next EXEC aborts if any of them changes.", "key [key ...]") },
+];
+
+/// Handles `WATCH` in a partition: registers a watch on each key and replies with the keys'
+/// versions.
+fn versions(call: &mut Call<'_>) -> CommandResult {
+    let args = call.args;
+    let mut versions = Vec::with_capacity(args.len());
+    for (index, key) in args.iter().enumerate() {
+        let hash = call.hash_of(index);
+        let Some(version) = call.tables.watch(call.table, hash, key) else {
+            for (hash, version) in versions {
+                call.tables.watches_mut().unwatch(call.table, hash, version);
+            }
+            return Err(format!(
+                "ERR too many watched keys in partition {}: the limit is {WATCHED_MAX}; retry later",
+                call.partition
+            ).into());
+        };
+        versions.push((hash, version));
+    }
+    call.reply.array(versions.len());
+    for (_, version) in versions {
+        // Versions start from a millisecond timestamp shifted left by 20 bits, so they fit in an
+        // `i64`.
+        call.reply.int(version.cast_signed());
+    }
+    Ok(())
+}
+
+/// Releases watches. The arguments hold pairs of a key hash and its watched version, 8 bytes each.
+fn unwatch(call: &mut Call<'_>) -> CommandResult {
+    for pair in call.args.iter().flat_map(|arg| arg.as_chunks::<8>().0.as_chunks::<2>().0) {
+        let [hash, version] = pair.map(u64::from_le_bytes);
+        call.tables.watches_mut().unwatch(call.table, hash, version);
+    }
+    call.reply.ok();
+    Ok(())
+}
