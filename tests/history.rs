@@ -48,6 +48,8 @@ mod members;
 mod model;
 #[path = "history/nemesis.rs"]
 mod nemesis;
+#[path = "history/queues.rs"]
+mod queues;
 #[path = "history/recorder.rs"]
 mod recorder;
 #[path = "history/registers.rs"]

@@ -17,8 +17,8 @@
 //! Linearizability is a local property, so groups of keys that no operation connects are checked
 //! separately. This keeps the number of configurations small.
 
-use crate::model::{Key, Op, Ret, Store};
-use crate::rng::SeededRng;
+use super::model::{Key, Op, Ret, Store};
+use super::rng::SeededRng;
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
 use std::collections::{BTreeMap, HashMap};
 
@@ -74,7 +74,7 @@ pub fn assert_linearizable(label: &str, history: &[Call]) {
 }
 
 /// Formats the operations around the point where the longest partial order ended.
-fn format_failure(part: &[Call], longest: &[usize]) -> String {
+pub fn format_failure(part: &[Call], longest: &[usize]) -> String {
     const SHOWN: usize = 24;
     let mut rest: Vec<&Call> = part.iter().collect();
     let mut taken: Vec<usize> = longest.to_vec();

@@ -81,15 +81,6 @@ impl Worker<'_> {
     }
 }
 
-/// Flattens a nested reply into its bulk strings, in order.
-pub fn texts(value: &Value) -> Vec<String> {
-    match value {
-        Value::BulkString(bytes) => vec![String::from_utf8_lossy(bytes).into_owned()],
-        Value::Array(all) => all.iter().flat_map(texts).collect(),
-        _ => Vec::new(),
-    }
-}
-
 /// Runs clients for every collection type while `fault` runs, then checks the final
 /// contents.
 fn run_and_check(cluster: &mut Cluster, fault: impl FnOnce(&mut Cluster, &dyn Fn(u64))) {

@@ -12,7 +12,7 @@
 //! Strict serialisability forbids any cycle of these edges. The search is linear in the size of the
 //! history, so histories can be long and transactions can span any keys.
 
-use crate::rng::SeededRng;
+use super::rng::SeededRng;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The index of a list.

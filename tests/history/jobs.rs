@@ -4,7 +4,8 @@
 //! An acknowledged element may go missing only if a pop removed it and the reply was lost. When
 //! elements are only moved between lists, none may go missing.
 
-use crate::collections::{Worker, texts};
+use crate::collections::Worker;
+use crate::queues::texts;
 use crate::recorder::Outcome;
 use redis::Value;
 use std::collections::{BTreeMap, BTreeSet};

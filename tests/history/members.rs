@@ -1,7 +1,8 @@
 //! The set and sorted-set workload. Each client modifies only its own members, so it can predict
 //! the result of every read.
 
-use crate::collections::{Worker, texts};
+use crate::collections::Worker;
+use crate::queues::texts;
 use crate::recorder::Outcome;
 use redis::Value;
 use std::collections::BTreeMap;

@@ -1,7 +1,8 @@
 //! The sequential specification for both linearizability checkers: a model of a single-threaded
 //! server.
 
-use crate::blocking::{QueueOp, Queues};
+use super::queues::{QueueOp, Queues};
+use redis::Value;
 use stateright::semantics::SequentialSpec;
 use std::collections::BTreeMap;
 
@@ -69,6 +70,63 @@ impl Op {
             Op::Exec { body, .. } => body.iter().all(Op::is_read_only),
             _ => false,
         }
+    }
+
+    /// Returns the command, given the names of the keys. For a transaction this is only `EXEC`.
+    pub fn arguments(&self, names: &[String]) -> Vec<String> {
+        let name = |key: &Key| names[*key].clone();
+        let mut args = Vec::new();
+        let mut line = |command: &str, rest: Vec<String>| {
+            args.push(command.to_owned());
+            args.extend(rest);
+        };
+        let pairs = |pairs: &[(Key, i64)]| {
+            pairs.iter().flat_map(|(key, value)| [name(key), value.to_string()]).collect()
+        };
+        match self {
+            Op::Get(key) => line("GET", vec![name(key)]),
+            Op::Set(key, value) => line("SET", vec![name(key), value.to_string()]),
+            Op::Incr(key) => line("INCR", vec![name(key)]),
+            Op::Del(keys) => line("DEL", keys.iter().map(name).collect()),
+            Op::Mget(keys) => line("MGET", keys.iter().map(name).collect()),
+            Op::Mset(all) => line("MSET", pairs(all)),
+            Op::Msetnx(all) => line("MSETNX", pairs(all)),
+            Op::Rename(from, to) => line("RENAME", vec![name(from), name(to)]),
+            Op::Queue(op) => return op.arguments(names),
+            Op::Exec { .. } => line("EXEC", Vec::new()),
+        }
+        args
+    }
+}
+
+/// Converts a RESP reply to the model's reply type.
+#[track_caller]
+pub fn read(op: &Op, value: &Value) -> Ret {
+    match (op, value) {
+        (Op::Exec { .. }, Value::Nil) => Ret::Aborted,
+        (Op::Exec { body, .. }, Value::Array(values)) if body.len() == values.len() => {
+            Ret::Each(body.iter().zip(values).map(|(op, value)| read(op, value)).collect())
+        }
+        (Op::Queue(op), value) => op.read(value),
+        (Op::Get(_), value) => Ret::Value(number(value)),
+        (Op::Mget(keys), Value::Array(values)) if keys.len() == values.len() => {
+            Ret::Values(values.iter().map(number).collect())
+        }
+        (_, Value::Okay) => Ret::Ok,
+        (_, Value::Int(number)) => Ret::Int(*number),
+        (op, value) => panic!("{op:?} was answered with {value:?}"),
+    }
+}
+
+#[track_caller]
+fn number(value: &Value) -> Option<i64> {
+    match value {
+        Value::Nil => None,
+        Value::BulkString(bytes) => {
+            let text = std::str::from_utf8(bytes).expect("digits");
+            Some(text.parse().expect("a number"))
+        }
+        other => panic!("a value of {other:?}"),
     }
 }
 

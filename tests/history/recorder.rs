@@ -1,9 +1,9 @@
 //! Clients that record their requests and replies, with logical timestamps.
 
-use crate::blocking::{Kind, QueueOp};
 use crate::checker::Call;
 use crate::harness::{Client, Cluster, Protocol, TIMEOUT, eventually, show};
-use crate::model::{Key, Op, Ret};
+use crate::model::{Key, Op, Ret, read};
+use crate::queues::{Kind, QueueOp};
 use crate::rng::SeededRng;
 use redis::{RedisResult, Value};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -116,33 +116,6 @@ impl Recording {
             calls: Vec::new(),
         }
     }
-
-    /// Returns the command for `op`. For a transaction this is only `EXEC`; [`Recorder::run`] sends
-    /// the body.
-    fn command(&self, op: &Op) -> Vec<String> {
-        let name = |key: &Key| self.names[*key].clone();
-        let mut args = Vec::new();
-        let mut line = |command: &str, rest: Vec<String>| {
-            args.push(command.to_owned());
-            args.extend(rest);
-        };
-        let pairs = |pairs: &[(Key, i64)]| {
-            pairs.iter().flat_map(|(key, value)| [name(key), value.to_string()]).collect()
-        };
-        match op {
-            Op::Get(key) => line("GET", vec![name(key)]),
-            Op::Set(key, value) => line("SET", vec![name(key), value.to_string()]),
-            Op::Incr(key) => line("INCR", vec![name(key)]),
-            Op::Del(keys) => line("DEL", keys.iter().map(name).collect()),
-            Op::Mget(keys) => line("MGET", keys.iter().map(name).collect()),
-            Op::Mset(all) => line("MSET", pairs(all)),
-            Op::Msetnx(all) => line("MSETNX", pairs(all)),
-            Op::Rename(from, to) => line("RENAME", vec![name(from), name(to)]),
-            Op::Queue(op) => return op.arguments(&self.names),
-            Op::Exec { .. } => line("EXEC", Vec::new()),
-        }
-        args
-    }
 }
 
 /// A client that records its calls.
@@ -172,7 +145,7 @@ impl Recorder<'_> {
         if let Op::Exec { body, .. } = &op {
             // Queued commands have no effect before `EXEC`, so a failure here is not recorded.
             let queued = std::iter::once(vec!["MULTI".to_owned()])
-                .chain(body.iter().map(|op| self.recording.command(op)))
+                .chain(body.iter().map(|op| op.arguments(&self.recording.names)))
                 .try_for_each(|args| match outcome(&args.join(" "), client.query(&args)) {
                     Outcome::Answered(_) => Some(()),
                     _ => None,
@@ -183,7 +156,7 @@ impl Recorder<'_> {
                 return None;
             }
         }
-        let args = self.recording.command(&op);
+        let args = op.arguments(&self.recording.names);
         let called = self.recording.now();
         let reply = client.query(&args);
         let returned = self.recording.now();
@@ -252,37 +225,6 @@ impl Recorder<'_> {
     }
 }
 
-/// Converts a RESP reply to the model's reply type.
-#[track_caller]
-fn read(op: &Op, value: &Value) -> Ret {
-    match (op, value) {
-        (Op::Exec { .. }, Value::Nil) => Ret::Aborted,
-        (Op::Exec { body, .. }, Value::Array(values)) if body.len() == values.len() => {
-            Ret::Each(body.iter().zip(values).map(|(op, value)| read(op, value)).collect())
-        }
-        (Op::Queue(op), value) => op.read(value),
-        (Op::Get(_), value) => Ret::Value(number(value)),
-        (Op::Mget(keys), Value::Array(values)) if keys.len() == values.len() => {
-            Ret::Values(values.iter().map(number).collect())
-        }
-        (_, Value::Okay) => Ret::Ok,
-        (_, Value::Int(number)) => Ret::Int(*number),
-        (op, value) => panic!("{op:?} was answered with {value:?}"),
-    }
-}
-
-#[track_caller]
-fn number(value: &Value) -> Option<i64> {
-    match value {
-        Value::Nil => None,
-        Value::BulkString(bytes) => {
-            let text = std::str::from_utf8(bytes).expect("digits");
-            Some(text.parse().expect("a number"))
-        }
-        other => panic!("a value of {other:?}"),
-    }
-}
-
 /// The workload options for a recording's clients.
 #[derive(Clone, Copy, Debug)]
 pub struct WorkloadOptions {
@@ -316,7 +258,12 @@ pub fn run_random_ops(client: &mut Recorder<'_>, mut rng: SeededRng, options: Wo
             std::thread::sleep(Duration::from_micros(rest));
         }
         if let Some(kind) = options.queues {
-            client.run(Op::Queue(QueueOp::random(kind, recording, &mut rng)));
+            client.run(Op::Queue(QueueOp::random(
+                kind,
+                &recording.keys(),
+                recording.value(),
+                &mut rng,
+            )));
             continue;
         }
         let key = *rng.pick(&keys);

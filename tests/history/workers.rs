@@ -5,7 +5,8 @@
 //! - an entry without an `XACK` is redelivered to the consumer that claims it;
 //! - an entry is never redelivered after its `XACK`.
 
-use crate::collections::{Worker, texts};
+use crate::collections::Worker;
+use crate::queues::texts;
 use crate::recorder::Outcome;
 use redis::Value;
 use std::collections::{BTreeMap, BTreeSet};
