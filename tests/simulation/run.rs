@@ -60,6 +60,11 @@ impl Context {
         self.begun.elapsed() < self.scenario.duration
     }
 
+    /// Returns whether the first fault has been injected.
+    pub fn has_had_faults(&self) -> bool {
+        self.scenario.faults.iter().any(|fault| fault.start <= self.begun.elapsed())
+    }
+
     /// Waits until all faults are repaired and all nodes have restarted.
     pub async fn healed(&self) {
         let _ = self.is_healed.clone().wait_for(|is_healed| *is_healed).await;

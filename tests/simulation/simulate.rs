@@ -7,7 +7,7 @@
 //! | [`scenario`] | The configuration, workloads and faults that a seed selects |
 //! | [`faults`] | The kinds of faults, and their injection |
 //! | [`machine`], [`threads`] | A node's host, disk, clocks and process, and the process's threads |
-//! | [`workloads`] | The clients and their checks |
+//! | [`workloads`], [`client`] | The clients and their checks |
 //! | [`run`] | One run of a scenario under turmoil |
 //! | [`search`] | Runs of many seeds, and the reduction of a failing seed's faults |
 //! | [`trace`] | The readable trace |
@@ -19,6 +19,7 @@
 #[macro_use]
 mod trace;
 
+mod client;
 mod entropy;
 mod faults;
 mod heap;

@@ -1,50 +1,149 @@
-//! The clients of a simulated cluster, and their checks.
+//! The workloads, and the properties that they check from outside the cluster.
+//!
+//! | Workload | Clients | Checks |
+//! | --- | --- | --- |
+//! | `appends` | Append to lists and strings with `MULTI`, `WATCH`, pipelines and scripts | Strict serialisability. No acknowledged write is lost or applied twice. A read after `-UNKNOWN` is final. A pipeline takes effect in order. |
+//! | `registers` | Overwrite, rename and delete strings | Linearisability |
+//! | `bank` | Move money between strings, hashes and sorted sets, and tokens between sets and lists | Every read finds the total and each token. The balances match a ledger in a stream. |
+//! | `large` | Write, copy and read values of up to 1 MiB | Values are intact and change together. |
+//! | `queues` | Block briefly on lists, sorted sets and streams | Linearisability |
+//! | `priorities` | Compete for a list that is never empty | No pop returns nil or uses a later key. |
+//! | `jobs` | Block on several lists without a timeout | No job is lost or duplicated. No client stays blocked on a non-empty key. |
+//! | `eventual` | Write and delete siblings, sets and counters | Replicas converge. Deleted values stay deleted, and others remain. Quorum reads see quorum writes. |
+//! | `expiry` | Read keys around their expiry | An expired key never returns. TTLs are accurate. Keys of one transaction expire together. |
+//! | `flush` | Run `FLUSHALL` beside writes to strong and eventual tables | Earlier writes stay deleted, and later writes remain. |
+//! | `eviction` | Overfill a cache | No read is stale. The cache fits its budget. Other tables lose no key. |
+//! | `pubsub` | Publish and subscribe | Messages arrive in order, at most once, and after the publisher's writes. None is lost without a fault. |
+//! | `tracking` | Cache values with `CLIENT TRACKING` | A `PING` brings the cache up to date. |
+//! | `acl` | Change a user's permissions | A revoked permission works on no node. |
+//! | `backup` | Take backups during transfers | An image is one moment, and contains all earlier writes. |
+//!
+//! [`crate::client`] checks every request, and [`check_cluster`] checks the final state.
 
-use crate::run::{Context, Violation};
-use crate::scenario::{CLIENT_PORT, Shape, host};
-use fastrand::Rng;
-use quorate_transport::socket::TcpStream;
-use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::{sleep, timeout};
+mod acl;
+mod appends;
+mod backup;
+mod bank;
+mod cluster;
+mod eventual;
+mod eviction;
+mod expiry;
+mod flush;
+mod jobs;
+mod large;
+mod linearizable;
+mod priorities;
+mod pubsub;
+mod tracking;
+mod writes;
 
-#[derive(Clone, Copy, Debug, PartialEq, clap::ValueEnum)]
+/// The checkers that the process tests also use.
+#[path = "../history"]
+#[allow(dead_code, clippy::disallowed_types, clippy::disallowed_macros)]
+pub mod history {
+    pub mod checker;
+    pub mod cycles;
+    pub mod model;
+    pub mod queues;
+    pub mod rng;
+}
+
+pub use cluster::check_cluster;
+
+use crate::client::Checked;
+use crate::run::Context;
+use crate::scenario::Shape;
+use clap::ValueEnum;
+
+/// The table with an eviction policy.
+const CACHE_TABLE: u8 = 1;
+/// The eventual tables, with `conflict: siblings` and `conflict: merge`.
+const SIBLINGS_TABLE: u8 = 2;
+const MERGE_TABLE: u8 = 3;
+
+/// A group of clients and the checks of their replies.
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
 pub enum Workload {
-    /// Increments counters
-    Counters,
+    Appends,
+    Registers,
+    Bank,
+    Large,
+    Queues,
+    Priorities,
+    Jobs,
+    Eventual,
+    Expiry,
+    Flush,
+    Eviction,
+    Pubsub,
+    Tracking,
+    Acl,
+    Backup,
 }
 
-pub fn choose(_: &mut Rng, _: &Shape) -> Vec<Workload> {
-    vec![Workload::Counters]
-}
-
-pub fn tables(_: &[Workload], _: &mut Rng, _: &Shape) -> String {
-    String::new()
-}
-
-pub async fn run(_: Workload, context: Context) -> Result<(), Violation> {
-    let (mut rng, mut counts) = (context.rng(), [0; 4]);
-    while context.is_running() {
-        let (node, key) = (rng.u16(1..=context.scenario.shape.nodes), rng.usize(..4));
-        let call = async {
-            let mut stream = TcpStream::connect((host(node), CLIENT_PORT)).await.ok()?;
-            stream.write_all(format!("INCR k{key}\r\n").as_bytes()).await.ok()?;
-            let mut reply = Vec::new();
-            stream.read_buf(&mut reply).await.ok()?;
-            String::from_utf8(reply).ok()
-        };
-        let reply = timeout(Duration::from_secs(2), call).await.ok().flatten().unwrap_or_default();
-        trace!("client", "node {node}: INCR k{key} -> {}", reply.trim());
-        if let Some(Ok(count)) = reply.trim().strip_prefix(':').map(str::parse::<u64>) {
-            if count <= std::mem::replace(&mut counts[key], count) {
-                return Err(Violation { property: "no acknowledged write is lost", detail: reply });
-            }
-        }
-        sleep(Duration::from_millis(20)).await;
+/// Chooses one to three workloads that can run together.
+pub fn choose(rng: &mut fastrand::Rng, _shape: &Shape) -> Vec<Workload> {
+    let mut all = Workload::value_variants().to_vec();
+    // These workloads cover the most code, so they run more often.
+    all.extend([Workload::Appends, Workload::Appends, Workload::Eventual]);
+    rng.shuffle(&mut all);
+    all.truncate(rng.usize(1..=3));
+    // `FLUSHALL` would delete the keys of other workloads.
+    if all.contains(&Workload::Flush) {
+        return vec![Workload::Flush];
     }
-    Ok(())
+    let variants = Workload::value_variants().iter().copied();
+    variants.filter(|workload| all.contains(workload)).collect()
 }
 
-pub async fn check_cluster(_: Context) -> Result<(), Violation> {
-    Ok(())
+/// Returns the `tables` section of `cluster.yaml` that the workloads need.
+pub fn tables(workloads: &[Workload], rng: &mut fastrand::Rng, shape: &Shape) -> String {
+    let mut tables = Vec::new();
+    if workloads.contains(&Workload::Eviction) {
+        // A cache with `failover` has three voters, and would not survive two lost disks.
+        let class = match rng.u8(..3) {
+            0 => ", replicas: 1, durability: none",
+            1 if shape.nodes >= 3 && shape.replicas <= 3 => {
+                ", replicas: 1, durability: none, failover: true"
+            }
+            _ => "",
+        };
+        let policy = ["lru", "lfu", "random"][rng.usize(..3)];
+        let budget = eviction::BUDGET;
+        tables.push(format!("{CACHE_TABLE}, eviction: allkeys-{policy}, memory: {budget}{class}"));
+    }
+    if workloads.contains(&Workload::Eventual) || workloads.contains(&Workload::Flush) {
+        let replicas = eventual::replicas(shape);
+        let write = rng.u16(1..=replicas.min(2));
+        let durability = if rng.bool() { "sync" } else { "interval" };
+        let class = format!(
+            "mode: eventual, replicas: {replicas}, durability: {durability}, write: {write}"
+        );
+        tables.push(format!("{SIBLINGS_TABLE}, {class}"));
+        tables.push(format!("{MERGE_TABLE}, {class}, conflict: merge"));
+    }
+    let tables: Vec<String> = tables.iter().map(|table| format!("{{ index: {table} }}")).collect();
+    format!("tables: [{}]\n", tables.join(", "))
+}
+
+/// Runs a workload's clients during the fault phase, waits for the repairs, and checks the result.
+pub async fn run(workload: Workload, context: Context) -> Checked {
+    let context = &context;
+    match workload {
+        Workload::Appends => appends::run(context).await,
+        Workload::Registers => linearizable::run_registers(context).await,
+        Workload::Bank => bank::run(context).await,
+        Workload::Large => large::run(context).await,
+        Workload::Queues => linearizable::run_queues(context).await,
+        Workload::Priorities => priorities::run(context).await,
+        Workload::Jobs => jobs::run(context).await,
+        Workload::Eventual => eventual::run(context).await,
+        Workload::Expiry => expiry::run(context).await,
+        Workload::Flush => flush::run(context).await,
+        Workload::Eviction => eviction::run(context).await,
+        Workload::Pubsub => pubsub::run(context).await,
+        Workload::Tracking => tracking::run(context).await,
+        Workload::Acl => acl::run(context).await,
+        Workload::Backup => backup::run(context).await,
+    }
 }

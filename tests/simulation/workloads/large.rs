@@ -1,0 +1,95 @@
+//! Large strings and hashes, which fill queues, travel in chunks and cause snapshots.
+//!
+//! Each write gives a pair of keys the same content, which is a repeated unique number.
+
+use crate::client::{Checked, Client, Request, elements, ensure, show, tick};
+use crate::run::Context;
+use crate::scenario::Timing;
+use futures::future::try_join_all;
+use quorate_resp::Value;
+
+/// The length of the repeated part of a string.
+const UNIT: usize = 16;
+
+/// The number of fields in a hash. It exceeds the limit of the packed encoding.
+const FIELDS: usize = 600;
+
+pub async fn run(context: &Context) -> Checked {
+    // A connection carries one socket buffer per round trip. A value may take 200 ms to send.
+    let Timing { socket_bytes, latency, .. } = context.scenario.timing;
+    let longest = (socket_bytes * 100 / latency.as_millis() as usize).min(1 << 20);
+    let clients = Client::several(context, "large", 2);
+    try_join_all(clients.map(|client| work(client, longest))).await.map(drop)
+}
+
+async fn work(mut client: Client, longest: usize) -> Checked {
+    while client.proceed().await? {
+        let pair = client.rng.below(2);
+        let (a, b) = (format!("large:{pair}a"), format!("large:{pair}b"));
+        match client.rng.below(12) {
+            0..3 => {
+                let longest = if client.rng.one_in(8) { longest } else { longest / 16 };
+                let units = 1 + client.rng.below(longest / UNIT);
+                let value = format!("{:08}{units:08}", tick()).repeat(units);
+                let request = match client.rng.one_in(2) {
+                    true => Request::of(["MSET", &a, &value, &b, &value]),
+                    false => Request::transaction([
+                        Request::of(["SET", &a, &value]),
+                        Request::new(format!("COPY {a} {b} REPLACE")),
+                    ]),
+                };
+                client.call(request).await?;
+            }
+            3 => {
+                let id = tick();
+                let fields: Vec<String> = (0..FIELDS).map(|at| format!("{at} {id}")).collect();
+                let write = Request::new(format!("HSET {a}:hash {}", fields.join(" ")));
+                let copy = Request::new(format!("COPY {a}:hash {b}:hash REPLACE"));
+                client.call(Request::transaction([write, copy])).await?;
+            }
+            4 => {
+                let reads = [a, b].map(|key| Request::new(format!("HVALS {key}:hash")));
+                let request = Request::atomic(reads, &mut client.rng);
+                if let Some(reply) = client.call(request).await?.reply() {
+                    check_hashes(reply)?;
+                }
+            }
+            5 | 6 => {
+                let reads = vec![Request::new(format!("MGET {a} {b}")); 1 + client.rng.below(4)];
+                for call in client.pipeline(&reads).await? {
+                    call.reply().map_or(Ok(()), check_strings)?;
+                }
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn check_strings(reply: &Value) -> Checked {
+    let is_equal = matches!(elements(reply), [a, b] if a == b);
+    ensure!(is_equal, "atomicity", "a pair differs: {}", show(reply));
+    let Value::Bulk(value) = &elements(reply)[0] else { return Ok(()) };
+    let is_intact = value.len() >= UNIT
+        && value[8..UNIT] == *format!("{:08}", value.len() / UNIT).as_bytes()
+        && value[UNIT..] == value[..value.len() - UNIT];
+    ensure!(is_intact, "intact value", "{}", show(reply));
+    Ok(())
+}
+
+fn check_hashes(reply: &Value) -> Checked {
+    let values: Vec<&Value> = elements(reply).iter().flat_map(elements).collect();
+    let is_uniform = values.len() == 2 * FIELDS && values.iter().all(|value| *value == values[0]);
+    ensure!(values.is_empty() || is_uniform, "atomicity", "a pair differs: {}", show(reply));
+    Ok(())
+}
+
+#[test]
+fn truncated_and_unequal_values_are_detected() {
+    let pair = |a: &str, b: &str| Value::Array(vec![Value::Bulk(a.into()), Value::Bulk(b.into())]);
+    let (unit, whole) = ("0000000700000002", "00000007000000020000000700000002");
+    assert!(check_strings(&pair(whole, whole)).is_ok());
+    assert!(check_strings(&pair(whole, unit)).is_err());
+    assert!(check_strings(&pair(unit, unit)).is_err());
+    assert!(check_hashes(&Value::Array(vec![pair("1", "1"), pair("1", "1")])).is_err());
+}
