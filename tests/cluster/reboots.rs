@@ -136,7 +136,11 @@ fn cluster_recovers_after_all_machines_crash() {
     cluster.start_all();
     cluster.ids().for_each(|id| wait_for_leaders(&cluster, id, 2));
     cluster.ids().for_each(|id| check(&mut on_table(&cluster, id, 2), "old"));
-    cluster.wait_log(1, &["a majority of replicas on machines that crashed or lost power"]);
+    // A node that starts late finds a verified majority, and does not log this.
+    let warning = "a majority of replicas on machines that crashed or lost power";
+    eventually("a node warns of the loss", TIMEOUT, || {
+        cluster.ids().any(|id| cluster.log(id).contains(warning)).then_some(())
+    });
     // That recovery is complete, so a later crash of a single machine counts as a minority failure.
     cluster.kill(2);
     reboot(&cluster, 2);
