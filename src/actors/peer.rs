@@ -293,7 +293,7 @@ impl Peer {
                 ctx.run_later(Duration::from_millis(after_ms), |peer, ctx| peer.tick(ctx));
             }
             LinkEffect::CancelDial => {
-                log::debug!(target: "peer", "node {other}: dial cancelled");
+                log::debug!(target: "peer", "node {other}: timed out");
                 if let Some(attempt) = self.attempt.take() {
                     ctx.cancel_future(attempt);
                 }

@@ -37,14 +37,8 @@ fn first(stream: &mut TcpStream) -> Packet {
 /// Accepts a connection on `listener`, which impersonates a peer. Returns the dialling node's
 /// `Hello` and the stream.
 fn accept_hello(listener: &TcpListener) -> (Hello, TcpStream) {
-    let mut stream = loop {
-        let (stream, _) = listener.accept().expect("the node dials");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
-        // A node cancels its dial when its cluster id changes, possibly before it sends anything.
-        if !matches!(stream.peek(&mut [0]), Ok(0)) {
-            break stream;
-        }
-    };
+    let (mut stream, _) = listener.accept().expect("the node dials");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     match first(&mut stream) {
         Packet::Hello(hello) => (hello, stream),
         other => panic!("expected a hello, got {other:?}"),
@@ -59,7 +53,7 @@ pub fn accept_proposal(listener: &TcpListener) -> (Hello, TcpStream) {
         if hello.cluster_id.id().is_some() {
             return (hello, stream);
         }
-        // The node may have cancelled this dial.
+        // This dial may have timed out.
         let _ = stream.write_all(&framed(&Packet::Hello(Hello { node: NodeId(2), ..hello })));
     }
 }

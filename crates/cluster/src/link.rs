@@ -465,12 +465,13 @@ impl Link {
         if earlier.is_abandoned_by(state) {
             self.own.seen = LastSeen::default();
         }
-        // Handshakes in progress carry the earlier id.
-        if let Dialling::InProgress { .. } = self.dialling {
-            effects.push(LinkEffect::CancelDial);
-        }
         effects.extend(self.pending.drain(..).map(|held| LinkEffect::Close(held.stream)));
-        (self.dialling, self.backoff_ms) = (Dialling::Due(0), BACKOFF_MS_MIN);
+        self.backoff_ms = BACKOFF_MS_MIN;
+        // A dial in progress carries the earlier id, so it cannot lead to a link. It runs to its
+        // end, because the peer would log a cancelled one as a failed handshake.
+        if !matches!(self.dialling, Dialling::InProgress { .. }) {
+            self.dialling = Dialling::Due(0);
+        }
         self.go_down("this node is changing its cluster id", now_ms, effects);
         effects.push(LinkEffect::Dial);
     }
