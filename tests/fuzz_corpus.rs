@@ -303,7 +303,11 @@ fn samples() -> Vec<Sample> {
     let twice = |stream: Vec<u8>| [&stream[..], &stream[5..]].concat();
     vec![
         ("frames", "woken", frames(&[wake_packet()])),
-        ("frames", "asked", frames(&[Packet::Execute { id: 5, batch: batch("get a\nset b 1") }])),
+        (
+            "frames",
+            "asked",
+            frames(&[Packet::Execute { id: 5, batch: batch("get a\nset b 1"), allowance: 4096 }]),
+        ),
         ("packed", "list", list(&[b"", b"one", b"99", b"100", b"-70000", &[b'x'; 130], b"01"])),
         ("packed", "sorted", sorted()),
         ("packed", "integers", integers(&[5, -3, 70_000, 1 << 40])),

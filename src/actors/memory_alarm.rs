@@ -7,7 +7,7 @@
 //! | Share of the available memory | Action |
 //! | --- | --- |
 //! | 75% | Returns cached free memory to the kernel, once a second, and makes caches shrink. |
-//! | 85% | Raises the alarm, so that commands that may need memory are rejected. |
+//! | 85% | Raises the alarm, which rejects writes that need memory, and closes stalled readers. |
 //! | 92% | Extends the alarm to all tables. Below this, it covers only caches if they hold keys. |
 //!
 //! A follower cannot reject a log entry. If replicated data is a likely cause, the node therefore
@@ -19,8 +19,11 @@ use super::node_memory::NodeMemory;
 use super::peer::SendPacket;
 use super::router::Router;
 use quorate_base::eviction::AlarmScope;
+use quorate_batch::admission::MemoryPressure;
 use quorate_config::Config;
-use quorate_partition::bucket::ceiling::{MemoryCeiling, PRESSURE_PERCENT, alarm_scope};
+use quorate_partition::bucket::ceiling::{
+    ALARM_PERCENT, MemoryCeiling, PRESSURE_PERCENT, alarm_scope,
+};
 use quorate_sys::memory::release_free_memory;
 use quorate_wire::Packet;
 use std::sync::Arc;
@@ -99,11 +102,15 @@ pub(super) async fn monitor(
     let is_replicated = config.classes().iter().any(|class| class.replicas > 1);
     let (alarm, mut was_raised, mut next_release) = (&router.memory_alarm, false, 0);
     let (mut ceiling, started) = (MemoryCeiling::default(), (env.clock)().mono);
+    let mut after_release = 0;
     loop {
         let (mut resident, mono) = (sample(), (env.clock)().mono);
-        if resident >= share(PRESSURE_PERCENT) && mono >= next_release {
+        // Cached free memory must not cause an alarm, or extend one to all tables.
+        let has_grown = resident >= share(ALARM_PERCENT) && resident >= after_release + share(1);
+        if has_grown || resident >= share(PRESSURE_PERCENT) && mono >= next_release {
             release_free_memory();
             (resident, next_release) = (sample(), mono + RELEASE_INTERVAL_MS);
+            after_release = resident;
         }
         let usage = memory.without(&Default::default());
         if mono >= started + STARTUP_MS {
@@ -118,7 +125,13 @@ pub(super) async fn monitor(
             }
             memory.set_ceiling(bytes.and_then(|bytes| bytes.try_into().ok()));
         }
-        if let Some(scope) = alarm_scope(resident, config.process_memory, usage.evictable()) {
+        let scope = alarm_scope(resident, config.process_memory, usage.evictable());
+        memory.set_pressure(match scope {
+            Some(_) => MemoryPressure::Critical,
+            None if resident >= share(PRESSURE_PERCENT) => MemoryPressure::High,
+            None => MemoryPressure::Low,
+        });
+        if let Some(scope) = scope {
             if alarm.raise(scope, mono) {
                 log::warn!(
                     target: "node",

@@ -5,9 +5,10 @@
 //! node look full for an instant.
 
 use quorate_base::ids::TABLES;
+use quorate_batch::admission::MemoryPressure;
 use quorate_partition::bucket::memory::MemoryUsage;
 use quorate_store::tables::TableUsage;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
 
 /// The number of counters: the evictable and the other bytes of each table, then the garbage, then
 /// all bytes that are neither garbage nor evictable.
@@ -21,6 +22,8 @@ pub struct NodeMemory {
     version: AtomicU64,
     /// The ceiling on the tables' bytes, or `usize::MAX` for none.
     ceiling: AtomicUsize,
+    /// The [`MemoryPressure`] at the last sample of the resident memory.
+    pressure: AtomicU8,
 }
 
 impl Default for NodeMemory {
@@ -29,6 +32,7 @@ impl Default for NodeMemory {
             counters: [const { AtomicUsize::new(0) }; COUNTERS],
             version: AtomicU64::new(0),
             ceiling: AtomicUsize::new(usize::MAX),
+            pressure: AtomicU8::new(MemoryPressure::Low as u8),
         }
     }
 }
@@ -56,6 +60,17 @@ impl NodeMemory {
     /// Returns the last published ceiling.
     pub fn ceiling(&self) -> Option<usize> {
         Some(self.ceiling.load(Ordering::Relaxed)).filter(|bytes| *bytes < usize::MAX)
+    }
+
+    /// Publishes the state of the resident memory.
+    pub fn set_pressure(&self, pressure: MemoryPressure) {
+        self.pressure.store(pressure as u8, Ordering::Relaxed);
+    }
+
+    /// Returns the last published state of the resident memory.
+    pub fn pressure(&self) -> MemoryPressure {
+        use MemoryPressure::{Critical, High, Low};
+        [Low, High, Critical][usize::from(self.pressure.load(Ordering::Relaxed))]
     }
 
     /// Returns the size of the node's tables in bytes.

@@ -27,11 +27,11 @@ mod scripts;
 mod sentinel;
 mod transaction;
 
-pub use self::admission::RequestBudget;
+pub use self::admission::ClientBudgets;
 pub use self::console::serve_console;
 pub use self::http::{admit, run};
 
-use self::admission::Admission;
+use self::admission::{Admission, Share};
 use self::guard::{Denied, Guard};
 use self::node_query::killed;
 use self::pipeline::{
@@ -44,8 +44,10 @@ use crate::actors::bucket::PortKind;
 use crate::actors::worker::{ClientEntry, OutputBuffer, WorkerState};
 use crate::metrics::CommandClass;
 use crate::net::listen::{SocketAddr, TcpStream};
+use bytes::BufMut;
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_batch::Batch;
+use quorate_batch::admission::{ClientAllowance, READ_BYTES};
 use quorate_batch::in_flight::InFlight;
 use quorate_batch::machine::{Scope, StateMachine};
 use quorate_cluster::barrier::Readiness;
@@ -88,15 +90,8 @@ use tokio_util::io::poll_read_buf;
 /// them.
 const GATHER_BYTES_MAX: usize = 4 << 20;
 
-/// The initial size of the read buffer, in bytes.
-const READ_BYTES: usize = 16 << 10;
-
 /// The size of the read buffer of a subscriber, in bytes.
 const SUBSCRIBER_READ_BYTES: usize = 256;
-
-/// The unsent reply bytes above which a client's next commands wait. The exception is a client that
-/// keeps sending requests without reading, which would otherwise deadlock.
-const UNSENT_BYTES: usize = 8 << 20;
 
 /// A client that has read none of its pending replies for this long counts as not reading. Its
 /// further requests are then executed despite the backlog, to avoid a deadlock.
@@ -179,11 +174,15 @@ struct Session {
     settings: u64,
     limits: Limits,
     input: Vec<u8>,
-    /// Whether the last read left no room in `input`.
-    has_filled_input: bool,
+    /// Whether the last read was as large as permitted.
+    has_filled_read: bool,
     requests: RequestParser,
     /// The share of the node's budget that a large request holds.
     admission: Option<Admission>,
+    /// The share that large replies hold.
+    reply_share: Option<Share>,
+    /// The memory that the connection may use without a share.
+    allowance: ClientAllowance,
     gathered: Gathered,
     /// The state of the in-flight batch for each destination.
     in_flight: Vec<BatchState>,
@@ -303,6 +302,7 @@ impl Session {
         let limits = node_query::limits(&worker);
         let destinations = worker.router.destinations();
         let pending = InFlight::new(destinations, HELD_BYTES_MAX);
+        let allowance = worker.allowance();
         Session {
             stream,
             output: output.clone(),
@@ -331,10 +331,12 @@ impl Session {
             runs_parts: false,
             settings: 0,
             limits,
-            input: Vec::with_capacity(READ_BYTES),
-            has_filled_input: false,
+            input: Vec::new(),
+            has_filled_read: false,
             requests: RequestParser::new(),
             admission: None,
+            reply_share: None,
+            allowance,
             gathered: Gathered { in_flight: pending, transactions: Vec::new(), calls: None },
             in_flight: (0..destinations).map(|_| BatchState::Here).collect(),
             transactions: Vec::new(),
@@ -484,7 +486,7 @@ impl Session {
             self.stream_monitor_feed().await?;
         }
         let missing_bytes = self.requests.required_len(self.input.len()) - self.input.len();
-        let mut least = READ_BYTES / 2;
+        let mut least = self.allowance.request / if self.input.is_empty() { 1 } else { 2 };
         if self.state.client.topics.any() && self.input.is_empty() {
             // Subscribers send little and can be very numerous, so use a small buffer.
             least = SUBSCRIBER_READ_BYTES;
@@ -496,18 +498,20 @@ impl Session {
         if self.input.capacity() - self.input.len() < 4 * READ_BYTES {
             self.input.reserve(missing_bytes.clamp(least, GATHER_BYTES_MAX));
         }
+        let room = self.read_bytes_max().min(self.input.capacity() - self.input.len());
         let Session { stream, input, entry, .. } = self;
         entry.awaits_request.set(true);
         let read = poll_fn(|context| {
             if entry.signal.poll(context) {
                 return Poll::Ready(Ok(0));
             }
-            poll_read_buf(Pin::new(&mut *stream), context, input)
+            poll_read_buf(Pin::new(&mut *stream), context, &mut input.limit(room))
         })
         .await;
         entry.awaits_request.set(false);
         let read = read?;
-        self.has_filled_input = self.input.len() == self.input.capacity();
+        self.has_filled_read = read == room;
+        self.refresh_allowance();
         self.worker.counters.borrow_mut().bytes_in += read as u64;
         self.state.client.usage.received += read as u64;
         self.state.client.usage.reads += 1;
@@ -625,7 +629,23 @@ impl Session {
         Ok(())
     }
 
+    /// Sends replies, and waits if the client is behind with reading.
     async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.send(bytes).await?;
+        match self.has_backlog() {
+            true => self.wait_for_reader().await,
+            false => Ok(()),
+        }
+    }
+
+    /// Returns whether the client's next commands must wait until it has read more replies.
+    #[inline]
+    fn has_backlog(&self) -> bool {
+        self.output.unsent() > self.allowance.unsent
+    }
+
+    /// Passes replies to the output buffer.
+    async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         let max = self.worker.setup.limits.output_buffer;
         if bytes.len() <= max && bytes.len() + self.output.unsent() > max {
             // Give a slow reader time to make space. Only a client that does not is closed.
@@ -635,11 +655,7 @@ impl Session {
         self.worker.counters.borrow_mut().bytes_out += bytes.len() as u64;
         let usage = &mut self.state.client.usage;
         usage.reply_peak = usage.reply_peak.max(bytes.len());
-        self.output.send(bytes)?;
-        match self.output.unsent() > UNSENT_BYTES {
-            true => self.wait_for_reader().await,
-            false => Ok(()),
-        }
+        self.output.send(bytes)
     }
 }
 

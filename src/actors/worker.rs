@@ -42,7 +42,7 @@ use crate::actors::metrics::Metrics;
 use crate::actors::node_memory::NodeMemory;
 use crate::actors::router::Router;
 use crate::actors::runner::RunnerPool;
-use crate::actors::session::RequestBudget;
+use crate::actors::session::ClientBudgets;
 use crate::actors::submission::SubmissionQueue;
 use crate::actors::users;
 use crate::metrics::Counters;
@@ -51,6 +51,7 @@ use actix::Addr;
 use log::LevelFilter;
 use quorate_acl::users::Users;
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex, TableSet};
+use quorate_batch::admission::ClientAllowance;
 use quorate_cluster::availability::{AvailabilityEvent, HostSet};
 use quorate_cluster::barrier::Readiness;
 use quorate_cluster::slots::SlotMap;
@@ -96,8 +97,8 @@ pub struct WorkerSetup {
     pub slow: Arc<AtomicU64>,
     /// The memory usage of the node's tables, as last measured by its Buckets.
     pub memory: Arc<NodeMemory>,
-    /// The limit on the large requests that the node processes at once.
-    pub request_budget: Arc<RequestBudget>,
+    /// The limits on the large requests and replies that the node holds at once.
+    pub budgets: Arc<ClientBudgets>,
     /// Whether each partition has a log.
     pub logged: Arc<[bool]>,
     /// The partition that stores scripts, functions and ACL users.
@@ -268,6 +269,11 @@ impl WorkerState {
     #[inline(always)]
     pub fn route(&self, partition: PartitionId) -> u16 {
         self.routes.borrow().of[partition.index()]
+    }
+
+    /// Returns the memory that each connection may currently use without a share of a budget.
+    pub fn allowance(&self) -> ClientAllowance {
+        self.setup.budgets.sizes.allowance(self.setup.connected.load(Ordering::Relaxed))
     }
 
     /// Returns the destination index of this thread's Bucket.
@@ -477,6 +483,8 @@ impl WorkerState {
         self.hot_keys.borrow_mut().advance(TICK.as_millis() as u64);
         let idle = self.thresholds.get().idle.as_millis() as u64;
         let unread = self.limits().output_timeout.as_millis() as u64;
+        let (pressure, allowance) = (self.setup.memory.pressure(), self.allowance());
+        let unread = |unsent| pressure.unread_ms(unsent, &allowance, unread);
         self.clients.close_timed_out(now, idle, unread);
     }
 }

@@ -348,7 +348,7 @@ mod tests {
     fn executed(id: u64, bytes: usize) -> Packet {
         let mut replies = Replies::default();
         replies.push(&vec![id as u8; bytes]);
-        Packet::Executed { id, replies }
+        Packet::Executed { id, replies, needed: 0 }
     }
 
     #[test]

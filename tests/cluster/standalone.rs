@@ -186,6 +186,56 @@ fn burst_of_large_writes_fits_in_a_small_node_and_a_stalled_one_blocks_nobody() 
 }
 
 #[test]
+fn burst_of_large_reads_fits_in_a_small_node_and_keeps_its_order() {
+    let mut cluster = Cluster::start_with("process_memory: 256mb\n");
+    let keys = [1, 2, 3].map(|id| cluster.key_on(id, "large"));
+    let value = "x".repeat(1_000_000);
+    let mut writer = cluster.connect(1);
+    for key in &keys {
+        assert_eq!(show(&writer.query(&["SET".into(), key.clone(), value.clone()])), "OK");
+    }
+    let (large, mut clients) = (format!("$1000000\r\n{value}\r\n"), Vec::new());
+    clients.resize_with(250, || dial(cluster.ports(1).client));
+    let expect = |mut client: &std::net::TcpStream, expected: &str| {
+        let mut reply = vec![0; expected.len()];
+        client.read_exact(&mut reply).unwrap();
+        assert!(reply == expected.as_bytes(), "the replies differ");
+    };
+    for client in &mut clients {
+        // The last client waits for all the others.
+        client.set_read_timeout(Some(TIMEOUT * 20)).unwrap();
+        client.write_all(format!("GET {}\r\n", keys[1]).as_bytes()).unwrap();
+    }
+    std::thread::scope(|scope| {
+        clients.iter().for_each(|client| drop(scope.spawn(|| expect(client, &large))));
+    });
+    for id in cluster.ids() {
+        let peak = cluster.process(id).peak_memory() >> 20;
+        assert!(peak < 256, "node {id} used {peak} MiB");
+    }
+
+    // The idle clients keep the allowance small, so each of these reads is deferred.
+    let request = keys.map(|key| format!("GET {key}\r\nSET {key} y\r\nGET {key}\r\n"));
+    clients[0].write_all(request.concat().as_bytes()).unwrap();
+    expect(&clients[0], &format!("{large}+OK\r\n$1\r\ny\r\n").repeat(3));
+}
+
+#[test]
+fn client_that_does_not_read_is_closed_when_memory_is_short() {
+    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let variables = [("QUORATE_PROCESS_MEMORY", "192mb"), ("QUORATE_THREADS", "1")];
+    let _server = serve(dir.path(), "log", &format!("--port {port} --durability none"), &variables);
+    let mut client = connect(port);
+    assert_eq!(client.call(&format!("SET key {}", "x".repeat(100_000))), "OK");
+    let mut stalled = dial(port);
+    stalled.set_write_timeout(Some(TIMEOUT)).unwrap();
+    let gets = "GET key\r\n".repeat(10_000);
+    while stalled.write_all(gets.as_bytes()).is_ok() {}
+    wait_for(&dir.path().join("log"), "it has left replies unread for 1000 ms");
+    assert!(client.call("GET key").contains(&"x".repeat(100_000)));
+}
+
+#[test]
 fn cache_shrinks_before_its_process_runs_out_of_memory() {
     let (dir, port) = (TempDir::new().unwrap(), free_port());
     let options = "--durability none --maxmemory 95% --maxmemory-policy allkeys-lru";

@@ -9,6 +9,10 @@
 //! Operations that a destination deferred are sent again. When too many reply bytes are buffered
 //! behind a missing reply, only the commands at the head of the order make progress.
 //!
+//! A lane whose batch has stopped at its [allowance](super::admission) is *suspended*. The caller
+//! resumes it with a larger allowance once its reply is due next, so that a large reply never waits
+//! in memory for an earlier one.
+//!
 //! ```text
 //!  commands ──▶ in flight ──▶ transactions to begin ──▶ their replies ──▶ in flight
 //!                   │     ──▶ one batch per lane    ──▶ its replies   ──▶ in flight
@@ -35,7 +39,7 @@ const TRANSACTION: u16 = MUTE - 2;
 /// The flag bit in [`InFlight::order`] for a command whose reply the client has suppressed.
 const MUTE: u16 = 1 << 15;
 
-/// The capacity in bytes above which a connection's buffer is freed instead of reused.
+/// The largest capacity in bytes at which a connection's buffer is reused instead of freed.
 pub const KEEP_BYTES_MAX: usize = 128 << 10;
 
 /// Returns the hash that identifies a key and its table in a `Pipeline`.
@@ -74,6 +78,10 @@ pub struct InFlight {
     buffered: usize,
     buffered_max: usize,
     has_mute: bool,
+    /// The [`Replies::allowance`] of each batch, unless its lane was resumed with a larger one.
+    allowance: u32,
+    /// The number of suspended lanes.
+    suspended: usize,
 }
 
 /// The execution order for a group of commands that includes transactions.
@@ -107,6 +115,10 @@ struct DestinationQueue {
     parked: BTreeMap<u32, SmallVec<[u8; 24]>>,
     /// The first operation whose reply has not been collected.
     next: u32,
+    /// The [`Replies::needed`] of the last batch while the lane is suspended, and otherwise 0.
+    needed: u32,
+    /// The allowance with which the lane was resumed, until that batch has completed.
+    granted: u32,
 }
 
 impl InFlight {
@@ -207,6 +219,37 @@ impl InFlight {
         }
     }
 
+    /// Sets the [`Replies::allowance`] of the group's batches. With an allowance, the caller must
+    /// check [`InFlight::needed`] after it has collected replies.
+    #[inline]
+    pub fn set_allowance(&mut self, bytes: u32) {
+        self.allowance = bytes;
+    }
+
+    /// Returns the allowance of the batch that `queue` has in flight or sends next.
+    #[inline]
+    pub fn allowance(&self, queue: usize) -> u32 {
+        self.allowance.max(self.queues[queue].granted)
+    }
+
+    /// Returns the [`Replies::needed`] of the lane whose reply is due next, if it is suspended.
+    #[inline]
+    pub fn needed(&self) -> Option<u32> {
+        if self.suspended == 0 {
+            return None;
+        }
+        let turn = self.order.get(self.next_reply)?;
+        Some(self.queues.get(usize::from(turn & !MUTE))?.needed).filter(|needed| *needed > 0)
+    }
+
+    /// Resumes the lane that [`InFlight::needed`] reports. Its next batch has an allowance of at
+    /// least `bytes`.
+    pub fn resume(&mut self, bytes: u32) {
+        let of = &mut self.queues[usize::from(self.order[self.next_reply] & !MUTE)];
+        (of.needed, of.granted) = (0, bytes);
+        self.suspended -= 1;
+    }
+
     /// Closes the group and computes the dependencies between its commands. `keys` appends the key
     /// hashes of the transaction with the given number.
     pub fn seal<M: StateMachine>(
@@ -300,6 +343,7 @@ impl InFlight {
         if of.is_fresh {
             of.is_fresh = false;
             (of.is_whole, of.is_in_flight) = (true, true);
+            of.received.allowance = self.allowance;
             return Some((std::mem::take(&mut of.batch), std::mem::take(&mut of.received)));
         }
         if of.is_in_flight || of.queue.is_empty() {
@@ -309,9 +353,13 @@ impl InFlight {
     }
 
     fn send_some(&mut self, queue: usize) -> Option<(Batch, Replies)> {
-        let is_full = self.is_full();
+        let (is_full, allowance) = (self.is_full(), self.allowance(queue));
         let of = &mut self.queues[queue];
+        if of.needed > 0 {
+            return None;
+        }
         of.park();
+        of.received.allowance = allowance;
         if is_full {
             let awaited = self.order[self.next_reply..].iter();
             let awaited = awaited.take_while(|turn| usize::from(**turn & !MUTE) == queue).count();
@@ -355,7 +403,7 @@ impl InFlight {
     #[inline]
     pub fn complete_batch(&mut self, queue: usize, batch: Batch, replies: Replies) -> bool {
         let of = &mut self.queues[queue];
-        of.is_in_flight = false;
+        (of.is_in_flight, of.granted) = (false, 0);
         self.buffered += replies.bytes.len();
         let sent_count = batch.len();
         if of.is_whole {
@@ -384,9 +432,11 @@ impl InFlight {
                 }
                 OpResult::NotLeader | OpResult::Deferred => {
                     of.queue.insert(number);
+                    of.needed = if self.allowance > 0 { of.received.needed } else { 0 };
                 }
             }
         }
+        self.suspended += usize::from(of.needed > 0);
     }
 
     /// Completes a started transaction: buffers its reply and unblocks the commands that wait for
@@ -469,19 +519,32 @@ impl InFlight {
         self.next_reply == self.order.len()
     }
 
-    /// Removes all commands.
+    /// Frees the idle buffers whose capacity exceeds `retained` bytes, before a long wait.
+    pub fn free_large_buffers(&mut self, retained: usize) {
+        if self.is_done() {
+            return self.clear(retained);
+        }
+        for queue in &mut self.queues {
+            if !queue.is_in_flight && queue.received.bytes.capacity() > retained {
+                queue.park();
+                queue.received = Replies::default();
+            }
+        }
+    }
+
+    /// Removes all commands, and frees the buffers whose capacity exceeds `retained` bytes.
     #[inline]
-    pub fn clear(&mut self) {
+    pub fn clear(&mut self, retained: usize) {
         self.order.clear();
         if !self.immediate.is_empty() {
             self.immediate.clear();
-            if self.immediate.bytes.capacity() > KEEP_BYTES_MAX {
+            if self.immediate.bytes.capacity() > retained {
                 self.immediate = Replies::default();
             }
         }
         for queue in &mut self.queues {
             if !queue.batch.is_empty() {
-                queue.clear();
+                queue.clear(retained);
             }
         }
         (self.next_reply, self.next_immediate, self.next_transaction, self.buffered) = (0, 0, 0, 0);
@@ -543,13 +606,13 @@ impl DestinationQueue {
         (self.is_whole, self.cursor) = (false, 0);
     }
 
-    fn clear(&mut self) {
+    fn clear(&mut self, retained: usize) {
         self.batch.clear();
         self.received.clear();
-        if self.batch.capacity() > KEEP_BYTES_MAX {
+        if self.batch.capacity() > retained {
             self.batch = Batch::new();
         }
-        if self.received.bytes.capacity() > KEEP_BYTES_MAX {
+        if self.received.bytes.capacity() > retained {
             self.received = Replies::default();
         }
         if !self.is_whole || !self.places.is_empty() {

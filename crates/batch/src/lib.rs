@@ -27,8 +27,8 @@
 //!
 //! - *Answered*: the operation was executed or permanently rejected. It is never sent again.
 //! - *Not leader*: another node leads the partition, and the operation is redirected there.
-//! - *Deferred*: the operation was not started, because the earlier replies were already large. It
-//!   is sent again.
+//! - *Deferred*: the operation was not started, because the earlier replies were already large, or
+//!   it is a read whose own reply is too large. It is sent again.
 //!
 //! Commands from one connection that share a key take effect in the order sent, and the client
 //! receives all replies in that order.
@@ -39,6 +39,7 @@
 //! | --- | --- |
 //! | [`machine`] | The trait that gives operations their meaning, and the cost limits of a transaction |
 //! | [`in_flight`] | A connection's in-flight commands: dispatch, retry and reply order |
+//! | [`admission`] | The memory that a connection may use for requests and replies |
 //! | `pipeline` | The dependencies between pipelined commands |
 //! | [`round`] | Splitting a batch across Buckets or leaders, and merging the replies |
 //! | [`encoded_ops`] | Decoding the operations in a log entry |
@@ -47,6 +48,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod admission;
 pub mod encoded_ops;
 pub mod in_flight;
 pub mod machine;
@@ -500,6 +502,12 @@ pub struct Replies {
     /// The ascending indices of the operations that were deferred although later ones were
     /// executed. Their replies are empty.
     pub deferred: Vec<u32>,
+    /// The requester's limit on the size of the replies in bytes, or 0 for none. The batch stops
+    /// when it exceeds the limit. A read that would exceed it by much is deferred.
+    pub allowance: u32,
+    /// If the batch stopped at its allowance, the size in bytes of the reply that exceeded it, or 1
+    /// if that is unknown. Otherwise 0.
+    pub needed: u32,
 }
 
 /// The maximum total size of merged replies, in bytes. It keeps the `u32` offsets from overflowing.
@@ -523,6 +531,22 @@ impl Replies {
     pub fn with_capacity(count: usize) -> Replies {
         let (bytes, ends) = (Vec::with_capacity(count * 8), Vec::with_capacity(count));
         Replies { bytes, ends, ..Replies::default() }
+    }
+
+    /// Returns no replies, with this [`Replies::allowance`].
+    pub fn within(allowance: u32) -> Replies {
+        Replies { allowance, ..Replies::default() }
+    }
+
+    /// Returns the allowance in bytes, or a size that no replies reach if there is none.
+    #[inline]
+    pub fn bytes_max(&self) -> usize {
+        if self.allowance == 0 { usize::MAX } else { self.allowance as usize }
+    }
+
+    /// Records that the batch stopped at its allowance, because of a reply of `bytes`.
+    pub fn set_needed(&mut self, bytes: usize) {
+        self.needed = u32::try_from(bytes.max(1)).unwrap_or(u32::MAX);
     }
 
     /// Builds the replies from the result of each operation, in order. Trailing deferred operations
@@ -623,6 +647,7 @@ impl Replies {
         self.ends.clear();
         self.not_leader.clear();
         self.deferred.clear();
+        self.needed = 0;
     }
 }
 
@@ -658,7 +683,7 @@ impl<'de> Deserialize<'de> for Replies {
         if !rest.is_empty() || !ends.is_sorted() || !whole {
             return Err(de::Error::custom("replies: offsets do not match the data"));
         }
-        Ok(Replies { bytes, ends, not_leader, deferred })
+        Ok(Replies { bytes, ends, not_leader, deferred, ..Replies::default() })
     }
 }
 

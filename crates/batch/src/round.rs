@@ -42,7 +42,8 @@ pub fn gather<M: StateMachine>(
         is_cut |= part == OpResult::Deferred;
         if is_cut && !enabled(Rule::ExecutedGetsReply) { OpResult::Deferred } else { part }
     });
-    Replies::gather(parts, |index, reply| refuse_long::<M>(batch.head(index), reply))
+    let replies = Replies::gather(parts, |index, reply| refuse_long::<M>(batch.head(index), reply));
+    Replies { needed: done.values().map(|part| part.needed).max().unwrap_or(0), ..replies }
 }
 
 /// Appends the error for an operation whose reply is too large.
@@ -64,13 +65,16 @@ pub struct Redirect {
     results: BTreeMap<u32, RedirectResult>,
     /// The ascending batch indices of the operations that still need a leader.
     pending: Vec<u32>,
+    /// The largest [`Replies::needed`] of all destinations.
+    needed: u32,
 }
 
 impl Redirect {
     /// Starts a redirect for the operations that reached a non-leader, and takes their list out of
     /// `replies`.
     pub fn of(replies: &mut Replies) -> Redirect {
-        Redirect { results: BTreeMap::new(), pending: std::mem::take(&mut replies.not_leader) }
+        let pending = std::mem::take(&mut replies.not_leader);
+        Redirect { results: BTreeMap::new(), pending, needed: replies.needed }
     }
 
     /// Returns whether no operations remain to be sent.
@@ -110,6 +114,7 @@ impl Redirect {
             }
         }
         self.pending.sort_unstable();
+        self.needed = self.needed.max(replies.needed);
     }
 
     /// Stops redirecting. `refuse` writes an error reply for each pending operation.
@@ -129,7 +134,8 @@ impl Redirect {
             Some(RedirectResult::Deferred) => OpResult::Deferred,
             None => replies.result(index),
         });
-        Replies::gather(parts, |index, reply| refuse_long::<M>(batch.head(index), reply))
+        let all = Replies::gather(parts, |index, reply| refuse_long::<M>(batch.head(index), reply));
+        Replies { needed: self.needed, ..all }
     }
 }
 

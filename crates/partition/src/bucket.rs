@@ -31,6 +31,7 @@ use self::eviction::Evictor;
 use self::leadership::LeaderBalancer;
 use self::memory::MemoryBudget;
 use self::parking::{ParkedBatch, Parking};
+use crate::estimates::is_repeatable;
 use crate::proposals::{OpOutcome, OpWaiter, ReadyOutput};
 use crate::replica::REPLY_BYTES_RETAINED;
 use crate::snapshots::{FromSnapshotStore, ToSnapshotStore};
@@ -371,7 +372,7 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Runs a batch's operations in order, stopping early if the replies or the cost grow too
     /// large. The batch is parked if an operation must wait for the log or a lock. `replies` must
-    /// be an empty buffer, which is reused for the result.
+    /// be an empty buffer, which is reused for the result. It may have an allowance.
     pub fn execute(
         &mut self,
         batch: Batch,
@@ -387,6 +388,8 @@ impl<M: StateMachine> Bucket<M> {
         let mut holes = 0;
         let (mut late, mut waits) = (0_usize, ReplySizeEstimator::default());
         let mut cost = 0_usize;
+        let allowance = replies.bytes_max();
+        let bytes_max = allowance.min(self.reply_bytes_max);
         for (index, op) in batch.iter().enumerate() {
             let id = self.local_replica_for(op.head.partition);
             let waiter = OpWaiter { parked, index: index as u32 };
@@ -400,7 +403,7 @@ impl<M: StateMachine> Bucket<M> {
                 }
                 Some(Some(partition)) => {
                     cost = cost.saturating_add(partition.cost(&op));
-                    let took = partition.execute(&op, now, waiter, &mut replies.bytes);
+                    let took = partition.execute(&op, now, waiter, allowance, &mut replies.bytes);
                     let touched = partition.has_ready();
                     match took {
                         ExecuteStatus::Done => {}
@@ -416,6 +419,11 @@ impl<M: StateMachine> Bucket<M> {
                             self.wait(waiter, id, lock_requests, now, out);
                         }
                         ExecuteStatus::NotLeader => replies.not_leader.push(waiter.index),
+                        ExecuteStatus::Oversized(bytes) => {
+                            replies.set_needed(bytes);
+                            self.mark_dirty(id);
+                            break;
+                        }
                     }
                     if touched {
                         self.mark_dirty(id);
@@ -423,13 +431,9 @@ impl<M: StateMachine> Bucket<M> {
                 }
                 _ => replies.not_leader.push(waiter.index),
             }
-            if replies.bytes.len().saturating_add(late) > self.reply_bytes_max {
-                let start = replies.ends.last().map_or(0, |end| *end as usize);
-                if replies.bytes.len() - start > ONE_REPLY_BYTES_MAX + REPLY_BYTES_MAX {
-                    replies.bytes.truncate(start);
-                    M::refuse(&too_long::<M>(op.head), &mut replies.bytes);
-                }
-                replies.end();
+            if replies.bytes.len().saturating_add(late) > bytes_max
+                && self.stop_after(op.head, &mut replies, late)
+            {
                 break;
             }
             replies.end();
@@ -443,6 +447,32 @@ impl<M: StateMachine> Bucket<M> {
         }
         self.parking.put(parked, ParkedBatch::new(batch, replies, holes));
         Executed::Parked(parked)
+    }
+
+    /// Decides whether a batch with large replies stops. If so, finishes or drops the last reply.
+    /// `late` is the estimated size in bytes of the replies of the operations that wait.
+    #[cold]
+    fn stop_after(&self, head: OpHead, replies: &mut Replies, late: usize) -> bool {
+        let (total, allowance) = (replies.bytes.len(), replies.bytes_max());
+        let last = total - replies.start(replies.len());
+        let (is_read, expected) = (is_repeatable::<M>(head), total.saturating_add(late));
+        // The estimates for writes are far too high: few return the value that they replace.
+        let is_over_allowance = total > allowance || is_read && expected > allowance;
+        if is_over_allowance {
+            replies.set_needed(last);
+        } else if expected <= self.reply_bytes_max {
+            return false;
+        }
+        if last > ONE_REPLY_BYTES_MAX + REPLY_BYTES_MAX {
+            replies.discard_partial();
+            M::refuse(&too_long::<M>(head), &mut replies.bytes);
+        } else if is_read && total > allowance && last > allowance / 2 {
+            replies.discard_partial();
+            replies.bytes.shrink_to_fit();
+            return true;
+        }
+        replies.end();
+        true
     }
 
     /// Queues an operation at the lock manager. This must happen immediately, so that later

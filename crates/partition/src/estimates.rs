@@ -1,15 +1,16 @@
 //! Estimates of an operation's memory growth, processing cost and reply size, made before it runs.
 
-use super::Partition;
+use super::bucket::ONE_REPLY_BYTES_MAX;
 use super::bucket::memory::MemoryBudget;
 use super::pending::PendingValue;
+use super::{ExecuteStatus, Partition};
 use quorate_base::ids::{Now, TableIndex, TxnId};
 use quorate_batch::machine::{
-    StateMachine, TXN_REPLY_BYTES_MAX, check_estimated_cost, constant_replies,
+    Scope, StateMachine, TXN_REPLY_BYTES_MAX, check_estimated_cost, constant_replies,
 };
-use quorate_batch::{Batch, Op};
+use quorate_batch::{Batch, Op, OpHead};
 use quorate_store::key_state::KeyState;
-use quorate_store::tables::Access;
+use quorate_store::tables::{Access, Tables};
 use quorate_txn::protocol::{LockKey, LockRequest, Prepare, Prepared, ToPartition, TxnPart};
 use std::collections::BTreeMap;
 
@@ -31,6 +32,33 @@ pub struct ReplySizeEstimator {
     has_unbounded_growth: bool,
 }
 
+/// Returns whether an operation only reads keys, so that its reply may be dropped and the operation
+/// deferred.
+pub(crate) fn is_repeatable<M: StateMachine>(head: OpHead) -> bool {
+    M::access(head.code) == Access::Read && M::scope(head.code) == Scope::Keys
+}
+
+/// Returns [`ExecuteStatus::Oversized`] if a read that has to wait would exceed `allowance` bytes.
+/// The replies of many waiting reads are built together, which is too late to drop them.
+#[inline(never)]
+pub(crate) fn oversized<M: StateMachine>(
+    tables: &Tables,
+    op: &Op<'_>,
+    allowance: usize,
+) -> Option<ExecuteStatus> {
+    let bytes = M::reply_bytes(op, &mut || value_bytes::<M>(tables, op)).min(ONE_REPLY_BYTES_MAX);
+    (bytes > allowance && is_repeatable::<M>(op.head)).then_some(ExecuteStatus::Oversized(bytes))
+}
+
+/// Returns the total size in bytes of the values of an operation's keys.
+fn value_bytes<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
+    let mut bytes = 0;
+    M::keys(op, &mut |table, key| {
+        bytes += tables.value_bytes(table, tables.hasher().hash(key), key);
+    });
+    bytes
+}
+
 /// Returns the operations of a group commit's part, if their replies depend on stored values.
 /// Returns `None` for any other prepare.
 fn value_dependent_batch<M: StateMachine>(prepare: &Prepare) -> Option<&Batch> {
@@ -42,27 +70,13 @@ impl<M: StateMachine> Partition<M> {
     /// Estimates the number of bytes that an operation processes, beyond its arguments and reply.
     #[inline]
     pub fn cost(&self, op: &Op<'_>) -> usize {
-        let tables = self.replica.tables();
-        M::cost(op, &mut || {
-            let mut bytes = 0;
-            M::keys(op, &mut |table, key| {
-                bytes += tables.value_bytes(table, tables.hasher().hash(key), key);
-            });
-            bytes
-        })
+        M::cost(op, &mut || value_bytes::<M>(self.replica.tables(), op))
     }
 
     /// Returns the maximum number of bytes that an operation may add to stored values, beyond its
     /// own arguments.
     pub fn growth(&self, op: &Op<'_>) -> usize {
-        let tables = self.replica.tables();
-        M::growth(op, &mut || {
-            let mut bytes = 0;
-            M::keys(op, &mut |table, key| {
-                bytes += tables.value_bytes(table, tables.hasher().hash(key), key);
-            });
-            bytes
-        })
+        M::growth(op, &mut || value_bytes::<M>(self.replica.tables(), op))
     }
 
     /// Returns the table in which an operation needs memory, and the most bytes that it may add

@@ -80,6 +80,7 @@ use crate::clock::HybridClock;
 use crate::eviction::ProposedEvictions;
 use crate::replica::{Applied, Mutation, Replica};
 use commit::{Deferred, SentReplies, VoteExchange};
+use estimates::oversized;
 use proposals::{Completion, OpWaiter, ProposalPipeline};
 use quorate_base::ids::Term;
 use quorate_base::ids::{Age, Incarnation, Millis, NodeId, Now, PartitionId, TableIndex, TxnId};
@@ -254,6 +255,9 @@ pub enum ExecuteStatus {
     Blocked(Vec<LockRequest>),
     /// The operation did not run, because this node is not the leader.
     NotLeader,
+    /// The operation did not run. It is a read that would have to wait, and its reply of about this
+    /// many bytes would exceed the batch's allowance.
+    Oversized(usize),
 }
 
 /// A request that is waiting for locks on contended keys.
@@ -506,13 +510,14 @@ impl<M: StateMachine> Partition<M> {
     /// Runs a single operation, or proposes it on behalf of `waiter`, if this node is the leader.
     /// Returns [`ExecuteStatus::Blocked`] if one of its keys has a conflicting lock holder or
     /// waiter. If waiting is futile, as behind a long-running script, it replies with an error
-    /// instead.
+    /// instead. `allowance` is the batch's limit on its replies in bytes.
     #[inline]
     pub fn execute(
         &mut self,
         op: &Op<'_>,
         now: Now,
         waiter: OpWaiter,
+        allowance: usize,
         reply: &mut Vec<u8>,
     ) -> ExecuteStatus {
         if !self.is_led_here() {
@@ -522,12 +527,13 @@ impl<M: StateMachine> Partition<M> {
         if !self.locks.is_empty() && self.blocks(op) {
             let lock_requests = locks_for_ops::<M>(std::iter::once(*op));
             let Some(refusal) = self.fail_fast_reason(&lock_requests) else {
-                return ExecuteStatus::Blocked(lock_requests);
+                return oversized::<M>(self.replica.tables(), op, allowance)
+                    .unwrap_or(ExecuteStatus::Blocked(lock_requests));
             };
             M::refuse(&refusal, reply);
             return ExecuteStatus::Done;
         }
-        self.run(op, now, waiter, true, reply)
+        self.run(op, now, waiter, true, allowance, reply)
     }
 
     /// Runs or proposes an operation whose keys are free.
@@ -542,6 +548,7 @@ impl<M: StateMachine> Partition<M> {
         now: Now,
         waiter: OpWaiter,
         may_overtake: bool,
+        allowance: usize,
         reply: &mut Vec<u8>,
     ) -> ExecuteStatus {
         let reads = M::access(op.head.code) == Access::Read;
@@ -579,6 +586,9 @@ impl<M: StateMachine> Partition<M> {
             // A later leader's clock may be behind this one. The expiry must therefore be logged
             // before any client observes it.
             reply.truncate(start);
+        }
+        if reads && let Some(status) = oversized::<M>(self.replica.tables(), op, allowance) {
+            return status;
         }
         pipeline.propose(Mutation::Run(*op), Completion::Reply(waiter));
         if let Some((pending, proposed)) = pipeline.pending() {
@@ -820,7 +830,7 @@ impl<M: StateMachine> Partition<M> {
         match waiting {
             WaitingRequest::Op => {
                 let uncontended = self.locks.remove_waiter(&lock_requests);
-                took = op.map(|(op, waiter)| self.run(op, now, waiter, false, reply));
+                took = op.map(|(op, waiter)| self.run(op, now, waiter, false, usize::MAX, reply));
                 self.report_uncontended(uncontended, effects);
             }
             WaitingRequest::Lock(lock) => {

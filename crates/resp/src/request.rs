@@ -149,6 +149,12 @@ impl RequestParser {
         word_end.max(buffered + 1)
     }
 
+    /// Returns the size in bytes of the arguments after a partially received one, if each is as
+    /// long as that argument.
+    pub fn further_len(&self) -> usize {
+        self.arg_len.unwrap_or(0).saturating_mul(self.missing.saturating_sub(1))
+    }
+
     /// Parses the next request in `buf`, or returns `None` if it is incomplete. `buf` must contain
     /// the same bytes as in the previous call, followed by any newly received bytes.
     ///

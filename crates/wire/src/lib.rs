@@ -59,6 +59,8 @@ pub enum Packet {
         id: u64,
         /// The operations.
         batch: Batch,
+        /// The sender's [`Replies::allowance`].
+        allowance: u32,
     },
     /// The response to an `Execute`.
     Executed {
@@ -66,6 +68,8 @@ pub enum Packet {
         id: u64,
         /// The replies. There are fewer replies than operations if they grew too large.
         replies: Replies,
+        /// Their [`Replies::needed`], which is not part of their own encoding.
+        needed: u32,
     },
     /// A chunk of a large `Execute` or `Executed`. The chunks of one packet arrive in order, but
     /// other packets may come between them.

@@ -80,8 +80,8 @@ impl PartialBatch {
             Some(reply) => OpResult::Answered(reply),
             None => replies.result(done.next().unwrap_or(usize::MAX)),
         });
-        let replies = Replies::gather(parts, |_, reply| Redis::refuse(&Refusal::TooLong, reply));
-        self.requester.reply(self.whole, replies);
+        let all = Replies::gather(parts, |_, reply| Redis::refuse(&Refusal::TooLong, reply));
+        self.requester.reply(self.whole, Replies { needed: replies.needed, ..all });
     }
 }
 

@@ -14,7 +14,7 @@ use crate::actors::recovery::{self, RecoveredState, is_logged};
 use crate::actors::router::Router;
 use crate::actors::runner::RunnerPool;
 use crate::actors::sentinel::Sentinel;
-use crate::actors::session::RequestBudget;
+use crate::actors::session::ClientBudgets;
 use crate::actors::snapshot_store::{self, SnapshotStore};
 use crate::actors::thread::Thread;
 use crate::actors::users::{self, UserStore};
@@ -26,6 +26,7 @@ use crate::net::credentials::{LatestCredentials, random};
 use actix::{Actor, Addr};
 use quorate_base::error::{Error, Result};
 use quorate_base::ids::{ClusterId, Incarnation, LastSeen, NodeId, PartitionId, TABLES};
+use quorate_batch::admission::BufferBudgets;
 use quorate_batch::machine::Quorum;
 use quorate_cluster::barrier::{Barrier, Hello, PROTOCOL_VERSION};
 use quorate_cluster::link::BusyTimestamp;
@@ -326,7 +327,10 @@ fn setup(
         clients_max: Arc::new(AtomicUsize::new(users.settings().size("maxclients"))),
         slow: Arc::default(),
         memory: Arc::default(),
-        request_budget: Arc::new(RequestBudget::new(config.process_memory)),
+        budgets: Arc::new(ClientBudgets::new(BufferBudgets::new(
+            config.process_memory,
+            config.nodes().len() - 1,
+        ))),
         revocations: Arc::default(),
     }
 }

@@ -14,6 +14,7 @@ use crate::actors::users;
 use actix::{AsyncContext, Context, Handler, Message};
 use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now, PartitionId};
+use quorate_batch::Replies;
 use quorate_cluster::availability::AvailabilityEvent;
 use quorate_cluster::link::{LinkMessage, StreamId};
 use quorate_commands::Redis;
@@ -54,15 +55,17 @@ impl Peer {
             return self.close(stream, &reason, ctx);
         }
         match packet {
-            Packet::Execute { id, batch } => self.on_execute(stream, id, batch, &router, ctx),
-            Packet::Executed { id, replies } => {
+            Packet::Execute { id, batch, allowance } => {
+                self.on_execute(stream, id, batch, allowance, &router, ctx)
+            }
+            Packet::Executed { id, replies, needed } => {
                 if let Some((batch, answer)) = self.pending.remove(&id) {
                     if replies.len() > batch.len() {
                         fail(answer, batch, Failure::Unknown(self.other));
                         self.close(stream, "peer sent a response to an unknown request", ctx);
                         return;
                     }
-                    answer.send(batch, replies);
+                    answer.send(batch, Replies { needed, ..replies });
                 }
             }
             Packet::Chunk { number, bytes, last } => {

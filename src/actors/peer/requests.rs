@@ -117,6 +117,7 @@ impl Peer {
         stream: u64,
         id: u64,
         batch: Batch,
+        allowance: u32,
         router: &Arc<Router>,
         ctx: &mut Context<Self>,
     ) {
@@ -130,7 +131,7 @@ impl Peer {
         let first = batch.heads().next().and_then(placed);
         let together = batch.heads().all(|head| placed(head) == first);
         if self.link.is_revoked(id) {
-            self.queue(&Packet::Executed { id, replies: not_executed(&batch) }, ctx);
+            self.queue(&Packet::Executed { id, replies: not_executed(&batch), needed: 0 }, ctx);
             return;
         }
         // The Bucket checks the lease just before it executes the batch.
@@ -138,9 +139,15 @@ impl Peer {
             ReplyTo::Peer { peer: ctx.address(), stream, id, lease: self.lease.subscribe() };
         if together {
             let bucket = &router.buckets[first.unwrap_or(0)];
-            bucket.do_send(Execute { batch, replies: Replies::default(), answer });
+            bucket.do_send(Execute { batch, replies: Replies::within(allowance), answer });
         } else {
-            actix_rt::spawn(split(batch, answer, self.lease.subscribe(), router.clone()));
+            actix_rt::spawn(split(
+                batch,
+                allowance,
+                answer,
+                self.lease.subscribe(),
+                router.clone(),
+            ));
         }
     }
 }
@@ -149,7 +156,7 @@ impl Handler<Execute> for Peer {
     type Result = ();
 
     fn handle(&mut self, execute: Execute, ctx: &mut Context<Self>) {
-        let Execute { batch, answer, .. } = execute;
+        let Execute { batch, replies: Replies { allowance, .. }, answer } = execute;
         let replicated =
             |router: &Arc<Router>| batch.heads().all(|head| router.is_replicated(head.partition));
         let is_up = self.link.is_up();
@@ -159,7 +166,7 @@ impl Handler<Execute> for Peer {
             return;
         }
         let id = self.link.next_request();
-        let packet = Packet::Execute { id, batch };
+        let packet = Packet::Execute { id, batch, allowance };
         let queued = self.queue(&packet, ctx);
         let Packet::Execute { batch, .. } = packet else { return };
         if !queued {
@@ -180,9 +187,10 @@ impl Handler<RequestCompleted> for Peer {
 
     fn handle(&mut self, answered: RequestCompleted, ctx: &mut Context<Self>) {
         let RequestCompleted { stream, id, replies, .. } = answered;
+        let executed = Packet::Executed { id, needed: replies.needed, replies };
         // The batch was executed even if its replies are too large to send. Close the link, so that
         // the other node does not treat it as rejected.
-        if self.link.has(stream) && !self.queue(&Packet::Executed { id, replies }, ctx) {
+        if self.link.has(stream) && !self.queue(&executed, ctx) {
             self.close(stream, "replies exceed the maximum packet size", ctx);
         }
     }
@@ -205,7 +213,13 @@ fn reads(code: OpCode) -> bool {
 
 /// Executes another node's batch whose partitions belong to several Buckets of this node, and sends
 /// one combined reply in the original order.
-async fn split(batch: Batch, answer: ReplyTo, lease: ServingLease, router: Arc<Router>) {
+async fn split(
+    batch: Batch,
+    allowance: u32,
+    answer: ReplyTo,
+    lease: ServingLease,
+    router: Arc<Router>,
+) {
     let place =
         |op: &Op<'_>| router.placed.get(op.head.partition.index()).copied().flatten().unwrap_or(0);
     let mut waiting = Vec::new();
@@ -214,7 +228,7 @@ async fn split(batch: Batch, answer: ReplyTo, lease: ServingLease, router: Arc<R
         let answer = ReplyTo::Split(sender, lease.clone());
         router.buckets[bucket].do_send(Execute {
             batch: part,
-            replies: Replies::default(),
+            replies: Replies::within(allowance),
             answer,
         });
         waiting.push((bucket, outcome));

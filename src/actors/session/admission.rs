@@ -1,85 +1,87 @@
-//! Admission control for large requests.
+//! The waits for shares of the node's buffer budgets. [`quorate_batch::admission`] decides when a
+//! connection needs a share, and of which size.
 //!
-//! A replicated write is copied about eight times on its node: into a batch, a log entry, the WAL's
-//! buffers and the packets for other nodes. Without a limit, a few clients that send large values
-//! at once could exhaust a small node's memory faster than the memory alarm reacts.
-//!
-//! A Session therefore obtains a share of the node's [`RequestBudget`] before it reads the rest of
-//! a large request, and returns the share after the reply. Requests wait in arrival order, with
-//! their bytes in the kernel's socket buffers. Small requests never wait: a deep pipeline of them
-//! is read in large pieces if a share is free, and otherwise in ordinary ones.
-//!
-//! A client that sends too slowly loses its share, and waits for another when more input has
-//! arrived. A share also expires after [`LEASE`], for example if a partition is unavailable.
+//! A Session obtains a request's share before it reads the rest of the request, and returns it
+//! after the reply. It obtains a reply's share before it resends the deferred read, and returns it
+//! once the reply is written. A share also expires after [`LEASE`], for example if a partition is
+//! unavailable.
 
+use super::Session;
+use super::node_query::killed;
 use super::pipeline::HELD_BYTES_MAX;
-use super::{READ_BYTES, Session};
+use crate::actors::worker::WorkerState;
+use quorate_batch::admission::{BufferBudgets, PartialRequest, RequestShare, ShareSize};
 use quorate_batch::in_flight::InFlight;
 use quorate_commands::transaction::Queue;
 use std::future::poll_fn;
+use std::io;
+use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// The size in bytes above which a request needs admission. The commands since `MULTI` count as one
-/// request.
-const LARGE_BYTES: usize = READ_BYTES;
-
-/// The minimum size in bytes of the next share of a request that has outgrown its share. The size of
-/// a request with many arguments is unknown until its end. With small steps, all such requests would
-/// grow in turn, and be in memory at once.
-const OPEN_ENDED_BYTES: usize = 4 << 20;
-
-/// The average rate at which a client must send to keep its share.
-const BYTES_PER_MS_MIN: u64 = 4 << 10;
-
-/// The size in bytes of the reads from a client that sends more than fits in the ordinary buffer.
-/// Each read becomes one log entry per partition, so a bulk load needs fewer syncs and packets.
-const PIPELINE_READ_BYTES: usize = 96 << 10;
-
-/// The budget is 1/n of the node's available memory.
-const MEMORY_PART: u64 = 128;
-
-/// The time after which a request loses its share.
+/// The time after which a share expires.
 const LEASE: Duration = Duration::from_millis(250);
 
-/// The number of leases for which a request keeps its share during a memory alarm. On an overloaded
-/// node, expired shares would otherwise admit requests faster than they finish.
+/// The number of leases for which a share lasts during a memory alarm. On an overloaded node,
+/// expired shares would otherwise admit requests faster than they finish.
 const ALARM_LEASES_MAX: usize = 8;
 
-/// A node's limit on the total size of the large requests in progress.
+/// A node's budgets for the requests and replies that exceed their connections' allowances.
 #[derive(Debug)]
-pub struct RequestBudget {
+pub struct ClientBudgets {
+    /// The sizes of the budgets.
+    pub sizes: BufferBudgets,
+    requests: Budget,
+    replies: Budget,
+}
+
+impl ClientBudgets {
+    /// Creates budgets that are entirely free.
+    pub fn new(sizes: BufferBudgets) -> ClientBudgets {
+        let (requests, replies) = (Budget::new(sizes.requests), Budget::new(sizes.replies));
+        ClientBudgets { sizes, requests, replies }
+    }
+}
+
+#[derive(Debug)]
+struct Budget {
     /// One permit per byte.
     free: Arc<Semaphore>,
     bytes: u32,
 }
 
-impl RequestBudget {
-    /// Creates the budget of a node with `available` bytes of memory, or 0 if that is unknown.
-    pub fn new(available: u64) -> RequestBudget {
-        let bytes = u32::try_from(available / MEMORY_PART).ok().filter(|bytes| *bytes > 0);
-        let bytes = bytes.unwrap_or(u32::MAX);
-        RequestBudget { free: Arc::new(Semaphore::new(bytes as usize)), bytes }
+/// A part of a budget, which is returned on drop.
+pub(super) struct Share {
+    bytes: usize,
+    /// Closed once the share has expired.
+    lease: oneshot::Sender<()>,
+}
+
+impl Budget {
+    fn new(bytes: u32) -> Budget {
+        Budget { free: Arc::new(Semaphore::new(bytes as usize)), bytes }
     }
 
-    /// Returns whether a share of `share` bytes suffices for a request of `bytes`.
-    fn covers(&self, share: usize, bytes: usize) -> bool {
-        bytes.min(self.bytes as usize) <= share
-    }
-
-    /// Waits for a share of `bytes`, or for the whole budget if that is smaller. Dropping the result
-    /// returns the share.
+    /// Obtains a share. A size above the budget takes the whole budget.
     async fn acquire(
         &self,
-        bytes: usize,
+        size: ShareSize,
         is_alarmed: impl Fn() -> bool + 'static,
-    ) -> oneshot::Sender<()> {
-        let bytes = bytes.min(self.bytes as usize) as u32;
-        let permit = self.free.clone().acquire_many_owned(bytes).await;
-        let (share, mut returned) = oneshot::channel();
+    ) -> Option<Share> {
+        let permits = |bytes: usize| bytes.min(self.bytes as usize) as u32;
+        let free = || self.free.clone();
+        let (permit, bytes) = match free().try_acquire_many_owned(permits(size.preferred)) {
+            Ok(permit) => (permit, size.preferred),
+            Err(_) if size.required == 0 => return None,
+            Err(_) => {
+                (free().acquire_many_owned(permits(size.required)).await.ok()?, size.required)
+            }
+        };
+        let (lease, mut returned) = oneshot::channel();
         actix_rt::spawn(async move {
             for _ in 0..ALARM_LEASES_MAX {
                 if timeout(LEASE, &mut returned).await.is_ok() || !is_alarmed() {
@@ -88,82 +90,104 @@ impl RequestBudget {
             }
             drop(permit);
         });
-        share
+        Some(Share { bytes, lease })
     }
 }
 
-/// The share of an admitted request.
+/// An admitted request.
 pub(super) struct Admission {
-    bytes: usize,
-    /// The request's [`Session::request_round`].
-    round: u64,
-    /// The time of admission, and the number of bytes that the Session had received by then.
+    terms: RequestShare,
     since: Instant,
-    received: u64,
-    /// Closed once the share has expired.
-    share: oneshot::Sender<()>,
+    share: Share,
 }
 
 impl Session {
+    /// Recomputes the allowance if the number of clients has changed.
+    #[inline]
+    pub(super) fn refresh_allowance(&mut self) {
+        let clients = self.worker.setup.connected.load(Ordering::Relaxed);
+        if clients != self.allowance.clients {
+            self.allowance = self.worker.allowance();
+        }
+    }
+
+    /// Returns the maximum size in bytes of the next read.
+    #[inline]
+    pub(super) fn read_bytes_max(&self) -> usize {
+        self.admission.as_ref().map_or(self.allowance.request, |admission| admission.share.bytes)
+    }
+
     /// Returns whether [`Session::admit`] must precede the next read.
     #[inline]
     pub(super) fn needs_admission(&self) -> bool {
-        self.admission.is_some() || self.has_filled_input || self.request_bytes() > LARGE_BYTES
+        self.admission.is_some()
+            || self.has_filled_read
+            || self.request_bytes() > self.allowance.request
     }
 
     /// Returns the share of the finished requests, and waits until the next large read may start.
     /// The wait ends early if the Session must close.
     pub(super) async fn admit(&mut self) {
-        let is_deep_pipeline = self.has_filled_input && !self.input.is_empty();
-        let read_bytes = if is_deep_pipeline { PIPELINE_READ_BYTES } else { READ_BYTES };
-        let (mut bytes, round) = (self.request_bytes().max(read_bytes), self.request_round());
+        let (request, mut returned) = (self.partial_request(), None);
         if let Some(admission) = self.admission.take() {
-            if admission.round != round {
-                // Large buffers exist only under admission.
-                self.input.shrink_to(READ_BYTES);
-                self.gathered.in_flight = InFlight::new(self.in_flight.len(), HELD_BYTES_MAX);
-            } else if !self.worker.setup.request_budget.covers(admission.bytes, bytes) {
-                bytes = bytes.max(2 * admission.bytes).max(OPEN_ENDED_BYTES);
-            } else if self.keeps_pace(&admission).await {
+            if self.keeps_pace(&admission, &request).await {
                 self.admission = Some(admission);
                 return;
-            } else {
-                bytes = bytes.max(admission.bytes);
             }
+            if admission.terms.request.round != request.round {
+                // Large buffers exist only under admission.
+                self.input.shrink_to(self.allowance.request);
+                self.gathered.in_flight = InFlight::new(self.in_flight.len(), HELD_BYTES_MAX);
+            }
+            returned = Some(admission.terms);
         }
         // Before login, requests are short and are never copied.
-        if bytes <= LARGE_BYTES || !self.state.guard.is_logged_in() {
-            return;
-        }
-        let (worker, is_large) = (self.worker.clone(), self.request_bytes() > LARGE_BYTES);
-        if is_large {
-            // An option or `EXEC` after a large value must not need another share.
-            bytes = bytes.max(self.request_bytes() + LARGE_BYTES);
+        let size = self.allowance.request_share(&request, returned.as_ref());
+        let Some(size) = size.filter(|_| self.state.guard.is_logged_in()) else { return };
+        if size.required > 0 {
             self.await_input().await;
         }
-        let is_alarmed = move || worker.router.memory_alarm.is_raised((worker.setup.clock)().mono);
-        let gives_up = poll_fn(|context| match !is_large || self.entry.signal.poll(context) {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
-        });
-        tokio::select! {
+        let share = tokio::select! {
             biased;
-            share = self.worker.setup.request_budget.acquire(bytes, is_alarmed) => {
-                let (since, received) = (Instant::now(), self.state.client.usage.received);
-                self.admission = Some(Admission { bytes, round, since, received, share });
-                self.input.reserve_exact(read_bytes.saturating_sub(self.input.len()));
-            }
-            () = gives_up => {}
+            share = self.worker.setup.budgets.requests.acquire(size, alarm(&self.worker)) => share,
+            () = poll_fn(|context| ready_if(self.entry.signal.poll(context))) => None,
+        };
+        let Some(share) = share else { return };
+        if size.required < share.bytes {
+            self.input.reserve_exact(share.bytes.saturating_sub(self.input.len()));
         }
+        let terms = RequestShare { bytes: share.bytes, request };
+        self.admission = Some(Admission { terms, since: Instant::now(), share });
     }
 
-    /// Waits for more of an admitted request. Returns false if the client is too slow to keep its
-    /// share, or if the share has expired.
-    async fn keeps_pace(&mut self, admission: &Admission) -> bool {
-        let received = self.state.client.usage.received - admission.received;
-        let allowance = Duration::from_millis(received / BYTES_PER_MS_MIN);
-        timeout_at(admission.since + allowance, self.await_input()).await.is_ok()
-            && !admission.share.is_closed()
+    /// Waits until the batch whose replies are due next may be resent. It has stopped at its
+    /// allowance, and reported `needed`.
+    pub(super) async fn admit_replies(&mut self, needed: u32) -> io::Result<()> {
+        if !self.out.is_empty() {
+            self.write_collected().await?;
+        }
+        self.free_large_buffers();
+        self.reply_share = None;
+        if let Some(size) = self.allowance.reply_share(needed) {
+            let (budget, signal) = (&self.worker.setup.budgets.replies, &self.entry.signal);
+            self.reply_share = tokio::select! {
+                biased;
+                share = budget.acquire(size, alarm(&self.worker)) => share,
+                () = poll_fn(|context| ready_if(signal.poll_kill(context))) => return Err(killed()),
+            };
+        }
+        let bytes = self.reply_share.as_ref().map_or(0, |share| share.bytes);
+        self.gathered.in_flight.resume(u32::try_from(bytes).unwrap_or(u32::MAX));
+        Ok(())
+    }
+
+    /// Waits for more of an admitted request. Returns false if the request has no further use for
+    /// its share, if the client is too slow to keep it, or if it has expired.
+    async fn keeps_pace(&mut self, admission: &Admission, request: &PartialRequest) -> bool {
+        let budgets = self.worker.setup.budgets.sizes;
+        let Some(ms) = admission.terms.deadline_ms(request, budgets) else { return false };
+        timeout_at(admission.since + Duration::from_millis(ms), self.await_input()).await.is_ok()
+            && !admission.share.lease.is_closed()
     }
 
     /// Waits until a read would not block, or the Session must close.
@@ -178,11 +202,15 @@ impl Session {
         self.entry.awaits_request.set(false);
     }
 
-    /// Returns a number that changes when the incomplete request has been executed.
-    fn request_round(&self) -> u64 {
-        match self.state.queue {
-            Some(_) => self.state.multi_round,
-            None => self.state.client.usage.rounds,
+    fn partial_request(&self) -> PartialRequest {
+        let usage = &self.state.client.usage;
+        PartialRequest {
+            bytes: self.request_bytes(),
+            further_bytes: self.requests.further_len(),
+            round: if self.state.queue.is_some() { self.state.multi_round } else { usage.rounds },
+            has_filled_read: self.has_filled_read && !self.input.is_empty(),
+            received: usage.received,
+            commands: usage.commands,
         }
     }
 
@@ -194,24 +222,39 @@ impl Session {
     }
 }
 
+/// Returns a function that reports whether the memory alarm is raised.
+fn alarm(worker: &Rc<WorkerState>) -> impl Fn() -> bool + use<> {
+    let worker = worker.clone();
+    move || worker.router.memory_alarm.is_raised((worker.setup.clock)().mono)
+}
+
+fn ready_if(is_ready: bool) -> Poll<()> {
+    if is_ready { Poll::Ready(()) } else { Poll::Pending }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use futures::FutureExt;
 
     #[test]
-    fn request_waits_until_an_earlier_share_is_returned_or_expires() {
+    fn connection_waits_until_an_earlier_share_is_returned_or_expires() {
         actix_rt::System::new().block_on(async {
-            let budget = RequestBudget::new(100 * MEMORY_PART);
-            let acquire = |bytes| budget.acquire(bytes, || false);
-            let first = acquire(60).await;
-            assert!(acquire(41).now_or_never().is_none());
-            assert!(acquire(40).now_or_never().is_some());
+            let budget = Budget::new(100);
+            let acquire =
+                |preferred, required| budget.acquire(ShareSize { preferred, required }, || false);
+            let at_once = |preferred, required| {
+                Some(acquire(preferred, required).now_or_never()?.map(|share| share.bytes))
+            };
+            let first = acquire(60, 10).await;
+            assert_eq!(at_once(41, 41), None);
+            assert_eq!(at_once(41, 0), Some(None));
+            assert_eq!(at_once(41, 40), Some(Some(40)));
             drop(first);
 
-            let _stuck = acquire(usize::MAX).await;
-            assert!(acquire(1).now_or_never().is_none());
-            acquire(1).await;
+            let _stuck = acquire(usize::MAX, usize::MAX).await;
+            assert_eq!(at_once(1, 1), None);
+            assert!(acquire(1, 1).await.is_some());
         });
     }
 }

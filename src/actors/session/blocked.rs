@@ -8,13 +8,14 @@
 use super::fan_out::{await_replies, send};
 use super::outcome::stopping;
 use super::transaction::write_result;
-use super::{READ_BYTES, Session, node_query, place};
+use super::{Session, node_query, place};
 use crate::actors::coordinator::{BlockingAttempt, Start};
 use crate::actors::worker::{LeaderTenure, WakeReason, WorkerState};
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_base::ids::PartitionId;
 use quorate_batch::Replies;
+use quorate_batch::admission::READ_BYTES;
 use quorate_commands::blocked::{BlockedCall, Pop, is_failure, is_nil};
 use quorate_commands::reply::Reply;
 use quorate_txn::protocol::{TxnRequest, TxnResult};

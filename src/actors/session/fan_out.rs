@@ -136,6 +136,6 @@ pub(super) async fn await_replies(
     let (batch, replies) = into_replies(outcome.await)?;
     match replies.not_leader.is_empty() {
         true => Ok(replies),
-        false => Ok(redirect::retry_on_leader(batch, replies, worker).await?.1),
+        false => Ok(redirect::retry_on_leader(batch, replies, 0, worker).await?.1),
     }
 }

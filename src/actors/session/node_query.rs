@@ -1,12 +1,13 @@
 //! The Session's work besides key commands: node-wide commands, pauses, monitors, and backpressure
 //! for slow readers.
 
-use super::{OUTPUT_FULL_TIMEOUT, STALL, Session, UNSENT_BYTES, catalog};
+use super::{OUTPUT_FULL_TIMEOUT, STALL, Session, catalog};
 use crate::actors::bucket::{AddMonitor, BucketQuery};
 use crate::actors::metrics::{Refresh, ResetStats};
 use crate::actors::worker::{MONITOR_QUEUE, WorkerState};
 use crate::metrics::CommandClass;
 use quorate_base::ids::TableIndex;
+use quorate_batch::admission::MemoryPressure;
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, Replies};
 use quorate_commands::Redis;
@@ -368,13 +369,16 @@ impl Session {
     }
 
     /// Waits until the client has read most of its replies. Returns early if it is not reading but
-    /// has sent more requests.
+    /// has sent more requests, unless the node is short of memory.
     pub(super) async fn wait_for_reader(&mut self) -> io::Result<()> {
+        self.free_large_buffers();
         loop {
             self.update_info();
-            let taken = self.output.taken();
-            let stalled = self.stalled == Some(taken);
-            let waited = timeout(STALL, self.drain_to(UNSENT_BYTES, stalled)).await;
+            let (taken, pressure) = (self.output.taken(), self.worker.setup.memory.pressure());
+            let is_stalled = self.stalled == Some(taken);
+            self.reply_share.take_if(|_| !pressure.keeps_reply_share(is_stalled));
+            let may_continue = is_stalled && pressure != MemoryPressure::Critical;
+            let waited = timeout(STALL, self.drain_to(self.allowance.unsent, may_continue)).await;
             if let Ok(result) = waited {
                 return result;
             }

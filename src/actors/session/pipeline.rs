@@ -7,11 +7,11 @@
 
 use super::outcome::{into_replies, stopping};
 use super::transaction::{write_exec_result, write_result};
-use super::{Gathered, READ_BYTES, Session, redirect};
+use super::{Gathered, Session, redirect};
 use crate::actors::bucket::{Execute, Outcome, ReplyTo, Serve};
 use crate::actors::coordinator::{Begin, Start};
 use crate::actors::submission::{Served, Submitted};
-use quorate_batch::in_flight::{KEEP_BYTES_MAX, op_keys, pipeline_key};
+use quorate_batch::in_flight::{op_keys, pipeline_key};
 use quorate_batch::machine::{Scope, StateMachine};
 use quorate_batch::{Batch, Replies};
 use quorate_commands::Redis;
@@ -163,6 +163,11 @@ impl Session {
         }
         self.gathered.seal(self.worker.setup.hasher);
         self.runs_parts = matches!(sink, Sink::Callback(_));
+        self.gathered.in_flight.set_allowance(if self.runs_parts {
+            0
+        } else {
+            self.allowance.reply
+        });
         loop {
             match &mut sink {
                 Sink::Client => self.gathered.in_flight.collect_into(&mut self.out),
@@ -172,6 +177,9 @@ impl Session {
             }
             if self.gathered.in_flight.is_done() {
                 break;
+            }
+            if let Some(needed) = self.gathered.in_flight.needed() {
+                Box::pin(self.admit_replies(needed)).await?;
             }
             // Collecting replies may have unblocked further requests.
             self.start();
@@ -200,9 +208,12 @@ impl Session {
         // This is `write_collected` inlined, which saves a future per round.
         if !self.out.is_empty() {
             let out = std::mem::take(&mut self.out);
-            self.write(&out).await?;
+            self.send(&out).await?;
             self.out = out;
             self.out.clear();
+            if self.has_backlog() {
+                self.wait_for_reader().await?;
+            }
         }
         self.recycle();
         Ok(())
@@ -351,7 +362,8 @@ impl Session {
 
     /// Starts retrying the operations that reached a non-leader.
     fn redirect(&mut self, destination: usize, batch: Batch, replies: Replies, took: Duration) {
-        let redirected = redirect::retry_on_leader(batch, replies, self.worker.clone());
+        let allowance = self.gathered.in_flight.allowance(destination);
+        let redirected = redirect::retry_on_leader(batch, replies, allowance, self.worker.clone());
         self.in_flight[destination] =
             BatchState::Redirected(Box::pin(redirected), took, Instant::now());
     }
@@ -384,21 +396,32 @@ impl Session {
 
     pub(super) async fn write_collected(&mut self) -> io::Result<()> {
         let out = std::mem::take(&mut self.out);
-        self.write(&out).await?;
+        self.send(&out).await?;
         self.out = out;
         self.out.clear();
-        Ok(())
+        match self.has_backlog() {
+            true => self.wait_for_reader().await,
+            false => Ok(()),
+        }
     }
 
     /// Clears the gathered requests, and frees buffers that have grown large.
     pub(super) fn recycle(&mut self) {
-        self.gathered.in_flight.clear();
+        let retained = self.allowance.retained;
+        self.gathered.in_flight.clear(retained);
         self.gathered.transactions.clear();
-        if self.out.capacity() > KEEP_BYTES_MAX {
+        self.reply_share = None;
+        if self.out.capacity() > retained {
             self.out = Vec::new();
         }
-        if self.input.is_empty() && self.input.capacity() > KEEP_BYTES_MAX {
-            self.input = Vec::with_capacity(READ_BYTES);
+        if self.input.is_empty() && self.input.capacity() > retained {
+            self.input = Vec::new();
         }
+    }
+
+    /// Frees the large buffers of replies that have been written, before a long wait.
+    pub(super) fn free_large_buffers(&mut self) {
+        self.gathered.in_flight.free_large_buffers(self.allowance.retained);
+        self.out.shrink_to(self.allowance.retained);
     }
 }

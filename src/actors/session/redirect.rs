@@ -27,13 +27,14 @@ const ATTEMPT_CHARGE_MAX: Duration = Duration::from_millis(100);
 
 /// Resends the operations that reached a non-leader until a leader answers them or the timeout
 /// expires. Returns the batch and the combined replies. Operations that a leader has deferred stay
-/// unanswered.
+/// unanswered. `allowance` is the batch's [`Replies::allowance`].
 ///
 /// # Errors
 /// When the node is stopping.
 pub(super) async fn retry_on_leader(
     batch: Batch,
     mut replies: Replies,
+    allowance: u32,
     worker: Rc<WorkerState>,
 ) -> io::Result<(Batch, Replies)> {
     let mut waited = Duration::ZERO;
@@ -55,7 +56,7 @@ pub(super) async fn retry_on_leader(
         {
             let (answer, outcome) = oneshot::channel();
             let answer = ReplyTo::Session(answer);
-            let execute = Execute { batch: part, replies: Replies::default(), answer };
+            let execute = Execute { batch: part, replies: Replies::within(allowance), answer };
             worker.router.execute(destination, execute);
             pending.push((indices, outcome));
         }

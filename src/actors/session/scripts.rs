@@ -11,7 +11,6 @@ use crate::actors::worker::WorkerState;
 use crate::metrics::CommandClass;
 use quorate_acl::denials::Denial;
 use quorate_base::ids::{Now, PartitionId};
-use quorate_batch::in_flight::KEEP_BYTES_MAX;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
 use quorate_commands::argv::{Argv, ArgvBuf};
@@ -160,7 +159,7 @@ impl Session {
         worker.record_latency(took, Some(spec), &self.state.client, || {
             slowlog_args(calls.args.argv().part(args.clone()))
         });
-        if calls.args.argv().bytes() + calls.spare.1.bytes.capacity() <= KEEP_BYTES_MAX {
+        if calls.args.argv().bytes() + calls.spare.1.bytes.capacity() <= self.allowance.retained {
             calls.args.clear();
             calls.gathered.clear();
             calls.answered = 0;

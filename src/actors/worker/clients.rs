@@ -111,19 +111,22 @@ impl Clients {
     }
 
     /// Closes clients that have been idle for more than `idle` ms, or have left replies unread for
-    /// more than `unread` ms. An `idle` of 0 disables the idle timeout, which never applies to
-    /// monitors and subscribers.
-    pub(super) fn close_timed_out(&self, now: Millis, idle: u64, unread: u64) {
+    /// more ms than `unread` returns for their size. An `idle` of 0 disables the idle timeout,
+    /// which never applies to monitors and subscribers.
+    pub(super) fn close_timed_out(&self, now: Millis, idle: u64, unread: impl Fn(usize) -> u64) {
         // The time of the last activity is only accurate to one tick.
         let idle_max = idle + bucket::TICK.as_millis() as u64;
         let since = |then: Millis| now.0.saturating_sub(then.0);
         for entry in self.entries.borrow().values() {
             let info = entry.info.borrow();
-            if entry.unread_since.get().is_some_and(|then| since(then) > unread) {
+            if let Some(ms) = entry.unread_since.get().map(since)
+                && let Some(unsent) = entry.output.borrow().upgrade().map(|output| output.unsent())
+                && ms > unread(unsent)
+            {
                 log::warn!(
                     target: "session",
-                    "closing client {} at {}: it has left replies unread for {unread} ms",
-                    info.id, info.address
+                    "closing client {} at {}: it has left replies unread for {} ms",
+                    info.id, info.address, unread(unsent)
                 );
                 entry.signal.kill();
             } else if idle > 0

@@ -34,6 +34,7 @@ impl StateMachine for Toy {
 const ALONE: OpCode = OpCode(1);
 const LANES: usize = 3;
 const HELD_MAX: usize = 64;
+const ALLOWANCE: u32 = 30;
 
 /// A command as the client sent it.
 #[derive(Clone, Debug)]
@@ -111,6 +112,8 @@ struct InFlightHarness {
     expected_replies: Vec<Vec<u8>>,
     clock: usize,
     most_held: usize,
+    /// The allowance that each lane's next batch must have, or `None` while it is suspended.
+    allowances: [Option<u32>; LANES],
 }
 
 impl InFlightHarness {
@@ -154,6 +157,7 @@ impl InFlightHarness {
             let known = |key: &u8| pipeline_key(hasher, TableIndex::default(), &[*key]);
             keys.extend(transactions[number].iter().map(known));
         });
+        in_flight.set_allowance(ALLOWANCE);
         let count = sent.len();
         InFlightHarness {
             in_flight,
@@ -164,6 +168,7 @@ impl InFlightHarness {
             expected_replies: vec![Vec::new(); count],
             clock: 0,
             most_held: 0,
+            allowances: [Some(ALLOWANCE); LANES],
         }
     }
 
@@ -185,6 +190,12 @@ impl InFlightHarness {
     }
 
     fn start(&mut self) {
+        if let Some(needed) = self.in_flight.needed() {
+            let due = usize::from(self.in_flight.order[self.in_flight.next_reply] & !MUTE);
+            assert_eq!(self.allowances[due].replace(needed), None);
+            self.in_flight.free_large_buffers(0);
+            self.in_flight.resume(needed);
+        }
         for number in self.in_flight.start() {
             let place = self.transaction_position(number);
             self.check_begin(place, &[]);
@@ -194,6 +205,7 @@ impl InFlightHarness {
         for queue in 0..LANES {
             let Some((batch, replies)) = self.in_flight.send(queue) else { continue };
             assert!(replies.is_empty() && !batch.is_empty());
+            assert_eq!(self.allowances[queue].replace(ALLOWANCE), Some(replies.allowance));
             let mut beside = Vec::new();
             for op in batch.iter() {
                 let place = place_of(&op);
@@ -237,6 +249,10 @@ impl InFlightHarness {
                     .map(|answer| answer.as_deref().map_or(OpResult::Deferred, OpResult::Answered));
                 let gathered = Replies::gather(parts, |_, _| {});
                 replies.clone_from(&gathered);
+                if turn.bytes > ALLOWANCE as usize {
+                    replies.set_needed(turn.bytes);
+                    self.allowances[queue].take_if(|_| !left.is_empty());
+                }
                 assert_eq!(self.in_flight.complete_batch(queue, batch, replies), !left.is_empty());
             }
         }
@@ -295,7 +311,8 @@ fn trace(sent: Vec<Sent>, mutes: Vec<bool>, turns: Vec<Turn>, into: bool) {
     let once = 60 * trace.sent.len();
     assert!(trace.most_held <= HELD_MAX + once, "{} bytes are held", trace.most_held);
     assert_eq!(trace.in_flight.buffered, 0);
-    trace.in_flight.clear();
+    assert_eq!(trace.in_flight.suspended, 0);
+    trace.in_flight.clear(KEEP_BYTES_MAX);
     assert!(trace.in_flight.is_empty() && trace.in_flight.is_done());
 }
 

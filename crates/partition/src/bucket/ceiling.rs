@@ -26,7 +26,7 @@ const RISE_PERCENT: u64 = 80;
 pub const PRESSURE_PERCENT: u64 = 75;
 
 /// The resident share of the available memory at which the node raises the memory alarm.
-const ALARM_PERCENT: u64 = 85;
+pub const ALARM_PERCENT: u64 = 85;
 
 /// The resident share at which the alarm applies to all tables even though caches can still shrink.
 const ALL_TABLES_PERCENT: u64 = 92;

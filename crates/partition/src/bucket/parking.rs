@@ -2,6 +2,7 @@
 //! missing replies.
 
 use super::{Bucket, Outbox};
+use crate::estimates::is_repeatable;
 use crate::proposals::OpWaiter;
 use quorate_base::ids::PartitionId;
 use quorate_base::rules::{Rule, enabled};
@@ -137,6 +138,14 @@ impl<M: StateMachine> Bucket<M> {
         if reply.is_empty() {
             return self.close(waiter.parked, out);
         }
+        // Only the last operation can be deferred without being overtaken.
+        if reply.len() > waiting.replies.bytes_max()
+            && waiter.index as usize + 1 == waiting.replies.len()
+            && is_repeatable::<M>(waiting.batch.head(waiter.index as usize))
+        {
+            waiting.replies.set_needed(reply.len());
+            return self.skip_read(waiter, out);
+        }
         let start = waiting.late.len() as u32;
         match waiting.late.len() + reply.len() > LATE_BYTES_MAX {
             false => waiting.late.extend_from_slice(reply),
@@ -159,7 +168,7 @@ impl<M: StateMachine> Bucket<M> {
         }
         let Some(waiting) = self.parking.take(parked) else { return };
         let ParkedBatch { batch, mut replies, late, places, .. } = waiting;
-        let mut whole = Replies::default();
+        let mut whole = Replies { needed: replies.needed, ..Replies::default() };
         whole.bytes.reserve(replies.bytes.len() + late.len());
         for (index, place) in places.into_iter().enumerate() {
             match place {

@@ -552,6 +552,53 @@ fn late_replies_have_the_same_limit_as_immediate_replies() {
     }
 }
 
+/// A read is deferred whether its reply is built at once, estimated, or built after the log.
+#[test]
+fn read_that_exceeds_the_allowance_is_deferred_and_reports_its_size() {
+    let long = "v".repeat(10_000);
+    let code = |name: &str| {
+        let is_named = |code: &OpCode| {
+            quorate_commands::spec::by_code(*code).is_some_and(|(spec, _)| spec.name == name)
+        };
+        (0..1_000).map(OpCode).find(is_named).unwrap()
+    };
+    let (hset, hget) = (code("hset"), code("hget"));
+    let write: Line<'_> = (SET, &["a", "1"]);
+    // Each case has the number of operations that are answered within 4,000 bytes.
+    let cases: [(bool, &[Line<'_>], usize); 6] = [
+        (false, &[(GET, &["b"]), write], 0),
+        (false, &[write, (hget, &["c", "f"]), write], 1),
+        (true, &[write, (GET, &["b"]), write], 1),
+        (true, &[write, (hget, &["c", "f"])], 1),
+        (false, &[(GETEX, &["b"]), write], 1),
+        (true, &[(SET, &["b", "1", "PX", "9000"]), write], 2),
+    ];
+    for (case, (logged, lines, expected)) in cases.into_iter().enumerate() {
+        let answer = |allowance| {
+            let mut harness = SingleNodeBucket::new(1, logged);
+            harness.run(&[(SET, &["b", &long]), (hset, &["c", "f", &long])]);
+            harness.answered.clear();
+            let mut batch = Batch::new();
+            lines.iter().for_each(|(code, args)| harness.op(&mut batch, *code, args));
+            let (replies, now) = (Replies::within(allowance), at(harness.mono));
+            match harness.bucket.execute(batch, replies, now, &mut Outbox::default()) {
+                Executed::Done(_, replies) => replies,
+                Executed::Parked(_) => {
+                    harness.run_until_answered(1);
+                    harness.answered.remove(0).1
+                }
+            }
+        };
+        let answered = |replies: &Replies| replies.len() - replies.deferred.len();
+        let replies = answer(4_000);
+        assert_eq!(answered(&replies), expected, "case {case}");
+        assert_eq!(replies.needed >= 10_000, expected < lines.len(), "case {case}");
+        assert_eq!(replies.bytes.capacity() >= 10_000, lines[0].0 == GETEX, "case {case}");
+        let replies = answer(12_000);
+        assert_eq!((answered(&replies), replies.needed), (lines.len(), 0), "case {case}");
+    }
+}
+
 /// Values may grow between the admission and the application of a batch. Excess reads are then
 /// skipped for a retry, or rejected if their client wrote afterwards.
 #[test]
