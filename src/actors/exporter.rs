@@ -43,7 +43,8 @@ impl Handler<Advance> for Exporter {
     type Result = Result<ExportStep, String>;
 
     fn handle(&mut self, advance: Advance, _: &mut SyncContext<Self>) -> Self::Result {
-        let step = self.export.step(&advance.chunk, advance.mono)?;
+        let step =
+            self.export.step(&advance.chunk, advance.mono).map_err(|error| error.to_string())?;
         // The client has no way to accept a loss.
         if let Some(loss) = self.export.losses().find(|loss| loss.needs_consent()) {
             return Err(format!("an RDB file {loss}, or run admin export --accept-loss"));

@@ -88,7 +88,9 @@ impl Search {
         let (runs, failures) = self.run_seeds(first);
         match failures.iter().min_by_key(|(seed, _)| *seed) {
             None => return ExitCode::SUCCESS,
-            Some((seed, outcome)) if !self.keep_going && !self.no_reduce => self.report(*seed, outcome),
+            Some((seed, outcome)) if !self.keep_going && !self.no_reduce => {
+                self.report(*seed, outcome)
+            }
             Some(_) => println!("{} of {runs} seeds failed", failures.len()),
         }
         ExitCode::FAILURE

@@ -1,6 +1,6 @@
 //! Operator commands, such as `TIME`, `MEMORY`, `MONITOR`, `SHUTDOWN` and `WAIT`.
 
-use super::argv::{Argv, ArgvBuf};
+use super::argv::{Argv, ArgvBuf, integer};
 use super::call::Call;
 use super::command::node_query::{
     NodeQuery, NodeReplyFormat, NodeResult, ShutdownMode, WorkerRequest, broadcast,
@@ -151,7 +151,7 @@ fn time(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
 /// Implements `WAIT`, which never blocks. An acknowledged write is already on its quorum, including
 /// the leader, so waiting could not improve the reported guarantee.
 fn wait(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
-    parse_int(call.argv.get(1)).ok_or(NOT_AN_INTEGER)?;
+    integer(call.argv.get(1))?;
     timeout(call.argv.get(2))?;
     reply.int(call.client.written.guarantee(call.client.table, call.stats).followers.into());
     Ok(())
@@ -170,11 +170,11 @@ fn timeout(arg: &[u8]) -> CommandResult {
 /// disk is guaranteed, so both counts are 0.
 fn wait_aof(call: SessionCall<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let guarantee = call.client.written.guarantee(call.client.table, call.stats);
-    let local = parse_int(call.argv.get(1)).ok_or(NOT_AN_INTEGER)?;
+    let local = integer(call.argv.get(1))?;
     if !(0..=1).contains(&local) {
         return Err("ERR value is out of range, value must between 0 and 1".into());
     }
-    if parse_int(call.argv.get(2)).ok_or(NOT_AN_INTEGER)? < 0 {
+    if integer(call.argv.get(2))? < 0 {
         return Err("ERR value is out of range, must be positive".into());
     }
     timeout(call.argv.get(3))?;
@@ -208,7 +208,7 @@ fn debug(call: NodeCall<'_>, reply: &mut Reply<'_>) -> NodeResult {
         let seconds = seconds(value).ok_or("ERR value is not a valid float or out of range")?;
         Ok(Some(NodeQuery::Sleep((seconds * 1000.0) as u64)))
     } else if is("set-active-expire", 3) {
-        let is_on = parse_int(value).ok_or(NOT_AN_INTEGER)? != 0;
+        let is_on = integer(value)? != 0;
         broadcast(WorkerRequest::SetActiveExpiry(is_on), NodeReplyFormat::Ok)
     } else {
         Err(unsupported::debug(name).map_or_else(|| wrong_subcommand("debug", name), Into::into))

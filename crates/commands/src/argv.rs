@@ -122,11 +122,17 @@ impl<W: AsRef<[u8]>> FromIterator<W> for ArgvBuf {
     }
 }
 
+/// Parses an integer argument.
+#[inline]
+pub(super) fn integer(arg: &[u8]) -> CommandResult<i64> {
+    parse_int(arg).ok_or(NOT_AN_INTEGER)
+}
+
 pub(super) const NO_TABLE: CommandError = CommandError::new(&"ERR DB index is out of range");
 
 /// Parses a table number. As in Redis, a number outside the range of C's `int` has its own error.
 pub(super) fn table_index(arg: &[u8]) -> CommandResult<TableIndex> {
-    let number = parse_int(arg).ok_or(NOT_AN_INTEGER)?;
+    let number = integer(arg)?;
     if i32::try_from(number).is_err() {
         return Err(
             "ERR value is out of range, value must between -2147483648 and 2147483647".into()

@@ -1,11 +1,12 @@
 //! Bitmap commands, which treat a string as an array of bits. Bit 0 is the most significant bit of
 //! the first byte.
 
+use super::argv::integer;
 use super::call::{Call, VALUE_BYTES_MAX};
 use super::codes;
 use super::command::{
-    CommandGroup, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, Keys, READONLY, SCANS_VALUES, Spec, Split,
-    WRITE, data,
+    DENYOOM, FAST, GROWS_VALUES, KEY, Keys, READONLY, SCANS_VALUES, Spec, Split, WRITE, data,
+    doc_of_group,
 };
 use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use quorate_batch::Args;
@@ -13,14 +14,7 @@ use quorate_store::number::parse_int;
 use quorate_store::tables::{Encoding, Expires};
 use quorate_store::value::Value;
 
-const fn doc(
-    since: &'static str,
-    complexity: &'static str,
-    summary: &'static str,
-    syntax: &'static str,
-) -> Doc {
-    Doc { group: CommandGroup::Bitmap, since, complexity, summary, syntax }
-}
+doc_of_group!(Bitmap);
 
 /// The keys of `BITOP`: all arguments after the operation name.
 const BITOP_KEYS: Keys = Keys { first: 2, last: -1, step: 1 };
@@ -204,7 +198,7 @@ fn bitpos(call: &mut Call<'_>) -> CommandResult {
     let (start, end, bits) = match args.len() {
         2 => (0, -1, false),
         3..=5 => {
-            let start = parse_int(args.get(2)).ok_or(NOT_AN_INTEGER)?;
+            let start = integer(args.get(2))?;
             let bits = if args.len() == 5 { counts_bits(args.get(4)) } else { Some(false) };
             let bits = bits.ok_or(SYNTAX)?;
             let end = if args.len() > 3 { parse_int(args.get(3)) } else { Some(-1) };
@@ -446,7 +440,7 @@ fn fields(args: Args<'_>) -> CommandResult<Vec<BitfieldPart>> {
             at += 3;
             continue;
         }
-        let number = parse_int(args.get(at + 3)).ok_or(NOT_AN_INTEGER)?;
+        let number = integer(args.get(at + 3))?;
         let action =
             if set { Action::Set(number, overflow) } else { Action::Add(number, overflow) };
         fields.push((width, bit, action));

@@ -156,7 +156,7 @@ pub(super) fn timeout(arg: &[u8]) -> CommandResult<u64> {
     const OUT_OF_RANGE: CommandError = CommandError::new(&"ERR timeout is out of range");
     let error = if arg.starts_with(b"-") { NEGATIVE } else { OUT_OF_RANGE };
     if is_infinite(arg) {
-        return Err(error.into());
+        return Err(error);
     }
     let seconds = Float::parse(arg).and_then(|float| float.text().parse::<f64>().ok());
     let Some(seconds) = seconds else {
@@ -165,7 +165,7 @@ pub(super) fn timeout(arg: &[u8]) -> CommandResult<u64> {
     let ms = (seconds * 1000.0).ceil();
     match (0.0..i64::MAX as f64).contains(&ms) {
         true => Ok(ms as u64),
-        false => Err(error.into()),
+        false => Err(error),
     }
 }
 

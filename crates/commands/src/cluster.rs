@@ -5,7 +5,7 @@
 //! to those ([`super::cluster_mode`]), whichever port they asked on. It is built from fresh
 //! statistics, because a client that follows `MOVED` expects the map to agree at once.
 
-use super::argv::{Argv, ArgvBuf, table_index};
+use super::argv::{Argv, ArgvBuf, integer, table_index};
 use super::call::Call;
 use super::command::node_query::{
     NodeQuery, NodeReplyFormat, NodeResult, StatsFn, WorkerRequest, broadcast,
@@ -140,7 +140,7 @@ fn count_keys(call: &mut Call<'_>) -> CommandResult {
 }
 
 fn get_keys(call: &mut Call<'_>) -> CommandResult {
-    let max = parse_int(call.args.get(2)).ok_or(NOT_AN_INTEGER)?;
+    let max = integer(call.args.get(2))?;
     let (Some(slot), Ok(max)) = (parse_slot(call), usize::try_from(max)) else {
         return Err("ERR Invalid slot or number of keys".into());
     };

@@ -59,6 +59,22 @@ pub struct Doc {
     pub syntax: &'static str,
 }
 
+/// Defines `doc(since, complexity, summary, syntax)`, which returns a [`Doc`] in the given group.
+macro_rules! doc_of_group {
+    ($group:ident) => {
+        const fn doc(
+            since: &'static str,
+            complexity: &'static str,
+            summary: &'static str,
+            syntax: &'static str,
+        ) -> $crate::command::Doc {
+            let group = $crate::command::CommandGroup::$group;
+            $crate::command::Doc { group, since, complexity, summary, syntax }
+        }
+    };
+}
+pub(super) use doc_of_group;
+
 /// A set of command flags. The constants of this module define the bits.
 pub type Flags = u32;
 

@@ -256,11 +256,8 @@ fn client_list(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
         4 if option("type") => selection.of_type = Some(client_type(argv.get(3))?),
         4.. if option("id") => {
             let id = |arg| parse_int(arg).map(|id| id as u64);
-            let mut ids = argv
-                .from(3)
-                .map(id)
-                .collect::<Option<Vec<u64>>>()
-                .ok_or("ERR Invalid client ID")?;
+            let ids: Option<Vec<u64>> = argv.from(3).map(id).collect();
+            let mut ids = ids.ok_or("ERR Invalid client ID")?;
             ids.sort_unstable();
             selection.ids = Some(ids);
         }

@@ -46,15 +46,16 @@ mod target;
 mod tests;
 mod write;
 
+use super::argv::integer;
 use super::call::Call;
 use super::codes;
 use super::command::{
     ADMIN, CommandGroup, DANGEROUS, DENYOOM, Doc, GROWS_VALUES, KEY, READONLY, RETURNS_VALUES,
     SCANS_VALUES, Spec, Split, WRITE, data,
 };
-use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
+use super::error::{CommandResult, SYNTAX};
 use build::build;
-pub use convert::convert;
+pub use convert::{ConvertError, convert};
 use dumped::{Dumped, unpacked_bytes};
 use input::{BAD_DATA, BAD_FOOTER, PayloadReader, RESTORED_BYTES_MAX};
 pub use libraries::{read_libraries, write_libraries};
@@ -67,7 +68,6 @@ use quorate_batch::Args;
 use quorate_store::access_stats::AccessStats;
 use quorate_store::item::VALUE_BYTES_MAX;
 use quorate_store::large::Large;
-use quorate_store::number::parse_int;
 use quorate_store::packed::Packed;
 use quorate_store::packed::intset::IntSet;
 use quorate_store::tables::{Dialect, Expires, Tables};
@@ -210,13 +210,13 @@ fn options(call: &Call<'_>, mut at: usize) -> CommandResult<RestoreOptions> {
             () if is(b"replace") => options.replace = true,
             () if is(b"absttl") => options.absolute = true,
             () if is(b"idletime") && more && options.freq.is_none() => {
-                let idle = parse_int(args.get(at + 1)).ok_or(NOT_AN_INTEGER)?;
+                let idle = integer(args.get(at + 1))?;
                 let error = "ERR Invalid IDLETIME value, must be >= 0";
                 options.idle = Some(u64::try_from(idle).map_err(|_| error)?);
                 at += 1;
             }
             () if is(b"freq") && more && options.idle.is_none() => {
-                let freq = parse_int(args.get(at + 1)).ok_or(NOT_AN_INTEGER)?;
+                let freq = integer(args.get(at + 1))?;
                 let error = "ERR Invalid FREQ value, must be >= 0 and <= 255";
                 options.freq = Some(u8::try_from(freq).map_err(|_| error)?);
                 at += 1;
@@ -245,7 +245,7 @@ fn restore_from(call: &mut Call<'_>, formats: Formats) -> CommandResult {
     if !options.replace && call.get().is_some() {
         return Err("BUSYKEY Target key name already exists.".into());
     }
-    let ttl = parse_int(call.args.get(1)).ok_or(NOT_AN_INTEGER)?;
+    let ttl = integer(call.args.get(1))?;
     let ttl = u64::try_from(ttl).map_err(|_| "ERR Invalid TTL value, must be >= 0")?;
     let base = if options.absolute { 0 } else { call.now.0 };
     let expires = match ttl.saturating_add(base) {

@@ -5,32 +5,25 @@
 
 mod geohash;
 
+use super::argv::integer;
 use super::call::Call;
 use super::command::{
-    CommandGroup, DENYOOM, Doc, KEY, MOVABLE_KEYS, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec,
-    Split, TWO_KEYS, WRITE, data, data_with_keys,
+    DENYOOM, KEY, MOVABLE_KEYS, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, TWO_KEYS,
+    WRITE, data, data_with_keys, doc_of_group,
 };
-use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
+use super::error::{CommandError, CommandResult, SYNTAX};
 use super::reply::Reply;
 use super::sorted_sets::{NOT_A_FLOAT, ZaddOptions, add, store_at};
 use super::{codes, double, unsupported};
 use geohash::{GeoPoint, GeoShape, SearchArea};
 use quorate_base::ids::TableIndex;
 use quorate_batch::Args;
-use quorate_store::number::parse_int;
 use quorate_store::packed::Text;
 use quorate_store::sorted_set::SortedSetRef;
 use quorate_store::tables::KeyRef;
 use std::ops::Bound;
 
-const fn doc(
-    since: &'static str,
-    complexity: &'static str,
-    summary: &'static str,
-    syntax: &'static str,
-) -> Doc {
-    Doc { group: CommandGroup::Geo, since, complexity, summary, syntax }
-}
+doc_of_group!(Geo);
 
 const SEARCHES: u32 = READONLY | RETURNS_VALUES;
 const MAY_STORE: u32 = WRITE | DENYOOM | RETURNS_VALUES | SCANS_VALUES | MOVABLE_KEYS;
@@ -253,7 +246,7 @@ fn rectangle(args: Args<'_>, at: usize) -> CommandResult<(GeoShape, f64)> {
 
 /// Parses the argument of `COUNT`.
 fn count(arg: &[u8]) -> CommandResult<usize> {
-    let count = parse_int(arg).ok_or(NOT_AN_INTEGER)?;
+    let count = integer(arg)?;
     let count = usize::try_from(count).ok().filter(|count| *count > 0);
     count.ok_or_else(|| "ERR COUNT must be > 0".into())
 }

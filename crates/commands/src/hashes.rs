@@ -3,15 +3,14 @@
 //! The field expiry commands follow Redis 7.4 and 8. Like a key, a field ceases to exist at its
 //! expiry time.
 
+use super::argv::integer;
 use super::call::Call;
 use super::codes;
 use super::command::{
-    CommandGroup, DENYOOM, Doc, FAST, KEY, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split,
-    WRITE, data,
+    DENYOOM, FAST, KEY, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, WRITE, data,
+    doc_of_group,
 };
-use super::error::{
-    CommandError, CommandResult, NOT_AN_INTEGER, NOT_NEGATABLE, SYNTAX, wrong_arity_text,
-};
+use super::error::{CommandError, CommandResult, NOT_NEGATABLE, SYNTAX, wrong_arity_text};
 use super::float::{Float, is_infinite};
 use super::iteration::{ElementScan, write_scan_reply};
 use super::reply::Reply;
@@ -22,14 +21,7 @@ use quorate_store::hash::HashMut;
 use quorate_store::number::parse_int;
 use std::collections::BTreeSet;
 
-const fn doc(
-    since: &'static str,
-    complexity: &'static str,
-    summary: &'static str,
-    syntax: &'static str,
-) -> Doc {
-    Doc { group: CommandGroup::Hash, since, complexity, summary, syntax }
-}
+doc_of_group!(Hash);
 
 const FIELDS: &str = "O(N), where N is the number of fields given";
 const ALL: &str = "O(N), where N is the number of fields";
@@ -214,7 +206,7 @@ fn update_field<T>(
 }
 
 fn hincrby(call: &mut Call<'_>) -> CommandResult {
-    let increment = parse_int(call.args.get(2)).ok_or(NOT_AN_INTEGER)?;
+    let increment = integer(call.args.get(2))?;
     let (sum, _) = update_field(call, |value| {
         let before = value.map_or(Some(0), parse_int).ok_or("ERR hash value is not an integer")?;
         let sum = before.checked_add(increment);
@@ -253,7 +245,7 @@ fn parse_random_count(args: Args<'_>) -> CommandResult<Option<(i64, bool)>> {
     if args.len() == 1 {
         return Ok(None);
     }
-    let count = parse_int(args.get(1)).ok_or(NOT_AN_INTEGER)?;
+    let count = integer(args.get(1))?;
     if count == i64::MIN {
         return Err(NOT_NEGATABLE);
     }
@@ -371,7 +363,7 @@ const NOT_POSITIVE: CommandError =
 
 /// Parses a field expiry in the given unit, and returns it as an absolute time.
 fn moment(number: &[u8], unit: Unit, now: Millis, command: &str) -> CommandResult<Millis> {
-    let number = parse_int(number).ok_or(NOT_AN_INTEGER)?;
+    let number = integer(number)?;
     if number < 0 {
         return Err("ERR invalid expire time, must be >= 0".into());
     }

@@ -10,8 +10,8 @@ mod sketch;
 use super::call::Call;
 use super::codes;
 use super::command::{
-    ADMIN, CommandGroup, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, KEYS, Keys, NO_KEYS, READONLY, Run,
-    SCANS_VALUES, SessionCall, Spec, Split, WRITE, data,
+    ADMIN, DENYOOM, FAST, GROWS_VALUES, KEY, KEYS, Keys, NO_KEYS, READONLY, Run, SCANS_VALUES,
+    SessionCall, Spec, Split, WRITE, data, doc_of_group,
 };
 use super::error::{CommandError, CommandResult, clip};
 use super::reply::Reply;
@@ -30,14 +30,7 @@ pub fn is_same_hyperloglog(one: &[u8], other: &[u8]) -> bool {
     registers(one).is_some_and(|one| registers(other) == Some(one))
 }
 
-const fn doc(
-    since: &'static str,
-    complexity: &'static str,
-    summary: &'static str,
-    syntax: &'static str,
-) -> Doc {
-    Doc { group: CommandGroup::HyperLogLog, since, complexity, summary, syntax }
-}
+doc_of_group!(HyperLogLog);
 
 const KEY_AFTER_SUBCOMMAND: Keys = Keys { first: 2, last: 2, step: 1 };
 

@@ -1,23 +1,17 @@
 //! The steps of `SCAN`, `KEYS` and `RANDOMKEY` within one partition, and the options of `HSCAN`,
-//! `SSCAN` and `ZSCAN`. [`scan`](super::scan) leads a command through the partitions.
+//! `SSCAN` and `ZSCAN`. [`scan`](mod@super::scan) leads a command through the partitions.
 
+use super::argv::integer;
 use super::call::Call;
 use super::codes;
-use super::command::{CommandGroup, DANGEROUS, Doc, NO_KEYS, READONLY, Spec, Split, data};
-use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, clip};
+use super::command::{DANGEROUS, NO_KEYS, READONLY, Spec, Split, data, doc_of_group};
+use super::error::{CommandError, CommandResult, SYNTAX, clip};
 use super::reply::Reply;
 use quorate_batch::Args;
 use quorate_store::glob;
 use quorate_store::number::parse_int;
 
-const fn doc(
-    since: &'static str,
-    complexity: &'static str,
-    summary: &'static str,
-    syntax: &'static str,
-) -> Doc {
-    Doc { group: CommandGroup::Generic, since, complexity, summary, syntax }
-}
+doc_of_group!(Generic);
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
@@ -68,7 +62,7 @@ fn options<'a>(call: &Call<'a>) -> CommandResult<ScanOptions<'a>> {
         let arg = args.get(at + 1);
         match () {
             () if is(b"count") => {
-                let count = parse_int(arg).ok_or(NOT_AN_INTEGER)?;
+                let count = integer(arg)?;
                 options.count =
                     usize::try_from(count).ok().filter(|count| *count > 0).ok_or(SYNTAX)?;
             }
@@ -171,7 +165,7 @@ impl<'a> ElementScan<'a> {
             let is = |name: &[u8]| args.get(at).eq_ignore_ascii_case(name) && at + 1 < args.len();
             match () {
                 () if is(b"count") => {
-                    let count = parse_int(args.get(at + 1)).ok_or(NOT_AN_INTEGER)?;
+                    let count = integer(args.get(at + 1))?;
                     let count = usize::try_from(count).ok().filter(|count| *count > 0);
                     scan.count = count.ok_or(SYNTAX)?.min(CELLS_MAX);
                 }

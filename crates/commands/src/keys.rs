@@ -1,24 +1,15 @@
 //! Generic key commands, which apply to values of any type.
 
+use super::argv::integer;
 use super::call::Call;
 use super::codes;
-use super::command::{
-    CommandGroup, Doc, FAST, KEY, KEYS, Merge, READONLY, Spec, Split, WRITE, data,
-};
-use super::error::{CommandResult, NOT_AN_INTEGER, clip};
+use super::command::{FAST, KEY, KEYS, Merge, READONLY, Spec, Split, WRITE, data, doc_of_group};
+use super::error::{CommandResult, clip};
 use super::strings::{self, Unit};
 use quorate_base::ids::Millis;
 use quorate_batch::Op;
-use quorate_store::number::parse_int;
 
-const fn doc(
-    since: &'static str,
-    complexity: &'static str,
-    summary: &'static str,
-    syntax: &'static str,
-) -> Doc {
-    Doc { group: CommandGroup::Generic, since, complexity, summary, syntax }
-}
+doc_of_group!(Generic);
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
@@ -192,7 +183,7 @@ fn conditions(call: &Call<'_>) -> CommandResult<ExpireConditions> {
 
 fn set_expiry(call: &mut Call<'_>, command: &str, unit: i64, relative: bool) -> CommandResult {
     let conditions = conditions(call)?;
-    let number = parse_int(call.args.get(1)).ok_or(NOT_AN_INTEGER)?;
+    let number = integer(call.args.get(1))?;
     let base = if relative { call.now.0 } else { 0 };
     let moment = number.checked_mul(unit).and_then(|number| number.checked_add_unsigned(base));
     let Some(moment) = moment else {

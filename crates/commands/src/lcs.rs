@@ -1,13 +1,13 @@
 //! `LCS`: finds the longest common subsequence of two strings. It fills the standard
 //! dynamic-programming table (Cormen et al., section 15.4) and backtracks through it.
 
+use super::argv::integer;
 use super::call::Call;
 use super::codes;
 use super::command::{
     CommandGroup, Doc, Keys, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, data,
 };
-use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
-use quorate_store::number::parse_int;
+use super::error::{CommandResult, SYNTAX};
 
 /// The maximum number of cells in the dynamic-programming table, which limits the product of the
 /// two strings' lengths. A full table takes 128 MiB and about 0.1 s to compute.
@@ -41,7 +41,7 @@ fn options(call: &Call<'_>) -> CommandResult<LcsOptions> {
             () if is(b"len") => options.length = true,
             () if is(b"withmatchlen") => options.match_lengths = true,
             () if is(b"minmatchlen") && at + 1 < args.len() => {
-                let min = parse_int(args.get(at + 1)).ok_or(NOT_AN_INTEGER)?;
+                let min = integer(args.get(at + 1))?;
                 options.match_length_min = min.max(0);
                 at += 1;
             }

@@ -5,16 +5,14 @@
 
 pub(super) mod steps;
 
+use super::argv::integer;
 use super::call::Call;
 use super::codes;
 use super::command::{
-    CommandGroup, DENYOOM, Doc, FAST, KEY, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES,
-    SCANS_VALUES, Spec, Split, TWO_KEYS, WRITE, counted, counted_keys, data, data_with_keys,
-    in_steps,
+    DENYOOM, FAST, KEY, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split,
+    TWO_KEYS, WRITE, counted, counted_keys, data, data_with_keys, doc_of_group, in_steps,
 };
-use super::error::{
-    CommandError, CommandResult, NOT_AN_INTEGER, NOT_NEGATABLE, SYNTAX, wrong_arity_text,
-};
+use super::error::{CommandError, CommandResult, NOT_NEGATABLE, SYNTAX, wrong_arity_text};
 use super::reply::Reply;
 use quorate_batch::Args;
 use quorate_store::list::{ListEnd, ListRef};
@@ -23,14 +21,7 @@ use quorate_store::packed::Element;
 use quorate_store::tables::KeyRef;
 use std::ops::Range;
 
-const fn doc(
-    since: &'static str,
-    complexity: &'static str,
-    summary: &'static str,
-    syntax: &'static str,
-) -> Doc {
-    Doc { group: CommandGroup::List, since, complexity, summary, syntax }
-}
+doc_of_group!(List);
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
@@ -114,10 +105,6 @@ impl Reply<'_> {
     pub(super) fn element(&mut self, element: Element<'_>) {
         self.bulk(&element.text());
     }
-}
-
-fn integer(arg: &[u8]) -> CommandResult<i64> {
-    parse_int(arg).ok_or(NOT_AN_INTEGER)
 }
 
 /// Parses an integer of at least `least`, or returns `error`.

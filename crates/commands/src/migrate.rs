@@ -1,14 +1,14 @@
 //! The arguments of `MIGRATE`, which moves keys to another server. The Session runs the command,
 //! because it needs a connection to that server.
 
-use super::argv::Argv;
+use super::argv::{Argv, integer};
 pub use super::command::node_query::Migration;
 use super::command::node_query::{NodeQuery, NodeResult};
 use super::command::{
     CommandGroup, DANGEROUS, Doc, Keys, MOVABLE_KEYS, NO_MULTI, NOSCRIPT, NodeCall, Run, Spec,
     WRITE,
 };
-use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
+use super::error::{CommandResult, SYNTAX};
 use super::reply::Reply;
 use quorate_store::number::parse_int;
 
@@ -41,11 +41,11 @@ pub(super) fn keys(argv: Argv<'_>) -> impl Iterator<Item = &[u8]> {
 
 fn parse(argv: Argv<'_>) -> CommandResult<Migration> {
     let (options, _) = options(argv)?;
-    let timeout = parse_int(argv.get(5)).ok_or(NOT_AN_INTEGER)?;
+    let timeout = integer(argv.get(5))?;
     let port = parse_int(argv.get(2)).and_then(|port| u16::try_from(port).ok());
     Ok(Migration {
         host: String::from_utf8_lossy(argv.get(1)).into_owned(),
-        database: parse_int(argv.get(4)).ok_or(NOT_AN_INTEGER)?,
+        database: integer(argv.get(4))?,
         port: port.ok_or("ERR invalid port: expected 0 to 65535")?,
         timeout_ms: if timeout > 0 { timeout.unsigned_abs() } else { DEFAULT_TIMEOUT_MS },
         keys: keys(argv).map(<[u8]>::to_vec).collect(),

@@ -5,7 +5,8 @@
 
 use super::argv::Argv;
 use super::command::{
-    CommandGroup, Doc, FAST, KEY, KEYS, LOADING, NO_KEYS, NOSCRIPT, PUBSUB, Run, STALE, Spec, help,
+    CommandGroup, FAST, KEY, KEYS, LOADING, NO_KEYS, NOSCRIPT, PUBSUB, Run, STALE, Spec,
+    doc_of_group, help,
 };
 pub use super::command::{PubSubCall, SubscriptionQuery};
 use super::error::wrong_subcommand;
@@ -14,14 +15,7 @@ use TopicKind::{Channel, Pattern, Shard};
 use quorate_pubsub::{SubscriptionTable, TopicKind};
 use quorate_store::glob;
 
-const fn doc(
-    since: &'static str,
-    complexity: &'static str,
-    summary: &'static str,
-    syntax: &'static str,
-) -> Doc {
-    Doc { group: CommandGroup::PubSub, since, complexity, summary, syntax }
-}
+doc_of_group!(PubSub);
 
 const FLAGS: u32 = PUBSUB | LOADING | STALE;
 

@@ -5,22 +5,15 @@ use super::argv::{NO_TABLE, table_index};
 use super::call::Call;
 use super::codes;
 use super::command::{
-    CommandGroup, DANGEROUS, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, KEYSPACE, MOVES_VALUE, Merge,
-    NO_KEYS, SCANS_VALUES, Spec, Split, TWO_KEYS, TableScope, WRITE, data, data_with_keys,
+    DANGEROUS, DENYOOM, FAST, GROWS_VALUES, KEY, KEYSPACE, MOVES_VALUE, Merge, NO_KEYS,
+    SCANS_VALUES, Spec, Split, TWO_KEYS, TableScope, WRITE, data, data_with_keys, doc_of_group,
 };
 use super::error::{CommandError, CommandResult, SYNTAX};
 use quorate_base::ids::TableIndex;
 use quorate_batch::Args;
 use quorate_store::tables::{Expires, KeyRef, ValueBuf};
 
-const fn doc(
-    since: &'static str,
-    complexity: &'static str,
-    summary: &'static str,
-    syntax: &'static str,
-) -> Doc {
-    Doc { group: CommandGroup::Generic, since, complexity, summary, syntax }
-}
+doc_of_group!(Generic);
 
 const EVERYWHERE: Split =
     Split::AllPartitions { over: TableScope::Two, merge: Merge::Status, locked: true };

@@ -287,7 +287,7 @@ impl<'a> Reply<'a> {
 }
 
 /// Parses an encoded integer reply.
-pub(super) fn integer(reply: &[u8]) -> Option<i64> {
+pub(super) fn integer_reply(reply: &[u8]) -> Option<i64> {
     parse_int(reply.strip_prefix(b":")?.strip_suffix(b"\r\n")?)
 }
 

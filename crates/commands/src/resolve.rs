@@ -42,7 +42,7 @@ pub fn resolve(argv: Argv<'_>, reply: &mut Reply<'_>) -> Option<&'static Spec> {
     Some(sub)
 }
 
-/// Returns whether the request is `EXEC`, which ends the transaction even if [`resolve`] rejects
+/// Returns whether the request is `EXEC`, which ends the transaction even if [`resolve()`] rejects
 /// it.
 pub fn is_exec(argv: Argv<'_>) -> bool {
     argv.name().eq_ignore_ascii_case(b"exec")

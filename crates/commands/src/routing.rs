@@ -3,7 +3,7 @@
 use super::argv::Argv;
 use super::command::{Data, Merge, Spec};
 use super::error::MALFORMED_REPLY;
-use super::reply::{Reply, integer};
+use super::reply::{Reply, integer_reply};
 use super::spec::Redis;
 use quorate_base::ids::{PartitionId, TableIndex};
 use quorate_batch::machine::StateMachine;
@@ -135,7 +135,7 @@ impl ReplyLayout {
             Merge::Status => Merged::First(encoded.first()?),
             Merge::Last => Merged::First(encoded.last()?),
             Merge::Sum => {
-                let mut numbers = encoded.iter().map(|reply| integer(reply));
+                let mut numbers = encoded.iter().map(|reply| integer_reply(reply));
                 Merged::Sum(numbers.try_fold(0i64, |sum, number| sum.checked_add(number?))?)
             }
             Merge::Array => {

@@ -121,7 +121,7 @@ enum ScanKind {
 }
 
 impl ClusterScan {
-    /// Creates the scan for a command with [`Split::Scan`] or [`Split::Iterate`].
+    /// Creates the scan for a command with `Split::Scan` or `Split::Iterate`.
     pub(super) fn new(code: OpCode, argv: Argv<'_>, place: &RoutingContext<'_>) -> ClusterScan {
         let kind = match code {
             codes::RANDOMKEY => ScanKind::Random { random: 0, queried: 0, answer: None },

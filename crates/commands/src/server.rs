@@ -6,9 +6,9 @@ use super::command::node_query::{
     NodeQuery, NodeReplyFormat, NodeResult, WorkerRequest, broadcast,
 };
 use super::command::{
-    ADMIN, CONNECTION, CommandGroup, CommandTable, DANGEROUS, Doc, FAST, KEYSPACE, LOADING, Merge,
-    NO_KEYS, NOSCRIPT, NodeCall, READONLY, Run, STALE, SessionCall, Spec, Split, TableScope, WRITE,
-    data, help,
+    ADMIN, CONNECTION, CommandTable, DANGEROUS, Doc, FAST, KEYSPACE, LOADING, Merge, NO_KEYS,
+    NOSCRIPT, NodeCall, READONLY, Run, STALE, SessionCall, Spec, Split, TableScope, WRITE, data,
+    doc_of_group, help,
 };
 use super::describe::{describe, getkeys, getkeysandflags};
 use super::error::{CommandResult, SYNTAX};
@@ -19,14 +19,7 @@ use super::stats::NodeStats;
 use super::{codes, info};
 use quorate_store::glob;
 
-const fn doc(
-    since: &'static str,
-    complexity: &'static str,
-    summary: &'static str,
-    syntax: &'static str,
-) -> Doc {
-    Doc { group: CommandGroup::Server, since, complexity, summary, syntax }
-}
+doc_of_group!(Server);
 
 const COUNT_KEYS: Split =
     Split::AllPartitions { over: TableScope::Table, merge: Merge::Sum, locked: false };

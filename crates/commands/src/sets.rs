@@ -1,12 +1,13 @@
 //! Set commands.
 
+use super::argv::integer;
 use super::call::Call;
 use super::codes;
 use super::command::{
-    CommandGroup, DENYOOM, Doc, FAST, KEY, KEYS, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES,
-    SCANS_VALUES, Spec, Split, Steps, TWO_KEYS, WRITE, counted, data, data_with_keys, in_steps,
+    DENYOOM, FAST, KEY, KEYS, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec,
+    Split, Steps, TWO_KEYS, WRITE, counted, data, data_with_keys, doc_of_group, in_steps,
 };
-use super::error::{CommandResult, MALFORMED_REPLY, NOT_AN_INTEGER, NOT_NEGATABLE, SYNTAX};
+use super::error::{CommandResult, MALFORMED_REPLY, NOT_NEGATABLE, SYNTAX};
 use super::iteration::{ElementScan, write_scan_reply};
 use super::reply::Reply;
 use quorate_base::ids::Millis;
@@ -20,14 +21,7 @@ use quorate_store::tables::Expires;
 use quorate_store::value::ValueBuf;
 use std::collections::BTreeSet;
 
-const fn doc(
-    since: &'static str,
-    complexity: &'static str,
-    summary: &'static str,
-    syntax: &'static str,
-) -> Doc {
-    Doc { group: CommandGroup::Set, since, complexity, summary, syntax }
-}
+doc_of_group!(Set);
 
 /// The flags of the commands that combine sets, which scan their inputs.
 const COMBINES: u32 = READONLY | RETURNS_VALUES | SCANS_VALUES;
@@ -218,7 +212,7 @@ fn srandmember(call: &mut Call<'_>) -> CommandResult {
     let (args, key, hasher) = (call.args, call.key(), call.tables.hasher());
     let count = match args.len() {
         1 => None,
-        2 => Some(parse_int(args.get(1)).ok_or(NOT_AN_INTEGER)?),
+        2 => Some(integer(args.get(1))?),
         _ => return Err(SYNTAX),
     };
     if count == Some(i64::MIN) {

@@ -265,6 +265,22 @@ impl SettingsChange {
     }
 }
 
+/// The reason why a setting cannot take a value.
+#[derive(Debug, PartialEq, Eq)]
+pub struct InvalidSetting(String);
+
+impl From<&str> for InvalidSetting {
+    fn from(reason: &str) -> InvalidSetting {
+        InvalidSetting(reason.into())
+    }
+}
+
+impl std::fmt::Display for InvalidSetting {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
 /// The upper bound for `slowlog-max-len`, which limits the slow log's memory use.
 const SLOW_LEN_MAX: i64 = 100_000;
 
@@ -437,7 +453,7 @@ impl Settings {
     /// # Errors
     /// Returns the reason if this version cannot apply the override, which another version may have
     /// stored. The setting is then unchanged.
-    pub fn apply(&mut self, name: &str, value: &str) -> Result<(), String> {
+    pub fn apply(&mut self, name: &str, value: &str) -> Result<(), InvalidSetting> {
         let checked = self.check(name, value).ok_or("this version cannot change the setting")?;
         self.overrides.extend([checked?]);
         self.resolve_percentages();
@@ -446,7 +462,11 @@ impl Settings {
 
     /// Validates a value for this node. Returns the setting's canonical name and the normalised
     /// value, or `None` if `CONFIG SET` cannot change a setting of this name.
-    pub fn check(&self, name: &str, value: &str) -> Option<Result<(&'static str, String), String>> {
+    pub fn check(
+        &self,
+        name: &str,
+        value: &str,
+    ) -> Option<Result<(&'static str, String), InvalidSetting>> {
         let (name, default, kind) =
             SETTINGS.iter().find(|row| row.0 == name && can_override(row))?;
         Some(validate(*kind, value.as_bytes(), self.value(name, default)).map(|value| {
@@ -503,14 +523,13 @@ impl Settings {
             let value = validate(*kind, value, self.get(row).unwrap_or_default());
             let value = value.and_then(|value| match self.exceeded_clients_max(row, &value) {
                 // This is Redis's wording.
-                Some(most) => Err(format!(
+                Some(most) => Err(InvalidSetting(format!(
                     "The operating system is not able to handle the specified number of clients, \
                      try with {most}"
-                )
-                .into()),
+                ))),
                 None => Ok(value),
             });
-            value.map(|value| (*row, value)).map_err(|reason| refused(row, &reason))
+            value.map(|value| (*row, value)).map_err(|reason| refused(row, &reason.0))
         });
         validated.collect()
     }
@@ -521,7 +540,7 @@ impl Settings {
 ///
 /// Only the `pubsub` class can change. Normal clients are limited by `limits.output_buffer`, and
 /// there are no Redis-style replicas.
-fn update_output_limits(value: &[u8], now: &str) -> Result<String, String> {
+fn update_output_limits(value: &[u8], now: &str) -> Result<String, InvalidSetting> {
     let args: Vec<&[u8]> =
         value.split(|byte| *byte == b' ').filter(|arg| !arg.is_empty()).collect();
     let mut limits: Vec<String> = now.split(' ').map(str::to_owned).collect();
@@ -544,10 +563,10 @@ fn update_output_limits(value: &[u8], now: &str) -> Result<String, String> {
         for (place, number) in (at + 1..).zip(numbers) {
             let number = number.filter(|number| *number >= 0).ok_or_else(wrong)?.to_string();
             if class != "pubsub" && limits[place] != number {
-                return Err(format!(
+                return Err(InvalidSetting(format!(
                     "the limit for {class} clients cannot change: set `limits.output_buffer` in \
                      cluster.yaml"
-                ));
+                )));
             }
             limits[place] = number;
         }
@@ -559,15 +578,15 @@ fn update_output_limits(value: &[u8], now: &str) -> Result<String, String> {
 const PERCENTILES_MAX: usize = 32;
 
 /// Validates a list of percentiles, and returns it with at most six decimals each.
-fn percentiles(value: &str) -> Result<String, String> {
+fn percentiles(value: &str) -> Result<String, InvalidSetting> {
     const NAME: &str = "latency-tracking-info-percentiles";
     if value.split_whitespace().count() > PERCENTILES_MAX {
-        return Err(format!("{NAME} takes at most {PERCENTILES_MAX} percentiles"));
+        return Err(InvalidSetting(format!("{NAME} takes at most {PERCENTILES_MAX} percentiles")));
     }
     let percent = |arg: &str| match arg.parse::<f64>() {
         Ok(percent @ 0.0..=100.0) => Ok(((percent.abs() * 1e6).round() / 1e6).to_string()),
-        Ok(_) => Err(format!("{NAME} parameters should sit between [0.0,100.0]")),
-        Err(_) => Err(format!("Invalid {NAME} parameters")),
+        Ok(_) => Err(InvalidSetting(format!("{NAME} parameters should sit between [0.0,100.0]"))),
+        Err(_) => Err(InvalidSetting(format!("Invalid {NAME} parameters"))),
     };
     Ok(value.split_whitespace().map(percent).collect::<Result<Vec<_>, _>>()?.join(" "))
 }
@@ -576,10 +595,10 @@ fn is_pattern(name: &[u8]) -> bool {
     name.iter().any(|byte| matches!(byte, b'[' | b'*' | b'?'))
 }
 
-fn validate(kind: SettingKind, value: &[u8], now: &str) -> Result<String, String> {
+fn validate(kind: SettingKind, value: &[u8], now: &str) -> Result<String, InvalidSetting> {
     let within = |number: i64, min: i64, max: i64| match (min..=max).contains(&number) {
         true => Ok(number.to_string()),
-        false => Err(format!("argument must be between {min} and {max} inclusive")),
+        false => Err(InvalidSetting(format!("argument must be between {min} and {max} inclusive"))),
     };
     match kind {
         Number(min, max) => match parse_int(value) {
@@ -603,7 +622,7 @@ fn validate(kind: SettingKind, value: &[u8], now: &str) -> Result<String, String
             let is = |arg: &&&str| arg.as_bytes().eq_ignore_ascii_case(value);
             let found = argv.iter().find(is).map(|arg| (*arg).to_owned());
             let text = || format!("argument(s) must be one of the following: {}", argv.join(", "));
-            found.ok_or_else(text)
+            found.ok_or_else(text).map_err(InvalidSetting)
         }
         Saves => {
             let pairs = value.split(|byte| *byte == b' ').map(parse_int).collect::<Vec<_>>();

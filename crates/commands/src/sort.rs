@@ -6,14 +6,14 @@
 //! its key. If it looks up keys that have not been fetched, the coordinator fetches them and runs
 //! it again.
 
-use super::argv::Argv;
+use super::argv::{Argv, integer};
 use super::call::Call;
 use super::codes;
 use super::command::{
     CommandGroup, DANGEROUS, DENYOOM, Doc, KEY, MOVABLE_KEYS, READONLY, RETURNS_VALUES,
     SCANS_VALUES, SORTS, Spec, Split, WRITE, data_with_keys,
 };
-use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX, refusal_text};
+use super::error::{CommandResult, SYNTAX, refusal_text};
 use quorate_base::ids::TableIndex;
 use quorate_batch::Args;
 use quorate_batch::refusal::Refusal;
@@ -84,7 +84,7 @@ impl<'a> SortOptions<'a> {
                     1
                 }
                 () if is(b"limit") && left >= 2 => {
-                    let number = |at| parse_int(args.get(at)).ok_or(NOT_AN_INTEGER);
+                    let number = |at| integer(args.get(at));
                     options.limit = Some((number(at + 1)?, number(at + 2)?));
                     3
                 }

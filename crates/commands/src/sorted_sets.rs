@@ -7,13 +7,14 @@ mod steps;
 
 pub(super) use steps::OPERATIONS;
 
+use super::argv::integer;
 use super::call::Call;
 use super::command::{
-    CommandGroup, DENYOOM, Doc, FAST, KEY, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES,
-    SCANS_VALUES, Spec, Split, TWO_KEYS, WRITE, counted, counted_after_destination, data,
-    data_with_keys, in_steps,
+    DENYOOM, FAST, KEY, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split,
+    TWO_KEYS, WRITE, counted, counted_after_destination, data, data_with_keys, doc_of_group,
+    in_steps,
 };
-use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, wrong_arity_text};
+use super::error::{CommandError, CommandResult, SYNTAX, wrong_arity_text};
 use super::iteration::{ElementScan, write_scan_reply};
 use super::lists::estimate_element_bytes;
 use super::reply::Reply;
@@ -32,14 +33,7 @@ use smallvec::SmallVec;
 use std::collections::BTreeSet;
 use std::ops::{Deref, Range};
 
-const fn doc(
-    since: &'static str,
-    complexity: &'static str,
-    summary: &'static str,
-    syntax: &'static str,
-) -> Doc {
-    Doc { group: CommandGroup::SortedSet, since, complexity, summary, syntax }
-}
+doc_of_group!(SortedSet);
 
 const READS: u32 = READONLY | FAST;
 const LISTS: u32 = READONLY | RETURNS_VALUES;
@@ -562,7 +556,7 @@ fn zrandmember(call: &mut Call<'_>) -> CommandResult {
     let (args, key, hasher) = (call.args, call.key(), call.tables.hasher());
     let count = match args.len() {
         1 => None,
-        _ => Some(parse_int(args.get(1)).ok_or(NOT_AN_INTEGER)?),
+        _ => Some(integer(args.get(1))?),
     };
     if count == Some(i64::MIN) {
         let most = i64::MAX;

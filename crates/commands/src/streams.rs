@@ -11,14 +11,14 @@ mod info;
 pub(super) mod read;
 mod references;
 
-use super::argv::{Argv, ArgvBuf};
+use super::argv::{Argv, ArgvBuf, integer};
 use super::call::Call;
 use super::codes;
 use super::command::{
-    BLOCKING, CommandGroup, DENYOOM, Doc, FAST, KEY, Keys, LOADING, MOVABLE_KEYS, NO_KEYS,
-    READONLY, RETURNS_VALUES, Run, STALE, STREAM_BLOCKS, Spec, Split, WRITE, data, data_with_keys,
+    BLOCKING, DENYOOM, FAST, KEY, Keys, LOADING, MOVABLE_KEYS, NO_KEYS, READONLY, RETURNS_VALUES,
+    Run, STALE, STREAM_BLOCKS, Spec, Split, WRITE, data, data_with_keys, doc_of_group,
 };
-use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX, clip, wrong_arity_text};
+use super::error::{CommandError, CommandResult, SYNTAX, clip, wrong_arity_text};
 use super::reply::Reply;
 use quorate_base::ids::Millis;
 use quorate_batch::Args;
@@ -26,14 +26,7 @@ use quorate_store::number::parse_int;
 use quorate_store::stream::{BlockSize, EntryId, Stream, StreamEntry, Trim};
 use references::References;
 
-const fn doc(
-    since: &'static str,
-    complexity: &'static str,
-    summary: &'static str,
-    syntax: &'static str,
-) -> Doc {
-    Doc { group: CommandGroup::Stream, since, complexity, summary, syntax }
-}
+doc_of_group!(Stream);
 
 /// One key, which follows the subcommand.
 const KEY_AFTER_SUBCOMMAND: Keys = Keys { first: 2, last: 2, step: 1 };
@@ -225,10 +218,6 @@ fn parse_end(arg: &[u8]) -> CommandResult<EntryId> {
 /// Parses all arguments from index `first` onwards as IDs.
 fn parse_ids(args: Args<'_>, first: usize) -> CommandResult<Vec<EntryId>> {
     args.iter().skip(first).map(|arg| parse_id(arg, 0)).collect()
-}
-
-fn integer(arg: &[u8]) -> CommandResult<i64> {
-    parse_int(arg).ok_or(NOT_AN_INTEGER)
 }
 
 /// Parses a count, and treats a negative one as 0.

@@ -3,11 +3,12 @@
 mod compare;
 pub(super) mod msetex;
 
+use super::argv::integer;
 use super::call::{Call, VALUE_BYTES_MAX};
 use super::codes;
 use super::command::{
-    CommandGroup, DENYOOM, Doc, FAST, GROWS_VALUES, KEY, KEYS, MOVABLE_KEYS, Merge, NO_KEYS, PAIRS,
-    READONLY, RETURNS_VALUES, SCANS_VALUES, Spec, Split, WRITE, data, data_with_keys, in_steps,
+    DENYOOM, FAST, GROWS_VALUES, KEY, KEYS, MOVABLE_KEYS, Merge, NO_KEYS, PAIRS, READONLY,
+    RETURNS_VALUES, SCANS_VALUES, Spec, Split, WRITE, data, data_with_keys, doc_of_group, in_steps,
 };
 use super::error::{CommandError, CommandResult, NOT_AN_INTEGER, SYNTAX};
 use super::float::{Float, is_infinite};
@@ -17,14 +18,7 @@ use quorate_batch::Args;
 use quorate_store::number::parse_int;
 use quorate_store::tables::{Encoding, Expires};
 
-const fn doc(
-    since: &'static str,
-    complexity: &'static str,
-    summary: &'static str,
-    syntax: &'static str,
-) -> Doc {
-    Doc { group: CommandGroup::String, since, complexity, summary, syntax }
-}
+doc_of_group!(String);
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Spec] = &[
@@ -273,7 +267,7 @@ pub(super) fn is_comparison(arg: &[u8]) -> bool {
 
 /// Parses an expiry argument into an absolute time.
 fn expiry(call: &Call<'_>, command: &str, (unit, number): (Unit, &[u8])) -> CommandResult<Millis> {
-    let moment = unit.expires_at(parse_int(number).ok_or(NOT_AN_INTEGER)?, call.now);
+    let moment = unit.expires_at(integer(number)?, call.now);
     moment.ok_or_else(|| format!("ERR invalid expire time in '{command}' command").into())
 }
 
@@ -428,7 +422,7 @@ fn append(call: &mut Call<'_>) -> CommandResult {
 }
 
 fn setrange(call: &mut Call<'_>) -> CommandResult {
-    let offset = parse_int(call.args.get(1)).ok_or(NOT_AN_INTEGER)?;
+    let offset = integer(call.args.get(1))?;
     let offset = usize::try_from(offset).map_err(|_| "ERR offset is out of range")?;
     let value = call.args.get(2);
     let length = call.string_len()?;
@@ -464,11 +458,11 @@ fn decr(call: &mut Call<'_>) -> CommandResult {
 }
 
 fn incrby(call: &mut Call<'_>) -> CommandResult {
-    add(call, parse_int(call.args.get(1)).ok_or(NOT_AN_INTEGER)?)
+    add(call, integer(call.args.get(1))?)
 }
 
 fn decrby(call: &mut Call<'_>) -> CommandResult {
-    let decrement = parse_int(call.args.get(1)).ok_or(NOT_AN_INTEGER)?;
+    let decrement = integer(call.args.get(1))?;
     add(call, decrement.checked_neg().ok_or("ERR decrement would overflow")?)
 }
 
@@ -495,7 +489,7 @@ fn incrbyfloat(call: &mut Call<'_>) -> CommandResult {
 fn add(call: &mut Call<'_>, increment: i64) -> CommandResult {
     let before = match call.get() {
         None => 0,
-        Some(item) => parse_int(item.value().string()?).ok_or(NOT_AN_INTEGER)?,
+        Some(item) => integer(item.value().string()?)?,
     };
     let after = before.checked_add(increment).ok_or(OVERFLOW)?;
     call.put(itoa::Buffer::new().format(after).as_bytes(), Expires::Keep);

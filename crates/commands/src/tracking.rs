@@ -1,15 +1,14 @@
 //! The options of `CLIENT TRACKING`, and the keys whose changes invalidate a client-side cache.
 
-use super::argv::Argv;
+use super::argv::{Argv, integer};
 use super::command::client::Client;
 use super::command::{READONLY, Spec, WRITE};
-use super::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
+use super::error::{CommandResult, SYNTAX};
 use super::spec::{self, Redis};
 use quorate_base::ids::PartitionId;
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, OpCode, OpHead};
 use quorate_pubsub::TrackingMode;
-use quorate_store::number::parse_int;
 
 /// Bounds on the prefixes of one client. Each prefix is compared with all others, and with every
 /// changed key.
@@ -29,7 +28,7 @@ pub fn read_mode(client: &Client, argv: Argv<'_>) -> CommandResult<TrackingMode>
         match () {
             () if is(at, "redirect") && at + 1 < argv.len() => {
                 at += 1;
-                let id = parse_int(argv.get(at)).ok_or(NOT_AN_INTEGER)?;
+                let id = integer(argv.get(at))?;
                 mode.redirect = Some(id.cast_unsigned());
             }
             () if is(at, "prefix") && at + 1 < argv.len() => {

@@ -32,7 +32,7 @@ use super::command::client::Client;
 use super::command::{Data, Merge, Spec, Split, TableScope};
 use super::error::{CommandError, CommandResult, MALFORMED_REPLY};
 use super::plan::{Plan, plan};
-use super::reply::{Reply, integer};
+use super::reply::{Reply, integer_reply};
 use super::routing::{ReplyLayout, ReplyPiece, RoutingContext};
 use super::server::flushes;
 use super::spec::{Redis, full_name, is_client_subcommand};
@@ -737,7 +737,7 @@ impl KeyCount {
         let sum = |pieces: &[ReplyPiece]| {
             pieces
                 .iter()
-                .try_fold(0i64, |sum, piece| sum.checked_add(integer(piece.reply(replies)?)?))
+                .try_fold(0i64, |sum, piece| sum.checked_add(integer_reply(piece.reply(replies)?)?))
         };
         let before = match &self.base {
             Some(counted) => sum(counted),

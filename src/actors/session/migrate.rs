@@ -122,7 +122,7 @@ async fn run(source: &Source<'_>, migration: &Migration) -> Result<&'static str,
             let dump = match convert(dump.payload, target.format) {
                 Ok(payload) => Dump { payload, ..dump },
                 Err(reason) => {
-                    failure.get_or_insert(unsendable(key, &reason));
+                    failure.get_or_insert(unsendable(key, &reason.to_string()));
                     continue;
                 }
             };

@@ -25,6 +25,7 @@ use quorate_store::eventual::record::SiblingRule;
 use quorate_store::image::ImageStream;
 use quorate_store::value::Encoding;
 use std::collections::VecDeque;
+use std::fmt;
 
 pub use super::file::Loss;
 
@@ -150,17 +151,13 @@ impl Export {
     /// is ignored otherwise. `mono` is the monotonic time in ms.
     ///
     /// # Errors
-    /// Describes the defect if an image is corrupt.
-    pub fn step(&mut self, chunk: &[u8], mono: u64) -> Result<ExportStep, String> {
+    /// Fails if an image is corrupt.
+    pub fn step(&mut self, chunk: &[u8], mono: u64) -> Result<ExportStep, DamagedImage> {
         if let Some((at, purpose)) = self.awaited.take() {
-            let partition = self.images[at].handle.partition;
-            let taken = match purpose {
+            match purpose {
                 ReadPurpose::Convert => self.convert(chunk),
                 ReadPurpose::Refresh => self.images[at].learn_group(chunk),
-            };
-            taken.map_err(|defect| {
-                format!("the image of partition {partition} is damaged: {defect}")
-            })?;
+            }?;
         }
         if self.stale > 0 {
             // The interval starts after a refresh, so that slow refreshes leave time for work.
@@ -224,16 +221,18 @@ impl Export {
     }
 
     /// Converts the next chunk of the first image.
-    fn convert(&mut self, chunk: &[u8]) -> Result<(), String> {
+    fn convert(&mut self, chunk: &[u8]) -> Result<(), DamagedImage> {
+        let partition = self.images[0].handle.partition;
+        let damaged = |defect| DamagedImage { partition, defect };
         if chunk.is_empty() {
-            return Err("it is truncated".into());
+            return Err(damaged("it is truncated".into()));
         }
         self.images[0].position += chunk.len() as u64;
         self.held_bytes += chunk.len();
         self.writer.set_time(Millis(self.images[0].handle.now_ms));
         self.stream.push(chunk);
         let mut is_valid = true;
-        self.stream.decode(usize::MAX, &mut |item| {
+        let decoded = self.stream.decode(usize::MAX, &mut |item| {
             self.keys_read += 1;
             if matches!(item.value.encoding(), Encoding::Siblings | Encoding::Pieces) {
                 is_valid &= self.replicas.add(item);
@@ -241,9 +240,10 @@ impl Export {
                 self.writer.put(item);
                 self.held_bytes = 0;
             }
-        })?;
+        });
+        decoded.map_err(damaged)?;
         if !is_valid {
-            return Err("invalid record".into());
+            return Err(damaged("invalid record".into()));
         }
         if self.stream.is_complete() {
             self.images.pop_front();
@@ -279,13 +279,27 @@ impl Export {
 
 impl UnreadImage {
     /// Reads the group from a refreshed chunk, if that is the first chunk of the image.
-    fn learn_group(&mut self, chunk: &[u8]) -> Result<(), String> {
+    fn learn_group(&mut self, chunk: &[u8]) -> Result<(), DamagedImage> {
         if self.position == 0 {
             let mut stream = ImageStream::default();
             stream.push(chunk);
-            stream.decode(1, &mut |_| {})?;
+            let partition = self.handle.partition;
+            stream.decode(1, &mut |_| {}).map_err(|defect| DamagedImage { partition, defect })?;
             self.group = stream.watermark().map(|mark| mark.group);
         }
         Ok(())
+    }
+}
+
+/// The error for an image that cannot be decoded.
+#[derive(Debug)]
+pub struct DamagedImage {
+    partition: u16,
+    defect: String,
+}
+
+impl fmt::Display for DamagedImage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the image of partition {} is damaged: {}", self.partition, self.defect)
     }
 }

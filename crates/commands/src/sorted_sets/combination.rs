@@ -2,9 +2,10 @@
 //! with a score of 1 for each member.
 
 use super::reply_members;
+use crate::argv::integer;
 use crate::call::Call;
 use crate::double;
-use crate::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
+use crate::error::{CommandResult, SYNTAX};
 use crate::sets::Subtraction;
 use quorate_batch::Args;
 use quorate_store::number::parse_int;
@@ -137,7 +138,7 @@ impl CombineRequest {
     ) -> CommandResult<CombineRequest> {
         let args = call.args;
         let at = usize::from(outcome == CombineOutput::Stored);
-        let number = parse_int(args.get(at)).ok_or(NOT_AN_INTEGER)?;
+        let number = integer(args.get(at))?;
         if number < 1 {
             return Err(format!("ERR at least 1 input key is needed for '{name}' command").into());
         }

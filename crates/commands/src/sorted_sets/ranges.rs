@@ -1,6 +1,7 @@
 //! Range commands on sorted sets: by rank, by score and by member (lexicographic).
 
 use super::reply_members;
+use crate::argv::integer;
 use crate::call::Call;
 use crate::double;
 use crate::error::{CommandResult, NOT_AN_INTEGER, SYNTAX};
@@ -140,8 +141,8 @@ impl<'a> RangeQuery<'a> {
             match () {
                 () if !stores && is(b"withscores") => with_scores = true,
                 () if is(b"limit") && at + 2 < args.len() => {
-                    offset = parse_int(args.get(at + 1)).ok_or(NOT_AN_INTEGER)?;
-                    limit = parse_int(args.get(at + 2)).ok_or(NOT_AN_INTEGER)?;
+                    offset = integer(args.get(at + 1))?;
+                    limit = integer(args.get(at + 2))?;
                     at += 2;
                 }
                 () if reverse.is_none() && is(b"rev") => reverse = Some(true),

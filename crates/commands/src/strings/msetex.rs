@@ -4,11 +4,12 @@
 //! for each key, and then a `SET` for each key.
 
 use super::{SetOptions, Unit, When, options};
+use crate::argv::integer;
 use crate::call::Call;
 use crate::codes;
 use crate::command::{EmitFollowUp, EmitQuery, Steps};
-use crate::error::{CommandResult, MALFORMED_REPLY, NOT_AN_INTEGER, SYNTAX};
-use crate::reply::{Reply, integer};
+use crate::error::{CommandResult, MALFORMED_REPLY, SYNTAX};
+use crate::reply::{Reply, integer_reply};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_batch::Args;
 use quorate_batch::machine::Answered;
@@ -45,7 +46,7 @@ impl<'a> Request<'a> {
         let Some((unit, number)) = self.options.expiry else {
             return Ok(if self.options.keep_ttl { Expires::Keep } else { Expires::Never });
         };
-        let moment = unit.expires_at(parse_int(number).ok_or(NOT_AN_INTEGER)?, now);
+        let moment = unit.expires_at(integer(number)?, now);
         Ok(Expires::At(moment.ok_or("ERR invalid expire time in 'msetex' command")?))
     }
 
@@ -112,7 +113,7 @@ fn conclude(
     let Ok(request) = Request::read(args) else { return reply.error(&SYNTAX) };
     let mut queries = BTreeMap::new();
     for (index, answer) in answers.iter().enumerate() {
-        match integer(answer.reply) {
+        match integer_reply(answer.reply) {
             Some(found) if request.allows(found > 0) => {
                 queries.insert(answer.op.args.get(0), index)
             }

@@ -9,7 +9,7 @@ use crate::argv::{Argv, ArgvBuf};
 use crate::codes;
 use crate::command::Spec;
 use crate::error::{MALFORMED_REPLY, SYNTAX};
-use crate::reply::{Reply, integer};
+use crate::reply::{Reply, integer_reply};
 use crate::routing::RoutingContext;
 use crate::scan::{ClusterScan, bulk, page};
 use crate::server::flushes;
@@ -48,7 +48,7 @@ impl Workspace {
             "dbsize" => {
                 let replies = read_partitions(all, code, &[], place, source)?;
                 let TableChanges { is_emptied, keys } = self.changes(place.table, source);
-                let counted: i64 = replies.iter().filter_map(|count| integer(count)).sum();
+                let counted: i64 = replies.iter().filter_map(|count| integer_reply(count)).sum();
                 let were = keys.values().filter(|key| key.was_there).count() as i64;
                 let are = keys.values().filter(|key| key.holds.is_some()).count() as i64;
                 reply.int(are + if is_emptied { 0 } else { counted - were });

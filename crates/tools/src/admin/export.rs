@@ -96,7 +96,7 @@ fn convert(
     let (mut export, mut chunk) = (Export::new(source, args.target()), Vec::new());
     let progress = Progress::new("exporting", Unit::Keys, Some(keys));
     loop {
-        match export.step(&chunk, clocks().mono)? {
+        match export.step(&chunk, clocks().mono).map_err(|error| error.to_string())? {
             ExportStep::Read(request) => {
                 chunk = match client.call(&request.argv().from(0).collect::<Vec<_>>())? {
                     Value::Bulk(chunk) => chunk,

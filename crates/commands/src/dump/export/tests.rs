@@ -107,7 +107,7 @@ fn damaged_or_truncated_image_fails_the_export() {
         let Ok(ExportStep::Read(request)) = export.step(&[], 0) else { panic!("no read") };
         let (_, mut chunk) = serve(&mut partitions, &request);
         damage(&mut chunk);
-        assert!(export.step(&chunk, 0).unwrap_err().contains("partition 0 is damaged"));
+        assert!(export.step(&chunk, 0).unwrap_err().to_string().contains("partition 0 is damaged"));
     }
 }
 
