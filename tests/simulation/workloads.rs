@@ -17,6 +17,7 @@
 //! | `tracking` | Cache values with `CLIENT TRACKING` | A `PING` brings the cache up to date. |
 //! | `acl` | Change a user's permissions | A revoked permission works on no node. |
 //! | `backup` | Take backups during transfers | An image is one moment, and contains all earlier writes. |
+//! | `extremes` | Push counters and times to their limits | Every value survives snapshots, restarts and `RESTORE`. |
 //!
 //! [`crate::client`] checks every request, and [`check_cluster`] checks the final state.
 
@@ -28,6 +29,7 @@ mod cluster;
 mod eventual;
 mod eviction;
 mod expiry;
+mod extremes;
 mod flush;
 mod jobs;
 mod large;
@@ -79,6 +81,7 @@ pub enum Workload {
     Tracking,
     Acl,
     Backup,
+    Extremes,
 }
 
 /// Chooses one to three workloads that can run together.
@@ -145,5 +148,6 @@ pub async fn run(workload: Workload, context: Context) -> Checked {
         Workload::Tracking => tracking::run(context).await,
         Workload::Acl => acl::run(context).await,
         Workload::Backup => backup::run(context).await,
+        Workload::Extremes => extremes::run(context).await,
     }
 }
