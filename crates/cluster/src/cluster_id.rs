@@ -56,9 +56,12 @@ pub enum Probe {
     Pending,
     /// All dials have failed.
     Failed,
-    /// The peer's latest response. A later failure does not erase it, so that a lost packet cannot
-    /// decide between two peers that disagree.
+    /// The peer's response to the latest dial.
     Answered(PeerClaim),
+    /// The peer's last response, after which a dial failed. It still counts as disagreement, so
+    /// that a lost packet cannot decide between two peers. It counts for no majority, because the
+    /// process may have exited.
+    Lapsed(PeerClaim),
 }
 
 /// One node's probes of its peers, and the decisions that follow from them.
@@ -101,11 +104,13 @@ impl IdSurvey {
 
     /// Returns the reason to exit, if a majority of the nodes belongs to another cluster.
     pub(crate) fn rejection(&self, own: ClusterIdState) -> Option<String> {
-        let other = self.majority(|claim| claim.foreign_id(own))?;
+        // Peers without an id may be about to follow this node, whatever their last response says.
+        let vote = |claim: PeerClaim| claim.foreign_id(own).filter(|id| *id != ClusterId::LEGACY);
+        let other = self.majority(vote)?;
         Some(format!(
             "the data directory belongs to another cluster: its cluster id is {}, but a majority \
-             of the nodes has {other}; start node {} with its own directory, or with an empty one \
-             if that is lost",
+             of the nodes has {other}; find out which directory belongs to node {}, and delete \
+             none until then",
             own.id()?,
             self.node
         ))
@@ -129,7 +134,7 @@ impl IdSurvey {
     }
 
     pub(crate) fn has_answered(&self, node: NodeId) -> bool {
-        matches!(self.probes.get(&node), Some(Probe::Answered(_)))
+        matches!(self.probes.get(&node), Some(Probe::Answered(_) | Probe::Lapsed(_)))
     }
 
     /// Applies the table in the module's documentation.
@@ -175,7 +180,7 @@ impl IdSurvey {
 
     fn claims(&self) -> impl Iterator<Item = (NodeId, PeerClaim)> {
         self.probes.iter().filter_map(|(node, probe)| match probe {
-            Probe::Answered(claim) => Some((*node, *claim)),
+            Probe::Answered(claim) | Probe::Lapsed(claim) => Some((*node, *claim)),
             Probe::Pending | Probe::Failed => None,
         })
     }
@@ -186,7 +191,12 @@ impl IdSurvey {
 
     /// Returns the id that `vote` yields for a majority of all nodes, this one included.
     fn majority(&self, vote: impl Fn(PeerClaim) -> Option<ClusterId>) -> Option<ClusterId> {
-        let votes = || self.claims().filter_map(|(_, claim)| vote(claim));
+        let votes = || {
+            self.probes.values().filter_map(|probe| match probe {
+                Probe::Answered(claim) => vote(*claim),
+                _ => None,
+            })
+        };
         votes().find(|id| self.is_majority(votes().filter(|other| other == id).count()))
     }
 

@@ -647,9 +647,13 @@ impl Link {
         }
     }
 
-    /// Emits the result of a dial if it has changed. A failure does not replace a response.
+    /// Emits the result of a dial if it has changed.
     fn report(&mut self, probe: Probe, effects: &mut Vec<LinkEffect>) {
-        if probe != self.probe && (probe != Probe::Failed || self.probe == Probe::Pending) {
+        let probe = match (probe, self.probe) {
+            (Probe::Failed, Probe::Answered(last) | Probe::Lapsed(last)) => Probe::Lapsed(last),
+            _ => probe,
+        };
+        if probe != self.probe {
             self.probe = probe;
             effects.push(LinkEffect::Probed(probe));
         }

@@ -74,6 +74,11 @@ impl goldenscript::Runner for BarrierRunner {
                 let claim = PeerClaim { state, knows_directory: args.key("knows", false)? };
                 self.barrier()?.probed(node, Probe::Answered(claim), &mut effects);
             }
+            "lapse" => {
+                let (node, state) = (NodeId(args.next()?), parse_id(&args.next::<String>()?)?);
+                let claim = PeerClaim { state, knows_directory: false };
+                self.barrier()?.probed(node, Probe::Lapsed(claim), &mut effects);
+            }
             "fail" => self.barrier()?.probed(NodeId(args.next()?), Probe::Failed, &mut effects),
             "stored" => self.barrier()?.id_stored(&mut effects),
             "ready" => {
