@@ -21,7 +21,7 @@ use quorate_base::ids::{
     ClusterId, ClusterIdState, Incarnation, LastSeen, NodeId, Now, PartitionId,
 };
 use quorate_cluster::barrier::{self, Barrier, Hello, Readiness};
-use quorate_cluster::cluster_id::Probe;
+use quorate_cluster::cluster_id::DialProbe;
 use quorate_commands::stats;
 use quorate_txn::coordinator::{self, ClientId, Transactions};
 use quorate_txn::protocol::{ToCoordinator, TxnRequest, TxnResult};
@@ -127,7 +127,7 @@ pub struct NodeUp(pub Hello);
 /// A notification that dialling a node has had a new result.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct NodeProbed(pub NodeId, pub Probe);
+pub struct NodeProbed(pub NodeId, pub DialProbe);
 
 /// A notification that a node is unreachable.
 #[derive(Message)]

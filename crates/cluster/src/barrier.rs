@@ -15,7 +15,7 @@
 //! Nodes connect only if they have the same [cluster id](crate::cluster_id), so the barrier first
 //! obtains one.
 
-use crate::cluster_id::{IdSurvey, Probe};
+use crate::cluster_id::{DialProbe, IdSurvey};
 use quorate_base::ids::{ClusterId, ClusterIdState, Incarnation, LastSeen, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -261,7 +261,7 @@ impl Barrier {
     }
 
     /// Records the result of dialling a node.
-    pub fn probed(&mut self, node: NodeId, probe: Probe, effects: &mut Vec<BarrierEffect>) {
+    pub fn probed(&mut self, node: NodeId, probe: DialProbe, effects: &mut Vec<BarrierEffect>) {
         self.survey.record(node, probe);
         self.advance(effects);
     }

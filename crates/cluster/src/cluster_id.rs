@@ -51,7 +51,7 @@ impl PeerClaim {
 
 /// The result of dialling a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Probe {
+pub enum DialProbe {
     /// The first dial has not ended.
     Pending,
     /// All dials have failed.
@@ -70,7 +70,7 @@ pub(crate) struct IdSurvey {
     node: NodeId,
     /// The random id that this node uses if it has to propose one.
     candidate: ClusterId,
-    probes: BTreeMap<NodeId, Probe>,
+    probes: BTreeMap<NodeId, DialProbe>,
 }
 
 impl IdSurvey {
@@ -79,11 +79,11 @@ impl IdSurvey {
         others: impl IntoIterator<Item = NodeId>,
         candidate: ClusterId,
     ) -> IdSurvey {
-        let probes = others.into_iter().map(|other| (other, Probe::Pending)).collect();
+        let probes = others.into_iter().map(|other| (other, DialProbe::Pending)).collect();
         IdSurvey { node, candidate, probes }
     }
 
-    pub(crate) fn record(&mut self, node: NodeId, probe: Probe) {
+    pub(crate) fn record(&mut self, node: NodeId, probe: DialProbe) {
         self.probes.entry(node).and_modify(|known| *known = probe);
     }
 
@@ -134,7 +134,7 @@ impl IdSurvey {
     }
 
     pub(crate) fn has_answered(&self, node: NodeId) -> bool {
-        matches!(self.probes.get(&node), Some(Probe::Answered(_) | Probe::Lapsed(_)))
+        matches!(self.probes.get(&node), Some(DialProbe::Answered(_) | DialProbe::Lapsed(_)))
     }
 
     /// Applies the table in the module's documentation.
@@ -175,13 +175,13 @@ impl IdSurvey {
     }
 
     fn is_complete(&self) -> bool {
-        self.probes.values().all(|probe| *probe != Probe::Pending)
+        self.probes.values().all(|probe| *probe != DialProbe::Pending)
     }
 
     fn claims(&self) -> impl Iterator<Item = (NodeId, PeerClaim)> {
         self.probes.iter().filter_map(|(node, probe)| match probe {
-            Probe::Answered(claim) | Probe::Lapsed(claim) => Some((*node, *claim)),
-            Probe::Pending | Probe::Failed => None,
+            DialProbe::Answered(claim) | DialProbe::Lapsed(claim) => Some((*node, *claim)),
+            DialProbe::Pending | DialProbe::Failed => None,
         })
     }
 
@@ -193,7 +193,7 @@ impl IdSurvey {
     fn majority(&self, vote: impl Fn(PeerClaim) -> Option<ClusterId>) -> Option<ClusterId> {
         let votes = || {
             self.probes.values().filter_map(|probe| match probe {
-                Probe::Answered(claim) => vote(*claim),
+                DialProbe::Answered(claim) => vote(*claim),
                 _ => None,
             })
         };

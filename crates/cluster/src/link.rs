@@ -70,11 +70,11 @@ mod log_limiter;
 mod validation;
 
 use crate::barrier::Hello;
-use crate::cluster_id::Probe;
+use crate::cluster_id::DialProbe;
 use quorate_base::ids::{ClusterIdState, Incarnation, LastSeen, NodeId, Now};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
-use validation::{HelloVerdict, claim, validate};
+use validation::{HelloCheck, claim, validate};
 
 pub use log_limiter::LogRateLimiter;
 
@@ -228,7 +228,7 @@ pub enum LinkEffect {
     /// directory is stale.
     StaleIncarnation(LastSeen),
     /// The peer has reported a new cluster id, or its first dial has failed.
-    Probed(Probe),
+    Probed(DialProbe),
     /// Log this message for the operator.
     Warn(String),
 }
@@ -304,7 +304,7 @@ pub struct Link {
     suspect_ms: u64,
     dialling: Dialling,
     /// The last result of dialling that was reported.
-    probe: Probe,
+    probe: DialProbe,
     dialled: Option<DialledStream>,
     /// The verified incoming stream.
     accepted: Option<AcceptedStream>,
@@ -397,7 +397,7 @@ impl Link {
             other,
             suspect_ms: suspect_ms.clamp(PINGS * TICK_MS, SUSPECT_MS_MAX),
             dialling: Dialling::Idle,
-            probe: Probe::Pending,
+            probe: DialProbe::Pending,
             dialled: None,
             accepted: None,
             pending: VecDeque::new(),
@@ -640,7 +640,7 @@ impl Link {
             Dialling::InProgress { since_ms, .. } if self.ran_ms >= since_ms + DIAL_MS_MAX => {
                 effects.push(LinkEffect::CancelDial);
                 self.dialling = Dialling::Idle;
-                self.report(Probe::Failed, effects);
+                self.report(DialProbe::Failed, effects);
                 self.retry(now_ms, effects);
             }
             _ => {}
@@ -648,9 +648,11 @@ impl Link {
     }
 
     /// Emits the result of a dial if it has changed.
-    fn report(&mut self, probe: Probe, effects: &mut Vec<LinkEffect>) {
+    fn report(&mut self, probe: DialProbe, effects: &mut Vec<LinkEffect>) {
         let probe = match (probe, self.probe) {
-            (Probe::Failed, Probe::Answered(last) | Probe::Lapsed(last)) => Probe::Lapsed(last),
+            (DialProbe::Failed, DialProbe::Answered(last) | DialProbe::Lapsed(last)) => {
+                DialProbe::Lapsed(last)
+            }
             _ => probe,
         };
         if probe != self.probe {
@@ -675,21 +677,21 @@ impl Link {
             return effects.push(LinkEffect::Close(stream));
         };
         self.dialling = Dialling::Idle;
-        let answered = Probe::Answered(claim(&self.own, &self.past_incarnations, &hello));
+        let answered = DialProbe::Answered(claim(&self.own, &self.past_incarnations, &hello));
         let (probe, warning) =
             match validate(&self.own, &self.past_incarnations, self.other, &hello) {
-                HelloVerdict::Incompatible(reason) => {
-                    (Probe::Failed, Some(format!("refused node {}: {reason}", self.other)))
+                HelloCheck::Incompatible(reason) => {
+                    (DialProbe::Failed, Some(format!("refused node {}: {reason}", self.other)))
                 }
-                HelloVerdict::OtherId { warning } => (answered, warning),
-                HelloVerdict::Member { is_own_stale: true } => {
+                HelloCheck::OtherId { warning } => (answered, warning),
+                HelloCheck::Member { is_own_stale: true } => {
                     effects.extend([
                         LinkEffect::Close(stream),
                         LinkEffect::StaleIncarnation(hello.seen),
                     ]);
                     return self.retry(now_ms, effects);
                 }
-                HelloVerdict::Member { is_own_stale: false } => {
+                HelloCheck::Member { is_own_stale: false } => {
                     self.report(answered, effects);
                     return self.keep_dialled(stream, nonce, hello, now_ms, effects);
                 }
@@ -730,7 +732,7 @@ impl Link {
     ) {
         let Dialling::InProgress { .. } = self.dialling else { return };
         self.dialling = Dialling::Idle;
-        self.report(Probe::Failed, effects);
+        self.report(DialProbe::Failed, effects);
         let other = self.other;
         match failure {
             // The old process's streams were read to their end before this dial.
@@ -780,25 +782,25 @@ impl Link {
         // Omit the port, which changes with every retry and would defeat log deduplication.
         let host = from.rsplit_once(':').map_or(from, |(host, _)| host);
         let is_own_stale = match validate(&self.own, &self.past_incarnations, self.other, &hello) {
-            HelloVerdict::Incompatible(reason) => {
+            HelloCheck::Incompatible(reason) => {
                 let warning = format!("refused node {} at {host}: {reason}", self.other);
                 self.warn(warning, now_ms, effects);
                 return HandshakeResult::Reject;
             }
-            HelloVerdict::OtherId { warning } => {
+            HelloCheck::OtherId { warning } => {
                 if let Some(warning) = warning {
                     self.warn(warning, now_ms, effects);
                 }
                 // Check a new id at the peer's configured address. Dialling back for a known one
                 // would make the two nodes dial each other without a pause.
-                if !matches!(self.probe, Probe::Answered(known) if known.state == hello.cluster_id)
+                if !matches!(self.probe, DialProbe::Answered(known) if known.state == hello.cluster_id)
                 {
                     self.backoff_ms = BACKOFF_MS_MIN;
                     self.dial_at_once(effects);
                 }
                 return HandshakeResult::Inform(self.own.clone());
             }
-            HelloVerdict::Member { is_own_stale } => is_own_stale,
+            HelloCheck::Member { is_own_stale } => is_own_stale,
         };
         if hello.incarnation < self.own.seen.incarnation {
             // The dialler is a leftover process, or has lost its data directory. The response shows

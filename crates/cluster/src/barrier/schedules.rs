@@ -16,8 +16,8 @@ struct Stored {
 }
 
 /// An event on its way from a link to the barrier.
-enum Notice {
-    Probed(Probe),
+enum PeerNotice {
+    Probed(DialProbe),
     Up(Hello),
     Ready,
     Formed,
@@ -29,7 +29,7 @@ struct Process {
     /// The effects that wait for the disk, in order.
     writes: VecDeque<BarrierEffect>,
     /// The undelivered events of each link, in order.
-    notices: [VecDeque<Notice>; NODES],
+    notices: [VecDeque<PeerNotice>; NODES],
 }
 
 struct Model {
@@ -77,13 +77,13 @@ impl Model {
         Hello { cluster_id, ..hello(node_id(node).0, 1, disk.formed) }
     }
 
-    fn notify(&mut self, node: usize, other: usize, notice: Notice) {
+    fn notify(&mut self, node: usize, other: usize, notice: PeerNotice) {
         self.processes[node].notices[other].push_back(notice);
     }
 
     fn probe(&mut self, node: usize, other: usize) {
         let claim = PeerClaim { state: self.announced(other).cluster_id, knows_directory: true };
-        self.notify(node, other, Notice::Probed(Probe::Answered(claim)));
+        self.notify(node, other, PeerNotice::Probed(DialProbe::Answered(claim)));
     }
 
     fn dial(&mut self, node: usize, other: usize) {
@@ -96,7 +96,7 @@ impl Model {
             self.probe(other, node);
             for (one, peer) in [(node, other), (other, node)] {
                 self.linked[one][peer] = true;
-                self.notify(one, peer, Notice::Up(self.announced(peer)));
+                self.notify(one, peer, PeerNotice::Up(self.announced(peer)));
             }
         }
     }
@@ -104,7 +104,7 @@ impl Model {
     fn unlink(&mut self, node: usize, other: usize) {
         for (one, peer) in [(node, other), (other, node)] {
             if std::mem::take(&mut self.linked[one][peer]) {
-                self.notify(one, peer, Notice::Down);
+                self.notify(one, peer, PeerNotice::Down);
             }
         }
     }
@@ -117,11 +117,11 @@ impl Model {
     fn deliver(&mut self, node: usize, other: usize) {
         let (Process { barrier, notices, .. }, mut effects) = (&mut self.processes[node], vec![]);
         match notices[other].pop_front() {
-            Some(Notice::Probed(probe)) => barrier.probed(node_id(other), probe, &mut effects),
-            Some(Notice::Up(hello)) => barrier.met(&hello, &mut effects),
-            Some(Notice::Formed) => barrier.peer_formed(node_id(other), &mut effects),
-            Some(Notice::Ready) => barrier.ready(node_id(other), Incarnation(1), &mut effects),
-            Some(Notice::Down) => barrier.on_disconnected(node_id(other)),
+            Some(PeerNotice::Probed(probe)) => barrier.probed(node_id(other), probe, &mut effects),
+            Some(PeerNotice::Up(hello)) => barrier.met(&hello, &mut effects),
+            Some(PeerNotice::Formed) => barrier.peer_formed(node_id(other), &mut effects),
+            Some(PeerNotice::Ready) => barrier.ready(node_id(other), Incarnation(1), &mut effects),
+            Some(PeerNotice::Down) => barrier.on_disconnected(node_id(other)),
             None => {}
         }
         self.queue(node, effects);
@@ -148,7 +148,7 @@ impl Model {
                 disk.ready = true;
                 for other in 0..NODES {
                     if self.linked[node][other] && self.processes[node].barrier.has_sent_ready() {
-                        self.notify(other, node, Notice::Ready);
+                        self.notify(other, node, PeerNotice::Ready);
                     }
                 }
             }
@@ -159,7 +159,7 @@ impl Model {
                 disk.id.settle();
                 for other in 0..NODES {
                     if self.linked[node][other] {
-                        self.notify(other, node, Notice::Formed);
+                        self.notify(other, node, PeerNotice::Formed);
                     }
                 }
             }
@@ -180,7 +180,7 @@ impl Model {
             3 if has_faults && !self.linked[node][other] => {
                 let Process { barrier, notices, .. } = &self.processes[node];
                 if notices[other].is_empty() && !barrier.survey.has_answered(node_id(other)) {
-                    self.notify(node, other, Notice::Probed(Probe::Failed));
+                    self.notify(node, other, PeerNotice::Probed(DialProbe::Failed));
                 }
             }
             ..15 => self.dial(node, other),

@@ -64,7 +64,7 @@ impl goldenscript::Runner for BarrierRunner {
                 let mut other = hello(node, incarnation, formed);
                 other.cluster_id = parse_id(&args.key("id", "proposed-a".to_owned())?)?;
                 let claim = PeerClaim { state: other.cluster_id, knows_directory: true };
-                self.barrier()?.probed(NodeId(node), Probe::Answered(claim), &mut effects);
+                self.barrier()?.probed(NodeId(node), DialProbe::Answered(claim), &mut effects);
                 self.barrier()?.met(&other, &mut effects);
             }
             // answer NODE ID [knows=true]: the node responds to a dial, without a link.
@@ -72,14 +72,14 @@ impl goldenscript::Runner for BarrierRunner {
                 let node = NodeId(args.next()?);
                 let state = parse_id(&args.next::<String>()?)?;
                 let claim = PeerClaim { state, knows_directory: args.key("knows", false)? };
-                self.barrier()?.probed(node, Probe::Answered(claim), &mut effects);
+                self.barrier()?.probed(node, DialProbe::Answered(claim), &mut effects);
             }
             "lapse" => {
                 let (node, state) = (NodeId(args.next()?), parse_id(&args.next::<String>()?)?);
                 let claim = PeerClaim { state, knows_directory: false };
-                self.barrier()?.probed(node, Probe::Lapsed(claim), &mut effects);
+                self.barrier()?.probed(node, DialProbe::Lapsed(claim), &mut effects);
             }
-            "fail" => self.barrier()?.probed(NodeId(args.next()?), Probe::Failed, &mut effects),
+            "fail" => self.barrier()?.probed(NodeId(args.next()?), DialProbe::Failed, &mut effects),
             "stored" => self.barrier()?.id_stored(&mut effects),
             "ready" => {
                 let node: u16 = args.next()?;

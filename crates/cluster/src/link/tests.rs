@@ -577,7 +577,7 @@ fn incarnation_between_two_recorded_ones_proves_a_stale_directory() {
         other.seen.incarnation = Incarnation(seen);
         matches!(
             validate(&own, &past, NodeId(2), &other),
-            HelloVerdict::Member { is_own_stale: true }
+            HelloCheck::Member { is_own_stale: true }
         )
     };
     assert_eq!([5, 10, 30, 40].map(is_stale), [false; 4]);

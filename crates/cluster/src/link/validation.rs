@@ -9,7 +9,7 @@ use quorate_base::ids::{Incarnation, NodeId};
 
 /// The result of validating a handshake.
 #[derive(Debug)]
-pub(super) enum HelloVerdict {
+pub(super) enum HelloCheck {
     /// The peer's version or configuration differs, for this reason.
     Incompatible(String),
     /// The cluster ids differ, or one of the nodes has none yet.
@@ -32,13 +32,13 @@ pub(super) fn validate(
     past: &[Incarnation],
     other: NodeId,
     hello: &Hello,
-) -> HelloVerdict {
+) -> HelloCheck {
     if let Err(reason) = own.check_compatible(hello) {
-        return HelloVerdict::Incompatible(reason);
+        return HelloCheck::Incompatible(reason);
     }
     if hello.node != other {
         let reason = format!("node {} responded at the address of node {other}", hello.node);
-        return HelloVerdict::Incompatible(reason);
+        return HelloCheck::Incompatible(reason);
     }
     let id = own.cluster_id.id();
     if id.is_none() || id != hello.cluster_id.id() {
@@ -49,12 +49,12 @@ pub(super) fn validate(
                  of the two has the data directory of another cluster"
             )
         });
-        return HelloVerdict::OtherId { warning };
+        return HelloCheck::OtherId { warning };
     }
     let seen = hello.seen.incarnation;
     let is_unknown = past.first().is_some_and(|first| seen > *first) && !past.contains(&seen);
     let is_own_stale = seen > own.incarnation || seen < own.incarnation && is_unknown;
-    HelloVerdict::Member { is_own_stale }
+    HelloCheck::Member { is_own_stale }
 }
 
 /// Returns what a compatible handshake says about its sender's cluster.

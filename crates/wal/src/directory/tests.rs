@@ -195,7 +195,7 @@ fn directory_of_another_node_is_rejected() {
 #[test]
 fn a_second_process_is_refused() {
     let dir = tempfile::tempdir().expect("a directory");
-    let open = || Directory::open(RealDisk, &dir.path().join("node-2"), owner("shop", 2), &[]);
+    let open = || Directory::open(NodeDisk, &dir.path().join("node-2"), owner("shop", 2), &[]);
     let first = open().expect("a new directory");
     let path = dir.path().join("node-2");
     let expected = format!(

@@ -60,7 +60,7 @@ fn log_recovers_on_the_real_disk() {
     let path = dir.path().join("log");
     let options = Options::new(owner());
     let (mut log, recovered) =
-        SegmentLog::open(RealDisk, &path, options.clone()).expect("a new log");
+        SegmentLog::open(NodeDisk, &path, options.clone()).expect("a new log");
     assert_eq!(recovered.records, 0);
     let mut records = Records::default();
     records.state(BUSY, b"term 1");
@@ -71,7 +71,7 @@ fn log_recovers_on_the_real_disk() {
     drop(log);
 
     let (log, recovered) =
-        SegmentLog::open(RealDisk, &path, options).and_then(with_entries).expect("the same log");
+        SegmentLog::open(NodeDisk, &path, options).and_then(with_entries).expect("the same log");
     assert_eq!((recovered.torn, recovered.records), (None, 3));
     let busy = &recovered.groups[&BUSY];
     assert_eq!(busy.state.as_deref(), Some(&b"term 1"[..]));
@@ -86,7 +86,7 @@ fn direct_and_cached_writes_produce_identical_files() {
     let written = [true, false].map(|direct| {
         let path = dir.path().join(direct.to_string());
         let options = Options { segment_bytes: 256 << 10, direct, ..Options::new(owner()) };
-        let (mut log, _) = SegmentLog::open(RealDisk, &path, options).expect("a new log");
+        let (mut log, _) = SegmentLog::open(NodeDisk, &path, options).expect("a new log");
         assert!(direct || log.direct.is_none(), "direct I/O was not requested");
         for index in 1..=200 {
             let payload = vec![index as u8; (index as usize * 97) % 10_000];
