@@ -283,6 +283,8 @@ impl Machine {
             network::with(|network| network.limit_writes(self.address, Some(0)));
             let mut is_off = self.apply_exit();
             drop(threads);
+            // A reference cycle can keep a socket alive.
+            network::with(|network| network.close_all(self.address));
             sleep(if self.is(Condition::Down) { Duration::from_millis(2) } else { RESTART_DELAY })
                 .await;
             // A machine whose process is down can still lose its power or its disk.

@@ -123,6 +123,13 @@ impl Network {
         }
     }
 
+    /// Closes the sockets that a host's process has left open, as the kernel does at its exit.
+    pub fn close_all(&mut self, host: IpAddr) {
+        let ends = self.connections.values_mut().flatten();
+        ends.filter(|end| end.address.ip() == host && end.stream.is_some()).for_each(End::close);
+        self.wake_all();
+    }
+
     /// Lets a host write `writes` more times and discards its later writes, or lifts that limit.
     pub fn limit_writes(&mut self, host: IpAddr, writes: Option<u64>) {
         match writes {
@@ -264,11 +271,11 @@ impl Network {
     }
 
     pub(super) fn close(&mut self, id: EndId) {
-        let (own, other) = self.ends(id);
-        own.stream = None;
-        if own.state != EndState::Vanished {
-            own.state = EndState::Closed;
+        if !self.connections.contains_key(&id.connection) {
+            return;
         }
+        let (own, other) = self.ends(id);
+        own.close();
         other.writer.take().into_iter().for_each(Waker::wake);
         let (dialler, is_unused) = (other.address, other.stream.is_none());
         if is_unused && self.accepted.get(&dialler) != Some(&id.connection) {
@@ -305,6 +312,13 @@ impl Faults {
 impl End {
     fn new(address: SocketAddr, stream: Option<turmoil::net::TcpStream>) -> End {
         End { address, stream, state: EndState::Open, unread: 0, reader: None, writer: None }
+    }
+
+    fn close(&mut self) {
+        self.stream = None;
+        if self.state != EndState::Vanished {
+            self.state = EndState::Closed;
+        }
     }
 }
 
