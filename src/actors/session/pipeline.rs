@@ -265,7 +265,14 @@ impl Session {
     #[inline]
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
         if let Some(destination) = self.gathered.in_flight.awaited() {
-            return self.poll_destination(destination, context);
+            let polled = self.poll_destination(destination, context);
+            // While one batch waits for a leader, the others start their retries too. Their
+            // timeouts would otherwise run one after another.
+            if polled.is_ready()
+                || !matches!(self.in_flight[destination], BatchState::Redirected(..))
+            {
+                return polled;
+            }
         }
         self.poll_all(context)
     }
