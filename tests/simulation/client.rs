@@ -471,21 +471,32 @@ pub async fn eventually<T>(
     }
 }
 
-/// Returns a node's `/status`.
-pub async fn status(node: u16) -> Result<serde_json::Value, String> {
+/// Sends an HTTP request without a body. Returns the response's status code and body.
+pub async fn http(node: u16, method: &str, path: &str) -> io::Result<(u16, String)> {
     let fetch = async {
         let address = host(node);
         let mut stream = TcpStream::connect((address.as_str(), HTTP_PORT)).await?;
-        let request =
-            format!("GET /status HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await?;
+        let headers = format!("Host: {address}\r\nContent-Length: 0\r\nConnection: close");
+        stream
+            .write_all(format!("{method} {path} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes())
+            .await?;
         let mut response = String::new();
         stream.read_to_string(&mut response).await?;
-        let (_, body) = response.split_once("\r\n\r\n").unwrap_or_default();
-        io::Result::Ok(serde_json::from_str(body)?)
+        let (head, body) = response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
+        let code = head.split(' ').nth(1).and_then(|code| code.parse().ok());
+        Ok((code.ok_or(io::ErrorKind::InvalidData)?, body.to_owned()))
     };
+    trace!("http", "to node {node}: {method} {path}");
     let result = timeout(REPLY_TIMEOUT, fetch).await.unwrap_or_else(|late| Err(late.into()));
-    result.map_err(|error| format!("/status of node {node}: {error}"))
+    trace!("http", "from node {node}: {:?}", result.as_ref().map(|(code, _)| code));
+    result
+}
+
+/// Returns a node's `/status`.
+pub async fn status(node: u16) -> Result<serde_json::Value, String> {
+    let response = http(node, "GET", "/status").await;
+    let status = response.and_then(|(_, body)| Ok(serde_json::from_str(&body)?));
+    status.map_err(|error| format!("/status of node {node}: {error}"))
 }
 
 /// Returns the elements of an aggregate reply, or nothing for any other reply.

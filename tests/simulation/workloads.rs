@@ -18,6 +18,9 @@
 //! | `acl` | Change a user's permissions | A revoked permission works on no node. |
 //! | `backup` | Take backups during transfers | An image is one moment, and contains all earlier writes. |
 //! | `extremes` | Push counters and times to their limits | Every value survives snapshots, restarts and `RESTORE`. |
+//! | `keyspace` | Add keys over RESP and HTTP, and list them | `SCAN`, `KEYS`, `DBSIZE` and HTTP reads include every earlier write. |
+//! | `functions` | Replace and call a function library | No node runs a replaced library. |
+//! | `operator` | Move leaders, take snapshots, change settings and read metrics | The other workloads are unharmed. |
 //!
 //! [`crate::client`] checks every request, and [`check_cluster`] checks the final state.
 
@@ -31,9 +34,12 @@ mod eviction;
 mod expiry;
 mod extremes;
 mod flush;
+mod functions;
 mod jobs;
+mod keyspace;
 mod large;
 mod linearizable;
+mod operator;
 mod priorities;
 mod pubsub;
 mod tracking;
@@ -62,6 +68,8 @@ const CACHE_TABLE: u8 = 1;
 /// The eventual tables, with `conflict: siblings` and `conflict: merge`.
 const SIBLINGS_TABLE: u8 = 2;
 const MERGE_TABLE: u8 = 3;
+/// An ordinary table that only one workload uses.
+const KEYSPACE_TABLE: u8 = 4;
 
 /// A group of clients and the checks of their replies.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
@@ -82,13 +90,16 @@ pub enum Workload {
     Acl,
     Backup,
     Extremes,
+    Keyspace,
+    Functions,
+    Operator,
 }
 
 /// Chooses one to three workloads that can run together.
 pub fn choose(rng: &mut fastrand::Rng, _shape: &Shape) -> Vec<Workload> {
     let mut all = Workload::value_variants().to_vec();
     // These workloads cover the most code, so they run more often.
-    all.extend([Workload::Appends, Workload::Appends, Workload::Eventual]);
+    all.extend([Workload::Appends, Workload::Appends, Workload::Appends, Workload::Eventual]);
     rng.shuffle(&mut all);
     all.truncate(rng.usize(1..=3));
     // `FLUSHALL` would delete the keys of other workloads.
@@ -149,5 +160,8 @@ pub async fn run(workload: Workload, context: Context) -> Checked {
         Workload::Acl => acl::run(context).await,
         Workload::Backup => backup::run(context).await,
         Workload::Extremes => extremes::run(context).await,
+        Workload::Keyspace => keyspace::run(context).await,
+        Workload::Functions => functions::run(context).await,
+        Workload::Operator => operator::run(context).await,
     }
 }
