@@ -60,6 +60,8 @@ pub struct Scenario {
     pub yaml: String,
     /// The size of a log segment in bytes, which may be smaller than the file allows.
     segment_bytes: u64,
+    /// The memory of a node in bytes, from which it derives its budgets. 0 is unlimited.
+    memory_bytes: u64,
 }
 
 impl Scenario {
@@ -90,8 +92,19 @@ impl Scenario {
             chosen => chosen.to_vec(),
         };
         let yaml = yaml(&shape, rng) + &workloads::tables(&workloads, &mut loads, &shape);
+        let memory_bytes = pick(rng, &[0, 0, 32 << 20]);
         let (faults, duration) = faults::schedule(&mut schedule, &shape, &overrides.faults);
-        Scenario { seed, shape, timing, workloads, faults, duration, yaml, segment_bytes }
+        Scenario {
+            seed,
+            shape,
+            timing,
+            workloads,
+            faults,
+            duration,
+            yaml,
+            segment_bytes,
+            memory_bytes,
+        }
     }
 
     pub fn has_fault(&self, kind: FaultKind) -> bool {
@@ -104,6 +117,7 @@ impl Scenario {
         config.replication.segment = self.segment_bytes;
         config.replication.retain = self.segment_bytes / 4;
         config.replication.snapshot_after = self.segment_bytes * 2;
+        config.process_memory = self.memory_bytes;
         config
     }
 
@@ -112,7 +126,7 @@ impl Scenario {
         let Scenario { seed, shape, timing, workloads, segment_bytes, .. } = self;
         trace!("scenario", "seed {seed}, {:?}, workloads {workloads:?}", self.duration);
         trace!("scenario", "{shape:?}, log segments of {segment_bytes} bytes");
-        trace!("scenario", "{timing:?}");
+        trace!("scenario", "{timing:?}, memory of {} bytes", self.memory_bytes);
         self.yaml.lines().for_each(|line| trace!("config", "{line}"));
         self.faults.iter().for_each(|fault| trace!("schedule", "{fault}"));
     }
