@@ -325,8 +325,8 @@ fn client_pause(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
         _ => return Err(wrong_subcommand("client", argv.get(1))),
     };
     match parse_int(argv.get(2)) {
-        None => return Err("ERR timeout is not an integer or out of range".into()),
-        Some(..0) => return Err("ERR timeout is negative".into()),
+        None => Err("ERR timeout is not an integer or out of range".into()),
+        Some(..0) => Err("ERR timeout is negative".into()),
         Some(ms) => {
             let until = Millis(call.client.active_at.0.saturating_add(ms as u64));
             broadcast(WorkerRequest::Pause { until, writes_only }, NodeReplyFormat::Ok)
@@ -392,9 +392,9 @@ fn client_unblock(call: NodeCall<'_>, _: &mut Reply<'_>) -> NodeResult {
         _ if argv.len() > 4
             || argv.len() == 4 && !by_error && !reason.eq_ignore_ascii_case(b"timeout") =>
         {
-            return Err("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR".into());
+            Err("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR".into())
         }
-        None => return Err(NOT_AN_INTEGER),
+        None => Err(NOT_AN_INTEGER),
         Some(id) => {
             // Client ids start at 1, so 0 matches no client.
             let client = u64::try_from(id).unwrap_or(0);

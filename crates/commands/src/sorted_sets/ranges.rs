@@ -62,9 +62,9 @@ impl<'a> ZsetRange<'a> {
         let both = match kind {
             RangeKind::Rank => {
                 let ranks = parse_int(min).zip(parse_int(max));
-                return Ok(ranks
+                return ranks
                     .map(|(start, stop)| ZsetRange::Ranks(start, stop))
-                    .ok_or(NOT_AN_INTEGER)?);
+                    .ok_or(NOT_AN_INTEGER);
             }
             RangeKind::Score => {
                 let scores = score_bound(min).zip(score_bound(max));
