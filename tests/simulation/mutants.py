@@ -60,9 +60,10 @@ def search(program, name, seeds):
             output.check_returncode()
             return None
         seed, violation = min(failures)
-        if subprocess.run([program, "replay", str(seed), "--quiet", *options], capture_output=True).returncode == 0:
-            return seed, violation
-        print(f"seed {seed} also fails without {name}: {violation}", file=sys.stderr)
+        if violation == MUTANTS[name].get("violates", violation):
+            if subprocess.run([program, "replay", str(seed), "--quiet", *options], capture_output=True).returncode == 0:
+                return seed, violation
+            print(f"seed {seed} also fails without {name}: {violation}", file=sys.stderr)
         first = seed + 1
     return None
 

@@ -32,7 +32,7 @@ const COMMANDS: [&str; 18] = [
 
 /// A payload for `RESTORE`: an empty stream to which 2^64 - 1 entries have been added.
 const FULL_STREAM: &[u8] =
-    b"\xf0\x0c\x10\0\0\0\0\0\x01\0\0\0\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\0\x0a\0\x47\xbe\x28\x08\x03\x27\x3e\x18";
+    b"\xf0\x0c\x10\0\0\0\0\x01\0\0\0\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01\0\x0a\0\x47\xbe\x28\x08\x03\x27\x3e\x18";
 
 const ERRORS: &[&str] = &["ERR", "WRONGTYPE", "NOGROUP", "BUSYGROUP"];
 
