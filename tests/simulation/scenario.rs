@@ -15,6 +15,9 @@ pub const CLIENT_PORT: u16 = 7001;
 pub const PEER_PORT: u16 = 7101;
 pub const HTTP_PORT: u16 = 7201;
 
+/// The time for which some runs have no faults. It exceeds the timeouts of commands.
+const QUIET_START: Duration = Duration::from_secs(12);
+
 /// Returns the name of a node's host.
 pub fn host(node: u16) -> String {
     format!("node{node}")
@@ -93,7 +96,11 @@ impl Scenario {
         };
         let yaml = yaml(&shape, rng) + &workloads::tables(&workloads, &mut loads, &shape);
         let memory_bytes = pick(rng, &[0, 0, 32 << 20]);
-        let (faults, duration) = faults::schedule(&mut schedule, &shape, &overrides.faults);
+        let (mut faults, duration) = faults::schedule(&mut schedule, &shape, &overrides.faults);
+        // Until the first fault, every timeout is a violation.
+        if rng.u8(..10) == 0 {
+            faults.retain(|fault| fault.start > QUIET_START);
+        }
         Scenario {
             seed,
             shape,

@@ -1,27 +1,6 @@
 //! The workloads, and the properties that they check from outside the cluster.
 //!
-//! | Workload | Clients | Checks |
-//! | --- | --- | --- |
-//! | `appends` | Append to lists and strings with `MULTI`, `WATCH`, pipelines and scripts | Strict serialisability. No acknowledged write is lost or applied twice. A read after `-UNKNOWN` is final. A pipeline takes effect in order. |
-//! | `registers` | Overwrite, rename and delete strings | Linearisability |
-//! | `bank` | Move money between strings, hashes and sorted sets, and tokens between sets and lists | Every read finds the total and each token. The balances match a ledger in a stream. |
-//! | `large` | Write, copy and read values of up to 1 MiB | Values are intact and change together. |
-//! | `queues` | Block briefly on lists, sorted sets and streams | Linearisability |
-//! | `priorities` | Compete for a list that is never empty | No pop returns nil or uses a later key. |
-//! | `jobs` | Block on several lists without a timeout | No job is lost or duplicated. No client stays blocked on a non-empty key. |
-//! | `eventual` | Write and delete siblings, sets and counters | Replicas converge. Deleted values stay deleted, and others remain. Quorum reads see quorum writes. |
-//! | `expiry` | Read keys around their expiry | An expired key never returns. TTLs are accurate. Keys of one transaction expire together. |
-//! | `flush` | Run `FLUSHALL` beside writes to strong and eventual tables | Earlier writes stay deleted, and later writes remain. |
-//! | `eviction` | Overfill a cache | No read is stale. The cache fits its budget. Other tables lose no key. |
-//! | `pubsub` | Publish and subscribe | Messages arrive in order, at most once, and after the publisher's writes. None is lost without a fault. |
-//! | `tracking` | Cache values with `CLIENT TRACKING` | A `PING` brings the cache up to date. |
-//! | `acl` | Change a user's permissions | A revoked permission works on no node. |
-//! | `backup` | Take backups during transfers | An image is one moment, and contains all earlier writes. |
-//! | `extremes` | Push counters and times to their limits | Every value survives snapshots, restarts and `RESTORE`. |
-//! | `keyspace` | Add keys over RESP and HTTP, and list them | `SCAN`, `KEYS`, `DBSIZE` and HTTP reads include every earlier write. |
-//! | `functions` | Replace and call a function library | No node runs a replaced library. |
-//! | `operator` | Move leaders, take snapshots, change settings and read metrics | The other workloads are unharmed. |
-//!
+//! `docs/internals/simulation.md` lists the clients and the checks of each workload.
 //! [`crate::client`] checks every request, and [`check_cluster`] checks the final state.
 
 mod acl;

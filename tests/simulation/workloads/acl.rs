@@ -20,8 +20,14 @@ pub async fn run(context: &Context) -> Checked {
     let (versions, latest) = (RefCell::new(Versions::default()), Cell::new(0));
     let mut admin = Client::new(context, "acl");
     let changes = async {
+        let mut is_restricted = false;
         while admin.proceed().await? {
-            if latest.get() == 0 || admin.rng.one_in(8) {
+            if !is_restricted {
+                // While anyone may do anything, a node that is cut off need not enforce changes.
+                let restrict = Request::new("ACL SETUSER default -shutdown");
+                is_restricted =
+                    admin.call(restrict.blocking(LEASE_TIMEOUT)).await?.reply().is_some();
+            } else if latest.get() == 0 || admin.rng.one_in(8) {
                 latest.set(latest.get() + 1);
                 let call = admin.call(change(latest.get())).await?;
                 versions.borrow_mut().finish(latest.get(), &call);
