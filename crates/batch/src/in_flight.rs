@@ -232,6 +232,11 @@ impl InFlight {
         self.allowance.max(self.queues[queue].granted)
     }
 
+    /// Returns whether a batch that [`InFlight::resume`] has allowed is still incomplete.
+    pub fn has_resumed_batch(&self) -> bool {
+        self.queues.iter().any(|queue| queue.granted > 0)
+    }
+
     /// Returns the [`Replies::needed`] of the lane whose reply is due next, if it is suspended.
     #[inline]
     pub fn needed(&self) -> Option<u32> {

@@ -91,6 +91,11 @@ pub trait StateMachine: 'static {
         false
     }
 
+    /// Returns whether the operation's reply is a random choice, as for `SRANDMEMBER`.
+    fn is_random(_: OpCode) -> bool {
+        false
+    }
+
     /// Returns whether the operation may read keys that it does not name, as `SORT` with a pattern
     /// does.
     fn has_dynamic_keys(_: &Op<'_>) -> bool {

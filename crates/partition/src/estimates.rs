@@ -33,13 +33,16 @@ pub struct ReplySizeEstimator {
 }
 
 /// Returns whether an operation only reads keys, so that its reply may be dropped and the operation
-/// deferred.
+/// deferred. Dropping the large results of a random choice would bias it.
 pub(crate) fn is_repeatable<M: StateMachine>(head: OpHead) -> bool {
-    M::access(head.code) == Access::Read && M::scope(head.code) == Scope::Keys
+    M::access(head.code) == Access::Read
+        && M::scope(head.code) == Scope::Keys
+        && !M::is_random(head.code)
 }
 
-/// Returns [`ExecuteStatus::Oversized`] if a read that has to wait would exceed `allowance` bytes.
-/// The replies of many waiting reads are built together, which is too late to drop them.
+/// Returns [`ExecuteStatus::Oversized`] if a read that has to wait for the log would exceed
+/// `allowance` bytes. The replies of many such reads are built together, which is too late to drop
+/// them.
 #[inline(never)]
 pub(crate) fn oversized<M: StateMachine>(
     tables: &Tables,
@@ -47,7 +50,13 @@ pub(crate) fn oversized<M: StateMachine>(
     allowance: usize,
 ) -> Option<ExecuteStatus> {
     let bytes = M::reply_bytes(op, &mut || value_bytes::<M>(tables, op)).min(ONE_REPLY_BYTES_MAX);
-    (bytes > allowance && is_repeatable::<M>(op.head)).then_some(ExecuteStatus::Oversized(bytes))
+    if bytes <= allowance || !is_repeatable::<M>(op.head) {
+        return None;
+    }
+    // Further arguments may select a small part of a value, so the estimate may be far too high.
+    let mut keys = 0;
+    M::keys(op, &mut |_, _| keys += 1);
+    (keys == op.args.len()).then_some(ExecuteStatus::Oversized(bytes))
 }
 
 /// Returns the total size in bytes of the values of an operation's keys.

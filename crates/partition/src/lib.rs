@@ -255,8 +255,8 @@ pub enum ExecuteStatus {
     Blocked(Vec<LockRequest>),
     /// The operation did not run, because this node is not the leader.
     NotLeader,
-    /// The operation did not run. It is a read that would have to wait, and its reply of about this
-    /// many bytes would exceed the batch's allowance.
+    /// The operation did not run. It is a read that would wait for the log, and its reply of about
+    /// this many bytes would exceed the batch's allowance.
     Oversized(usize),
 }
 
@@ -527,8 +527,7 @@ impl<M: StateMachine> Partition<M> {
         if !self.locks.is_empty() && self.blocks(op) {
             let lock_requests = locks_for_ops::<M>(std::iter::once(*op));
             let Some(refusal) = self.fail_fast_reason(&lock_requests) else {
-                return oversized::<M>(self.replica.tables(), op, allowance)
-                    .unwrap_or(ExecuteStatus::Blocked(lock_requests));
+                return ExecuteStatus::Blocked(lock_requests);
             };
             M::refuse(&refusal, reply);
             return ExecuteStatus::Done;

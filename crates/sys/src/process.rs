@@ -2,6 +2,7 @@
 
 use std::ffi::CString;
 use std::mem::MaybeUninit;
+use std::os::fd::RawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -25,6 +26,13 @@ pub fn raise_open_files_limit() -> Option<usize> {
         }
     }
     Some(usize::try_from(limit.rlim_cur).unwrap_or(usize::MAX))
+}
+
+/// Returns the number of bytes in a socket's send queue, or `None` if the system does not report it.
+pub fn send_queue_bytes(socket: RawFd) -> Option<i32> {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: this request writes only to `bytes`, whatever the descriptor refers to.
+    (unsafe { libc::ioctl(socket, libc::TIOCOUTQ, &raw mut bytes) } == 0).then_some(bytes)
 }
 
 /// Returns the bytes that an unprivileged process may still write to the file system of `path`, and

@@ -188,7 +188,11 @@ impl Session {
                 continue;
             }
             let is_incomplete = match self.out.is_empty() {
-                true => poll_fn(|context| self.poll(context)).await?,
+                true => {
+                    // A share must not outlast its reply while another partition is slow.
+                    self.reply_share.take_if(|_| !self.gathered.in_flight.has_resumed_batch());
+                    poll_fn(|context| self.poll(context)).await?
+                }
                 false => {
                     match timeout(WRITE_DELAY_MAX, poll_fn(|context| self.poll(context))).await {
                         Ok(is_incomplete) => is_incomplete?,

@@ -8,6 +8,7 @@ use quorate_base::ids::Millis;
 use quorate_commands::client::{Client, ClientInfo};
 use quorate_commands::node_query::ClientFilter;
 use quorate_pubsub::Subscriptions;
+use quorate_sys::process::send_queue_bytes;
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -36,6 +37,8 @@ pub struct ClientEntry {
     pub topics: RefCell<Subscriptions>,
     /// The time since which the client has had pending output and has read none of it.
     pub unread_since: Cell<Option<Millis>>,
+    /// The length of the socket's send queue when it was last sampled.
+    send_queue: Cell<Option<i32>>,
     /// Whether the Session is waiting for a request, as opposed to executing one. Only a waiting
     /// Session is subject to the idle timeout.
     pub awaits_request: Cell<bool>,
@@ -119,6 +122,14 @@ impl Clients {
         let since = |then: Millis| now.0.saturating_sub(then.0);
         for entry in self.entries.borrow().values() {
             let info = entry.info.borrow();
+            // A socket becomes writable only after a third of its buffer has drained, which takes
+            // a slow reader seconds. Its send queue shrinks sooner.
+            if entry.unread_since.get().is_some() {
+                let queued = send_queue_bytes(info.usage.descriptor);
+                if entry.send_queue.replace(queued) > queued {
+                    entry.unread_since.set(Some(now));
+                }
+            }
             if let Some(ms) = entry.unread_since.get().map(since)
                 && let Some(unsent) = entry.output.borrow().upgrade().map(|output| output.unsent())
                 && ms > unread(unsent)
@@ -151,6 +162,7 @@ impl WorkerState {
             login: Login::default(),
             topics: RefCell::default(),
             unread_since: Cell::new(None),
+            send_queue: Cell::new(None),
             awaits_request: Cell::new(false),
             signal: Signal::default(),
             waker: BlockedWaker::default(),

@@ -78,6 +78,11 @@ impl StateMachine for Redis {
         by_code(code).is_some_and(|(spec, _)| names.contains(&spec.name))
     }
 
+    fn is_random(code: OpCode) -> bool {
+        use crate::codes::{HRANDFIELD, SRANDMEMBER, ZRANDMEMBER};
+        [HRANDFIELD, SRANDMEMBER, ZRANDMEMBER].contains(&code)
+    }
+
     fn uses_clock(op: &Op<'_>) -> bool {
         by_code(op.head.code).is_some_and(|(spec, _)| {
             matches!(spec.name, "ttl" | "pttl" | "httl" | "hpttl")

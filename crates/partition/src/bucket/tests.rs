@@ -552,6 +552,33 @@ fn late_replies_have_the_same_limit_as_immediate_replies() {
     }
 }
 
+#[test]
+fn small_ranges_and_random_choices_are_not_deferred() {
+    let long = "v".repeat(10_000);
+    let code = |name: &str| {
+        let is_named = |code: &OpCode| {
+            quorate_commands::spec::by_code(*code).is_some_and(|(spec, _)| spec.name == name)
+        };
+        (0..1_000).map(OpCode).find(is_named).unwrap()
+    };
+    let write: Line<'_> = (code("zadd"), &["z", "1", "short"]);
+    let reads: [Line<'_>; 2] =
+        [(code("zrangebyscore"), &["z", "1", "1"]), (code("zrandmember"), &["z", "2"])];
+    for read in reads {
+        let mut harness = SingleNodeBucket::new(1, true);
+        harness.run(&[(code("zadd"), &["z", "2", &long])]);
+        harness.answered.clear();
+        let mut batch = Batch::new();
+        [write, read].iter().for_each(|(code, args)| harness.op(&mut batch, *code, args));
+        let (replies, now) = (Replies::within(4_000), at(harness.mono));
+        let executed = harness.bucket.execute(batch, replies, now, &mut Outbox::default());
+        assert!(matches!(executed, Executed::Parked(_)));
+        harness.run_until_answered(1);
+        let replies = harness.answered.remove(0).1;
+        assert_eq!((replies.len(), replies.deferred.len()), (2, 0), "{:?}", read.1);
+    }
+}
+
 /// A read is deferred whether its reply is built at once, estimated, or built after the log.
 #[test]
 fn read_that_exceeds_the_allowance_is_deferred_and_reports_its_size() {
