@@ -69,6 +69,7 @@ simulation() {
     step "whole-cluster simulation"
     require python3 git
     tests/simulation/mutants.py --check
+    cargo test --locked --profile simulation --features simulation --example simulate -- --skip history::
     cargo simulate verify
     local first
     first=$(git ls-files --stage src crates tests/simulation | cksum)

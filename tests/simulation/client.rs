@@ -476,7 +476,10 @@ pub async fn http(node: u16, method: &str, path: &str) -> io::Result<(u16, Strin
     let fetch = async {
         let address = host(node);
         let mut stream = TcpStream::connect((address.as_str(), HTTP_PORT)).await?;
-        let headers = format!("Host: {address}\r\nContent-Length: 0\r\nConnection: close");
+        // Log in as `default`, because the `acl` workload restricts that user.
+        let login = "Authorization: Basic ZGVmYXVsdDp4";
+        let headers =
+            format!("Host: {address}\r\n{login}\r\nContent-Length: 0\r\nConnection: close");
         stream
             .write_all(format!("{method} {path} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes())
             .await?;
