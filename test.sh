@@ -73,7 +73,7 @@ simulation() {
     cargo simulate verify
     local first
     first=$(git ls-files --stage src crates tests/simulation | cksum)
-    cargo simulate search --first "${first% *}" --seconds 180
+    cargo simulate search --first "${first% *}" --seeds 400 --seconds 180
 }
 
 # Stable Rust ships the sanitizer's runtime, but accepts the flag only with RUSTC_BOOTSTRAP. An explicit
