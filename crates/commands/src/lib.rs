@@ -19,7 +19,7 @@
 //!
 //! 1. [`resolve()`] finds the command in the command table and checks its arity.
 //! 2. [`plan`] turns the command into operations for the partitions that hold its keys.
-//! 3. Each partition runs its operations through [`Redis`], which implements [`StateMachine`].
+//! 3. Each partition runs its operations through [`Redis`], which implements `StateMachine`.
 //! 4. The plan's layout merges the partitions' replies into one.
 //!
 //! For example, take `MGET a b c`, with `a` and `c` in partition 1 and `b` in partition 4. The plan

@@ -21,7 +21,7 @@
 //!   positions in the `EXEC` reply.
 //!
 //! - A command that fails puts an error at its position. The other commands still commit,
-//!   unless the transaction contains a [`checkpoint`].
+//!   unless the transaction contains a checkpoint.
 //!
 //! The transaction also includes the watched keys. Their partitions compare versions once all locks
 //! are held.
@@ -124,7 +124,7 @@ impl WatchedKeys {
     }
 }
 
-/// Parses the reply written by [`versions`]. Returns `None` if it is an error or malformed.
+/// Parses a reply of the `versions` handler. Returns `None` if it is an error or malformed.
 pub fn read_versions(reply: &[u8]) -> Option<Vec<u64>> {
     let text = std::str::from_utf8(reply).ok()?;
     let mut lines = text.strip_prefix('*')?.split_terminator("\r\n");
