@@ -196,7 +196,7 @@ fn directory_of_a_cluster_with_the_same_name_is_rejected() {
     fs::rename(other.data(3), cluster.data(3)).unwrap();
     cluster.spawn(3);
     assert_eq!(cluster.process(3).wait().code(), Some(1));
-    cluster.wait_log(3, &["belongs to another cluster", &own, &foreign, "an empty one"]);
+    cluster.wait_log(3, &["belongs to another cluster", &own, &foreign, "delete none"]);
     for id in [1, 2] {
         cluster.wait_log(id, &["refused node 3", &own, &foreign]);
         assert_eq!(cluster.log(id).matches(&foreign).count(), 1);
