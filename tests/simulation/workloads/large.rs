@@ -14,6 +14,9 @@ const UNIT: usize = 16;
 /// The number of fields in a hash. It exceeds the limit of the packed encoding.
 const FIELDS: usize = 600;
 
+/// The error for two hashes of one partition. Test builds transfer at most 1,024 elements at once.
+const TOO_LARGE: &[&str] = &["ERR the transaction is too large"];
+
 pub async fn run(context: &Context) -> Checked {
     // A connection carries one socket buffer per round trip. A value may take 200 ms to send.
     let Timing { socket_bytes, latency, .. } = context.scenario.timing;
@@ -49,7 +52,7 @@ async fn work(mut client: Client, longest: usize) -> Checked {
             }
             4 => {
                 let reads = [a, b].map(|key| Request::new(format!("HVALS {key}:hash")));
-                let request = Request::atomic(reads, &mut client.rng);
+                let request = Request::atomic(reads, &mut client.rng).allowing(TOO_LARGE);
                 if let Some(reply) = client.call(request).await?.reply() {
                     check_hashes(reply)?;
                 }
