@@ -142,8 +142,7 @@ pub fn run(scenario: Scenario) -> ExitCode {
     while !sim.step().expect("the hosts return no errors") {
         trace::set_now(sim.elapsed());
     }
-    let (seconds, bytes) = (trace::now().as_secs_f64(), network::with(|net| net.bytes_written));
-    println!("passed after {seconds:.3} s: {bytes} bytes sent");
+    println!("passed after {:.3} s: no violation", trace::now().as_secs_f64());
     // Destructors would run outside their simulated hosts.
     std::process::exit(0)
 }
@@ -198,18 +197,17 @@ async fn direct(
 
 /// Samples the nodes' memory and disk space, and returns once either exceeds its bound.
 async fn check_usage(machines: &[Rc<Machine>]) -> Violation {
-    for sample in 0_u32.. {
+    loop {
         sleep(Duration::from_millis(500)).await;
         for machine in machines {
+            // The exact memory differs between runs of one seed, so it stays out of the trace.
             let ((memory, disk), id) = (machine.usage(), machine.id);
-            let detail = || format!("{} KiB of memory, {} KiB of files", memory >> 10, disk >> 10);
             if memory > MEMORY_MAX || disk > DISK_MAX {
-                let detail = format!("node {id} uses {}", detail());
+                let (memory, disk) = (memory >> 20, disk >> 20);
+                let detail =
+                    format!("node {id} uses {memory} MiB of memory and {disk} MiB of files");
                 return Violation { property: "memory and disk space are bounded", detail };
-            } else if sample % 20 == 0 {
-                trace!(format!("node {id}"), "uses {}", detail());
             }
         }
     }
-    unreachable!("a run ends before the samples do")
 }

@@ -43,8 +43,6 @@ impl EndId {
 pub struct Network {
     /// The number of unread bytes per direction at which a writer blocks.
     pub buffer_bytes: usize,
-    /// The number of bytes written so far.
-    pub bytes_written: u64,
     /// The host whose code is running, unless it is the host of the clients.
     pub running_host: Option<IpAddr>,
     connections: BTreeMap<u64, [End; 2]>,
@@ -250,7 +248,6 @@ impl Network {
             0 => return Err(ErrorKind::WouldBlock.into()),
             room => room.min(bytes.len()),
         };
-        self.bytes_written += length as u64;
         let (own, other) = self.ends(id);
         let written = own.stream.as_ref().map(|stream| stream.try_write(&bytes[..length]));
         other.unread += length;
