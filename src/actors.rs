@@ -47,9 +47,11 @@
 //! | Module | Role |
 //! | --- | --- |
 //! | [`node`], [`recovery`] | Startup, recovery from disk, and shutdown. |
-//! | [`thread`] | The handle of a thread that runs actors. |
+//! | [`thread`], [`mod@env`] | The handle of a thread that runs actors, and the process's clocks and hooks. |
+//! | [`messages`] | The messages between actors, and their addresses. |
 //! | [`session`] | One task per client connection. |
 //! | [`worker`], [`submission`] | The state and the queue that a thread's Sessions share with its Bucket. |
+//! | [`budgets`] | The node's budgets for large requests and replies. |
 //! | [`bucket`] | A worker thread's partitions and their raft groups. |
 //! | [`node_memory`] | The memory usage of the node's tables, summed over its Buckets. |
 //! | [`coordinator`] | Transactions and the startup barrier. |
@@ -60,7 +62,7 @@
 //! | [`snapshot_store`] | Writing and transferring snapshots. |
 //! | [`users`] | The node's copy of the ACL users and the stored settings. |
 //! | [`sentinel`] | The nodes that Sentinel clients may be sent to. |
-//! | [`runner`] | The thread pool for long-running scripts. |
+//! | [`time_slice`], [`runner`] | Scripts on a worker thread, and the thread pool for long-running ones. |
 //! | [`metrics`] | Statistics, health and status. |
 //! | [`console`] | The history and the collection of reports for the web console. |
 //! | [`memory_alarm`] | Rejection of writes when the process is short of memory. |
@@ -68,15 +70,18 @@
 //! | [`failpoint`] | Crash points for tests. |
 
 pub mod bucket;
+pub mod budgets;
 pub mod console;
 pub mod coordinator;
 pub mod dispatch;
+pub mod env;
 mod exporter;
 pub mod failpoint;
 mod interval;
 mod layout;
 pub mod lock_manager;
 pub mod memory_alarm;
+pub mod messages;
 pub mod metrics;
 pub mod node;
 pub mod node_memory;
@@ -89,6 +94,7 @@ pub mod session;
 pub mod snapshot_store;
 pub mod submission;
 pub mod thread;
+pub mod time_slice;
 pub mod users;
 pub mod wal_writer;
 pub mod watchdog;

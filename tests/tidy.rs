@@ -1,8 +1,8 @@
 //! Checks the sources against the project rules that neither the compiler nor Clippy can check.
 //!
 //! The manifests define which crate may use which. The tables below cover the rest: the layers
-//! inside the top-level crate, import cycles inside the other crates, the standard library's I/O,
-//! and the crates that may contain `unsafe`.
+//! inside the top-level crate, import cycles among the actors and inside the other crates, the
+//! standard library's I/O, and the crates that may contain `unsafe`.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -245,6 +245,17 @@ fn modules_have_no_import_cycles() {
         }
     });
     assert_none(broken.collect());
+}
+
+/// Actors know each other only through `actors::messages`, so their modules form no cycle.
+#[test]
+fn actors_have_no_import_cycles() {
+    let as_crate = |Source { path, text }| Source {
+        path: path.replace("src/actors/", "src/"),
+        text: text.replace("crate::", "binary::").replace("binary::actors::", "crate::"),
+    };
+    let sources: Vec<Source> = read_files("src/actors", ".rs").into_iter().map(as_crate).collect();
+    assert_none(cyclic_imports(&sources));
 }
 
 #[test]

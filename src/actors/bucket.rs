@@ -8,26 +8,12 @@ mod commit_timer;
 mod leader_history;
 mod linger;
 mod memory;
-mod messages;
 mod quorum;
 mod replication;
 mod report;
 mod scripts;
 mod table_counts;
 mod workload;
-
-pub use self::leader_history::LeaderChange;
-pub use self::messages::{
-    AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, Connect,
-    ConnectConsole, CutOff, DeliverMessages, DiskBusy, Drain, Execute, Failure, FlushPubSub,
-    FlushRedirected, ForPartitions, Granted, HandOver, Invalidate, NodeBusy, NodeDown,
-    NodeSuspected, NodeUp, Observe, Outcome, PortKind, PubSubAck, Raft, Rejoin, RemoteCacheRooms,
-    ReplicaGenerations, ReplyTo, ResolveReplicas, RunHttpCommand, Serve, ServingLease, SetMetrics,
-    SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, Snapshot, SnapshotEvent, Wake,
-    Wire, not_executed,
-};
-pub use self::report::{PartitionReport, Report};
-pub use self::workload::ReportWorkload;
 
 use self::commit_timer::CommitTimer;
 use self::leader_history::LeaderHistory;
@@ -37,18 +23,27 @@ use self::quorum::{PartialBatch, QuorumReads};
 use self::table_counts::TableCounts;
 use self::workload::LargeKeyScan;
 use super::interval::run_interval;
-use crate::actors::coordinator;
+use crate::actors::dispatch::send_effects;
 use crate::actors::failpoint::{Failpoint, Point};
-use crate::actors::peer::{self, SendPacket};
+use crate::actors::messages::bucket::{
+    AddMonitor, ApplySubscriptions, BucketQuery, BumpIncarnation, Connect, CutOff, DeliverMessages,
+    DiskBusy, Drain, Fetched, FlushPubSub, FlushRedirected, ForPartitions, Granted, HandOver,
+    Invalidate, NodeBusy, NodeDown, NodeSuspected, NodeUp, Persisted, Pinned, PubSubAck, Raft,
+    Rejoin, ReplicaGenerations, ResolveReplicas, RunHttpCommand, Serve, SetMetrics, SetReadiness,
+    SetSettings, SetStats, SnapshotEvent, Wake,
+};
+use crate::actors::messages::coordinator;
+use crate::actors::messages::execute::{Execute, ReplyTo, not_executed};
+use crate::actors::messages::peer::{self, SendPacket};
 use crate::actors::router::Router;
 use crate::actors::session;
 use crate::actors::submission::{Served, Slot, Submitted};
-use crate::actors::wal_writer::{Fetched, Persisted, Pinned, WalHandle};
-use crate::actors::worker::{WorkerSetup, WorkerState};
+use crate::actors::wal_writer::WalHandle;
+use crate::actors::worker::{TICK, WorkerSetup, WorkerState};
 use crate::net::frame::PIECE_BYTES;
 use crate::net::listen::TcpStream;
 use actix::fut::ActorFuture;
-use actix::{Actor, Addr, AsyncContext, Context, Handler, MessageResult, ResponseFuture};
+use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult, ResponseFuture};
 use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_batch::{Batch, Replies};
@@ -63,13 +58,10 @@ use smallvec::SmallVec;
 use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// How often unanswered requests are retried and overdue operations time out. Also the maximum age
-/// of [`WorkerState::now`].
-pub const TICK: Duration = Duration::from_millis(100);
 
 /// How often the raft groups' timers are checked.
 const RAFT_TICK: Duration = Duration::from_millis(25);
@@ -102,6 +94,23 @@ pub struct Bucket {
     holds: BTreeSet<String>,
     failpoint: Failpoint,
 }
+
+/// Provides the router and the WAL handle at startup.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Wire {
+    /// The node's router.
+    pub router: Arc<Router>,
+    /// This Bucket's index in [`Router::buckets`].
+    pub index: usize,
+    /// The handle of the log, if the node has one.
+    pub log: Option<WalHandle>,
+}
+
+/// A request to snapshot a partition to disk, if the Bucket holds a replica of it.
+#[derive(Clone, Copy, Message)]
+#[rtype(result = "()")]
+struct Snapshot(PartitionId);
 
 /// The recipient of a batch's replies.
 #[derive(Debug)]
@@ -198,7 +207,8 @@ impl Bucket {
 
     /// Enables keyspace events in the core only while some client needs them.
     fn update_keyspace_events(&mut self) {
-        let needs_events = self.worker.as_ref().is_some_and(|worker| worker.needs_key_events());
+        let needs_events =
+            self.worker.as_ref().is_some_and(|worker| worker.pubsub.needs_key_events());
         self.core.set_events_enabled(needs_events);
     }
 
@@ -209,7 +219,7 @@ impl Bucket {
         if self.core.has_caches() {
             // The settings share the lease of the users.
             let is_current =
-                self.worker.as_ref().is_some_and(|worker| worker.are_users_confirmed());
+                self.worker.as_ref().is_some_and(|worker| worker.logins.are_users_confirmed());
             self.core.suspend_eviction(!is_current);
         }
         self.core.flush(now, &mut self.out);
@@ -254,12 +264,12 @@ impl Bucket {
             }
         }
         if !out.events.is_empty() {
-            out.events.iter().for_each(|event| worker.publish_event(event));
-            worker.publish_changes(&out.events);
+            out.events.iter().for_each(|event| worker.pubsub.publish_event(event));
+            worker.tracking().publish_changes(&out.events);
             out.events.clear();
         }
         self.failpoint.pass_all(&out.effects, Point::emitted_by_partition);
-        router.dispatch(&mut out.effects);
+        send_effects(&router, &mut out.effects);
         self.reply_to_completed();
         self.replicate_writes(&router);
     }
@@ -351,7 +361,7 @@ impl Actor for Bucket {
         run_interval(ctx, RAFT_TICK, |bucket, _| {
             bucket.core.tick_raft(bucket.now());
             if let Some(worker) = &bucket.worker {
-                worker.has_stalled();
+                worker.pubsub.has_stalled();
             }
         });
         // Spawned last, so that the effects of the timers above are included in the same flush.
@@ -399,7 +409,7 @@ impl Handler<Serve> for Bucket {
     fn handle(&mut self, _: Serve, _: &mut Context<Self>) {
         let Some(worker) = self.worker.clone() else { return };
         let now = self.refresh_budget();
-        worker.set_now(self.setup.steady_at(self.epoch + now.mono));
+        worker.clock.set_now(self.setup.steady_at(self.epoch + now.mono));
         let mut submissions = worker.submissions.swap(std::mem::take(&mut self.submissions));
         // Longer batches prefetch their own keys.
         let single =
@@ -592,8 +602,8 @@ impl Handler<Wire> for Bucket {
 
     fn handle(&mut self, wire: Wire, ctx: &mut Context<Self>) {
         self.own = replication::own(self.core.has_eventual_replicas(), ctx);
-        self.worker = Some(WorkerState::new(wire.0, ctx.address(), self.setup.clone()));
-        self.log = wire.1;
+        self.worker = Some(WorkerState::new(wire.router, wire.index, self.setup.clone()));
+        self.log = wire.log;
         self.handle(SetSettings(self.setup.settings.clone(), self.setup.limits), ctx);
     }
 }
@@ -619,7 +629,7 @@ impl Handler<SetReadiness> for Bucket {
             self.core.form(self.now());
         }
         if let Some(worker) = &self.worker {
-            worker.set_readiness(message.0);
+            worker.node.set_readiness(message.0);
         }
     }
 }
@@ -630,9 +640,7 @@ impl Handler<NodeUp> for Bucket {
     fn handle(&mut self, NodeUp(hello): NodeUp, _: &mut Context<Self>) {
         self.core.node_up(hello.node, hello.incarnation, &mut self.out);
         if let Some(worker) = &self.worker {
-            worker.relinked(hello.node);
-            worker.extend_users_grace();
-            worker.pubsub_node_up(hello.node, hello.incarnation);
+            worker.on_node_up(&hello);
         }
         // The node may have been disconnected when these leaders were elected.
         let Some(peer) =
@@ -658,7 +666,7 @@ impl Handler<NodeDown> for Bucket {
             self.core.leader_died(down.node, now);
         }
         if let Some(worker) = &self.worker {
-            worker.pubsub_node_down(down.node, down.ended.is_some(), down.dead);
+            worker.on_node_down(down.node, down.ended.is_some(), down.dead);
         }
     }
 }
@@ -693,7 +701,7 @@ impl Handler<NodeSuspected> for Bucket {
             false => self.core.node_trusted(request.node),
         }
         if let Some(worker) = &self.worker {
-            worker.pubsub_node_suspected(request.node, request.suspected);
+            worker.on_node_suspected(request.node, request.suspected);
         }
     }
 }
@@ -741,7 +749,7 @@ impl Handler<SetStats> for Bucket {
 
     fn handle(&mut self, message: SetStats, _: &mut Context<Self>) {
         if let Some(worker) = &self.worker {
-            worker.set_stats(&message.0);
+            worker.node.set_stats(&message.0);
         }
     }
 }
@@ -779,7 +787,7 @@ impl Handler<Wake> for Bucket {
 
     fn handle(&mut self, Wake(waiters): Wake, _: &mut Context<Self>) {
         if let Some(worker) = &self.worker {
-            waiters.iter().for_each(|waiter| worker.wake(waiter));
+            waiters.iter().for_each(|waiter| worker.blocked.wake(waiter));
         }
     }
 }
@@ -788,12 +796,12 @@ impl Handler<FlushPubSub> for Bucket {
     type Result = ();
 
     fn handle(&mut self, _: FlushPubSub, _: &mut Context<Self>) {
-        if self.worker.as_ref().is_some_and(|worker| worker.is_sync_requested()) {
+        if self.worker.as_ref().is_some_and(|worker| worker.pubsub.is_sync_requested()) {
             self.core.notify_prepared_writes();
             self.flush();
         }
         if let Some(worker) = &self.worker {
-            worker.flush_pubsub();
+            worker.pubsub.flush();
         }
         self.update_keyspace_events();
     }
@@ -804,7 +812,8 @@ impl Handler<DeliverMessages> for Bucket {
 
     fn handle(&mut self, message: DeliverMessages, _: &mut Context<Self>) {
         if let Some(worker) = &self.worker {
-            worker.deliver(&message.messages, message.is_remote);
+            let on_changes = |changes: &[u8]| worker.tracking().on_key_changes(changes);
+            worker.pubsub.receive(&message.messages, message.is_remote, on_changes);
         }
         // The sender may have gone.
         let _ = message.delivered.send(());
@@ -821,11 +830,11 @@ impl Handler<ApplySubscriptions> for Bucket {
             self.core.notify_prepared_writes();
             self.flush();
             if let Some(worker) = &self.worker {
-                worker.answer_sync(learn.node);
+                worker.pubsub.answer_sync(learn.node);
             }
         }
         if let Some(worker) = &self.worker {
-            worker.apply_update(learn.node, &learn.update);
+            worker.pubsub.apply_update(learn.node, &learn.update);
         }
         self.update_keyspace_events();
         let _ = learn.applied.send(());
@@ -837,7 +846,7 @@ impl Handler<Invalidate> for Bucket {
 
     fn handle(&mut self, Invalidate { client, keys, found }: Invalidate, _: &mut Context<Self>) {
         let Some(worker) = &self.worker else { return };
-        let _ = found.send(worker.deliver_redirected(client, keys.as_deref()));
+        let _ = found.send(worker.tracking().deliver_redirected(client, keys.as_deref()));
     }
 }
 
@@ -850,7 +859,7 @@ impl Handler<FlushRedirected> for Bucket {
         _: &mut Context<Self>,
     ) -> Self::Result {
         let Some(worker) = self.worker.clone() else { return Box::pin(async { false }) };
-        Box::pin(async move { worker.flush_redirected(target).await })
+        Box::pin(async move { worker.tracking().flush_redirected(target).await })
     }
 }
 
@@ -860,13 +869,13 @@ impl Handler<PubSubAck> for Bucket {
     fn handle(&mut self, ack: PubSubAck, _: &mut Context<Self>) {
         let Some(worker) = &self.worker else { return };
         match ack {
-            PubSubAck::LocalUpdate(number) => worker.on_local_ack(number),
+            PubSubAck::LocalUpdate(number) => worker.pubsub.on_local_ack(number),
             PubSubAck::RemoteUpdate(node, number) => {
-                worker.on_update_ack(UpdateRecipient::Node(node), number)
+                worker.pubsub.on_update_ack(UpdateRecipient::Node(node), number)
             }
-            PubSubAck::Published(node, number) => return worker.on_batch_ack(node, number),
+            PubSubAck::Published(node, number) => return worker.pubsub.on_batch_ack(node, number),
         }
-        worker.finish_gathering();
+        worker.tracking().finish_gathering();
     }
 }
 
@@ -875,7 +884,7 @@ impl Handler<AddMonitor> for Bucket {
 
     fn handle(&mut self, watch: AddMonitor, _: &mut Context<Self>) {
         if let Some(worker) = &self.worker {
-            worker.add_monitor(watch.client, watch.feed);
+            worker.monitors.add(watch.client, watch.feed);
         }
     }
 }
@@ -895,7 +904,7 @@ impl Handler<CutOff> for Bucket {
 
     fn handle(&mut self, _: CutOff, _: &mut Context<Self>) {
         if let Some(worker) = &self.worker {
-            worker.close_dependent_clients();
+            worker.clients.close_dependent(&self.setup.slot_map);
         }
     }
 }

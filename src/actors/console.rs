@@ -3,21 +3,20 @@
 
 mod workload;
 
-pub use self::workload::{CommandsCounted, Wire};
+pub use self::workload::Wire;
 
 use self::workload::WorkloadSource;
-use super::peer::{Peer, SendPacket};
+use crate::actors::messages::console::{ConsoleReceived, LinkChanged, Occurred, Sampled, ShowView};
+use crate::actors::messages::peer::{PeerAddress, SendPacket};
 use crate::net::http::{CONNECTIONS_MAX, ViewRequest};
-use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, SpawnHandle};
+use actix::{Actor, AsyncContext, Context, Handler, SpawnHandle};
 use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_cluster::slots::SlotRanges;
 use quorate_cluster::topology::Placement;
 use quorate_config::{Config, Mode, Node, Service};
-use quorate_console::collector::{Collector, LinkChange, RoundStep};
-use quorate_console::events::NodeEvent;
+use quorate_console::collector::{Collector, RoundStep};
 use quorate_console::recorder::Recorder;
 use quorate_console::report::{ConsoleMessage, NodeReport, NodeStatus, ReportRequest};
-use quorate_console::series::LoadSample;
 use quorate_console::views::{self, ClusterLayout, NodeAddresses, PartitionLayout};
 use quorate_console::workload::NodeWorkload;
 use quorate_wire::Packet;
@@ -31,7 +30,7 @@ const WAITING_MAX: usize = CONNECTIONS_MAX;
 #[derive(Debug)]
 pub struct Console {
     layout: ClusterLayout,
-    peers: BTreeMap<NodeId, Addr<Peer>>,
+    peers: BTreeMap<NodeId, PeerAddress>,
     clock: fn() -> Now,
     started: Now,
     recorder: Recorder,
@@ -41,38 +40,13 @@ pub struct Console {
     timer: Option<SpawnHandle>,
 }
 
-/// A browser's request for a view.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct ShowView(pub ViewRequest);
-
-/// This node's status and load, which the Metrics actor sends once a second.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Sampled(pub NodeStatus, pub LoadSample);
-
-/// An event for this node's history.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Occurred(pub NodeEvent);
-
-/// A change of the link to another node.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct LinkChanged(pub NodeId, pub LinkChange);
-
-/// A message from another node's Console.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct ConsoleReceived(pub NodeId, pub ConsoleMessage);
-
 impl Console {
     /// Creates the actor for node `own`.
     pub fn new(
         config: &Config,
         own: NodeId,
         placement: &Placement,
-        peers: BTreeMap<NodeId, Addr<Peer>>,
+        peers: BTreeMap<NodeId, PeerAddress>,
         clock: fn() -> Now,
     ) -> Console {
         let started = clock();

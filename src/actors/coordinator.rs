@@ -3,28 +3,28 @@
 mod interactive;
 mod replicas;
 
-pub use self::interactive::{BeginInteractive, Proceed, TxnEvent};
 pub use self::replicas::{LoggedReplica, ReplicaFactory, Replicas};
 
 use self::replicas::SuspectDecisions;
 use super::interval::run_interval;
-use crate::actors::bucket;
 use crate::actors::dispatch::Dispatch;
 use crate::actors::failpoint::{Failpoint, Point};
-use crate::actors::peer::{self, SendPacket};
+use crate::actors::messages::bucket;
+use crate::actors::messages::coordinator::{
+    Begin, BlockingAttempt, ForCoordinator, LeaderElected, LocalVerified, NodeBusy, NodeDown,
+    NodeFormed, NodeProbed, NodeReady, NodeSuspected, NodeUp, Observe, Report, StaleIncarnation,
+    Start, TxnEvent, Verified,
+};
+use crate::actors::messages::peer::{self, SendPacket};
 use crate::actors::router::Router;
 use crate::actors::wal_writer::{self as disk, Stop, WalWriter};
 use actix::fut::{ActorFuture, ActorFutureExt, WrapFuture};
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult};
-use quorate_base::ids::Term;
-use quorate_base::ids::{
-    ClusterId, ClusterIdState, Incarnation, LastSeen, NodeId, Now, PartitionId,
-};
-use quorate_cluster::barrier::{self, Barrier, Hello, Readiness};
-use quorate_cluster::cluster_id::DialProbe;
+use quorate_base::ids::{ClusterIdState, Incarnation, LastSeen, NodeId, Now};
+use quorate_cluster::barrier::{self, Barrier, Readiness};
 use quorate_commands::stats;
 use quorate_txn::coordinator::{self, ClientId, Transactions};
-use quorate_txn::protocol::{ToCoordinator, TxnRequest, TxnResult};
+use quorate_txn::protocol::TxnResult;
 use quorate_wal::Directory;
 use quorate_wire::Packet;
 use std::collections::BTreeMap;
@@ -88,118 +88,6 @@ pub struct Coordinator {
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Wire(pub Arc<Router>, pub Option<Addr<WalWriter>>);
-
-/// Commit protocol messages, in the order sent.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct ForCoordinator(pub Vec<ToCoordinator>);
-
-/// Starts transactions for a Session.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Begin(pub Vec<Start>);
-
-/// A request to start or cancel one attempt of a blocking command that spans partitions. The
-/// Session cancels the attempt if its client disconnects, because a popped element would be lost.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct BlockingAttempt {
-    /// The id of the client's connection.
-    pub connection: u64,
-    /// The transaction to start, or `None` to cancel the connection's current one.
-    pub start: Option<Start>,
-}
-
-/// A transaction to start.
-#[derive(Debug)]
-pub struct Start {
-    /// The transaction's operations and locks.
-    pub work: TxnRequest,
-    /// The channel that receives the result.
-    pub ended: oneshot::Sender<TxnResult>,
-}
-
-/// A notification that the link to a node is up in both directions.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct NodeUp(pub Hello);
-
-/// A notification that dialling a node has had a new result.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct NodeProbed(pub NodeId, pub DialProbe);
-
-/// A notification that a node is unreachable.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct NodeDown(pub NodeId);
-
-/// A notification that a node is busy with long-running work, so timeouts are extended.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct NodeBusy;
-
-/// A notification that a connected node has stopped responding, or responds again.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct NodeSuspected {
-    /// The node that stopped or resumed responding.
-    pub node: NodeId,
-    /// Whether the node is now suspected to have failed.
-    pub suspected: bool,
-}
-
-/// A notification that another node, in this incarnation, has connected to all nodes and is ready
-/// to form the cluster.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct NodeReady(pub NodeId, pub Incarnation);
-
-/// A notification that a connected node is part of a formed cluster.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct NodeFormed(pub NodeId);
-
-/// A notification that a node leads a partition as of a term.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct LeaderElected(pub PartitionId, pub NodeId, pub Term);
-
-/// A notification that another node's replicas of these partitions are now verified: they no longer
-/// may lack acknowledged writes. This can settle the decision on this node's own unverified
-/// replicas.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Verified(pub NodeId, pub Vec<PartitionId>);
-
-/// A notification that this node's replicas of these partitions have become voters and are
-/// therefore verified. The Coordinator announces that to the peers.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct LocalVerified(pub Vec<PartitionId>);
-
-/// A notification that a peer has seen a newer incarnation of this node.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct StaleIncarnation(pub NodeId, pub LastSeen);
-
-/// Requests the Coordinator's state and counters.
-#[derive(Message)]
-#[rtype(result = "Report")]
-pub struct Observe;
-
-/// The reply to [`Observe`].
-#[derive(Clone, Debug)]
-pub struct Report {
-    /// The node's readiness.
-    pub readiness: Readiness,
-    /// The cluster's id, once it is settled.
-    pub cluster_id: Option<ClusterId>,
-    /// The number of transactions in progress.
-    pub active: usize,
-    /// The cumulative transaction counters.
-    pub counts: coordinator::TxnCounts,
-}
 
 impl Coordinator {
     /// Creates a Coordinator that signals `formed` when the node may start serving.

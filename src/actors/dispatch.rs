@@ -4,11 +4,12 @@
 //! Sending a message between threads costs more than handling a typical one. Messages that arrive
 //! together are also logged together.
 
-use crate::actors::bucket::{ForPartitions, Wake};
-use crate::actors::coordinator::ForCoordinator;
-use crate::actors::peer::SendPackets;
+use crate::actors::messages::bucket::{ForPartitions, Wake};
+use crate::actors::messages::coordinator::ForCoordinator;
+use crate::actors::messages::peer::SendPackets;
 use crate::actors::router::Router;
 use quorate_base::ids::{NodeId, Now, PartitionId};
+use quorate_partition::PartitionEffect;
 use quorate_store::waiters::Waiter;
 use quorate_txn::protocol::{ToCoordinator, ToPartition};
 use quorate_wire::Packet;
@@ -97,4 +98,26 @@ impl Dispatch {
             }
         }
     }
+}
+
+/// Sends each effect of the partitions to its recipient, and empties `effects`.
+pub fn send_effects(router: &Router, effects: &mut Vec<PartitionEffect>) {
+    if effects.is_empty() {
+        return;
+    }
+    let mut dispatch = Dispatch::default();
+    for effect in effects.drain(..) {
+        match effect {
+            PartitionEffect::Coordinator(to, message) => {
+                dispatch.to_coordinator(router, to, message)
+            }
+            PartitionEffect::Partition(to, message) => dispatch.to_partition(router, to, message),
+            PartitionEffect::Replica(node, to, message) => {
+                dispatch.to_replica(router, node, to, message)
+            }
+            PartitionEffect::Locks(message) => router.send_to_locks(message),
+            PartitionEffect::Wake(waiter) => dispatch.to_client(router, waiter),
+        }
+    }
+    dispatch.send(router);
 }

@@ -1,8 +1,9 @@
 //! The LockManager: the wait queues for contended keys in all partitions that this node leads.
 
 use super::interval::run_interval;
-use crate::actors::bucket::{self, ReportWorkload};
 use crate::actors::dispatch::Dispatch;
+use crate::actors::messages::bucket::{self, ReportWorkload};
+use crate::actors::messages::lock_manager::{CountWaiting, ForLocks};
 use crate::actors::router::Router;
 use crate::metrics::Histogram;
 use actix::{
@@ -57,20 +58,10 @@ impl WaitTimer {
     }
 }
 
-/// A message from a local partition for the lock wait queues, such as a lock request or a release.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct ForLocks(pub ToLocks);
-
 /// Provides the router at startup.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Wire(pub Arc<Router>);
-
-/// Requests the number of waiting lock requests, and the durations of the finished waits.
-#[derive(Message)]
-#[rtype(result = "(usize, Histogram)")]
-pub struct CountWaiting;
 
 impl Actor for LockManager {
     type Context = Context<Self>;

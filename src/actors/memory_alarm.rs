@@ -14,10 +14,10 @@
 //! raises the alarm on all nodes. An alarm expires unless it is renewed, so a node that crashes or
 //! is cut off blocks nobody.
 
-use super::node::NodeEnv;
+use super::env::NodeEnv;
 use super::node_memory::NodeMemory;
-use super::peer::SendPacket;
 use super::router::Router;
+use crate::actors::messages::peer::SendPacket;
 use quorate_base::eviction::AlarmScope;
 use quorate_batch::admission::MemoryPressure;
 use quorate_config::Config;
@@ -27,7 +27,6 @@ use quorate_partition::bucket::ceiling::{
 use quorate_sys::memory::release_free_memory;
 use quorate_wire::Packet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -37,47 +36,12 @@ const RELEASE_INTERVAL_MS: u64 = 1_000;
 /// not have reported yet.
 const STARTUP_MS: u64 = 1_000;
 
-/// How long an alarm lasts after its last renewal, in milliseconds.
-const ALARM_MS: u64 = 2_000;
-
 /// The interval between samples. `SLOW_PERIOD` applies while the first threshold is more than
 /// `AMPLE_BYTES` away, and `FAST_PERIOD` above that threshold.
 const FAST_PERIOD: Duration = Duration::from_millis(5);
 const PERIOD: Duration = Duration::from_millis(25);
 const SLOW_PERIOD: Duration = Duration::from_secs(1);
 const AMPLE_BYTES: u64 = 4 << 30;
-
-/// A node's alarm: the times at which it expires, in milliseconds of the monotonic clock.
-#[derive(Debug, Default)]
-pub struct MemoryAlarm {
-    caches: AtomicU64,
-    all_tables: AtomicU64,
-}
-
-impl MemoryAlarm {
-    /// Returns whether the alarm is raised in any scope.
-    #[inline]
-    pub fn is_raised(&self, mono: u64) -> bool {
-        mono < self.caches.load(Ordering::Relaxed)
-    }
-
-    /// Returns the tables in which the node must reject commands that may need memory, if any.
-    #[inline]
-    pub fn scope(&self, mono: u64) -> Option<AlarmScope> {
-        self.is_raised(mono).then(|| match mono < self.all_tables.load(Ordering::Relaxed) {
-            true => AlarmScope::AllTables,
-            false => AlarmScope::Caches,
-        })
-    }
-
-    /// Raises or renews the alarm. Returns whether it was off in this scope.
-    pub fn raise(&self, scope: AlarmScope, mono: u64) -> bool {
-        let renew =
-            |expiry: &AtomicU64| expiry.fetch_max(mono + ALARM_MS, Ordering::Relaxed) <= mono;
-        let was_off = renew(&self.caches);
-        if scope == AlarmScope::AllTables { renew(&self.all_tables) } else { was_off }
-    }
-}
 
 /// Describes the writes that an alarm rejects, for the log.
 pub fn rejected_writes(scope: AlarmScope) -> &'static str {

@@ -8,14 +8,16 @@ mod scrape;
 pub use self::disk::{LatestDiskUsage, monitor_disk};
 
 use self::console::IntervalStart;
-use super::console::ShowView;
 use super::interval::run_interval;
 use super::layout::layout;
-use crate::actors::bucket::{self, LeaderChange, PartitionReport, SetMetrics, SetStats};
-use crate::actors::coordinator;
-use crate::actors::lock_manager::CountWaiting;
-use crate::actors::node::NodeEnv;
-use crate::actors::peer::ObserveRoundTrips;
+use crate::actors::env::NodeEnv;
+use crate::actors::messages::bucket::{self, SetMetrics, SetStats};
+use crate::actors::messages::console::ShowView;
+use crate::actors::messages::coordinator;
+use crate::actors::messages::lock_manager::CountWaiting;
+use crate::actors::messages::metrics::{Refresh, ResetStats};
+use crate::actors::messages::peer::ObserveRoundTrips;
+use crate::actors::messages::report::{LeaderChange, PartitionReport};
 use crate::actors::router::Router;
 use crate::metrics::{
     Counters, DiskUsage, ErrorCounts, LogCounts, LogUsage, Sample, Series, Snapshot, Timings,
@@ -164,16 +166,6 @@ struct NodeDetails {
     leader_changes: Vec<LeaderChange>,
     log: Option<LogUsage>,
 }
-
-/// Collects fresh statistics for a command such as `INFO`.
-#[derive(Message)]
-#[rtype(result = "Option<Arc<NodeStats>>")]
-pub struct Refresh;
-
-/// Resets the counters for `CONFIG RESETSTAT`.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct ResetStats;
 
 /// The node has begun to shut down, so it is no longer ready.
 #[derive(Message)]
@@ -774,7 +766,7 @@ impl Actor for Metrics {
         let stats = Arc::new(stats);
         for bucket in &self.router.buckets {
             bucket.do_send(SetStats(stats.clone()));
-            bucket.do_send(SetMetrics(ctx.address()));
+            bucket.do_send(SetMetrics(ctx.address().into()));
         }
         run_interval(ctx, PERIOD, |metrics, ctx| {
             let collect = ctx.address().send(Collect).into_actor(metrics);

@@ -4,21 +4,18 @@ mod listeners;
 mod start;
 
 pub use self::start::{check, start};
+pub use super::env::NodeEnv;
 
-use crate::actors::bucket;
-use crate::actors::failpoint::Failpoint;
+use crate::actors::messages::bucket;
 use crate::actors::metrics::{self, Metrics};
 use crate::actors::router::Router;
 use crate::actors::thread::Thread;
 use crate::actors::users::UserStore;
-use crate::actors::wal_writer::{self as disk, Stop, WalWriter};
-use crate::metrics::{DiskUsage, Usage};
+use crate::actors::wal_writer::{self as disk, WalWriter};
 use crate::net::credentials::LatestCredentials;
 use actix::Addr;
 use quorate_acl::users::UserMap;
-use quorate_base::ids::{Millis, Now};
 use quorate_cluster::availability::AvailabilityEvent;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -38,9 +35,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 const HAND_OVER_POLL: Duration = Duration::from_millis(5);
 
-/// The maximum number of unauthenticated connections on the peer port, in addition to one per peer.
-pub const UNAUTHENTICATED_MAX: usize = 16;
-
 /// A node's threads.
 #[derive(Clone, Debug)]
 pub struct ThreadLayout {
@@ -52,26 +46,6 @@ pub struct ThreadLayout {
     pub files: Thread,
     /// The thread of the watchdog and of the control connections' sockets.
     pub control: Thread,
-}
-
-/// The process environment of a node: clocks and hooks that tests can replace.
-#[derive(Clone, Copy, Debug)]
-pub struct NodeEnv {
-    /// Reads the wall clock and the monotonic clock.
-    pub clock: fn() -> Now,
-    /// Returns the process's CPU and memory usage, if the platform reports it.
-    pub usage: fn() -> Option<Usage>,
-    /// Measures a directory and its file system. Blocks if the disk hangs.
-    pub disk_usage: fn(&Path) -> Option<DiskUsage>,
-    /// The wall-clock time at which the node started.
-    pub started: Millis,
-    /// Returns the machine's boot id, which changes with each reboot. Recovery uses it to
-    /// distinguish a process crash from a machine crash, which may lose unsynced writes.
-    pub boot: fn() -> String,
-    /// Terminates the process after a fatal error, with the given reason.
-    pub stop: Stop,
-    /// The point at which a test crashes the node.
-    pub failpoint: Failpoint,
 }
 
 /// A node's configured users and credentials.
@@ -91,6 +65,7 @@ pub struct Node {
     clients: JoinHandle<()>,
     log: Option<Addr<WalWriter>>,
     metrics: Addr<Metrics>,
+    users: Addr<UserStore>,
     formed: Option<oneshot::Receiver<()>>,
 }
 
@@ -102,7 +77,7 @@ impl Node {
 
     /// Returns the actor that holds the node's settings.
     pub fn user_store(&self) -> Addr<UserStore> {
-        self.router.users.clone()
+        self.users.clone()
     }
 
     /// Shuts the node down: redirects Sentinel clients, stops accepting clients, transfers

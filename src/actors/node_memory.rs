@@ -1,9 +1,10 @@
-//! The memory usage of a node's tables, summed over its Buckets.
+//! The memory usage of a node's tables, summed over its Buckets, and the state of its memory alarm.
 //!
 //! Each Bucket adds the change in its own usage on every tick. A reader may see part of an update,
 //! so the bytes that cannot be evicted have their own counters: a cache that grows must not make the
 //! node look full for an instant.
 
+use quorate_base::eviction::AlarmScope;
 use quorate_base::ids::TABLES;
 use quorate_batch::admission::MemoryPressure;
 use quorate_partition::bucket::memory::MemoryUsage;
@@ -13,6 +14,9 @@ use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
 /// The number of counters: the evictable and the other bytes of each table, then the garbage, then
 /// all bytes that are neither garbage nor evictable.
 const COUNTERS: usize = 2 * TABLES + 2;
+
+/// How long an alarm lasts after its last renewal, in milliseconds.
+const ALARM_MS: u64 = 2_000;
 
 /// The counters that a node's Buckets share.
 #[derive(Debug)]
@@ -101,6 +105,38 @@ fn split(usage: &MemoryUsage) -> [usize; COUNTERS] {
     counters[2 * TABLES] = usage.garbage;
     counters[2 * TABLES + 1] = usage.total - usage.garbage - usage.evictable();
     counters
+}
+
+/// A node's [memory alarm](super::memory_alarm): the times at which it expires, in milliseconds of the monotonic clock.
+#[derive(Debug, Default)]
+pub struct MemoryAlarm {
+    caches: AtomicU64,
+    all_tables: AtomicU64,
+}
+
+impl MemoryAlarm {
+    /// Returns whether the alarm is raised in any scope.
+    #[inline]
+    pub fn is_raised(&self, mono: u64) -> bool {
+        mono < self.caches.load(Ordering::Relaxed)
+    }
+
+    /// Returns the tables in which the node must reject commands that may need memory, if any.
+    #[inline]
+    pub fn scope(&self, mono: u64) -> Option<AlarmScope> {
+        self.is_raised(mono).then(|| match mono < self.all_tables.load(Ordering::Relaxed) {
+            true => AlarmScope::AllTables,
+            false => AlarmScope::Caches,
+        })
+    }
+
+    /// Raises or renews the alarm. Returns whether it was off in this scope.
+    pub fn raise(&self, scope: AlarmScope, mono: u64) -> bool {
+        let renew =
+            |expiry: &AtomicU64| expiry.fetch_max(mono + ALARM_MS, Ordering::Relaxed) <= mono;
+        let was_off = renew(&self.caches);
+        if scope == AlarmScope::AllTables { renew(&self.all_tables) } else { was_off }
+    }
 }
 
 #[cfg(test)]

@@ -21,23 +21,26 @@ mod round_trips;
 mod stream;
 
 use super::interval::run_interval;
-use crate::actors::bucket::{self, Failure, ReplyTo};
-use crate::actors::console::LinkChanged;
-use crate::actors::coordinator;
 use crate::actors::dispatch::Dispatch;
 use crate::actors::failpoint::{Failpoint, Point};
+use crate::actors::messages::bucket;
+use crate::actors::messages::console::LinkChanged;
+use crate::actors::messages::coordinator;
+use crate::actors::messages::execute::{Failure, ReplyTo};
+use crate::actors::messages::peer::{
+    Seen, SendPacket, SendPackets, SetClusterId, SetIncarnation, UpdateHello,
+};
+use crate::actors::messages::users;
 use crate::actors::router::Router;
-use crate::actors::users;
 use crate::actors::wal_writer::{self as disk, WalWriter};
 use crate::net::credentials::LatestCredentials;
 use crate::net::frame::{Incoming, Outgoing};
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, SpawnHandle};
 use handshake::{dial_and_handshake, nonce};
-use quorate_base::ids::{ClusterIdState, Elapsed, Incarnation, LastSeen, NodeId, Now, PartitionId};
+use quorate_base::ids::{Elapsed, Incarnation, LastSeen, NodeId, Now};
 use quorate_batch::Batch;
 use quorate_cluster::availability::AvailabilityEvent;
-use quorate_cluster::barrier::Hello;
 use quorate_cluster::link::{self, DialFailure, Link, LinkEffect, LinkMessage, StreamId};
 use quorate_console::collector::LinkChange;
 use quorate_txn::protocol::ToPartition;
@@ -53,9 +56,7 @@ use stream::{CLOSED_BY_PEER, Stream, StreamSink, read};
 use tokio::sync::{oneshot, watch};
 
 pub use control::ControlThread;
-pub use handshake::accept;
-pub use requests::RequestCompleted;
-pub use round_trips::ObserveRoundTrips;
+pub use handshake::{UNAUTHENTICATED_MAX, accept};
 
 /// The peer address of a node, and the credentials for dialling it.
 #[derive(Clone, Debug)]
@@ -85,6 +86,8 @@ pub struct Peer {
     /// closed.
     queue_max: usize,
     router: Option<Arc<Router>>,
+    /// The address to which the Buckets send the replies to the other node's requests.
+    own: Option<Arc<Addr<Peer>>>,
     log: Option<Addr<WalWriter>>,
     /// The ids of all nodes in the cluster, sorted.
     nodes: Vec<NodeId>,
@@ -113,54 +116,6 @@ pub struct Peer {
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Wire(pub Arc<Router>, pub Option<Addr<WalWriter>>);
-
-/// Reports that a raft group contains a replica of the other node with this generation. The latest
-/// generation is persisted and sent in handshakes, so that the other node does not reuse it after
-/// losing its disk.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Seen(pub u32);
-
-/// Raises this node's incarnation, and re-establishes a link that was made under the old one.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct SetIncarnation(pub Incarnation);
-
-/// Sets this node's cluster id, and closes a link that was made under another one.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct SetClusterId(pub ClusterIdState);
-
-/// Sends a packet, or drops it if the node is unreachable.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct SendPacket(pub Packet);
-
-/// Sends packets in order. While the node is unreachable or suspected, eligible packets are also
-/// relayed through other nodes.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct SendPackets(pub Vec<Packet>);
-
-/// Updates the handshake message: the cluster is formed, and this node's replicas of these
-/// partitions are unverified.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct UpdateHello(pub Vec<PartitionId>);
-
-/// An incoming connection on which the other node has sent its `Hello`.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct HelloReceived {
-    /// The other node's handshake message.
-    pub hello: Hello,
-    /// The remote address.
-    pub from: String,
-    /// The connection on which the `Hello` arrived.
-    pub stream: quorate_transport::stream::Stream,
-    /// The bytes that were read beyond the `Hello`.
-    pub rest: Vec<u8>,
-}
 
 /// A notification that a connection has closed.
 #[derive(Message)]
@@ -196,6 +151,7 @@ impl Peer {
             elapsed: Elapsed::since(clock()),
             queue_max,
             router: None,
+            own: None,
             log: None,
             nodes: Vec::new(),
             streams: SmallVec::new(),

@@ -5,16 +5,20 @@
 //! addresses are fixed. Replica placement and current leaders come from the [`Topology`], which
 //! changes at run time.
 
-use super::memory_alarm::MemoryAlarm;
-use crate::actors::bucket::{ApplySubscriptions, Bucket, DeliverMessages, Execute, NodeBusy};
-use crate::actors::console::Console;
-use crate::actors::coordinator::{self, Coordinator};
-use crate::actors::dispatch::Dispatch;
-use crate::actors::lock_manager::{self, LockManager};
-use crate::actors::peer::Peer;
+use crate::actors::messages::Accepts;
+use crate::actors::messages::bucket;
+use crate::actors::messages::bucket::{
+    ApplySubscriptions, BucketAddress, DeliverMessages, NodeBusy,
+};
+use crate::actors::messages::console::ConsoleAddress;
+use crate::actors::messages::coordinator::{self, CoordinatorAddress};
+use crate::actors::messages::execute::Execute;
+use crate::actors::messages::lock_manager::{self, LockManagerAddress};
+use crate::actors::messages::peer::PeerAddress;
+use crate::actors::messages::snapshot_store::{self, SnapshotStoreAddress};
+use crate::actors::messages::users::UserStoreAddress;
+use crate::actors::node_memory::MemoryAlarm;
 use crate::actors::sentinel::{Observed, Sentinel};
-use crate::actors::snapshot_store::{self, SnapshotStore};
-use crate::actors::users::UserStore;
 use crate::actors::wal_writer::WalWriter;
 use actix::{Addr, Recipient};
 use bytes::Bytes;
@@ -22,7 +26,6 @@ use quorate_base::ids::Term;
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_cluster::availability::AvailabilityEvent;
 use quorate_cluster::topology::Topology;
-use quorate_partition::PartitionEffect;
 use quorate_partition::snapshots::ToSnapshotStore;
 use quorate_pubsub::updates::SubscriptionUpdate;
 use quorate_pubsub::worker_bit;
@@ -41,27 +44,27 @@ pub struct Router {
     /// The replicas and the leader of each partition.
     pub topology: Arc<Topology>,
     /// This node's Buckets.
-    pub buckets: Vec<Addr<Bucket>>,
+    pub buckets: Vec<BucketAddress>,
     /// The index of the Bucket that holds each partition, or `None` if this node has no replica.
     pub placed: Vec<Option<usize>>,
     /// The logical partitions of eventual tables. Their ids follow the ids of all raft groups.
     shared: Vec<SharedPartition>,
     /// The Peer of each other node.
-    pub peers: BTreeMap<NodeId, Addr<Peer>>,
+    pub peers: BTreeMap<NodeId, PeerAddress>,
     /// This node's Coordinator.
-    pub coordinator: Addr<Coordinator>,
+    pub coordinator: CoordinatorAddress,
     /// This node's lock manager.
-    pub locks: Addr<LockManager>,
+    pub locks: LockManagerAddress,
     /// This node's user store.
-    pub users: Addr<UserStore>,
+    pub users: UserStoreAddress,
     /// This node's WAL writer, if the node has a log.
     pub log: Option<Addr<WalWriter>>,
     /// This node's snapshot store, if the node has a log.
-    pub snapshot_store: Option<Addr<SnapshotStore>>,
+    pub snapshot_store: Option<SnapshotStoreAddress>,
     /// This node's Sentinel actor, if any node has a Sentinel port.
     pub sentinel: Option<Addr<Sentinel>>,
     /// This node's Console.
-    pub console: Addr<Console>,
+    pub console: ConsoleAddress,
     /// This node's memory alarm.
     pub memory_alarm: MemoryAlarm,
     /// Whether the watchdog has found the disk of this node's log stalled.
@@ -108,24 +111,24 @@ impl Router {
         node: NodeId,
         topology: Arc<Topology>,
         shared: Vec<Vec<PartitionId>>,
-        buckets: Vec<Addr<Bucket>>,
+        buckets: Vec<BucketAddress>,
         mut placed: Vec<Option<usize>>,
-        peers: BTreeMap<NodeId, Addr<Peer>>,
-        coordinator: Addr<Coordinator>,
-        locks: Addr<LockManager>,
-        users: Addr<UserStore>,
-        disk: Option<(Addr<WalWriter>, Addr<SnapshotStore>)>,
+        peers: BTreeMap<NodeId, PeerAddress>,
+        coordinator: CoordinatorAddress,
+        locks: LockManagerAddress,
+        users: UserStoreAddress,
+        disk: Option<(Addr<WalWriter>, SnapshotStoreAddress)>,
         sentinel: Option<Addr<Sentinel>>,
-        console: Addr<Console>,
+        console: ConsoleAddress,
     ) -> Arc<Router> {
         let (log, snapshot_store) = disk.unzip();
         let mut destinations: Vec<Recipient<Execute>> =
-            buckets.iter().map(|bucket| bucket.clone().recipient()).collect();
+            buckets.iter().map(|bucket| bucket.recipient()).collect();
         let last = peers.keys().max().map_or(0, |node| usize::from(node.0));
         let mut of_node = vec![0; last.max(usize::from(node.0)) + 1];
         for (id, peer) in &peers {
             of_node[usize::from(id.0)] = destinations.len();
-            destinations.push(peer.clone().recipient());
+            destinations.push(peer.recipient());
         }
         let shared: Vec<SharedPartition> = shared
             .into_iter()
@@ -311,7 +314,7 @@ impl Router {
     ) -> Acks
     where
         M: actix::Message<Result = ()> + Send + 'static,
-        Bucket: actix::Handler<M>,
+        dyn bucket::Mailbox: Accepts<M>,
     {
         let buckets = (0..).zip(&self.buckets).filter(|(worker, _)| is_for(*worker));
         buckets
@@ -321,27 +324,5 @@ impl Router {
                 ack
             })
             .collect()
-    }
-
-    /// Sends each effect of the partitions to its recipient, and empties `effects`.
-    pub fn dispatch(&self, effects: &mut Vec<PartitionEffect>) {
-        if effects.is_empty() {
-            return;
-        }
-        let mut dispatch = Dispatch::default();
-        for effect in effects.drain(..) {
-            match effect {
-                PartitionEffect::Coordinator(to, message) => {
-                    dispatch.to_coordinator(self, to, message)
-                }
-                PartitionEffect::Partition(to, message) => dispatch.to_partition(self, to, message),
-                PartitionEffect::Replica(node, to, message) => {
-                    dispatch.to_replica(self, node, to, message)
-                }
-                PartitionEffect::Locks(message) => self.send_to_locks(message),
-                PartitionEffect::Wake(waiter) => dispatch.to_client(self, waiter),
-            }
-        }
-        dispatch.send(self);
     }
 }

@@ -3,9 +3,9 @@
 //! [`quorate_cluster::availability`] decides. The actor exchanges reports with the other nodes, and
 //! publishes the result in a watch channel. It runs on all nodes if any node has a Sentinel port.
 
-use crate::actors::bucket::{self, Bucket};
-use crate::actors::peer::{Peer, SendPacket};
-use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult, SpawnHandle};
+use crate::actors::messages::bucket::{self, BucketAddress};
+use crate::actors::messages::peer::{PeerAddress, SendPacket};
+use actix::{Actor, AsyncContext, Context, Handler, Message, MessageResult, SpawnHandle};
 use quorate_base::ids::NodeId;
 use quorate_cluster::availability::{Availability, AvailabilityEvent, HostSet, REDIAL_MAX};
 use quorate_commands::sentinel::{SentinelNode, SentinelView};
@@ -29,8 +29,8 @@ pub struct Sentinel {
     own: NodeId,
     availability: Availability,
     view: watch::Sender<Arc<SentinelView>>,
-    peers: BTreeMap<NodeId, Addr<Peer>>,
-    buckets: Vec<Addr<Bucket>>,
+    peers: BTreeMap<NodeId, PeerAddress>,
+    buckets: Vec<BucketAddress>,
     /// The number of client connections, and their limit.
     connected: Arc<AtomicUsize>,
     clients_max: Arc<AtomicUsize>,
@@ -56,8 +56,8 @@ impl Sentinel {
     pub fn new(
         config: &Config,
         own: NodeId,
-        peers: BTreeMap<NodeId, Addr<Peer>>,
-        buckets: Vec<Addr<Bucket>>,
+        peers: BTreeMap<NodeId, PeerAddress>,
+        buckets: Vec<BucketAddress>,
         connected: Arc<AtomicUsize>,
         clients_max: Arc<AtomicUsize>,
     ) -> Option<Sentinel> {

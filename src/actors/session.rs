@@ -27,11 +27,10 @@ mod scripts;
 mod sentinel;
 mod transaction;
 
-pub use self::admission::ClientBudgets;
 pub use self::console::serve_console;
 pub use self::http::{admit, run};
 
-use self::admission::{Admission, Share};
+use self::admission::Admission;
 use self::guard::{Denied, Guard};
 use self::node_query::killed;
 use self::pipeline::{
@@ -40,7 +39,8 @@ use self::pipeline::{
 use self::pubsub::{forget_topics, publish};
 use self::scripts::{Calls, is_call};
 use self::transaction::{control_transaction, enqueue, forget_watched, waits_for_exec};
-use crate::actors::bucket::PortKind;
+use crate::actors::budgets::Share;
+use crate::actors::messages::bucket::PortKind;
 use crate::actors::worker::{ClientEntry, OutputBuffer, WorkerState};
 use crate::metrics::CommandClass;
 use crate::net::listen::{SocketAddr, TcpStream};
@@ -109,7 +109,7 @@ pub async fn serve(
     id: u64,
     worker: Rc<WorkerState>,
 ) {
-    worker.counters.borrow_mut().connections_opened += 1;
+    worker.statistics.counters.borrow_mut().connections_opened += 1;
     // Only a connection to the Unix socket has no local IP address. Redis reports it as `PATH:0`.
     let path = worker.setup.settings.get("unixsocket").filter(|_| stream.local_addr().is_err());
     let address = |address: io::Result<SocketAddr>| match path {
@@ -119,18 +119,19 @@ pub async fn serve(
     let now = worker.setup.steady();
     let mut client =
         Client::new(id, address(stream.peer_addr()), address(stream.local_addr()), now);
-    (client.usage.descriptor, client.usage.thread) = (stream.as_raw_fd(), worker.own() as u32);
+    (client.usage.descriptor, client.usage.thread) =
+        (stream.as_raw_fd(), worker.routes.own() as u32);
     let (is_sentinel, is_cluster_mode) = (kind == PortKind::Sentinel, kind == PortKind::Cluster);
     client.is_cluster_mode = is_cluster_mode;
     if !is_sentinel {
-        worker.report_host(&client);
+        worker.node.report_host(&client);
     }
     let place = worker.register(&client);
     let received =
         Box::pin(guard::receive(stream, encryption, &client, &place.entry, &worker)).await;
     let Some((stream, half)) = received.map(Stream::split) else { return };
     let client = Client { is_encrypted: stream.is_encrypted(), is_sentinel, ..client };
-    let output = Rc::new(OutputBuffer::new(half, place.entry.clone(), worker.clone()));
+    let output = Rc::new(OutputBuffer::new(half, place.entry.clone(), worker.outputs.clone()));
     *place.entry.output.borrow_mut() = Rc::downgrade(&output);
     let mut session =
         Session::new(stream, output.clone(), client, worker.clone(), place.entry.clone());
@@ -302,7 +303,7 @@ impl Session {
         let limits = node_query::limits(&worker);
         let destinations = worker.router.destinations();
         let pending = InFlight::new(destinations, HELD_BYTES_MAX);
-        let allowance = worker.allowance();
+        let allowance = worker.setup.allowance();
         Session {
             stream,
             output: output.clone(),
@@ -377,7 +378,7 @@ impl Session {
                 {
                     self.end_reads();
                 }
-                if self.worker.is_backlogged() {
+                if self.worker.pubsub.is_backlogged() {
                     self.wait_for_window().await?;
                 }
                 match next {
@@ -447,7 +448,7 @@ impl Session {
                     }
                     Next::Unconfirmed => {
                         self.state.guard.has_waited =
-                            !Box::pin(self.worker.await_confirmed_users()).await;
+                            !Box::pin(self.worker.logins.await_confirmed_users()).await;
                     }
                     Next::Scan(scan) => {
                         Box::pin(self.scan(scan)).await?;
@@ -512,7 +513,7 @@ impl Session {
         let read = read?;
         self.has_filled_read = read == room;
         self.refresh_allowance();
-        self.worker.counters.borrow_mut().bytes_in += read as u64;
+        self.worker.statistics.counters.borrow_mut().bytes_in += read as u64;
         self.state.client.usage.received += read as u64;
         self.state.client.usage.reads += 1;
         Ok(read > 0)
@@ -525,7 +526,7 @@ impl Session {
         let pipeline = self.state.guard.pipeline(&self.worker);
         self.state.is_awake = false;
         // Refresh only once per round, so that all operations on a key go to the same node.
-        self.worker.refresh_routes();
+        self.worker.routes.refresh();
         let held = std::mem::take(&mut self.held);
         let mut held = Some(held.argv()).filter(|argv| !argv.is_empty());
         loop {
@@ -595,7 +596,7 @@ impl Session {
 
     async fn write_out(&mut self) -> io::Result<()> {
         let out = std::mem::take(&mut self.out);
-        self.worker.note_reply(self.state.client.last, &out);
+        self.worker.statistics.note_reply(self.state.client.last, &out);
         // Write even if the reply is suppressed, to release the push messages held behind it.
         self.write(if self.mute { &[] } else { &out }).await?;
         self.out = out;
@@ -652,7 +653,7 @@ impl Session {
             self.wait_for_room(max - bytes.len()).await?;
         }
         self.check_output_limit(bytes.len())?;
-        self.worker.counters.borrow_mut().bytes_out += bytes.len() as u64;
+        self.worker.statistics.counters.borrow_mut().bytes_out += bytes.len() as u64;
         let usage = &mut self.state.client.usage;
         usage.reply_peak = usage.reply_peak.max(bytes.len());
         self.output.send(bytes)
@@ -673,11 +674,11 @@ fn request(
     let mut reply = Reply::new(gathered.in_flight.immediate(), state.client.resp3);
     let Some(spec) = quorate_commands::resolve(argv, &mut reply) else {
         if quorate_commands::is_http(argv) {
-            worker.warn_of_http(&state.client);
+            worker.logins.warn_of_http(&state.client);
             gathered.in_flight.discard_immediate();
             return Some(Next::Close);
         }
-        spec::lookup(argv.name()).into_iter().for_each(|spec| worker.reject(spec));
+        spec::lookup(argv.name()).into_iter().for_each(|spec| worker.statistics.reject(spec));
         state.queue.as_mut().into_iter().for_each(Queue::mark_aborted);
         if quorate_commands::is_exec(argv) {
             state.queue = None;
@@ -692,23 +693,25 @@ fn request(
             Err(Denied::Unconfirmed) => return Some(Next::Unconfirmed),
         }
     }
-    if worker.is_paused(spec, state.queue.as_ref()) && !std::mem::take(&mut state.passes_pause) {
+    if worker.pauses.applies_to(spec, state.queue.as_ref())
+        && !std::mem::take(&mut state.passes_pause)
+    {
         return Some(Next::Paused);
     }
     if spec.name == "reset" && state.client.topics.any() {
         return Some(Next::Unsubscribe);
     }
     state.client.last = Some(spec);
-    if worker.has_monitors() {
+    if worker.monitors.any() {
         if state.client.monitor && spec.data().is_some() {
             // Redis treats monitors as replicas.
             reply.error("ERR Replica can't interact with the keyspace");
-            worker.reject(spec);
+            worker.statistics.reject(spec);
             state.queue.as_mut().into_iter().for_each(Queue::mark_aborted);
             return answered(worker, None, gathered);
         }
         if spec.flags & (ADMIN | NO_AUTH) == 0 {
-            worker.feed_monitors(&state.client, argv);
+            worker.monitors.feed(&state.client, argv);
         }
     }
     if state.client.topics.any() && !state.client.resp3 && !is_allowed_while_subscribed(spec) {
@@ -717,14 +720,14 @@ fn request(
              allowed in this context",
             spec::full_name(spec)
         ));
-        worker.reject(spec);
+        worker.statistics.reject(spec);
         state.queue.as_mut().into_iter().for_each(Queue::mark_aborted);
         return answered(worker, None, gathered);
     }
     let loading = spec.flags & LOADING != 0 && spec.data().is_none();
-    if !loading && !worker.serves() {
+    if !loading && !worker.node.serves() {
         reply.error(&loading_error(worker));
-        worker.reject(spec);
+        worker.statistics.reject(spec);
         state.queue.as_mut().into_iter().for_each(Queue::mark_aborted);
         return answered(worker, None, gathered);
     }
@@ -734,7 +737,7 @@ fn request(
     {
         return next.or_else(|| answered(worker, None, gathered));
     }
-    worker.count_call(spec);
+    worker.statistics.count_call(spec);
     if state.queue.is_some() && waits_for_exec(spec) {
         enqueue(spec, argv, state, worker, &mut reply);
         return answered(worker, Some(spec), gathered);
@@ -773,16 +776,16 @@ fn request(
             // As in Redis, the time spent waiting does not count.
             note_untimed(spec, argv, client, worker);
             client.written.record(spec, argv, client.table);
-            worker.sample_request(client.table, spec, argv);
+            worker.hot_keys.sample_request(client.table, spec, argv);
             state.entry.login.ongoing.replace(argv.from(0).collect());
             return Some(Next::Block(call, ms));
         }
-        if let Some(sized) = worker.with_block_size(spec, argv)
+        if let Some(sized) = worker.node.with_block_size(spec, argv)
             && let Some(head) = plan::route_one(spec, argv, &place)
         {
-            gathered.in_flight.op(worker.route(head.partition), head, sized.argv().from(1));
+            gathered.in_flight.op(worker.routes.of(head.partition), head, sized.argv().from(1));
             client.written.insert(head.table);
-            worker.counters.borrow_mut().writes += 1;
+            worker.statistics.counters.borrow_mut().writes += 1;
             return None;
         }
     }
@@ -820,24 +823,29 @@ fn request(
             Plan::FanOut { batches, layout } => return Some(Next::FanOut(batches, layout)),
             Plan::Scan(scan) => return Some(Next::Scan(scan)),
             Plan::Session(run) => {
-                worker.counters.borrow_mut().others += 1;
+                worker.statistics.counters.borrow_mut().others += 1;
                 state.info_changed = true;
                 let begun = Instant::now();
-                client.micros = worker.micros(begun);
+                client.micros = worker.clock.micros(begun);
                 if client.tracking.redirect.is_some() {
-                    client.tracking.is_broken = worker.is_redirect_broken(client.id);
+                    client.tracking.is_broken = worker.tracking().is_redirect_broken(client.id);
                 }
                 if client.topics.any() || client.tracking.is_on {
                     // Flush pending push messages first, because they are encoded in the current
                     // protocol version.
                     state.output.send_messages();
                 }
-                let then =
-                    quorate_commands::session::run(run, client, &worker.stats(), argv, &mut reply);
+                let then = quorate_commands::session::run(
+                    run,
+                    client,
+                    &worker.node.stats(),
+                    argv,
+                    &mut reply,
+                );
                 state.output.set_resp3(client.resp3);
                 let took = begun.elapsed();
-                worker.record_time(spec, CommandClass::Other, took);
-                worker.record_latency(took, Some(spec), client, || slowlog_args(argv));
+                worker.statistics.record_time(spec, CommandClass::Other, took);
+                worker.slow.record(took, Some(spec), client, || slowlog_args(argv));
                 answered(worker, Some(spec), gathered);
                 if then == SessionAction::Reset {
                     state.queue = None;
@@ -848,7 +856,7 @@ fn request(
                 return (then == SessionAction::Close).then_some(Next::Close);
             }
             Plan::Node(run) => {
-                worker.counters.borrow_mut().others += 1;
+                worker.statistics.counters.borrow_mut().others += 1;
                 state.info_changed = true;
                 // These commands are rare, and `CLIENT PAUSE` needs an exact time to compute its
                 // deadline.
@@ -856,7 +864,7 @@ fn request(
                 return match quorate_commands::session::query(
                     run,
                     client,
-                    &worker.stats(),
+                    &worker.node.stats(),
                     argv,
                     &mut reply,
                 ) {
@@ -868,7 +876,7 @@ fn request(
                 };
             }
             Plan::PubSub(call) => {
-                worker.counters.borrow_mut().others += 1;
+                worker.statistics.counters.borrow_mut().others += 1;
                 // Earlier commands must take effect before subscribers receive the message.
                 return match call {
                     PubSubCall::Publish(kind) if is_answered && is_awake(state, worker) => {
@@ -881,10 +889,10 @@ fn request(
             }
             Plan::Script(command) => {
                 let ScriptCommand::Call(callee) = command else {
-                    worker.counters.borrow_mut().others += 1;
+                    worker.statistics.counters.borrow_mut().others += 1;
                     return Some(Next::Catalog(command, argv.from(0).collect()));
                 };
-                worker.counters.borrow_mut().scripts += 1;
+                worker.statistics.counters.borrow_mut().scripts += 1;
                 gathered.calls.get_or_insert_default().push(
                     spec,
                     callee,
@@ -894,7 +902,7 @@ fn request(
                 return None;
             }
             Plan::Acl(command) => {
-                worker.counters.borrow_mut().others += 1;
+                worker.statistics.counters.borrow_mut().others += 1;
                 return Some(Next::Acl(command, argv.from(0).collect()));
             }
             Plan::Rejected(error) => {
@@ -903,9 +911,9 @@ fn request(
             }
         },
     };
-    let destination = worker.route(one.partition);
+    let destination = worker.routes.of(one.partition);
     gathered.in_flight.op(destination, one, argv.from(1));
-    let mut counters = worker.counters.borrow_mut();
+    let mut counters = worker.statistics.counters.borrow_mut();
     match spec.flags & WRITE != 0 {
         true => {
             counters.writes += 1;
@@ -919,7 +927,7 @@ fn request(
 /// Returns whether a request is a `CLUSTER FENCE` with an epoch that is too high.
 #[inline(never)]
 fn is_huge_fence(spec: &Spec, argv: Argv<'_>, worker: &WorkerState) -> bool {
-    fence::is_huge(spec, argv, || worker.micros(Instant::now()) / 1000)
+    fence::is_huge(spec, argv, || worker.clock.micros(Instant::now()) / 1000)
 }
 
 /// Applies cluster mode and tracking to a request. Breaks with the request's action if it takes
@@ -938,7 +946,7 @@ fn apply_modes(
     }
     if state.client.tracking.is_on {
         if spec.name == "ping" && state.reads.may_write && state.queue.is_none() {
-            worker.count_call(spec);
+            worker.statistics.count_call(spec);
             return Break(Some(Next::Ping(spec, argv.from(0).collect())));
         }
         note_reads(spec, argv, state);
@@ -982,13 +990,13 @@ fn note_reads(spec: &Spec, argv: Argv<'_>, state: &mut State) {
 /// Returns whether this thread has not stalled, so that its subscription table is current and
 /// `PUBLISH` can run at once. Reads the clock only once per round of gathered requests.
 fn is_awake(state: &mut State, worker: &WorkerState) -> bool {
-    state.is_awake = state.is_awake || !worker.has_stalled();
+    state.is_awake = state.is_awake || !worker.pubsub.has_stalled();
     state.is_awake
 }
 
 /// Records a command that is not timed. It enters the slow log only if the threshold is zero.
 fn note_untimed(spec: &Spec, argv: Argv<'_>, client: &Client, worker: &WorkerState) {
-    worker.record_latency(Duration::ZERO, Some(spec), client, || slowlog_args(argv));
+    worker.slow.record(Duration::ZERO, Some(spec), client, || slowlog_args(argv));
 }
 
 /// Returns a request's arguments for the slow log, with secrets redacted.
@@ -1020,7 +1028,7 @@ impl Gathered {
 
 /// Returns the routing context for the client's commands.
 fn place<'a>(client: &Client, worker: &'a WorkerState) -> RoutingContext<'a> {
-    worker.routing_context(client.table, client.resp3)
+    worker.setup.routing_context(client.table, client.resp3)
 }
 
 /// Completes a reply that the Session has produced itself. `spec` is given if the command was
@@ -1030,12 +1038,12 @@ fn answered(
     spec: Option<&'static Spec>,
     gathered: &mut Gathered,
 ) -> Option<Next> {
-    worker.note_reply(spec, gathered.in_flight.end_immediate());
+    worker.statistics.note_reply(spec, gathered.in_flight.end_immediate());
     None
 }
 
 fn loading_error(worker: &WorkerState) -> String {
-    match worker.readiness() {
+    match worker.node.readiness() {
         Readiness::Waiting(missing) => {
             let missing: Vec<String> = missing.iter().map(NodeId::to_string).collect();
             format!("LOADING waiting for nodes {}", missing.join(", "))

@@ -11,8 +11,9 @@
 mod transfer;
 
 use super::interval::run_interval;
-use crate::actors::bucket::{self, Bucket};
 use crate::actors::failpoint::{Failpoint, Point};
+use crate::actors::messages::bucket;
+use crate::actors::messages::snapshot_store::{SegmentsCollected, SnapshotRequest};
 use crate::actors::router::Router;
 use crate::actors::wal_writer::Stop;
 use actix::{Actor, AsyncContext, Context, Handler, Message};
@@ -26,11 +27,9 @@ use quorate_wal::log::remove_dropped;
 use quorate_wal::snapshot::CHUNK_BYTES_MAX;
 use quorate_wal::{NodeDisk, SnapshotWriter, Snapshots};
 use std::collections::VecDeque;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-pub use transfer::TransferReceived;
 use transfer::Transfers;
 
 /// The actor that writes, sends and receives snapshots.
@@ -84,22 +83,6 @@ struct ActiveSnapshot {
 #[rtype(result = "()")]
 pub struct Wire(pub Arc<Router>);
 
-/// The result of a garbage collection of the WAL's oldest segment.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct SegmentsCollected {
-    /// A segment file that is no longer needed and must be deleted.
-    pub obsolete: Option<PathBuf>,
-    /// Whether the log exceeds its target size, which makes snapshots urgent.
-    pub is_long: bool,
-}
-
-/// A local partition's request to the snapshot store: to schedule a snapshot, write its pieces, or
-/// send it to a follower.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct SnapshotRequest(pub PartitionId, pub ToSnapshotStore);
-
 /// How often stalled transfers are checked.
 const TICK: Duration = Duration::from_secs(1);
 
@@ -132,13 +115,9 @@ impl SnapshotStore {
     }
 
     fn notify(&self, partition: PartitionId, event: FromSnapshotStore<Redis>) {
-        let bucket = |router: &Arc<Router>| {
-            let placed = router.placed.get(partition.index()).copied().flatten()?;
-            router.buckets.get(placed).cloned()
-        };
-        if let Some(bucket) = self.router.as_ref().and_then(bucket) {
-            let bucket: actix::Addr<Bucket> = bucket;
-            bucket.do_send(bucket::SnapshotEvent(partition, event));
+        let Some(router) = &self.router else { return };
+        if let Some(bucket) = router.placed.get(partition.index()).copied().flatten() {
+            router.buckets[bucket].do_send(bucket::SnapshotEvent(partition, event));
         }
     }
 

@@ -7,7 +7,7 @@
 //! in one long batch.
 //!
 //! The queue is confined to one thread and needs no synchronisation. Batches for other threads and
-//! nodes are sent as [`Execute`](crate::actors::bucket::Execute).
+//! nodes are sent as [`Execute`](crate::actors::messages::execute::Execute).
 
 use quorate_batch::{Batch, Replies};
 use std::cell::RefCell;

@@ -8,14 +8,14 @@
 mod changes;
 mod settings;
 
-pub use self::changes::{Change, Reload, Save};
 pub use self::settings::Reconfigure;
 
 use self::changes::{Changes, query_catalog};
 use super::thread::Thread;
-use crate::actors::bucket::SetUsers;
-use crate::actors::console::Occurred;
-use crate::actors::peer::SendPacket;
+use crate::actors::messages::bucket::SetUsers;
+use crate::actors::messages::console::Occurred;
+use crate::actors::messages::peer::SendPacket;
+use crate::actors::messages::users::{Formed, Linked, UsersMessage};
 use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::{Actor, AsyncContext, Context, Handler, Message};
@@ -69,21 +69,6 @@ pub struct UserStore {
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Wire(pub Arc<Router>);
-
-/// A notification that the cluster is formed, so the catalog can be queried.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Formed;
-
-/// A notification that the link to a node is up.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Linked(pub NodeId);
-
-/// A message about users from another node.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct UsersMessage(pub NodeId, pub UsersGossip);
 
 impl UserStore {
     /// Loads the saved users and applies `declared`, the users from the node's configuration.

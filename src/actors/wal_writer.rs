@@ -12,9 +12,9 @@
 //! acknowledged.
 
 use super::interval::run_interval;
-use crate::actors::bucket::Bucket;
 use crate::actors::failpoint::{Failpoint, Point};
-use crate::actors::snapshot_store::{self, SnapshotStore};
+use crate::actors::messages::bucket::{BucketAddress, Fetched, Persisted, Pinned};
+use crate::actors::messages::snapshot_store::{self, SnapshotStoreAddress};
 use crate::metrics::LogCounts;
 use actix::fut::ActorFuture;
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult};
@@ -75,8 +75,8 @@ pub type Stop = fn(&str);
 pub struct WalWriter {
     log: SegmentLog,
     directory: Directory,
-    buckets: Vec<Addr<Bucket>>,
-    snapshot_store: Option<Addr<SnapshotStore>>,
+    buckets: Vec<BucketAddress>,
+    snapshot_store: Option<SnapshotStoreAddress>,
     records: Records,
     /// The pending acknowledgements of each Bucket.
     waiting: Vec<PendingAcks>,
@@ -139,16 +139,6 @@ pub struct Append {
     sync: bool,
 }
 
-/// An acknowledgement that the partitions' records are persisted up to the given numbers.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Persisted {
-    /// The partitions and their persist numbers.
-    pub numbers: Vec<(PartitionId, u64)>,
-    /// Empty buffers for reuse.
-    pub spares: Vec<Records>,
-}
-
 /// Reads log entries back for a follower.
 #[derive(Message)]
 #[rtype(result = "()")]
@@ -159,33 +149,16 @@ struct Read {
     fetch: Fetch,
 }
 
-/// The entries read for a fetch.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Fetched {
-    /// The partition whose log entries were read.
-    pub partition: PartitionId,
-    /// The original request.
-    pub fetch: Fetch,
-    /// The index and payload of each entry. Empty if the first entry is no longer available.
-    pub entries: Vec<(u64, Bytes)>,
-}
-
 /// A notification of the size in bytes of a partition's new snapshot. The log uses it to estimate
 /// the cost of the partition's next snapshot.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct SnapshotMade(PartitionId, u64);
 
-/// Requests snapshots of the partitions that pin the oldest segment of a log that is too long.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Pinned(pub Vec<PartitionId>);
-
 /// Provides the addresses of the Buckets and the snapshot store at startup.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Wire(pub Vec<Addr<Bucket>>, pub Option<Addr<SnapshotStore>>);
+pub struct Wire(pub Vec<BucketAddress>, pub Option<SnapshotStoreAddress>);
 
 /// Records the cluster id durably. Returns false if that failed and the node must stop.
 #[derive(Message)]

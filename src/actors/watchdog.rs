@@ -3,7 +3,7 @@
 //! [`quorate_cluster::watchdog`] makes the decisions. A report goes to this node's Buckets and
 //! Coordinator, and to the other nodes over the control connections, which this thread also serves.
 
-use crate::actors::bucket::DiskBusy;
+use crate::actors::messages::bucket::DiskBusy;
 use crate::actors::router::Router;
 use crate::actors::thread::Thread;
 use crate::actors::wal_writer::Stop;

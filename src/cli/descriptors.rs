@@ -29,7 +29,7 @@ const NODE: usize = 20;
 const PEER: usize = 10;
 
 /// Descriptors reserved for unauthenticated connections to the peer port.
-const UNAUTHENTICATED: usize = crate::actors::node::UNAUTHENTICATED_MAX + 1;
+const UNAUTHENTICATED: usize = crate::actors::peer::UNAUTHENTICATED_MAX + 1;
 
 /// Descriptors reserved for the console's Sessions, each of which has a socket pair.
 const CONSOLE: usize = 2 * crate::net::http::SESSIONS_MAX;

@@ -1,6 +1,7 @@
 //! The Bucket's handlers for user and authentication messages, which delegate to its worker state.
 
-use super::{AuthenticateHttp, Bucket, ConnectConsole, SetUsers, ShowDenials};
+use super::Bucket;
+use crate::actors::messages::bucket::{AuthenticateHttp, ConnectConsole, SetUsers, ShowDenials};
 use crate::actors::session;
 use actix::{Context, Handler, MessageResult};
 
@@ -9,7 +10,7 @@ impl Handler<SetUsers> for Bucket {
 
     fn handle(&mut self, SetUsers(update): SetUsers, _: &mut Context<Self>) {
         if let Some((worker, (users, term))) = self.worker.as_ref().zip(update) {
-            worker.set_users(&users, term);
+            worker.logins.set_users(&users, term);
         }
     }
 }
@@ -19,7 +20,10 @@ impl Handler<ShowDenials> for Bucket {
 
     fn handle(&mut self, show: ShowDenials, _: &mut Context<Self>) -> Self::Result {
         MessageResult(
-            self.worker.as_ref().map(|worker| worker.denials(show.reset)).unwrap_or_default(),
+            self.worker
+                .as_ref()
+                .map(|worker| worker.logins.denials(show.reset))
+                .unwrap_or_default(),
         )
     }
 }

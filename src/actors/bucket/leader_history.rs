@@ -1,27 +1,14 @@
 //! The leader changes that a Bucket has observed. They are summarised in the log and listed in
 //! `/status`.
 
+use crate::actors::messages::report::LeaderChange;
 use quorate_base::ids::Term;
 use quorate_base::ids::{Millis, NodeId, PartitionId};
 use quorate_commands::stats;
-use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The number of recent leader changes that each Bucket retains for `/status`.
 const CHANGES_MAX: usize = 32;
-
-/// A change of leader.
-#[derive(Clone, Copy, Debug, Serialize)]
-pub struct LeaderChange {
-    /// The time at which this node learned of the change, in ms since the Unix epoch.
-    pub at_ms: u64,
-    /// The partition whose leader changed.
-    pub partition: u16,
-    /// The new leader's node.
-    pub leader: u16,
-    /// The new leader's term.
-    pub term: u64,
-}
 
 /// The most recent leader changes, and the changes not yet logged.
 #[derive(Debug, Default)]

@@ -1,8 +1,8 @@
 //! The Bucket's part in the node's memory accounting. The core decides when to reject or evict.
 
 use super::Bucket;
-use super::messages::RemoteCacheRooms;
-use crate::actors::peer::SendPacket;
+use crate::actors::messages::bucket::RemoteCacheRooms;
+use crate::actors::messages::peer::SendPacket;
 use actix::{Context, Handler};
 use quorate_base::ids::{Now, TableIndex, TableSet};
 use quorate_commands::settings::Settings;
@@ -44,7 +44,9 @@ impl Bucket {
     /// Sends the room in this node's replicated caches to the other nodes, whose leaders fill them.
     /// Only the first Bucket does this.
     pub(super) fn send_cache_rooms(&self) {
-        let Some(worker) = self.worker.as_ref().filter(|worker| worker.is_own(0)) else { return };
+        let Some(worker) = self.worker.as_ref().filter(|worker| worker.routes.is_own(0)) else {
+            return;
+        };
         let rooms = self.core.cache_rooms();
         for peer in worker.router.peers.values().filter(|_| !rooms.is_empty()) {
             // The next tick replaces a report that does not fit in the mailbox.

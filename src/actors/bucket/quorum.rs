@@ -2,7 +2,8 @@
 //! write waits for their acknowledgements afterwards.
 
 use super::replication::request_replica;
-use super::{Bucket, Requester, not_executed};
+use super::{Bucket, Requester};
+use crate::actors::messages::execute::not_executed;
 use crate::actors::router::Router;
 use actix::{Addr, Context, Handler, Message};
 use futures::StreamExt;
@@ -114,7 +115,7 @@ impl Bucket {
         let number = self.quorum_reads.last;
         self.quorum_reads.batches.insert(number, (batch, replies, requester));
         let (own, router, hasher) = (own.clone(), worker.router.clone(), self.setup.hasher);
-        let until = Instant::now() + worker.limits().failover_wait;
+        let until = Instant::now() + worker.node.limits().failover_wait;
         actix_rt::spawn(async move {
             let (mut merges, mut refused) = (Batch::new(), Refused::new());
             let answers = requests.iter().map(|one| read(one, &router, hasher, until));
@@ -166,7 +167,7 @@ impl Bucket {
             return requester.reply(batch, replies);
         }
         let (own, router, hasher) = (own.clone(), worker.router.clone(), self.setup.hasher);
-        let until = Instant::now() + worker.limits().failover_wait;
+        let until = Instant::now() + worker.node.limits().failover_wait;
         actix_rt::spawn(async move {
             let acks = requests.iter().map(|one| write(one, &own, &router, hasher, until));
             let acks = futures::future::join_all(acks).await;

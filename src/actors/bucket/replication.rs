@@ -2,7 +2,7 @@
 //! operations, by the same path as client requests.
 
 use super::Bucket;
-use super::messages::{Execute, ReplicationResult, ReplyTo};
+use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::router::Router;
 use actix::{Addr, AsyncContext, Context, Handler, Message};
 use quorate_base::ids::PartitionId;
@@ -14,6 +14,18 @@ use quorate_store::eventual::progress::ReplicationReply;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
+
+/// The result of sending records to another replica of an eventual table.
+#[derive(Message)]
+#[rtype(result = "()")]
+struct ReplicationResult {
+    /// The local replica and the remote replica.
+    between: (PartitionId, PartitionId),
+    /// The number of the replication message that this result answers.
+    number: u64,
+    /// The outcome of sending that message to the remote replica.
+    reply: ReplicationReply,
+}
 
 /// The reply to a request of an anti-entropy round.
 #[derive(Message)]

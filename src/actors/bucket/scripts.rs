@@ -1,6 +1,7 @@
 //! Script batches, which run in the worker thread's Lua evaluator instead of a partition.
 
 use super::Bucket;
+use crate::actors::time_slice::TimeSlice;
 use quorate_base::ids::Now;
 use quorate_batch::{Batch, Replies};
 use quorate_commands::scripts::{CALL, KILL, READ_ONLY_CALL, REVOKE};
@@ -18,8 +19,8 @@ impl Bucket {
         match (first, &self.worker) {
             (Some(CALL | READ_ONLY_CALL), Some(worker)) => {
                 let mut evaluator = worker.scripts.evaluator.borrow_mut();
-                let turn = &mut worker.time_slice(Instant::now());
-                let count = |tally: &CommandTally| worker.count_script_commands(tally);
+                let turn = &mut TimeSlice::new(worker, Instant::now());
+                let count = |tally: &CommandTally| worker.statistics.count_script_commands(tally);
                 evaluator.run_in_place(&mut self.core, (batch, replies), now, turn, &count)
             }
             (Some(KILL | REVOKE), _) => self.control_scripts(batch, replies),
@@ -33,10 +34,10 @@ impl Bucket {
         let op = batch.op(0);
         let is_done = self.worker.as_ref().is_some_and(|worker| match op.head.code {
             REVOKE => {
-                worker.revoke_script_leases();
+                worker.scripts.revoke_leases();
                 true
             }
-            _ => worker.kill_scripts(op.args.get(0) == [1], op.args.get(1) == [1]),
+            _ => worker.scripts.kill(op.args.get(0) == [1], op.args.get(1) == [1]),
         });
         replies.push(&[u8::from(is_done)]);
         Executed::Done(batch, replies)

@@ -4,7 +4,8 @@
 //! for a fraction of a millisecond per tick, and rests after each pass.
 
 use super::{Bucket, TICK};
-use actix::{Context, Handler, Message, MessageResult};
+use crate::actors::messages::bucket::ReportWorkload;
+use actix::{Context, Handler, MessageResult};
 use quorate_base::ids::{Millis, PartitionId, TableIndex};
 use quorate_commands::Redis;
 use quorate_console::workload::{
@@ -26,11 +27,6 @@ const STEP_CELLS: usize = 128;
 
 /// The pause between two passes, in ms.
 const REST_MS: u64 = 3_000;
-
-/// Requests an actor's share of the Workload view.
-#[derive(Message)]
-#[rtype(result = "NodeWorkload")]
-pub struct ReportWorkload;
 
 /// The state of the scan for large keys.
 #[derive(Debug, Default)]

@@ -1,13 +1,14 @@
 //! The collection of this node's workload from its Buckets and its LockManager.
 
 use super::Console;
-use crate::actors::bucket::ReportWorkload;
+use crate::actors::messages::bucket::ReportWorkload;
+use crate::actors::messages::console::CommandsCounted;
 use crate::actors::router::Router;
 use actix::{ActorFutureExt, AsyncContext, Context, Handler, Message, WrapFuture};
 use futures::future::join_all;
 use quorate_base::ids::NodeId;
 use quorate_console::report::ReportRequest;
-use quorate_console::workload::{CommandRates, CommandTotals, NodeWorkload};
+use quorate_console::workload::{CommandRates, NodeWorkload};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -25,11 +26,6 @@ pub(super) struct WorkloadSource {
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Wire(pub Arc<Router>);
-
-/// The counters of each command, which the Metrics actor sends once a second.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct CommandsCounted(pub BTreeMap<String, CommandTotals>);
 
 impl Console {
     /// Responds to a request once the workload has been collected.

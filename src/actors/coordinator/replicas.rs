@@ -9,8 +9,8 @@
 //! The new generation is made durable before the replica sends any message under it. Peers receive
 //! the generations on every connection, and each partition's leader then changes the membership.
 
-use crate::actors::bucket;
-use crate::actors::peer::{SendPacket, UpdateHello};
+use crate::actors::messages::bucket;
+use crate::actors::messages::peer::{SendPacket, UpdateHello};
 use crate::actors::router::Router;
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_cluster::barrier::Hello;

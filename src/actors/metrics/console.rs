@@ -1,8 +1,8 @@
 //! The conversion of the Metrics actor's periodic sample into the console's status and load.
 
 use super::{Metrics, NodeDetails};
-use crate::actors::bucket::PartitionReport;
-use crate::actors::console::{CommandsCounted, Sampled};
+use crate::actors::messages::console::{CommandsCounted, Sampled};
+use crate::actors::messages::report::PartitionReport;
 use crate::metrics::{Counters, Histogram, Snapshot, Timings};
 use quorate_cluster::barrier::Readiness;
 use quorate_console::health::{FollowerObservation, PeerObservation, ReplicaObservation};

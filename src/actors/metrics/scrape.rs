@@ -2,7 +2,7 @@
 
 use super::console::observation;
 use super::{Metrics, NodeDetails};
-use crate::actors::bucket::PartitionReport;
+use crate::actors::messages::report::PartitionReport;
 use crate::metrics::{ClusterGauges, PeerGauges, Scrape, Snapshot};
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_cluster::barrier::Readiness;

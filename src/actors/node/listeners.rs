@@ -1,6 +1,6 @@
 //! A node's listeners for clients, peers and HTTP, and the limit on client connections.
 
-use crate::actors::bucket::{self, PortKind};
+use crate::actors::messages::bucket::{self, PortKind};
 use crate::actors::metrics::RejectedConnections;
 use crate::actors::router::Router;
 use crate::net::credentials::LatestCredentials;

@@ -4,17 +4,19 @@
 use super::listeners::{ConnectionLimiter, HTTP_QUEUE, Ports, accept_clients, open_all, serve_web};
 use super::{Node, NodeEnv, NodeSecurity, ThreadLayout};
 use crate::actors::bucket::{self, Bucket};
+use crate::actors::budgets::ClientBudgets;
 use crate::actors::console::{self, Console};
 use crate::actors::coordinator::{self, Coordinator, LoggedReplica, ReplicaFactory, Replicas};
 use crate::actors::lock_manager::{self, LockManager};
 use crate::actors::memory_alarm;
+use crate::actors::messages::bucket::BucketAddress;
+use crate::actors::messages::peer::PeerAddress;
 use crate::actors::metrics::{self, Metrics, RejectedConnections};
 use crate::actors::peer::{self, Peer};
 use crate::actors::recovery::{self, RecoveredState, is_logged};
 use crate::actors::router::Router;
 use crate::actors::runner::RunnerPool;
 use crate::actors::sentinel::Sentinel;
-use crate::actors::session::ClientBudgets;
 use crate::actors::snapshot_store::{self, SnapshotStore};
 use crate::actors::thread::Thread;
 use crate::actors::users::{self, UserStore};
@@ -148,29 +150,32 @@ pub async fn start(
     let (incarnation, placed) = (persisted.incarnation, cores.placed.clone());
     let actors = plan.start(persisted, cores, hello, &topology, log_counts.clone(), formed_sender);
 
+    let buckets: Vec<BucketAddress> = actors.buckets.iter().cloned().map(Into::into).collect();
+    let peers: BTreeMap<NodeId, PeerAddress> =
+        actors.peers.iter().map(|(node, peer)| (*node, peer.clone().into())).collect();
     let sentinel = Sentinel::new(
         &plan.config,
         id,
-        actors.peers.clone(),
-        actors.buckets.clone(),
+        peers.clone(),
+        buckets.clone(),
         plan.setup.connected.clone(),
         plan.setup.clients_max.clone(),
     );
-    let console =
-        Console::new(&plan.config, id, topology.placement(), actors.peers.clone(), env.clock);
+    let console = Console::new(&plan.config, id, topology.placement(), peers.clone(), env.clock);
+    let (users, sentinel, console) = (users.start(), sentinel.map(Actor::start), console.start());
     let router = Router::new(
         id,
         topology,
         plan.config.virtual_partition_replicas(),
-        actors.buckets.clone(),
+        buckets,
         placed,
-        actors.peers.clone(),
-        actors.coordinator.clone(),
-        actors.locks.clone(),
-        users.start(),
-        actors.disk.clone(),
-        sentinel.map(Actor::start),
-        console.start(),
+        peers,
+        actors.coordinator.clone().into(),
+        actors.locks.clone().into(),
+        users.clone().into(),
+        actors.disk.clone().map(|(log, snapshot_store)| (log, snapshot_store.into())),
+        sentinel,
+        console.clone().into(),
     );
     plan.start_watchdog(router.clone(), log_counts.clone());
     let connected = plan.setup.connected.clone();
@@ -187,7 +192,7 @@ pub async fn start(
         connected.clone(),
         refused.clone(),
     );
-    plan.wire(&actors, &router);
+    plan.wire(&actors, &users, &console, &router);
     let metrics = metrics.start();
 
     let Ports { clients, peers, http: web } = ports;
@@ -208,7 +213,7 @@ pub async fn start(
     actix_rt::spawn(memory_alarm::monitor(config.clone(), env, router.clone(), memory));
     actix_rt::spawn(metrics::answer(http_requests, metrics.clone(), router.clone()));
     let log = actors.disk.map(|(log, _)| log);
-    Ok(Node { router, connected, clients, log, metrics, formed: Some(formed) })
+    Ok(Node { router, connected, clients, log, metrics, users, formed: Some(formed) })
 }
 
 /// Runs the checks of [`start`] without starting the node or changing its data. The node may be
@@ -612,12 +617,18 @@ impl StartupContext {
 
     /// Sends the router to every actor. Mailboxes preserve order, so each actor has the router
     /// before it receives anything from a Peer.
-    fn wire(&self, actors: &Actors, router: &Arc<Router>) {
+    fn wire(
+        &self,
+        actors: &Actors,
+        users: &Addr<UserStore>,
+        console: &Addr<Console>,
+        router: &Arc<Router>,
+    ) {
         let Actors { buckets, disk, peers, locks, coordinator } = actors;
         let log = disk.as_ref().map(|(log, _)| log);
         let snapshot_store = disk.as_ref().map(|(_, snapshot_store)| snapshot_store);
         if let Some(log) = log {
-            log.do_send(disk::Wire(buckets.clone(), snapshot_store.cloned()));
+            log.do_send(disk::Wire(router.buckets.clone(), router.snapshot_store.clone()));
         }
         if let Some(snapshot_store) = snapshot_store {
             snapshot_store.do_send(snapshot_store::Wire(router.clone()));
@@ -628,10 +639,14 @@ impl StartupContext {
             let link = |log: &Addr<WalWriter>| {
                 disk::WalHandle::new(log.clone(), number, durability.clone(), self.env.stop)
             };
-            bucket.do_send(bucket::Wire(router.clone(), log.map(link)));
+            bucket.do_send(bucket::Wire {
+                router: router.clone(),
+                index: number,
+                log: log.map(link),
+            });
         }
-        router.users.do_send(users::Wire(router.clone()));
-        router.console.do_send(console::Wire(router.clone()));
+        users.do_send(users::Wire(router.clone()));
+        console.do_send(console::Wire(router.clone()));
         locks.do_send(lock_manager::Wire(router.clone()));
         peers.values().for_each(|peer| peer.do_send(peer::Wire(router.clone(), log.cloned())));
         coordinator.do_send(coordinator::Wire(router.clone(), log.cloned()));

@@ -4,9 +4,9 @@
 //! within the timeout. At most [`UNAUTHENTICATED_MAX`] such connections are allowed, plus one per
 //! peer. The link decides whether to accept a `Hello`.
 
-use super::{Address, HelloReceived, Peer};
+use super::{Address, Peer};
+use crate::actors::messages::peer::HelloReceived;
 use crate::actors::metrics::RejectedConnections;
-use crate::actors::node::UNAUTHENTICATED_MAX;
 use crate::actors::router::Router;
 use crate::net::credentials::{Credentials, LatestCredentials};
 use crate::net::frame;
@@ -28,6 +28,9 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
+
+/// The maximum number of unauthenticated connections on the peer port, in addition to one per peer.
+pub const UNAUTHENTICATED_MAX: usize = 16;
 
 /// The timeout for the handshake of an incoming connection.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(2);

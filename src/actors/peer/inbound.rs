@@ -3,14 +3,16 @@
 //! An invalid packet closes the link. The commit protocol messages from one read are delivered as a
 //! batch, without being reordered relative to other packets for the same actors.
 
+use super::Peer;
 use super::requests::fail;
-use super::{Peer, SendPacket};
-use crate::actors::bucket::{self, Failure, PubSubAck};
-use crate::actors::console::ConsoleReceived;
-use crate::actors::coordinator;
+use crate::actors::messages::bucket::{self, PubSubAck};
+use crate::actors::messages::console::ConsoleReceived;
+use crate::actors::messages::coordinator;
+use crate::actors::messages::execute::Failure;
+use crate::actors::messages::peer::SendPacket;
+use crate::actors::messages::snapshot_store;
+use crate::actors::messages::users;
 use crate::actors::router::Router;
-use crate::actors::snapshot_store;
-use crate::actors::users;
 use actix::{AsyncContext, Context, Handler, Message};
 use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now, PartitionId};
@@ -166,10 +168,7 @@ impl Peer {
             Packet::CacheRooms(rooms) => {
                 for bucket in &router.buckets {
                     // A stalled Bucket's mailbox must not grow, and the sender repeats the report.
-                    let _ = bucket.try_send(crate::actors::bucket::RemoteCacheRooms(
-                        self.other,
-                        rooms.clone(),
-                    ));
+                    let _ = bucket.try_send(bucket::RemoteCacheRooms(self.other, rooms.clone()));
                 }
             }
             Packet::LowMemory(scope) => {

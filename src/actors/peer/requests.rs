@@ -6,9 +6,11 @@
 
 use super::Peer;
 use super::inbound::UNKNOWN_OPERATIONS;
-use crate::actors::bucket::{Execute, Failure, ReplyTo, ServingLease, not_executed};
+use crate::actors::messages::execute::{
+    Execute, Failure, ReplyTo, RequestCompleted, ServingLease, not_executed,
+};
 use crate::actors::router::Router;
-use actix::{AsyncContext, Context, Handler, Message};
+use actix::{AsyncContext, Context, Handler};
 use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
@@ -20,20 +22,6 @@ use quorate_wire::{FreshnessProof, Packet};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
-
-/// A Bucket's replies to a request from the other node.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct RequestCompleted {
-    /// The stream on which the request arrived.
-    pub stream: u64,
-    /// The request's id on that stream.
-    pub id: u64,
-    /// The operations, returned so that their buffers can be reused.
-    pub batch: Batch,
-    /// The replies.
-    pub replies: Replies,
-}
 
 impl Peer {
     /// Fails, with an unknown outcome, the requests that need not wait for a suspected or
@@ -135,8 +123,8 @@ impl Peer {
             return;
         }
         // The Bucket checks the lease just before it executes the batch.
-        let answer =
-            ReplyTo::Peer { peer: ctx.address(), stream, id, lease: self.lease.subscribe() };
+        let peer = self.own.get_or_insert_with(|| Arc::new(ctx.address())).clone();
+        let answer = ReplyTo::Peer { peer, stream, id, lease: self.lease.subscribe() };
         if together {
             let bucket = &router.buckets[first.unwrap_or(0)];
             bucket.do_send(Execute { batch, replies: Replies::within(allowance), answer });

@@ -1,8 +1,9 @@
 //! Measures the round trip to another node, from the pings that the link sends anyway.
 
 use super::Peer;
+use crate::actors::messages::peer::ObserveRoundTrips;
 use crate::metrics::Histogram;
-use actix::{Context, Handler, Message, MessageResult};
+use actix::{Context, Handler, MessageResult};
 use std::collections::VecDeque;
 use tokio::time::Instant;
 
@@ -34,11 +35,6 @@ impl RoundTrips {
         self.unanswered.drain(..=at);
     }
 }
-
-/// Requests the round trips to the Peer's node.
-#[derive(Message)]
-#[rtype(result = "Histogram")]
-pub struct ObserveRoundTrips;
 
 impl Handler<ObserveRoundTrips> for Peer {
     type Result = MessageResult<ObserveRoundTrips>;

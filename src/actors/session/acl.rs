@@ -2,10 +2,11 @@
 
 use super::Session;
 use super::guard::UNCONFIRMED;
-use crate::actors::bucket::ShowDenials;
-use crate::actors::users::{Change, Reload, Save, UserStore};
+use crate::actors::messages::Accepts;
+use crate::actors::messages::bucket::ShowDenials;
+use crate::actors::messages::users::{self, Change, Reload, Save};
 use crate::net::credentials::random;
-use actix::{Handler, Message};
+use actix::Message;
 use quorate_acl::denials::DenialLog;
 use quorate_acl::edit::UsersEdit;
 use quorate_acl::password::PasswordHash;
@@ -58,7 +59,7 @@ impl Session {
         argv: Argv<'_>,
         reply: &mut Reply<'_>,
     ) -> Result<(), Vec<u8>> {
-        let users = self.worker.users();
+        let users = self.worker.logins.users();
         match command {
             AclCommand::Auth
                 if argv.len() == 2
@@ -106,10 +107,10 @@ impl Session {
         let password = PasswordHash::of(password);
         let user = tokio::select! {
             biased;
-            user = self.worker.authenticate(&self.state.client, name, password) => user?,
+            user = self.worker.logins.authenticate(&self.state.client, name, password) => user?,
             _ = self.wait(|_| std::task::Poll::Pending) => return Err("ERR the connection is being closed".into()),
         };
-        self.worker.log_in(&self.entry, Some(user), Some(password));
+        self.worker.logins.log_in(&self.entry, Some(user), Some(password));
         self.state.reload_user();
         // Subscriptions and monitoring started under the previous user must be checked against the
         // new user's rules.
@@ -140,7 +141,7 @@ impl Session {
         for bucket in &self.worker.router.buckets {
             logs.extend(bucket.send(ShowDenials { reset }).await);
         }
-        DenialLog::merge(logs, self.worker.stats().settings.size("acllog-max-len"))
+        DenialLog::merge(logs, self.worker.node.stats().settings.size("acllog-max-len"))
     }
 
     async fn change<M>(
@@ -149,10 +150,10 @@ impl Session {
     ) -> Result<usize, String>
     where
         M: Message<Result = ()> + Send + 'static,
-        UserStore: Handler<M>,
+        dyn users::Mailbox: Accepts<M>,
     {
         // Wait even if the cluster appears to need no login, because that may have changed.
-        if !self.worker.await_confirmed_users().await {
+        if !self.worker.logins.await_confirmed_users().await {
             return Err(UNCONFIRMED.into());
         }
         let rules = self.state.guard.restrictions();
@@ -194,7 +195,7 @@ impl Session {
         match query {
             WorkerRequest::Kill(filter)
                 if let Some(name) = &filter.user
-                    && self.worker.users().get(name).is_none() =>
+                    && self.worker.logins.users().get(name).is_none() =>
             {
                 Err(format!("ERR No such user '{}'", String::from_utf8_lossy(name)))
             }

@@ -9,7 +9,7 @@ use super::fan_out::{await_replies, send};
 use super::outcome::stopping;
 use super::transaction::write_result;
 use super::{Session, node_query, place};
-use crate::actors::coordinator::{BlockingAttempt, Start};
+use crate::actors::messages::coordinator::{BlockingAttempt, Start};
 use crate::actors::worker::{LeaderTenure, WakeReason, WorkerState};
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -101,7 +101,7 @@ impl Session {
     pub(super) async fn block(&mut self, mut call: BlockedCall, ms: u64) -> io::Result<()> {
         let until = Instant::now().checked_add(Duration::from_millis(ms)).filter(|_| ms > 0);
         let late = until.map(|until| Box::pin(sleep_until(until)));
-        call.set_waiter(self.worker.new_waiter(&self.entry.waker, self.state.client.id));
+        call.set_waiter(self.worker.blocked.new_waiter(&self.entry.waker, self.state.client.id));
         let reply = self.wait_for_turn(&mut call, Wait { late, ..Wait::default() }).await;
         self.entry.waker.unset();
         self.entry.login.ongoing.take();
@@ -119,8 +119,8 @@ impl Session {
     /// Sends a consumer's check-in, unless the client may not write now. The future completes when
     /// the leaders have answered. A lost request leaves only the consumer's idle time too high.
     fn check_in(&self, call: &mut BlockedCall) -> impl Future + use<> {
-        let may_write =
-            self.worker.are_users_confirmed() && !self.worker.is_paused(call.spec(), None);
+        let may_write = self.worker.logins.are_users_confirmed()
+            && !self.worker.pauses.applies_to(call.spec(), None);
         let requests = call.check_in().into_iter().filter(|_| may_write);
         join_all(
             requests
@@ -141,7 +141,7 @@ impl Session {
     /// queues, so any client that sees it blocked and then blocks is behind it in every queue.
     fn mark_blocked(&mut self, blocked: bool) {
         if self.state.client.blocked != blocked {
-            self.worker.count_waiting(blocked);
+            self.worker.blocked.count_waiting(blocked);
             self.state.client.blocked = blocked;
             self.update_info();
         }
@@ -196,7 +196,7 @@ impl Session {
                 }
                 Event::TimedOut if call.is_expired() => {
                     call.skip_queues();
-                    let left = self.worker.limits().failover_wait.saturating_sub(GRACE_PERIOD);
+                    let left = self.worker.node.limits().failover_wait.saturating_sub(GRACE_PERIOD);
                     wait.late = Some(Box::pin(sleep(left)));
                 }
                 Event::TimedOut => {
@@ -245,7 +245,7 @@ impl Session {
         call: &mut BlockedCall,
         wait: &mut Wait,
     ) -> io::Result<Option<Vec<u8>>> {
-        if !call.only_confirms() && self.worker.is_paused(call.spec(), None) {
+        if !call.only_confirms() && self.worker.pauses.applies_to(call.spec(), None) {
             // Let other clients go first during the pause. This client keeps its position for when
             // it rejoins.
             wait.is_paused = true;
@@ -276,8 +276,8 @@ impl Session {
         call: &mut BlockedCall,
     ) -> io::Result<(Vec<u8>, Option<PartitionId>)> {
         // The client's user may have been deleted while this node was stalled.
-        if !self.worker.are_users_confirmed() {
-            self.worker.await_users().await;
+        if !self.worker.logins.are_users_confirmed() {
+            self.worker.logins.await_users().await;
             if self.entry.signal.is_killed() {
                 return Err(super::killed());
             }
@@ -309,7 +309,7 @@ impl Session {
     /// Runs an attempt that spans partitions. If the client disconnects meanwhile, the attempt is
     /// cancelled, because the element that it pops would be lost.
     async fn run_transaction(&mut self, work: TxnRequest) -> io::Result<TxnResult> {
-        self.worker.counters.borrow_mut().transactions += 1;
+        self.worker.statistics.counters.borrow_mut().transactions += 1;
         let (connection, (ended, mut result)) = (self.state.client.id, oneshot::channel());
         let start = Some(Start { work, ended });
         self.worker.router.coordinator.do_send(BlockingAttempt { connection, start });
@@ -350,7 +350,7 @@ impl Session {
             wait.pause = None;
             return Poll::Ready(Ok(Event::Resume));
         }
-        if wait.is_paused && !self.worker.poll_pause(context) {
+        if wait.is_paused && !self.worker.pauses.poll(context) {
             wait.is_paused = false;
             return Poll::Ready(Ok(Event::Resume));
         }
@@ -383,7 +383,7 @@ impl Session {
             if read == 0 {
                 return Ok(true);
             }
-            self.worker.counters.borrow_mut().bytes_in += read as u64;
+            self.worker.statistics.counters.borrow_mut().bytes_in += read as u64;
         }
         Ok(true)
     }
@@ -394,7 +394,7 @@ impl Wait {
     fn join_queues(&mut self, call: &mut BlockedCall, worker: &Rc<WorkerState>) {
         for (partition, batch) in call.join_requests() {
             self.leaders.retain(|(known, _)| *known != partition);
-            self.leaders.push((partition, worker.leader_tenure(partition)));
+            self.leaders.push((partition, worker.blocked.leader_tenure(partition)));
             let (outcome, worker) = (send(worker, partition, batch), worker.clone());
             self.joins.push(Box::pin(async move {
                 Ok((partition, await_replies(worker, outcome).await?))
@@ -407,8 +407,8 @@ impl Wait {
 
     /// Returns whether the partition's leader is still the one whose queues the client joined.
     fn is_same_leader(&self, partition: PartitionId, worker: &WorkerState) -> bool {
-        self.leaders
-            .iter()
-            .any(|(id, tenure)| *id == partition && *tenure == worker.leader_tenure(partition))
+        self.leaders.iter().any(|(id, tenure)| {
+            *id == partition && *tenure == worker.blocked.leader_tenure(partition)
+        })
     }
 }

@@ -2,7 +2,7 @@
 //! partition.
 
 use super::fan_out::{await_replies, send};
-use crate::actors::bucket::{Execute, ReplyTo};
+use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::worker::WorkerState;
 use futures::future::join_all;
 use quorate_base::ids::Now;
@@ -70,7 +70,7 @@ async fn query_catalog(
 /// [`renew`]. Returns false if the catalog is not responding. Also starts a background renewal once
 /// half of the lease has elapsed.
 pub(super) fn lease_expired(worker: &Rc<WorkerState>, now: Now) -> bool {
-    worker.observe_revocations();
+    worker.scripts.observe_revocations();
     let age = worker.scripts.cache.borrow().age(now);
     if age >= LEASE_MS / 2 && worker.scripts.renewal.get().is_none() {
         worker.scripts.renewal.set(Some(now.mono));
@@ -136,7 +136,7 @@ pub(super) async fn find(
 /// Returns whether a call names a script or function with the flag `no-writes`.
 pub(super) async fn is_read_only(worker: &Rc<WorkerState>, callee: Callee, argv: Argv<'_>) -> bool {
     let (name, now) = (argv.get(1), (worker.setup.clock)());
-    worker.observe_revocations();
+    worker.scripts.observe_revocations();
     let known = worker.scripts.cache.borrow().program(callee, name, now).map(|known| known.flags);
     let flags = match known {
         Some(flags) => Some(flags),
@@ -288,7 +288,7 @@ async fn swap(
 /// revoked their leases, or the leases have expired.
 async fn end_leases(worker: &WorkerState) {
     let expired = Instant::now() + Duration::from_millis(LEASE_EXPIRY_WAIT_MS);
-    worker.revoke_script_leases();
+    worker.scripts.revoke_leases();
     if ask_peers(worker, REVOKE, &[], expired).await.contains(&false) {
         sleep_until(expired).await;
     }
@@ -305,7 +305,7 @@ async fn kill(worker: &WorkerState, function: bool) -> bool {
 
 async fn kill_everywhere(worker: &WorkerState, function: bool, only_busy: bool) -> bool {
     let flags = [u8::from(function), u8::from(only_busy)];
-    let here = worker.kill_scripts(function, only_busy);
+    let here = worker.scripts.kill(function, only_busy);
     let elsewhere = ask_peers(worker, KILL, &flags, Instant::now() + REQUEST_TIMEOUT).await;
     here || elsewhere.contains(&true)
 }

@@ -30,7 +30,7 @@ pub(super) fn intercept(
     if spec.name == "dbsize"
         && let Some((batches, layout)) = share(worker).count_keys(spec, &place)
     {
-        worker.count_call(spec);
+        worker.statistics.count_call(spec);
         return Break(Some(Next::FanOut(batches, layout)));
     }
     if !state.watching.is_empty() || state.client.is_readonly && spec.flags & READONLY != 0 {
@@ -43,10 +43,10 @@ pub(super) fn intercept(
         return Continue(());
     }
     // The addresses are unknown until the first statistics arrive. The request is then forwarded.
-    let stats = worker.stats();
+    let stats = worker.node.stats();
     let leader = stats.cluster.iter().find(|node| node.node == leader.0);
     let Some(error) = leader.and_then(|leader| moved(slot, leader)) else { return Continue(()) };
     reply.error(&error);
-    worker.reject(spec);
+    worker.statistics.reject(spec);
     Break(None)
 }

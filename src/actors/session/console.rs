@@ -34,14 +34,15 @@ async fn run(request: SessionRequest, id: u64, worker: Rc<WorkerState>) -> io::R
     // The console works at `maxclients` too. The registration decrements the count when it ends.
     worker.setup.connected.fetch_add(1, Ordering::Relaxed);
     let place = worker.register(&client);
-    let output = Rc::new(OutputBuffer::new(half, place.entry.clone(), worker.clone()));
+    let output = Rc::new(OutputBuffer::new(half, place.entry.clone(), worker.outputs.clone()));
     *place.entry.output.borrow_mut() = Rc::downgrade(&output);
     output.set_resp3(true);
     // The user may have been changed since the request was admitted.
-    if caller.user.as_ref().is_some_and(|name| worker.users().get(name) != Some(&caller.acl)) {
+    if caller.user.as_ref().is_some_and(|name| worker.logins.users().get(name) != Some(&caller.acl))
+    {
         return output.send(USER_CHANGED);
     }
-    worker.log_in(&place.entry, Some(caller.acl), None);
+    worker.logins.log_in(&place.entry, Some(caller.acl), None);
     let mut session = Session::new(stream, output.clone(), client, worker, place.entry.clone());
     // A Session that waits, as during `CLIENT PAUSE`, does not notice that its socket has closed.
     let kill_when_ended = async {

@@ -4,7 +4,7 @@
 use super::outcome::into_replies;
 use super::pipeline::Sink;
 use super::{Session, cluster_mode, redirect};
-use crate::actors::bucket::{Execute, Outcome, ReplyTo};
+use crate::actors::messages::execute::{Execute, Outcome, ReplyTo};
 use crate::actors::worker::WorkerState;
 use quorate_base::ids::PartitionId;
 use quorate_batch::{Batch, OpHead, Replies};
@@ -22,7 +22,7 @@ impl Session {
         batches: Vec<(PartitionId, Batch)>,
         layout: ReplyLayout,
     ) -> io::Result<()> {
-        self.worker.counters.borrow_mut().transactions += 1;
+        self.worker.statistics.counters.borrow_mut().transactions += 1;
         let mut out = std::mem::take(&mut self.out);
         self.fan_out_into(batches, layout, &mut out).await?;
         self.out = out;
@@ -64,7 +64,7 @@ impl Session {
 
     /// Runs a command that visits partitions in sequence, and writes the reply.
     pub(super) async fn scan(&mut self, mut scan: ClusterScan) -> io::Result<()> {
-        self.worker.counters.borrow_mut().transactions += 1;
+        self.worker.statistics.counters.borrow_mut().transactions += 1;
         if self.state.client.is_cluster_mode {
             scan.restrict(cluster_mode::share(&self.worker));
         }
@@ -98,8 +98,8 @@ impl Session {
     /// Runs the steps of a cluster scan. Other clients are served between steps.
     async fn run_scan(&mut self, scan: &mut ClusterScan) -> io::Result<()> {
         self.scans += 1;
-        let seed =
-            [self.worker.stats().now.0, self.state.client.id, self.scans].map(u64::to_le_bytes);
+        let seed = [self.worker.node.stats().now.0, self.state.client.id, self.scans]
+            .map(u64::to_le_bytes);
         scan.seed(self.worker.setup.hasher.hash(seed.as_flattened()));
         let mut batch = Batch::new();
         while let Some(partition) = scan.step(&mut batch) {

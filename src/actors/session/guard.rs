@@ -117,7 +117,7 @@ pub(super) async fn receive(
         worker.setup.credentials.borrow().clients.clone().filter(|_| encryption != Encryption::Off);
     let handshake = async {
         let Some(tls) = tls else { return Ok(Stream::Plain(socket)) };
-        worker.log_in(entry, None, None);
+        worker.logins.log_in(entry, None, None);
         match begins_handshake(&socket).await? {
             true => Box::pin(tls.accept(socket)).await,
             false if encryption == Encryption::Optional => Ok(Stream::Plain(socket)),
@@ -136,18 +136,18 @@ pub(super) async fn receive(
     };
     match &stream {
         Ok(_) => {
-            worker.await_users().await;
+            worker.logins.await_users().await;
             log_in_by_default(entry, worker);
         }
         // Probably a load balancer's port check.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
-        Err(error) => worker.refuse_login(format!("refused {}: {error}", client.address)),
+        Err(error) => worker.logins.refuse(format!("refused {}: {error}", client.address)),
     }
     stream.ok()
 }
 
 fn log_in_by_default(entry: &ClientEntry, worker: &WorkerState) {
-    worker.log_in(entry, worker.users().authenticate(DEFAULT, None).cloned(), None);
+    worker.logins.log_in(entry, worker.logins.users().authenticate(DEFAULT, None).cloned(), None);
 }
 
 impl State {
@@ -171,7 +171,7 @@ impl Session {
     /// Returns whether requests can be processed without [`Session::review_login`].
     #[inline]
     pub(super) fn is_login_current(&self) -> bool {
-        !self.entry.login.has_changed.get() && self.worker.are_users_confirmed()
+        !self.entry.login.has_changed.get() && self.worker.logins.are_users_confirmed()
     }
 
     /// Reloads the client's user from the latest users, and enforces the limits on unauthenticated
@@ -182,7 +182,7 @@ impl Session {
         if turns > 1 {
             tokio::task::yield_now().await;
         }
-        self.state.guard.users_unconfirmed = self.worker.await_users().await;
+        self.state.guard.users_unconfirmed = self.worker.logins.await_users().await;
         if self.entry.login.user().is_none() {
             let is_greedy = turns > UNAUTHENTICATED_TURNS_MAX
                 || self.output.unsent() > UNAUTHENTICATED_UNSENT_MAX;
@@ -236,11 +236,11 @@ pub(super) fn check(
             let Err(denial) = checked else { return Ok(()) };
             let error = denial.error(user.name());
             client.last = Some(spec);
-            worker.deny(denial, if queue.is_some() { "multi" } else { "toplevel" }, client);
+            worker.logins.deny(denial, if queue.is_some() { "multi" } else { "toplevel" }, client);
             error
         }
     };
-    worker.reject(spec);
+    worker.statistics.reject(spec);
     if spec.is_exec() {
         // Keep the error code first, so that clients recognise the error as transient.
         let begin =
@@ -271,7 +271,7 @@ pub(super) fn needs_majority(spec: &Spec, table: TableIndex, worker: &WorkerStat
         }
         _ => spec.is_exec() || matches!(spec.name, "migrate" | "sync"),
     };
-    worker.serves()
+    worker.node.serves()
         && (spec.data().is_some() && worker.needs_quorum(table)
             || reaches_other_tables && worker.router.is_replicated(worker.setup.catalog))
 }

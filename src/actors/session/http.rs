@@ -63,8 +63,8 @@ async fn identify(
     mut client: Client,
     worker: &WorkerState,
 ) -> Result<Option<Arc<User>>, String> {
-    worker.await_users().await;
-    let (users, token) = (worker.users(), worker.setup.credentials.borrow().token);
+    worker.logins.await_users().await;
+    let (users, token) = (worker.logins.users(), worker.setup.credentials.borrow().token);
     let is_open = !worker.setup.is_protected && users.are_open();
     let user = match proof {
         ClientCredentials::Certificate(name)
@@ -84,20 +84,21 @@ async fn identify(
             users.get(DEFAULT).cloned()
         }
         ClientCredentials::Password(name, password) => {
-            let user = worker.authenticate(&client, &name, password).await?;
+            let user = worker.logins.authenticate(&client, &name, password).await?;
             // If a token or certificates protect the node, a user without a password does not count
             // as authenticated.
             Some(user).filter(|user| !user.takes_any_password() || !worker.setup.is_protected)
         }
         ClientCredentials::Token(shown) => {
             if worker
+                .logins
                 .attempt(&client, b"", || token.filter(|token| *token == shown))
                 .await?
                 .is_some()
             {
                 return Ok(None);
             }
-            worker.refuse_login(format!("invalid HTTP token from {}", client.address));
+            worker.logins.refuse(format!("invalid HTTP token from {}", client.address));
             None
         }
         ClientCredentials::None => None,
@@ -116,10 +117,10 @@ async fn identify(
 /// Checks a command against the rules of the client's user, if it has one.
 fn check(argv: Argv<'_>, client: &Client, worker: &WorkerState) -> Result<(), String> {
     let Some(name) = &client.user else { return Ok(()) };
-    let users = worker.users();
+    let users = worker.logins.users();
     let (user, spec) = users.get(name).zip(spec::find(argv)).ok_or(NO_LOGIN)?;
     user.rights().check(spec, argv).map_err(|denial| {
-        worker.deny(denial.clone(), "toplevel", client);
+        worker.logins.deny(denial.clone(), "toplevel", client);
         denial.error(user.name())
     })
 }
@@ -150,7 +151,7 @@ async fn execute(command: Command, worker: Rc<WorkerState>) {
         // Reject the command instead of waiting for a majority, because newer users might not
         // accept the request's password.
         let allowed = match client.user.is_some()
-            && worker.await_users().await
+            && worker.logins.await_users().await
             && needs_majority(spec, table, &worker)
         {
             true => Err(UNCONFIRMED.to_owned()),
@@ -170,12 +171,12 @@ async fn execute(command: Command, worker: Rc<WorkerState>) {
                 let took = begun.elapsed();
                 let is_write = spec.flags & WRITE != 0;
                 let class = if is_write { CommandClass::Write } else { CommandClass::Read };
-                worker.record_time(spec, class, took);
-                worker.record_latency(took, Some(spec), &client, || logged_args);
+                worker.statistics.record_time(spec, class, took);
+                worker.slow.record(took, Some(spec), &client, || logged_args);
             }
             Err(reason) => Reply::new(&mut out, false).error(&reason),
         }
-        worker.note_reply(Some(spec), &out);
+        worker.statistics.note_reply(Some(spec), &out);
     }
     // The client may have disconnected.
     let _ = reply.send(out);
@@ -187,15 +188,15 @@ async fn wait_for_pause(
     worker: &WorkerState,
     reply: &mut oneshot::Sender<Vec<u8>>,
 ) -> bool {
-    while worker.is_paused(spec, None) {
-        worker.count_paused(true);
+    while worker.pauses.applies_to(spec, None) {
+        worker.pauses.count_paused(true);
         let has_gone = poll_fn(|context| match reply.poll_closed(context) {
             Poll::Ready(()) => Poll::Ready(true),
-            Poll::Pending if worker.poll_pause(context) => Poll::Pending,
+            Poll::Pending if worker.pauses.poll(context) => Poll::Pending,
             Poll::Pending => Poll::Ready(false),
         });
         let has_gone = has_gone.await;
-        worker.count_paused(false);
+        worker.pauses.count_paused(false);
         if has_gone {
             return false;
         }
@@ -210,24 +211,24 @@ fn begin(
     client: &Client,
     worker: &WorkerState,
 ) -> Result<(PartitionId, Batch), String> {
-    if worker.is_draining() {
+    if worker.clients.is_draining() {
         return Err(STOPPING.to_owned());
     }
-    if !worker.serves() {
-        worker.reject(spec);
+    if !worker.node.serves() {
+        worker.statistics.reject(spec);
         return Err(loading_error(worker));
     }
-    if worker.has_monitors() {
-        worker.feed_monitors(client, argv);
+    if worker.monitors.any() {
+        worker.monitors.feed(client, argv);
     }
-    worker.count_call(spec);
-    worker.sample_request(client.table, spec, argv);
+    worker.statistics.count_call(spec);
+    worker.hot_keys.sample_request(client.table, spec, argv);
     let head = match plan::plan(spec, argv, &place(client, worker)) {
         Plan::One(head) => head,
         Plan::Rejected(reason) => return Err(reason.into()),
         _ => return Err("ERR only single-key commands are supported over HTTP".to_owned()),
     };
-    let mut counters = worker.counters.borrow_mut();
+    let mut counters = worker.statistics.counters.borrow_mut();
     match spec.flags & WRITE != 0 {
         true => counters.writes += 1,
         false => counters.reads += 1,

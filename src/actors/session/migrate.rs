@@ -16,7 +16,7 @@ use super::fan_out::{await_replies, send};
 use super::persistence::{error_text, parse_reply};
 use super::transaction::write_result;
 use super::{Session, killed};
-use crate::actors::coordinator::{Begin, Start};
+use crate::actors::messages::coordinator::{Begin, Start};
 use crate::actors::worker::WorkerState;
 use crate::net::listen::{TcpStream, dial};
 use futures::future::join_all;
@@ -228,7 +228,7 @@ impl Source<'_> {
 
     async fn watch(&self, key: &[u8], watched: &mut WatchedKeys) -> Result<(), Refused> {
         let request: ArgvBuf = [b"WATCH", key].into_iter().collect();
-        let place = self.worker.routing_context(self.client.table, false);
+        let place = self.worker.setup.routing_context(self.client.table, false);
         let plan = spec::find(request.argv()).map(|spec| plan::plan(spec, request.argv(), &place));
         let head = match plan {
             Some(Plan::One(head)) => head,
@@ -263,11 +263,12 @@ impl Source<'_> {
             let request: ArgvBuf = [spec.name.as_bytes(), key].into_iter().collect();
             queue.push(spec, request.argv(), usize::MAX)?;
         }
-        let place = self.worker.routing_context(self.client.table, false);
-        let (work, plan) = match queue.plan(&self.client, &self.worker.stats(), watched, &place) {
-            Exec::Run(work, plan) => (work, plan),
-            Exec::Rejected(error) => return Err(error.into()),
-        };
+        let place = self.worker.setup.routing_context(self.client.table, false);
+        let (work, plan) =
+            match queue.plan(&self.client, &self.worker.node.stats(), watched, &place) {
+                Exec::Run(work, plan) => (work, plan),
+                Exec::Rejected(error) => return Err(error.into()),
+            };
         let (ended, result) = oneshot::channel();
         match work.parts.is_empty() {
             // Planning has rejected the commands, for example because the key is too long.

@@ -2,8 +2,8 @@
 //! for slow readers.
 
 use super::{OUTPUT_FULL_TIMEOUT, STALL, Session, catalog};
-use crate::actors::bucket::{AddMonitor, BucketQuery};
-use crate::actors::metrics::{Refresh, ResetStats};
+use crate::actors::messages::bucket::{AddMonitor, BucketQuery};
+use crate::actors::messages::metrics::{Refresh, ResetStats};
 use crate::actors::worker::{MONITOR_QUEUE, WorkerState};
 use crate::metrics::CommandClass;
 use quorate_base::ids::TableIndex;
@@ -32,7 +32,7 @@ use tokio::time::{Instant, timeout};
 
 /// Returns the request size limits under the current settings.
 pub(super) fn limits(worker: &WorkerState) -> Limits {
-    let (limits, stats) = (worker.limits(), worker.stats());
+    let (limits, stats) = (worker.node.limits(), worker.node.stats());
     Limits {
         arg_bytes: stats.settings.size("proto-max-bulk-len"),
         argv: limits.arguments,
@@ -75,11 +75,11 @@ impl Session {
     /// Updates the client's `CLIENT LIST` entry, and reloads its limits if the settings have
     /// changed.
     pub(super) fn update_info(&mut self) {
-        if self.settings != self.worker.changes() {
-            self.settings = self.worker.changes();
+        if self.settings != self.worker.node.changes() {
+            self.settings = self.worker.node.changes();
             self.limits = self.state.guard.limits(&self.worker);
         }
-        self.state.client.active_at = self.worker.now();
+        self.state.client.active_at = self.worker.clock.now();
         let (usage, queue) = (&mut self.state.client.usage, self.state.queue.as_ref());
         usage.query_bytes = self.input.len();
         usage.query_free = self.input.capacity() - self.input.len();
@@ -105,16 +105,16 @@ impl Session {
         waited: Duration,
     ) {
         if !self.runs_parts {
-            self.worker.note_batch(took, waited, batch, replies);
+            self.worker.statistics.note_batch(took, waited, batch, replies);
         }
-        self.worker.sample_batch(batch, replies.len().min(batch.len()));
+        self.worker.hot_keys.sample_batch(batch, replies.len().min(batch.len()));
         if self.state.reads.writing {
             self.confirm_writes(batch, replies);
         }
         let Some(first) = batch.heads().next().and_then(|head| spec::by_code(head.code)) else {
             return;
         };
-        self.worker.record_latency(took, Some(first.0), &self.state.client, || {
+        self.worker.slow.record(took, Some(first.0), &self.state.client, || {
             let op = batch.op(0);
             let name = spec::full_name(first.0);
             let name = self.spelling.of(name.split('|').next().unwrap_or_default());
@@ -137,7 +137,7 @@ impl Session {
             let mut keys = 0;
             Redis::keys(&op, &mut |_, _| keys += 1);
             if keys == 1 && tracking::changed_key_once(op.head.code, replies.get(index)) {
-                self.worker.confirm_write(self.state.client.id, op.args.get(0));
+                self.worker.tracking().confirm_write(self.state.client.id, op.args.get(0));
             }
         }
     }
@@ -154,8 +154,8 @@ impl Session {
             true => CommandClass::Transaction,
             false => CommandClass::Other,
         };
-        self.worker.record_time(spec, class, took);
-        self.worker.record_latency(took, Some(spec), &self.state.client, || slowlog_args);
+        self.worker.statistics.record_time(spec, class, took);
+        self.worker.slow.record(took, Some(spec), &self.state.client, || slowlog_args);
     }
 
     /// Serves a node-wide command and writes its reply.
@@ -165,7 +165,7 @@ impl Session {
             NodeQuery::Monitor => self.monitor(&mut out).await?,
             query => self.execute_query(query, &mut out).await?,
         }
-        self.worker.note_reply(self.state.client.last, &out);
+        self.worker.statistics.note_reply(self.state.client.last, &out);
         if !self.mute {
             self.write(&out).await?;
         }
@@ -232,7 +232,7 @@ impl Session {
         log::warn!(target: "node", "client {id} at {address}, user {user}, requested a shutdown");
         // The send fails only if the process is already stopping.
         let _ = self.worker.setup.shutdown.try_send(mode);
-        self.worker.keep_open(self.output.clone());
+        self.worker.clients.keep_open(self.output.clone());
         self.finish().await?;
         Err(stopping(()))
     }
@@ -269,7 +269,7 @@ impl Session {
             metrics.send(ResetStats).await.map_err(stopping)?;
         }
         let now = self.worker.setup.steady();
-        let slow_max = self.worker.stats().settings.size("slowlog-max-len");
+        let slow_max = self.worker.node.stats().settings.size("slowlog-max-len");
         show.reply(
             answers,
             now,
@@ -292,8 +292,8 @@ impl Session {
             None => None,
         };
         let stats = match fresh {
-            Some(stats) => self.worker.with_settings(&stats),
-            None => self.worker.stats().as_ref().clone(),
+            Some(stats) => self.worker.node.with_settings(&stats),
+            None => self.worker.node.stats().as_ref().clone(),
         };
         let Client { is_cluster_mode, is_encrypted, .. } = self.state.client;
         let stats = NodeStats { is_cluster_mode, is_encrypted, ..stats };
@@ -304,20 +304,20 @@ impl Session {
     /// Waits until the `CLIENT PAUSE` ends or the Session must close. Returns at once if only
     /// writes are paused and the held request calls only `no-writes` scripts.
     pub(super) async fn wait_for_pause(&mut self) -> io::Result<()> {
-        if self.worker.pauses_writes_only() && self.holds_read_only_scripts().await {
+        if self.worker.pauses.is_for_writes_only() && self.holds_read_only_scripts().await {
             self.state.passes_pause = true;
             return Ok(());
         }
-        self.worker.count_paused(true);
+        self.worker.pauses.count_paused(true);
         poll_fn(|context| {
             let ends = self.entry.signal.poll(context);
-            match !ends && self.worker.poll_pause(context) {
+            match !ends && self.worker.pauses.poll(context) {
                 true => Poll::Pending,
                 false => Poll::Ready(()),
             }
         })
         .await;
-        self.worker.count_paused(false);
+        self.worker.pauses.count_paused(false);
         match self.entry.signal.is_killed() {
             true => Err(killed()),
             false => Ok(()),

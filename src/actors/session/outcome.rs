@@ -1,6 +1,6 @@
 //! Converts the outcome of a batch to replies, with error replies if the destination failed.
 
-use crate::actors::bucket::{Failure, Outcome};
+use crate::actors::messages::execute::{Failure, Outcome};
 use quorate_base::ids::NodeId;
 use quorate_batch::machine::StateMachine;
 use quorate_batch::round;

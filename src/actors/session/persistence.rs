@@ -7,8 +7,8 @@
 use super::outcome::stopping;
 use super::transaction::write_result;
 use super::{Session, catalog};
-use crate::actors::bucket::BucketQuery;
 use crate::actors::exporter::{Advance, Exporter};
+use crate::actors::messages::bucket::BucketQuery;
 use crate::actors::wal_writer::SyncLog;
 use crate::net::credentials::random;
 use quorate_commands::argv::ArgvBuf;
@@ -35,7 +35,7 @@ impl Session {
     pub(super) async fn save(&mut self) -> io::Result<()> {
         let wall = || (self.worker.setup.clock)().wall;
         // Scripts wait until `LASTSAVE` changes, so a save must not share a second with the last.
-        let next = (self.worker.stats().last_save() + 1) * 1000;
+        let next = (self.worker.node.stats().last_save() + 1) * 1000;
         let early = next.saturating_sub(wall().0);
         if early > 0 {
             sleep(Duration::from_millis(early.min(1000) + 1)).await;
@@ -110,7 +110,7 @@ impl Session {
         fn refused(error: impl Display) -> Refused {
             format!("ERR {error}")
         }
-        let exporter = Exporter::spawn(source, self.worker.limits().backup);
+        let exporter = Exporter::spawn(source, self.worker.node.limits().backup);
         // The header waits for the first part, so that an early failure gets an error reply.
         let (mut header, mut chunk) = (Some(format!("$EOF:{marker}\r\n")), Vec::new());
         loop {
@@ -144,7 +144,7 @@ impl Session {
     /// Runs one of the backup subcommands of `CLUSTER`, and returns its reply.
     async fn call_cluster(&mut self, request: ArgvBuf) -> io::Result<Value> {
         let (argv, mut out) = (request.argv(), Vec::new());
-        let place = self.worker.routing_context(self.state.client.table, false);
+        let place = self.worker.setup.routing_context(self.state.client.table, false);
         let plan = spec::find(argv).map(|spec| plan::plan(spec, argv, &place));
         match plan {
             Some(Plan::One(head)) => self.execute_one(head, argv.from(1), &mut out).await?,

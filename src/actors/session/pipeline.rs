@@ -8,8 +8,8 @@
 use super::outcome::{into_replies, stopping};
 use super::transaction::{write_exec_result, write_result};
 use super::{Gathered, Session, redirect};
-use crate::actors::bucket::{Execute, Outcome, ReplyTo, Serve};
-use crate::actors::coordinator::{Begin, Start};
+use crate::actors::messages::coordinator::{Begin, Start};
+use crate::actors::messages::execute::{Execute, Outcome, ReplyTo};
 use crate::actors::submission::{Served, Submitted};
 use quorate_batch::in_flight::{op_keys, pipeline_key};
 use quorate_batch::machine::{Scope, StateMachine};
@@ -234,11 +234,9 @@ impl Session {
             let Some((batch, replies)) = self.gathered.in_flight.send(destination) else {
                 continue;
             };
-            if self.worker.is_own(destination) {
+            if self.worker.routes.is_own(destination) {
                 let slot = self.entry.slot.clone();
-                if self.worker.submissions.submit(Submitted { batch, replies, slot }) {
-                    self.worker.bucket.do_send(Serve);
-                }
+                self.worker.submit(Submitted { batch, replies, slot });
                 continue;
             }
             let (answer, outcome) = oneshot::channel();
@@ -254,13 +252,13 @@ impl Session {
         for number in numbers {
             let Some(txn) = self.gathered.transactions[number as usize].take() else { continue };
             let PendingTxn { work, finish, spec, slowlog_args, resp3 } = txn;
-            self.worker.sample_transaction(&work);
+            self.worker.hot_keys.sample_transaction(&work);
             let txn = TxnReplyInfo { finish, spec, slowlog_args, resp3 };
             let (sender, ended) = oneshot::channel();
             starts.push(Start { work, ended: sender });
             self.transactions.push(RunningTxn { number, txn, at, ended });
         }
-        self.worker.counters.borrow_mut().transactions += starts.len() as u64;
+        self.worker.statistics.counters.borrow_mut().transactions += starts.len() as u64;
         self.worker.router.coordinator.do_send(Begin(starts));
     }
 
@@ -400,7 +398,7 @@ impl Session {
         } = begun;
         let mut reply = Vec::with_capacity(SHORT_REPLY_BYTES);
         finish.reply(ended, &mut Reply::new(&mut reply, resp3));
-        self.worker.note_reply(Some(spec), &reply);
+        self.worker.statistics.note_reply(Some(spec), &reply);
         self.record_duration(spec, slowlog_args, at);
         self.gathered.in_flight.end(number, reply);
     }

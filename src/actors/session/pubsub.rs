@@ -1,7 +1,7 @@
 //! The pub/sub and `CLIENT TRACKING` commands of a Session.
 
 use super::{Next, Reads, Session, State, killed};
-use crate::actors::bucket::FlushRedirected;
+use crate::actors::messages::bucket::FlushRedirected;
 use crate::actors::worker::WorkerState;
 use futures::future::join_all;
 use quorate_commands::argv::Argv;
@@ -38,7 +38,7 @@ pub(super) fn publish(
         let text = format!("ERR channel name is longer than {CHANNEL_BYTES_MAX} bytes");
         return reply.error(&text);
     }
-    reply.int(worker.publish(kind, channel, payload).cast_signed());
+    reply.int(worker.pubsub.publish(kind, channel, payload).cast_signed());
     if state.client.topics.any() {
         // A client that subscribes to the channel receives its own message before the reply.
         state.output.send_messages();
@@ -50,13 +50,13 @@ pub(super) fn publish(
 pub(super) fn forget_topics(state: &mut State, worker: &Rc<WorkerState>) {
     let (client, mut topics) = (state.client.id, state.entry.topics.borrow_mut().clear());
     topics.by_ref().take(TOPICS_AT_ONCE).for_each(|(kind, name)| {
-        worker.unsubscribe(kind, &name, client);
+        worker.pubsub.unsubscribe(kind, &name, client);
     });
     if topics.len() > 0 {
         actix_rt::spawn(leave_topics(topics.collect(), client, worker.clone()));
     }
     state.client.topics = state.entry.topics.borrow().counts();
-    worker.untrack(client);
+    worker.tracking().untrack(client);
     state.set_tracking(TrackingMode::default());
     state.reads = Reads::default();
 }
@@ -65,7 +65,7 @@ pub(super) fn forget_topics(state: &mut State, worker: &Rc<WorkerState>) {
 async fn leave_topics(topics: Vec<(TopicKind, Box<[u8]>)>, client: u64, worker: Rc<WorkerState>) {
     for some in topics.chunks(TOPICS_AT_ONCE) {
         yield_now().await;
-        some.iter().for_each(|(kind, name)| worker.unsubscribe(*kind, name, client));
+        some.iter().for_each(|(kind, name)| worker.pubsub.unsubscribe(*kind, name, client));
     }
 }
 
@@ -87,9 +87,9 @@ impl Session {
 
     /// Fetches missed subscription updates if this thread has stalled. Call this before publishing.
     pub(super) async fn catch_up(&self) -> io::Result<()> {
-        if self.worker.has_stalled() {
-            self.await_ack(self.worker.request_sync()).await?;
-            self.worker.has_caught_up();
+        if self.worker.pubsub.has_stalled() {
+            self.await_ack(self.worker.pubsub.request_sync()).await?;
+            self.worker.pubsub.has_caught_up();
         }
         Ok(())
     }
@@ -109,7 +109,7 @@ impl Session {
                 publish(kind, argv, &self.state, &self.worker, &mut reply);
             }
             PubSubCall::Query(query) => {
-                self.worker.with_subscriptions(|all| {
+                self.worker.pubsub.with_subscriptions(|all| {
                     pubsub::write_query_reply(
                         query,
                         all,
@@ -120,7 +120,7 @@ impl Session {
                 });
             }
             PubSubCall::Subscribe(kind) => {
-                let patterns = self.worker.with_subscriptions(|all| all.patterns_cost());
+                let patterns = self.worker.pubsub.with_subscriptions(|all| all.patterns_cost());
                 if let Err(error) = self.entry.topics.borrow().admit(kind, argv.from(1), patterns) {
                     reply.error(&error);
                     return Ok(());
@@ -131,14 +131,14 @@ impl Session {
                     for name in argv.from(first).take(TOPICS_AT_ONCE) {
                         if self.entry.topics.borrow_mut().add(kind, name) {
                             let client = self.state.client.id;
-                            self.worker.subscribe(kind, name, client, &self.output);
+                            self.worker.pubsub.subscribe(kind, name, client, &self.output);
                         }
                         let left = self.entry.topics.borrow().counts().reply_count(kind);
                         pubsub::confirm(call, Some(name), left, &mut reply);
                     }
                     self.count_topics();
                     // Any message published after the confirmation must reach the client.
-                    self.await_ack(self.worker.next_announcement()).await?;
+                    self.await_ack(self.worker.pubsub.next_announcement()).await?;
                 }
                 if self.entry.login.has_changed.get() {
                     self.entry.review();
@@ -157,7 +157,7 @@ impl Session {
                         yield_now().await;
                     }
                     if self.entry.topics.borrow_mut().remove(kind, name) {
-                        self.worker.unsubscribe(kind, name, self.state.client.id);
+                        self.worker.pubsub.unsubscribe(kind, name, self.state.client.id);
                     }
                     let left = self.entry.topics.borrow().counts().reply_count(kind);
                     pubsub::confirm(call, Some(name), left, &mut reply);
@@ -178,7 +178,7 @@ impl Session {
     async fn track(&mut self, argv: Argv<'_>, out: &mut Vec<u8>) -> io::Result<()> {
         let mode = match read_mode(&self.state.client, argv) {
             Ok(TrackingMode { redirect: Some(target), .. })
-                if !self.worker.redirect_invalidation(target, Some(&[])).await =>
+                if !self.worker.tracking().redirect_invalidation(target, Some(&[])).await =>
             {
                 Err("ERR The client ID you want redirect to does not exist".into())
             }
@@ -194,15 +194,15 @@ impl Session {
         };
         let client = self.state.client.id;
         if mode.is_on {
-            self.worker.track(client, &self.output, mode.clone());
+            self.worker.tracking().track(client, &self.output, mode.clone());
             if let Some(target) = mode.redirect {
                 // The target may have dropped its mark before this client was registered.
-                self.worker.redirect_invalidation(target, Some(&[])).await;
+                self.worker.tracking().redirect_invalidation(target, Some(&[])).await;
             }
             // No change made after the confirmation may be missed.
-            self.await_ack(self.worker.next_announcement()).await?;
+            self.await_ack(self.worker.pubsub.next_announcement()).await?;
         } else {
-            self.worker.untrack(client);
+            self.worker.tracking().untrack(client);
         }
         self.state.set_tracking(mode);
         self.state.info_changed = true;
@@ -214,13 +214,13 @@ impl Session {
     /// Invalidates all keys instead if a node or thread does not respond.
     async fn sync_invalidations(&mut self) -> io::Result<()> {
         let client = self.state.client.id;
-        let is_acknowledged = self.await_ack(self.worker.request_sync()).await?;
-        let is_complete = is_acknowledged && !self.worker.may_miss_changes();
+        let is_acknowledged = self.await_ack(self.worker.pubsub.request_sync()).await?;
+        let is_complete = is_acknowledged && !self.worker.tracking().may_miss_changes();
         if is_complete {
-            self.worker.await_gathered(&[client]).await;
+            self.worker.tracking().await_gathered(&[client]).await;
         }
         if !is_complete {
-            self.worker.invalidate(client, None);
+            self.worker.tracking().invalidate(client, None);
         }
         if let Some(target) = self.state.client.tracking.redirect {
             // The target repeats this step for its own requests, so a timeout can be ignored.
@@ -232,8 +232,10 @@ impl Session {
             self.output.unmark_redirect_target(self.state.client.tracking.is_on);
             match self.flush_redirected(client).await {
                 Some(false) => {}
-                Some(true) if is_complete => _ = self.worker.deliver_redirected(client, Some(&[])),
-                _ => _ = self.worker.deliver_redirected(client, None),
+                Some(true) if is_complete => {
+                    _ = self.worker.tracking().deliver_redirected(client, Some(&[]))
+                }
+                _ => _ = self.worker.tracking().deliver_redirected(client, None),
             }
         }
         self.output.send_messages();
@@ -282,9 +284,13 @@ impl Session {
         }
         self.output.hold_messages();
         let client = self.state.client.id;
-        self.worker.expect_reads(client);
-        reads.keys.argv().from(0).for_each(|key| self.worker.note_read(client, key));
-        reads.writes.argv().from(0).for_each(|key| self.worker.expect_write(client, key));
+        self.worker.tracking().expect_reads(client);
+        reads.keys.argv().from(0).for_each(|key| self.worker.tracking().note_read(client, key));
+        reads
+            .writes
+            .argv()
+            .from(0)
+            .for_each(|key| self.worker.tracking().expect_write(client, key));
         self.state.reads.writing = !reads.writes.argv().is_empty();
         Ok(true)
     }
@@ -293,10 +299,10 @@ impl Session {
     /// invalidates the written keys that other clients may also have changed. Invalidates the
     /// client's whole cache if the wait times out.
     pub(super) async fn end_writes(&mut self) -> io::Result<()> {
-        let is_acknowledged = self.await_ack(self.worker.request_sync()).await?;
-        self.worker.finish_writes(self.state.client.id);
+        let is_acknowledged = self.await_ack(self.worker.pubsub.request_sync()).await?;
+        self.worker.tracking().finish_writes(self.state.client.id);
         if !is_acknowledged {
-            self.worker.invalidate(self.state.client.id, None);
+            self.worker.tracking().invalidate(self.state.client.id, None);
         }
         self.state.reads.writing = false;
         Ok(())
@@ -306,8 +312,8 @@ impl Session {
     /// invalidates its whole cache if an unreachable node may change keys without notice.
     pub(super) fn end_reads(&self) {
         self.output.free_messages();
-        if self.worker.may_miss_changes() {
-            self.worker.invalidate(self.state.client.id, None);
+        if self.worker.tracking().may_miss_changes() {
+            self.worker.tracking().invalidate(self.state.client.id, None);
         }
     }
 
@@ -323,14 +329,14 @@ impl Session {
     /// that no node's send window is full.
     pub(super) async fn wait_for_window(&mut self) -> io::Result<()> {
         let worker = self.worker.clone();
-        self.wait(|context| worker.poll_window(context)).await
+        self.wait(|context| worker.pubsub.poll_window(context)).await
     }
 
     /// Waits until a subscription update has been acknowledged, and returns false on a timeout.
     /// Giving up is safe, because a stalled thread fetches missed updates before it publishes.
     pub(super) async fn await_ack(&self, update: u64) -> io::Result<bool> {
         let worker = self.worker.clone();
-        let acked = self.wait(|context| worker.poll_acknowledged(update, context));
+        let acked = self.wait(|context| worker.pubsub.poll_acknowledged(update, context));
         timeout(ACK_TIMEOUT, acked).await.map_or(Ok(false), |acked| acked.map(|()| true))
     }
 

@@ -5,7 +5,7 @@
 //! partition are resent together, in their original order.
 
 use super::outcome::into_replies;
-use crate::actors::bucket::{Execute, ReplyTo};
+use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::worker::WorkerState;
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
@@ -41,7 +41,7 @@ pub(super) async fn retry_on_leader(
     let mut redirect = Redirect::of(&mut replies);
     let mut pause = Duration::ZERO;
     while !redirect.is_done() {
-        if waited >= worker.limits().failover_wait {
+        if waited >= worker.node.limits().failover_wait {
             redirect.give_up(&batch, |partition, reply| {
                 Redis::refuse(&Refusal::NoLeader(partition), reply);
             });

@@ -2,8 +2,9 @@
 //! worker thread's Lua evaluator and a Runner. Calls that need the same keys are batched into one
 //! transaction.
 
-use crate::actors::coordinator::{BeginInteractive, Proceed, TxnEvent};
+use crate::actors::messages::coordinator::{BeginInteractive, Proceed, TxnEvent};
 use crate::actors::runner::{RunLong, RunnerEvent};
+use crate::actors::time_slice::{TimeSlice, answer_script};
 use crate::actors::worker::{ScriptTxnResult, WorkerState};
 use futures::future::join_all;
 use quorate_base::ids::{PartitionId, TableIndex, TxnId};
@@ -51,7 +52,7 @@ const STOPPING: TxnResult = TxnResult::Unknown(Refusal::Stopping);
 
 /// Runs a client's calls, batched with other clients' calls that need the same keys.
 pub(super) async fn join(worker: &Rc<WorkerState>, calls: CallList) -> ScriptTxnResult {
-    let place = worker.routing_context(TableIndex::default(), false);
+    let place = worker.setup.routing_context(TableIndex::default(), false);
     let key_hashes = worker.scripts.predicted_keys.borrow().key_hashes(&calls, &place);
     let (client, result) = oneshot::channel();
     let ready =
@@ -118,7 +119,7 @@ pub(super) async fn run(
     waits_together: bool,
 ) -> ScriptTxnResult {
     let (calls, predictions) = (Arc::new(calls), &worker.scripts.predicted_keys);
-    let place = worker.routing_context(TableIndex::default(), false);
+    let place = worker.setup.routing_context(TableIndex::default(), false);
     let mut mode = JobMode { is_atomic: watched.is_some(), waits_together, may_guess: true };
     loop {
         let has_predictions = predictions.borrow().expects_more(&calls);
@@ -136,7 +137,7 @@ pub(super) async fn run(
             spent_by_all: Duration::ZERO,
         };
         let Err(ended) = driver.drive(parts).await else {
-            worker.count_script_commands(driver.job.commands());
+            worker.statistics.count_script_commands(driver.job.commands());
             let (results, learned) = driver.job.finish();
             learned.into_iter().for_each(|prediction| predictions.borrow_mut().learn(prediction));
             return Ok(results);
@@ -237,14 +238,14 @@ impl BatchDriver<'_> {
     fn run_here(&mut self) -> JobStep {
         let begun = Instant::now();
         let mut evaluator = self.worker.scripts.evaluator.borrow_mut();
-        let needs = self.job.run(&mut evaluator, &mut self.worker.time_slice(begun), None);
+        let needs = self.job.run(&mut evaluator, &mut TimeSlice::new(self.worker, begun), None);
         self.spend(begun, needs)
     }
 
     /// Adds the time since `begun` to the current call, and stops the call if it has reached its
     /// time limit.
     fn spend(&mut self, begun: Instant, needs: JobStep) -> JobStep {
-        let (place, max) = (self.job.next_index(), self.worker.limits().script_time);
+        let (place, max) = (self.job.next_index(), self.worker.node.limits().script_time);
         self.spent_by_all += begun.elapsed();
         self.spent = match self.spent {
             _ if matches!(needs, JobStep::Refresh) => (0, Duration::ZERO),
@@ -297,7 +298,7 @@ impl BatchDriver<'_> {
     /// A transaction event that arrived before the run finished. The run is then abandoned.
     async fn run_on_runner(&mut self) -> Result<JobStep, Option<TxnEvent>> {
         let (worker, requested_at) = (self.worker, Instant::now());
-        let script_time = worker.limits().script_time;
+        let script_time = worker.node.limits().script_time;
         // Every script that runs now ends within `script_time`.
         let wait_max = if self.job.may_split() { SPLIT_AFTER } else { script_time + QUEUE_GRACE };
         let runner = tokio::select! {
@@ -308,7 +309,7 @@ impl BatchDriver<'_> {
         let Ok(Some(runner)) = runner else { return Ok(JobStep::Abort(Refusal::Busy)) };
         let (events, mut receiver) = mpsc::unbounded_channel();
         let left = script_time.saturating_sub(self.spent.1);
-        let thresholds = worker.stats().settings.collections();
+        let thresholds = worker.node.stats().settings.collections();
         runner.run(RunLong { job: Box::new(self.job.clone()), left, thresholds, events });
         let (since, mut is_busy) = (Instant::now(), false);
         let mut checks = interval(CHECK_INTERVAL);
@@ -320,7 +321,7 @@ impl BatchDriver<'_> {
                     return Err(events);
                 }
                 _ = checks.tick(), if !is_busy => {
-                    let threshold = worker.busy_threshold();
+                    let threshold = worker.scripts.busy_threshold();
                     is_busy = since.elapsed() >= threshold && receiver.is_empty();
                     if self.job.may_split() && (is_busy || requested_at.elapsed() >= SPLIT_AFTER) {
                         return Ok(JobStep::Abort(Refusal::Busy));
@@ -333,7 +334,7 @@ impl BatchDriver<'_> {
                 received = receiver.recv() => match received {
                     Some(RunnerEvent::NodeCommand(spec, args, resp3, sender)) => {
                         let mut reply = Vec::new();
-                        worker.answer_script(spec, args.argv(), &mut Reply::new(&mut reply, resp3));
+                        answer_script(worker, spec, args.argv(), &mut Reply::new(&mut reply, resp3));
                         let _ = sender.send(reply);
                     }
                     Some(RunnerEvent::NeedsKeys(parts, sender)) => {

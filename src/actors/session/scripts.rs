@@ -5,7 +5,7 @@ use super::guard::Guard;
 use super::outcome::into_replies;
 use super::transaction::{forget_watched, write_exec_result, write_result};
 use super::{Session, catalog, place, script_batch, slowlog_args};
-use crate::actors::bucket::{Execute, ReplyTo, Serve};
+use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::submission::Submitted;
 use crate::actors::worker::WorkerState;
 use crate::metrics::CommandClass;
@@ -102,7 +102,7 @@ async fn resolve(
     (now, micros): (Now, u64),
     list: &mut CallList,
 ) -> Result<(), Vec<u8>> {
-    let chance = (micros, worker.seed(micros));
+    let chance = (micros, worker.scripts.seed(micros));
     {
         let cache = worker.scripts.cache.borrow();
         if let Some(program) = cache.program(callee, argv.get(1), now) {
@@ -120,7 +120,7 @@ async fn read_clocks(worker: &Rc<WorkerState>, begun: Instant) -> (Now, u64) {
     if catalog::lease_expired(worker, now) {
         Box::pin(catalog::renew(worker)).await;
     }
-    (now, worker.micros(begun))
+    (now, worker.clock.micros(begun))
 }
 
 impl Session {
@@ -130,13 +130,13 @@ impl Session {
         let (worker, begun) = (self.worker.clone(), Instant::now());
         let (place, clocks) =
             (place(&self.state.client, &worker), read_clocks(&worker, begun).await);
-        worker.sample_requests(place.table, calls.len(), |index| {
+        worker.hot_keys.sample_requests(place.table, calls.len(), |index| {
             let GatheredCall { spec, args, .. } = &calls.gathered[index];
             (spec, calls.args.argv().part(args.clone()))
         });
         calls.list.restrict(self.state.guard.restrictions());
         calls.list.report_changes(self.state.reads.writing);
-        calls.list.report_commands(worker.has_monitors());
+        calls.list.report_commands(worker.monitors.any());
         for index in 0..calls.len() {
             let GatheredCall { spec, callee, ref args, .. } = calls.gathered[index];
             let argv = calls.args.argv().part(args.clone());
@@ -153,10 +153,10 @@ impl Session {
         let (took, GatheredCall { spec, args, .. }) = (begun.elapsed(), &calls.gathered[0]);
         let each = took.as_nanos() as u64 / calls.len() as u64;
         for same in calls.gathered.chunk_by(|a, b| std::ptr::eq(a.spec, b.spec)) {
-            worker.record_times(same[0].spec, each, same.len() as u64);
+            worker.statistics.record_times(same[0].spec, each, same.len() as u64);
         }
-        worker.record_wait(CommandClass::Script, took, calls.len() as u64);
-        worker.record_latency(took, Some(spec), &self.state.client, || {
+        worker.statistics.record_wait(CommandClass::Script, took, calls.len() as u64);
+        worker.slow.record(took, Some(spec), &self.state.client, || {
             slowlog_args(calls.args.argv().part(args.clone()))
         });
         if calls.args.argv().bytes() + calls.spare.1.bytes.capacity() <= self.allowance.retained {
@@ -214,7 +214,7 @@ impl Session {
         group: Range<usize>,
     ) -> io::Result<bool> {
         let (destination, partition) = match site {
-            Site::Anywhere => (self.worker.own(), PartitionId(0)),
+            Site::Anywhere => (self.worker.routes.own(), PartitionId(0)),
             Site::Bucket(bucket) => (bucket, PartitionId(0)),
             Site::Leader(partition) => (self.worker.router.route(partition), partition),
         };
@@ -258,20 +258,14 @@ impl Session {
         batch: Batch,
         replies: Replies,
     ) -> io::Result<(Batch, Replies)> {
-        if !self.worker.is_own(destination) {
+        if !self.worker.routes.is_own(destination) {
             let (answer, outcome) = oneshot::channel();
             self.worker
                 .router
                 .execute(destination, Execute { batch, replies, answer: ReplyTo::Session(answer) });
             return into_replies(outcome.await);
         }
-        if self.worker.submissions.submit(Submitted {
-            batch,
-            replies,
-            slot: self.entry.slot.clone(),
-        }) {
-            self.worker.bucket.do_send(Serve);
-        }
+        self.worker.submit(Submitted { batch, replies, slot: self.entry.slot.clone() });
         let served = poll_fn(|context| self.entry.slot.poll(context)).await;
         Ok((served.batch, served.replies))
     }
@@ -330,7 +324,7 @@ impl Session {
         let GatheredCall { spec, is_mute, .. } = calls.gathered[calls.answered];
         calls.answered += 1;
         let reply = reply_of(answer);
-        self.worker.note_reply(Some(spec), reply);
+        self.worker.statistics.note_reply(Some(spec), reply);
         if !is_mute {
             self.out.extend_from_slice(reply);
         }
@@ -354,15 +348,15 @@ impl Session {
                 Notice::Publish(channel, message) => (TopicKind::Channel, channel, message),
                 Notice::PublishToShard(channel, message) => (TopicKind::Shard, channel, message),
                 Notice::Denied(reason, object) => {
-                    self.worker.deny(Denial::new(reason, object), "lua", &self.state.client);
+                    self.worker.logins.deny(Denial::new(reason, object), "lua", &self.state.client);
                     continue;
                 }
                 Notice::Changed(key) => {
-                    self.worker.confirm_write(self.state.client.id, key);
+                    self.worker.tracking().confirm_write(self.state.client.id, key);
                     continue;
                 }
                 Notice::Command(table, args) => {
-                    self.worker.feed_monitors_from("lua", table, args.iter());
+                    self.worker.monitors.feed_from("lua", table, args.iter());
                     // Let the monitors of this thread empty their queues.
                     if count.is_multiple_of(NOTICES_PER_TURN) {
                         tokio::task::yield_now().await;
@@ -378,8 +372,8 @@ impl Session {
             };
             // Both waits fail only if the Session was killed, which its next step detects too.
             let _ = Box::pin(self.catch_up()).await;
-            self.worker.publish(kind, channel, message);
-            if self.worker.is_backlogged() {
+            self.worker.pubsub.publish(kind, channel, message);
+            if self.worker.pubsub.is_backlogged() {
                 let _ = self.wait_for_window().await;
             }
             if count.is_multiple_of(NOTICES_PER_TURN) {
@@ -401,10 +395,10 @@ impl Session {
         let clocks = read_clocks(&worker, Instant::now()).await;
         let (mut list, mut steps) = (CallList::default(), Vec::new());
         list.restrict(self.state.guard.restrictions());
-        list.report_commands(worker.has_monitors());
+        list.report_commands(worker.monitors.any());
         for (spec, args) in queue.into_commands() {
             let (argv, place, next) = (args.argv(), place(&client, &worker), list.ops().len());
-            worker.sample_request(client.table, spec, argv);
+            worker.hot_keys.sample_request(client.table, spec, argv);
             let mut known = Vec::new();
             let mut reply = Reply::new(&mut known, client.resp3);
             match spec.run {
@@ -419,10 +413,12 @@ impl Session {
                 Run::Script(load @ ScriptCommand::Load) => {
                     catalog::serve(&worker, load, argv, false, &mut reply).await
                 }
-                Run::Data(_) => list.push_command(spec, argv, &place, worker.seed(clocks.1)),
+                Run::Data(_) => {
+                    list.push_command(spec, argv, &place, worker.scripts.seed(clocks.1))
+                }
                 Run::Control(_) => reply.ok(),
                 _ => {
-                    session::dry_run(spec, &mut client, &worker.stats(), argv);
+                    session::dry_run(spec, &mut client, &worker.node.stats(), argv);
                     steps.push(From::Later(spec, args));
                     continue;
                 }
@@ -437,7 +433,7 @@ impl Session {
             }
             steps.push(if known.is_empty() { From::Call(next) } else { From::Known(known) });
         }
-        worker.counters.borrow_mut().transactions += 1;
+        worker.statistics.counters.borrow_mut().transactions += 1;
         let result =
             script_batch::run(&worker, list, Some(self.state.watching.watched().collect()), true)
                 .await;

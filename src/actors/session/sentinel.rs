@@ -96,7 +96,8 @@ impl Session {
             let (client, argv) = (&mut self.state.client, request.argv());
             let mut out = std::mem::take(&mut self.out);
             let mut reply = Reply::new(&mut out, client.resp3);
-            let action = connection.execute(view, client, &self.worker.stats(), argv, &mut reply);
+            let action =
+                connection.execute(view, client, &self.worker.node.stats(), argv, &mut reply);
             if let SentinelAction::LogIn(command) = action {
                 self.serve_acl(command, argv, &mut out).await;
             }

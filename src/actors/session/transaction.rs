@@ -2,8 +2,8 @@
 
 use super::outcome::{stopping, unknown};
 use super::{Next, Session, State, catalog, node_query, place};
-use crate::actors::bucket::{Execute, ReplyTo};
-use crate::actors::coordinator::{Begin, Start};
+use crate::actors::messages::coordinator::{Begin, Start};
+use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::worker::WorkerState;
 use quorate_batch::Replies;
 use quorate_batch::machine::StateMachine;
@@ -24,8 +24,8 @@ use tokio::time::Instant;
 impl Session {
     /// Runs a transaction on the Coordinator.
     pub(super) async fn coordinate(&mut self, work: TxnRequest) -> io::Result<TxnResult> {
-        self.worker.counters.borrow_mut().transactions += 1;
-        self.worker.sample_transaction(&work);
+        self.worker.statistics.counters.borrow_mut().transactions += 1;
+        self.worker.hot_keys.sample_transaction(&work);
         let (response, ended) = oneshot::channel();
         self.worker.router.coordinator.do_send(Begin(vec![Start { work, ended: response }]));
         ended.await.map_err(|_| stopping())
@@ -88,7 +88,7 @@ impl Session {
         let user = self.entry.login.user().ok_or_else(super::killed)?;
         if let Err(denial) = user.rights().check(spec, argv) {
             Reply::new(out, false).error(&denial.error(user.name()));
-            worker.deny(denial, "multi", &self.state.client);
+            worker.logins.deny(denial, "multi", &self.state.client);
             return Ok(());
         }
         let client = &mut self.state.client;
@@ -96,7 +96,7 @@ impl Session {
         let mut reply = Reply::new(out, client.resp3);
         match plan::plan(spec, argv, &place) {
             Plan::Session(run) => {
-                session::run(run, client, &worker.stats(), argv, &mut reply);
+                session::run(run, client, &worker.node.stats(), argv, &mut reply);
                 self.output.set_resp3(client.resp3);
             }
             Plan::PubSub(PubSubCall::Subscribe(TopicKind::Shard)) => {
@@ -108,7 +108,7 @@ impl Session {
             }
             Plan::Acl(command) => Box::pin(self.serve_acl(command, argv, out)).await,
             Plan::Node(run) => {
-                let order = session::query(run, client, &worker.stats(), argv, &mut reply);
+                let order = session::query(run, client, &worker.node.stats(), argv, &mut reply);
                 if let Some(order) = order {
                     return self.execute_query(order, out).await;
                 }
@@ -197,7 +197,7 @@ pub(super) fn enqueue(
         Err(format!("ERR key is longer than {key_max} bytes: shorten it, or raise limits.key")
             .into())
     } else {
-        let sized = worker.with_block_size(spec, argv);
+        let sized = worker.node.with_block_size(spec, argv);
         let argv = sized.as_ref().map_or(argv, |sized| sized.argv());
         queue.push(spec, argv, worker.setup.limits.transaction)
     };
@@ -254,12 +254,12 @@ pub(super) fn control_transaction(
                 reply.error("ERR EXEC without MULTI");
                 return None;
             };
-            state.client.micros = worker.micros(Instant::now());
+            state.client.micros = worker.clock.micros(Instant::now());
             queue.record_writes(&mut state.client);
             if queue.calls_scripts() {
                 return Some(Next::ScriptedExec(queue));
             }
-            match queue.plan(&state.client, &worker.stats(), &state.watching, &place) {
+            match queue.plan(&state.client, &worker.node.stats(), &state.watching, &place) {
                 // The watched keys are cleared after execution.
                 Exec::Run(work, script) => return Some(Next::Exec(work, script)),
                 Exec::Rejected(error) => {

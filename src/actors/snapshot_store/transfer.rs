@@ -16,7 +16,8 @@
 //! one.
 
 use super::{SnapshotStore, log_error};
-use crate::actors::peer::SendPacket;
+use crate::actors::messages::peer::SendPacket;
+use crate::actors::messages::snapshot_store::TransferReceived;
 use actix::{AsyncContext, Context, Handler, Message};
 use bytes::Bytes;
 use quorate_base::error::Error;
@@ -87,11 +88,6 @@ enum Stage {
         restorer: Box<Restorer<Redis>>,
     },
 }
-
-/// A transfer message from another node.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct TransferReceived(pub NodeId, pub Transfer);
 
 /// Sends the next piece to a node, once the rate limit allows it.
 #[derive(Message)]

@@ -3,10 +3,11 @@
 //! once the change is in force on all nodes.
 
 use super::{UserStore, is_open};
-use crate::actors::bucket::{Execute, Failure, ReplyTo};
+use crate::actors::messages::execute::{Execute, Failure, ReplyTo};
+use crate::actors::messages::users::{Change, Outcome, Reload, Save};
 use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
-use actix::{AsyncContext, Context, Handler, Message};
+use actix::{AsyncContext, Context, Handler};
 use quorate_acl::edit::UsersEdit;
 use quorate_acl::lease::Rollout;
 use quorate_acl::users::{UserMap, Users};
@@ -35,24 +36,6 @@ const NOT_CONFIRMED: &str =
     "UNKNOWN the change is stored, but a majority of the nodes has not confirmed it";
 const UNPROTECTED: &str = "ERR this change would allow administration without a password beyond \
      loopback: keep a password, or set `insecure` on a trusted network";
-
-/// The number of users that a change has deleted, or the error text for the client.
-type Outcome = Result<usize, String>;
-
-/// Applies an edit to the users.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Change(pub UsersEdit, pub oneshot::Sender<Outcome>);
-
-/// Rereads the node's configuration files and replaces all users with the ones declared there.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Reload(pub oneshot::Sender<Outcome>);
-
-/// Writes the users to the node's ACL file.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Save(pub oneshot::Sender<Outcome>);
 
 /// A node's pending changes. Each connection has at most one.
 #[derive(Default)]

@@ -6,7 +6,7 @@
 //! the settings too.
 
 use super::UserStore;
-use crate::actors::bucket::SetSettings;
+use crate::actors::messages::bucket::{SetSettings, SetUsers};
 use crate::actors::worker;
 use actix::{Context, Handler, Message, ResponseFuture};
 use futures::future::join_all;
@@ -68,7 +68,7 @@ impl Handler<Reconfigure> for UserStore {
         self.config = config;
         self.update_settings();
         let buckets = self.router.iter().flat_map(|router| &router.buckets);
-        let installed = join_all(buckets.map(|bucket| bucket.send(super::SetUsers(None))));
+        let installed = join_all(buckets.map(|bucket| bucket.send(SetUsers(None))));
         let settings = self.settings();
         Box::pin(async move {
             installed.await;

@@ -1,10 +1,13 @@
 //! The registry of a worker thread's clients: their `CLIENT LIST` data, and the signals that close
 //! their Sessions.
 
-use super::{BlockedWaker, Login, OutputBuffer, WorkerState};
-use crate::actors::bucket;
+use super::clock::TICK;
+use super::login::Login;
+use super::output::OutputBuffer;
+use super::waker::BlockedWaker;
 use crate::actors::submission::Slot;
 use quorate_base::ids::Millis;
+use quorate_cluster::slots::SlotMap;
 use quorate_commands::client::{Client, ClientInfo};
 use quorate_commands::node_query::ClientFilter;
 use quorate_pubsub::Subscriptions;
@@ -13,13 +16,12 @@ use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
-use std::sync::atomic::Ordering;
 use std::task::{Context, Waker};
 
 /// A worker thread's clients, by id.
 #[derive(Debug, Default)]
-pub(super) struct Clients {
-    pub(super) entries: RefCell<BTreeMap<u64, Rc<ClientEntry>>>,
+pub struct Clients {
+    entries: RefCell<BTreeMap<u64, Rc<ClientEntry>>>,
     /// Whether the node is shutting down, so that all Sessions must close.
     draining: Cell<bool>,
     /// The connections of the clients that sent `SHUTDOWN`, which stay open until the process exits.
@@ -58,15 +60,6 @@ pub struct Signal {
     raised: Cell<bool>,
     killed: Cell<bool>,
     waker: RefCell<Option<Waker>>,
-}
-
-/// A guard that removes a client from the registry when its Session ends.
-#[derive(Debug)]
-pub struct ClientRegistration {
-    worker: Rc<WorkerState>,
-    client: u64,
-    /// The client's entry.
-    pub entry: Rc<ClientEntry>,
 }
 
 impl ClientEntry {
@@ -118,7 +111,7 @@ impl Clients {
     /// which never applies to monitors and subscribers.
     pub(super) fn close_timed_out(&self, now: Millis, idle: u64, unread: impl Fn(usize) -> u64) {
         // The time of the last activity is only accurate to one tick.
-        let idle_max = idle + bucket::TICK.as_millis() as u64;
+        let idle_max = idle + TICK.as_millis() as u64;
         let since = |then: Millis| now.0.saturating_sub(then.0);
         for entry in self.entries.borrow().values() {
             let info = entry.info.borrow();
@@ -152,11 +145,9 @@ impl Clients {
             }
         }
     }
-}
 
-impl WorkerState {
-    /// Registers a new Session.
-    pub fn register(self: &Rc<WorkerState>, client: &Client) -> ClientRegistration {
+    /// Adds a client, and returns its entry.
+    pub(super) fn add(&self, client: &Client) -> Rc<ClientEntry> {
         let entry = Rc::new(ClientEntry {
             info: RefCell::new(client.info()),
             login: Login::default(),
@@ -169,35 +160,50 @@ impl WorkerState {
             output: RefCell::default(),
             slot: Rc::default(),
         });
-        if self.clients.draining.get() {
+        if self.draining.get() {
             entry.signal.raise();
         }
-        self.clients.entries.borrow_mut().insert(client.id, entry.clone());
-        ClientRegistration { worker: self.clone(), client: client.id, entry }
+        self.entries.borrow_mut().insert(client.id, entry.clone());
+        entry
+    }
+
+    /// Removes a client whose Session has ended.
+    pub(super) fn remove(&self, client: u64) {
+        self.entries.borrow_mut().remove(&client);
+    }
+
+    /// Returns the entry of a client of this thread.
+    pub(super) fn get(&self, client: u64) -> Option<Rc<ClientEntry>> {
+        self.entries.borrow().get(&client).cloned()
+    }
+
+    /// Calls `visit` for each client, in order of id.
+    pub(super) fn for_each(&self, visit: impl Fn(&ClientEntry)) {
+        self.entries.borrow().values().for_each(|entry| visit(entry));
     }
 
     /// Returns the output buffer of a client of this thread.
     pub(super) fn output_of(&self, client: u64) -> Option<Rc<OutputBuffer>> {
-        self.clients.entries.borrow().get(&client)?.output.borrow().upgrade()
+        self.entries.borrow().get(&client)?.output.borrow().upgrade()
     }
 
     /// Keeps a connection open after its Session has ended, until the process exits.
     pub fn keep_open(&self, output: Rc<OutputBuffer>) {
-        self.clients.kept_open.borrow_mut().push(output);
+        self.kept_open.borrow_mut().push(output);
     }
 
     /// Returns whether the Sessions are being drained for shutdown.
     pub fn is_draining(&self) -> bool {
-        self.clients.draining.get()
+        self.draining.get()
     }
 
     /// Closes the Sessions that depend on other nodes, after they have replied to the requests that
     /// they have read. These are subscribers and the clients of strong tables, replicated or not.
     /// Other cluster-mode clients stay, because they reach each leader directly.
-    pub fn close_dependent_clients(&self) {
-        for entry in self.clients.entries.borrow().values() {
+    pub fn close_dependent(&self, slot_map: &SlotMap) {
+        for entry in self.entries.borrow().values() {
             let info = entry.info.borrow();
-            let is_strong = !self.setup.slot_map.is_eventual(info.table);
+            let is_strong = !slot_map.is_eventual(info.table);
             if info.topics.any() || is_strong && !info.is_cluster_mode {
                 entry.signal.raise();
             }
@@ -205,10 +211,9 @@ impl WorkerState {
     }
 
     /// Makes every Session close after it has replied to the requests that it has read.
-    pub fn drain(&self) {
-        self.clients.draining.set(true);
-        self.pauses.end();
-        self.clients.entries.borrow().values().for_each(|entry| entry.signal.raise());
+    pub(super) fn drain(&self) {
+        self.draining.set(true);
+        self.for_each(|entry| entry.signal.raise());
     }
 }
 
@@ -260,14 +265,5 @@ impl Signal {
         if !waker.as_ref().is_some_and(|known| known.will_wake(context.waker())) {
             *waker = Some(context.waker().clone());
         }
-    }
-}
-
-impl Drop for ClientRegistration {
-    fn drop(&mut self) {
-        self.worker.clients.entries.borrow_mut().remove(&self.client);
-        self.worker.logins.unauthenticated.borrow_mut().remove(&self.client);
-        self.worker.monitors.forget(self.client);
-        self.worker.setup.connected.fetch_sub(1, Ordering::Relaxed);
     }
 }

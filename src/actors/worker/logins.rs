@@ -4,7 +4,10 @@
 //! Beyond that, the oldest one is closed. They therefore cannot lock out a client that has valid
 //! credentials.
 
-use super::{ClientEntry, WorkerState};
+use super::clients::{ClientEntry, Clients};
+use super::setup::WorkerSetup;
+use crate::actors::router::Router;
+use crate::metrics::Counters;
 use crate::net::listen::network_of;
 use quorate_acl::denials::{Denial, DenialLog, DenialReason, LoggedDenial};
 use quorate_acl::lease::{Freshness, LEASE_MS, LeaseDeadlines, ROUND_MS};
@@ -12,13 +15,17 @@ use quorate_acl::password::PasswordHash;
 use quorate_acl::throttle::{LoginSource, LoginThrottle};
 use quorate_acl::user::User;
 use quorate_acl::users::Users;
+use quorate_base::ids::{Millis, Now};
 use quorate_cluster::link::LogRateLimiter;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::client::Client;
+use quorate_commands::settings::Settings;
 use quorate_commands::spec;
+use quorate_config::Limits;
 use quorate_pubsub::TopicKind;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -29,9 +36,17 @@ use tokio::time::{Instant, sleep, timeout_at};
 /// rejected with `TRYAGAIN`.
 const THROTTLED_MAX: Duration = Duration::from_secs(2);
 
+/// The minimum interval between warnings about HTTP requests on the Redis port, in ms.
+const HTTP_WARNING_MS: u64 = 60_000;
+
 /// A worker thread's users, their lease, and its login state.
-#[derive(Debug, Default)]
-pub(super) struct Logins {
+#[derive(Debug)]
+pub struct Logins {
+    router: Arc<Router>,
+    clock: fn() -> Now,
+    setup: Rc<WorkerSetup>,
+    clients: Rc<Clients>,
+    limits: Cell<Limits>,
     users: RefCell<Arc<Users>>,
     term: Cell<LeaseDeadlines>,
     are_open: Cell<bool>,
@@ -42,41 +57,18 @@ pub(super) struct Logins {
     changed: Notify,
     /// For each unauthenticated client id, the monotonic time in ms since which it has been
     /// unauthenticated, for the login timeout.
-    pub(super) unauthenticated: RefCell<BTreeMap<u64, u64>>,
+    unauthenticated: RefCell<BTreeMap<u64, u64>>,
     throttle: RefCell<LoginThrottle>,
     denials: RefCell<DenialLog>,
+    /// The value of `acllog-max-len`.
+    denials_max: Cell<usize>,
     log_limiter: RefCell<LogRateLimiter>,
-}
-
-/// A client's authentication state.
-#[derive(Debug, Default)]
-pub struct Login {
-    /// `None` if the client is unauthenticated.
-    user: RefCell<Option<Arc<User>>>,
-    /// Whether the Session must reload its user.
-    pub has_changed: Cell<bool>,
-    /// Set if the client logged in while the users were unconfirmed; holds its password, if any.
-    /// Later revisions of the users must accept that password too.
-    provisional: Cell<Option<Option<PasswordHash>>>,
-    /// The blocking command in progress, if any, which is rechecked when the user's rules change.
-    pub ongoing: RefCell<ArgvBuf>,
-}
-
-impl Login {
-    /// Returns the client's user with its current rules.
-    pub fn user(&self) -> Option<Arc<User>> {
-        self.user.borrow().clone()
-    }
-}
-
-impl Logins {
-    pub(super) fn new(users: Arc<Users>) -> Logins {
-        Logins {
-            are_open: Cell::new(users.are_open()),
-            users: RefCell::new(users),
-            ..Logins::default()
-        }
-    }
+    /// The time of the last warning about an HTTP request on the Redis port.
+    http_warned: Cell<Option<Millis>>,
+    /// The number of failed logins and handshakes.
+    failed: Cell<u64>,
+    /// The number of denied commands.
+    denied: Cell<u64>,
 }
 
 impl ClientEntry {
@@ -102,10 +94,50 @@ impl ClientEntry {
     }
 }
 
-impl WorkerState {
+impl Logins {
+    pub(super) fn new(router: Arc<Router>, setup: Rc<WorkerSetup>, clients: Rc<Clients>) -> Logins {
+        Logins {
+            router,
+            clock: setup.clock,
+            clients,
+            limits: Cell::new(setup.limits),
+            users: RefCell::new(setup.users.clone()),
+            term: Cell::default(),
+            are_open: Cell::new(setup.users.are_open()),
+            grace_until: Cell::default(),
+            has_provisional: Cell::default(),
+            changed: Notify::new(),
+            unauthenticated: RefCell::default(),
+            throttle: RefCell::default(),
+            denials: RefCell::default(),
+            denials_max: Cell::default(),
+            log_limiter: RefCell::default(),
+            http_warned: Cell::default(),
+            failed: Cell::default(),
+            denied: Cell::default(),
+            setup,
+        }
+    }
+
+    pub(super) fn configure(&self, settings: &Settings, limits: Limits) {
+        self.limits.set(limits);
+        self.denials_max.set(settings.size("acllog-max-len"));
+    }
+
+    /// Adds the failed logins and the denied commands to `counters`.
+    pub(super) fn add_counts(&self, counters: &mut Counters) {
+        counters.logins_failed += self.failed.get();
+        counters.denied += self.denied.get();
+    }
+
+    /// Removes a client that has disconnected.
+    pub(super) fn forget(&self, client: u64) {
+        self.unauthenticated.borrow_mut().remove(&client);
+    }
+
     /// Returns the current users.
     pub fn users(&self) -> Arc<Users> {
-        self.logins.users.borrow().clone()
+        self.users.borrow().clone()
     }
 
     /// Returns whether this copy of the users is known to include every acknowledged change.
@@ -115,9 +147,9 @@ impl WorkerState {
     }
 
     fn freshness(&self) -> Freshness {
-        let now = (self.setup.clock)();
-        match self.logins.term.get().at(now) {
-            Freshness::CutOff if now.mono < self.logins.grace_until.get() => Freshness::Unknown,
+        let now = (self.clock)();
+        match self.term.get().at(now) {
+            Freshness::CutOff if now.mono < self.grace_until.get() => Freshness::Unknown,
             freshness => freshness,
         }
     }
@@ -130,22 +162,23 @@ impl WorkerState {
             .await
         {
             // The user store's thread is busy. Treat that as a failed attempt.
-            let tried_until = (self.setup.clock)().plus(LEASE_MS);
-            self.logins.term.set(LeaseDeadlines { tried_until, ..self.logins.term.get() });
+            let tried_until = (self.clock)().plus(LEASE_MS);
+            self.term.set(LeaseDeadlines { tried_until, ..self.term.get() });
         }
-        !self.logins.are_open.get() && !self.are_users_confirmed()
+        !self.are_open.get() && !self.are_users_confirmed()
     }
 
     /// Waits until the users are confirmed, for at most the failover timeout. Returns whether they
     /// are.
     pub async fn await_confirmed_users(&self) -> bool {
-        self.await_freshness(self.limits().failover_wait, |now| now == Freshness::Confirmed).await
+        self.await_freshness(self.limits.get().failover_wait, |now| now == Freshness::Confirmed)
+            .await
     }
 
     async fn await_freshness(&self, max_wait: Duration, is_enough: fn(Freshness) -> bool) -> bool {
         let until = Instant::now() + max_wait;
         while !is_enough(self.freshness()) {
-            if timeout_at(until, self.logins.changed.notified()).await.is_err() {
+            if timeout_at(until, self.changed.notified()).await.is_err() {
                 return false;
             }
         }
@@ -154,25 +187,24 @@ impl WorkerState {
 
     /// Gives a newly connected node one gossip round to confirm or update unconfirmed users.
     /// Meanwhile, clients wait instead of treating this node as cut off.
-    pub fn extend_users_grace(&self) {
+    pub(super) fn extend_grace(&self) {
         if self.freshness() != Freshness::Confirmed {
-            self.logins.grace_until.set((self.setup.clock)().mono + ROUND_MS);
+            self.grace_until.set((self.clock)().mono + ROUND_MS);
         }
     }
 
     /// Installs the users and their lease, and closes the clients that are no longer permitted.
     pub fn set_users(&self, users: &Arc<Users>, term: LeaseDeadlines) {
-        let (logins, entries) = (&self.logins, self.clients.entries.borrow());
-        logins.term.set(term);
-        let earlier = logins.users.replace(users.clone());
+        self.term.set(term);
+        let earlier = self.users.replace(users.clone());
         if !Arc::ptr_eq(&earlier, users) {
-            logins.are_open.set(users.are_open());
-            entries.values().for_each(|entry| apply_users(entry, users, &earlier));
+            self.are_open.set(users.are_open());
+            self.clients.for_each(|entry| apply_users(entry, users, &earlier));
         }
-        if self.are_users_confirmed() && logins.has_provisional.take() {
-            entries.values().for_each(|entry| entry.login.provisional.set(None));
+        if self.are_users_confirmed() && self.has_provisional.take() {
+            self.clients.for_each(|entry| entry.login.provisional.set(None));
         }
-        logins.changed.notify_waiters();
+        self.changed.notify_waiters();
     }
 
     /// Checks a password, subject to the login throttle.
@@ -193,7 +225,7 @@ impl WorkerState {
         // Do not log an unknown user name: it may be a password in the wrong position.
         let shown =
             users.get(name).map_or(&b"an unknown user"[..], |user| user.name()).escape_ascii();
-        self.refuse_login(format!("failed login as {shown} from {}", client.address));
+        self.refuse(format!("failed login as {shown} from {}", client.address));
         let denial = Denial::new(DenialReason::Auth, b"AUTH");
         self.log_denial(denial.clone(), "toplevel", name, client);
         Err(denial.error(name))
@@ -210,7 +242,7 @@ impl WorkerState {
         check: impl FnOnce() -> Option<T>,
     ) -> Result<Option<T>, String> {
         let (source, begun) = (LoginSource::new(network_of(&client.address), name), Instant::now());
-        let delay = || self.logins.throttle.borrow().delay(source, (self.setup.clock)().mono);
+        let delay = || self.throttle.borrow().delay(source, (self.clock)().mono);
         while let ms @ 1.. = delay() {
             if begun.elapsed() >= THROTTLED_MAX {
                 return Err("TRYAGAIN too many logins from this address have failed".into());
@@ -219,17 +251,15 @@ impl WorkerState {
         }
         let found = check();
         if found.is_none() {
-            self.logins.throttle.borrow_mut().fail(source, (self.setup.clock)().mono);
+            self.throttle.borrow_mut().fail(source, (self.clock)().mono);
         }
         Ok(found)
     }
 
     /// Counts a failed login or handshake, and logs it subject to a rate limit.
-    pub fn refuse_login(&self, message: String) {
-        self.counters.borrow_mut().logins_failed += 1;
-        if let Some(line) =
-            self.logins.log_limiter.borrow_mut().filter(message, (self.setup.clock)().mono)
-        {
+    pub fn refuse(&self, message: String) {
+        self.failed.set(self.failed.get() + 1);
+        if let Some(line) = self.log_limiter.borrow_mut().filter(message, (self.clock)().mono) {
             log::warn!(target: "access", "{line}");
         }
     }
@@ -242,15 +272,14 @@ impl WorkerState {
         user: Option<Arc<User>>,
         password: Option<PasswordHash>,
     ) {
-        let (id, mut unauthenticated) =
-            (entry.info.borrow().id, self.logins.unauthenticated.borrow_mut());
+        let (id, mut unauthenticated) = (entry.info.borrow().id, self.unauthenticated.borrow_mut());
         let is_provisional = user.is_some() && !self.are_users_confirmed();
-        self.logins.has_provisional.set(self.logins.has_provisional.get() || is_provisional);
+        self.has_provisional.set(self.has_provisional.get() || is_provisional);
         entry.login.provisional.set(is_provisional.then_some(password));
         entry.login.has_changed.set(true);
         match user {
             Some(_) => drop(unauthenticated.remove(&id)),
-            None => drop(unauthenticated.entry(id).or_insert((self.setup.clock)().mono)),
+            None => drop(unauthenticated.entry(id).or_insert((self.clock)().mono)),
         }
         entry.login.user.replace(user);
         // Unauthenticated clients may use half of the slots that authenticated clients leave free.
@@ -263,22 +292,17 @@ impl WorkerState {
             && let Some((oldest, _)) = unauthenticated.pop_first()
         {
             self.close(oldest);
-            self.refuse_login("too many unauthenticated clients: closing the oldest".into());
+            self.refuse("too many unauthenticated clients: closing the oldest".into());
         }
     }
 
     fn close(&self, client: u64) {
-        self.clients
-            .entries
-            .borrow()
-            .get(&client)
-            .into_iter()
-            .for_each(|entry| entry.signal.kill());
+        self.clients.get(client).into_iter().for_each(|entry| entry.signal.kill());
     }
 
     /// Counts a denied command and records it for `ACL LOG`.
     pub fn deny(&self, denial: Denial, context: &'static str, client: &Client) {
-        self.counters.borrow_mut().denied += 1;
+        self.denied.set(self.denied.get() + 1);
         self.log_denial(denial, context, client.user_name(), client);
     }
 
@@ -291,18 +315,34 @@ impl WorkerState {
             &client.info().describe(now, spec::full_name),
             now,
         );
-        self.logins.denials.borrow_mut().push(entry, self.stats().settings.size("acllog-max-len"));
+        self.denials.borrow_mut().push(entry, self.denials_max.get());
     }
 
     /// Returns this thread's `ACL LOG` entries, and clears them if `reset` is set.
     pub fn denials(&self, reset: bool) -> DenialLog {
-        if reset { self.logins.denials.take() } else { self.logins.denials.borrow().clone() }
+        if reset { self.denials.take() } else { self.denials.borrow().clone() }
     }
 
-    pub(super) fn expire_logins(&self) {
-        let (now, max_wait) = ((self.setup.clock)().mono, self.limits().login.as_millis() as u64);
-        self.logins.throttle.borrow_mut().expire(now);
-        let unauthenticated = self.logins.unauthenticated.borrow();
+    /// Logs a rate-limited warning that a client has sent an HTTP request to the Redis port.
+    pub fn warn_of_http(&self, client: &Client) {
+        let now = self.setup.steady();
+        let warned = self.http_warned.get();
+        if warned.is_none_or(|then| now.0.abs_diff(then.0) >= HTTP_WARNING_MS) {
+            self.http_warned.set(Some(now));
+            log::warn!(
+                target: "session",
+                "closing client {} at {}: it sent an HTTP request, possibly a cross-protocol \
+                 attack from a web page",
+                client.id, client.address
+            );
+        }
+    }
+
+    /// Closes the clients that have not logged in in time.
+    pub(super) fn expire(&self) {
+        let (now, max_wait) = ((self.clock)().mono, self.limits.get().login.as_millis() as u64);
+        self.throttle.borrow_mut().expire(now);
+        let unauthenticated = self.unauthenticated.borrow();
         unauthenticated
             .iter()
             .filter(|(_, since)| now >= **since + max_wait)

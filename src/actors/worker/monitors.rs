@@ -1,59 +1,63 @@
 //! `MONITOR`: clients that receive a feed of all commands.
 
-use super::WorkerState;
-use crate::actors::bucket::BucketQuery;
-use quorate_base::ids::TableIndex;
+use crate::actors::messages::bucket::{BucketQuery, Feed};
+use crate::actors::router::Router;
+use quorate_base::ids::{Now, TableIndex};
 use quorate_commands::acl::redacted;
 use quorate_commands::argv::Argv;
 use quorate_commands::client::Client;
 use quorate_commands::node_query::{ClientFilter, WorkerRequest};
 use std::cell::RefCell;
 use std::sync::Arc;
-use tokio::sync::mpsc::{self, error::TrySendError};
+use tokio::sync::mpsc::error::TrySendError;
 
 /// The number of commands by which a monitor may lag before it is disconnected.
 pub const MONITOR_QUEUE: usize = 16 << 10;
 
-/// The channel to a monitor, with one line per command.
-pub type Feed = mpsc::Sender<Arc<[u8]>>;
-
-/// The monitors and their client ids.
-#[derive(Debug, Default)]
-pub(super) struct Monitors(RefCell<Vec<(u64, Feed)>>);
-
-impl Monitors {
-    /// Removes a client that has disconnected.
-    pub(super) fn forget(&self, gone: u64) {
-        self.0.borrow_mut().retain(|(client, _)| *client != gone);
-    }
+/// The node's monitors, which this thread feeds with its commands.
+#[derive(Debug)]
+pub struct Monitors {
+    router: Arc<Router>,
+    clock: fn() -> Now,
+    /// The client id and the channel of each monitor.
+    feeds: RefCell<Vec<(u64, Feed)>>,
 }
 
-impl WorkerState {
+impl Monitors {
+    pub(super) fn new(router: Arc<Router>, clock: fn() -> Now) -> Monitors {
+        Monitors { router, clock, feeds: RefCell::default() }
+    }
+
+    /// Removes a client that has disconnected.
+    pub(super) fn forget(&self, gone: u64) {
+        self.feeds.borrow_mut().retain(|(client, _)| *client != gone);
+    }
+
     /// Sends all further commands to `feed`, until its receiver is dropped.
-    pub fn add_monitor(&self, client: u64, feed: Feed) {
-        self.monitors.0.borrow_mut().push((client, feed));
+    pub fn add(&self, client: u64, feed: Feed) {
+        self.feeds.borrow_mut().push((client, feed));
     }
 
     /// Returns whether any monitor is registered.
     #[inline]
-    pub fn has_monitors(&self) -> bool {
-        !self.monitors.0.borrow().is_empty()
+    pub fn any(&self) -> bool {
+        !self.feeds.borrow().is_empty()
     }
 
     /// Sends a client's command to the monitors, with secrets redacted.
-    pub fn feed_monitors(&self, client: &Client, argv: Argv<'_>) {
-        self.feed_monitors_from(&client.address, client.table, redacted(argv));
+    pub fn feed(&self, client: &Client, argv: Argv<'_>) {
+        self.feed_from(&client.address, client.table, redacted(argv));
     }
 
     /// Sends a command to the monitors, and disconnects any whose queue is full. `source` is the
     /// client's address, or `lua` for a script.
-    pub fn feed_monitors_from<'w>(
+    pub fn feed_from<'w>(
         &self,
         source: &str,
         table: TableIndex,
         args: impl Iterator<Item = &'w [u8]>,
     ) {
-        let now = (self.setup.clock)().wall;
+        let now = (self.clock)().wall;
         let (secs, millis) = (now.0 / 1000, now.0 % 1000);
         let begin = format!("+{secs}.{millis:03}000 [{table} {source}]");
         let mut line = begin.into_bytes();
@@ -75,7 +79,7 @@ impl WorkerState {
         }
         line.extend_from_slice(b"\r\n");
         let line: Arc<[u8]> = line.into();
-        self.monitors.0.borrow_mut().retain(|(client, feed)| match feed.try_send(line.clone()) {
+        self.feeds.borrow_mut().retain(|(client, feed)| match feed.try_send(line.clone()) {
             Ok(()) => true,
             Err(TrySendError::Closed(_)) => false,
             Err(TrySendError::Full(_)) => {

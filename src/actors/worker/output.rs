@@ -8,9 +8,11 @@
 //! Other tasks push pub/sub messages into the buffer. The messages of one turn are sent in one
 //! write.
 
-use super::{ClientEntry, WorkerState};
+use super::clients::ClientEntry;
+use super::setup::WorkerSetup;
 use quorate_base::ids::Millis;
 use quorate_commands::reply::Reply;
+use quorate_commands::settings::Settings;
 use quorate_transport::stream::Writer;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -23,12 +25,26 @@ use std::task::{Context, Poll, Waker};
 /// The minimum capacity of a buffer chunk, in bytes, so that small replies share a chunk.
 const PIECE_BYTES: usize = 16 << 10;
 
+/// The maximum number of spare message buffers. The next constant is the maximum capacity of each.
+const SPARES_MAX: usize = 1 << 10;
+const SPARE_BYTES_MAX: usize = 64 << 10;
+/// The state that a thread's output buffers share. It must not own a buffer, because that cycle
+/// would keep the buffer's socket open after the thread has stopped.
+#[derive(Debug)]
+pub struct Outputs {
+    setup: Rc<WorkerSetup>,
+    subscriber_limit: Cell<OutputLimit>,
+    spares: RefCell<Vec<Vec<u8>>>,
+    /// The total bytes of push messages that were sent.
+    pushed: Cell<u64>,
+}
+
 /// The write half of a connection, with its unsent replies and messages.
 #[derive(Debug)]
 pub struct OutputBuffer {
     stream: Writer,
     entry: Rc<ClientEntry>,
-    worker: Rc<WorkerState>,
+    shared: Rc<Outputs>,
     pieces: RefCell<VecDeque<Vec<u8>>>,
     /// The number of bytes of the first chunk that have been written.
     begun: Cell<usize>,
@@ -79,13 +95,13 @@ enum Hold {
 
 /// The output buffer limits for subscribers (`client-output-buffer-limit pubsub`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct OutputLimit {
+struct OutputLimit {
     /// The size in bytes above which the client is closed at once, or 0 for no limit.
-    pub hard: usize,
+    hard: usize,
     /// The size in bytes that the buffer may exceed for at most `soft_ms`, or 0 for no limit.
-    pub soft: usize,
+    soft: usize,
     /// The grace period of the soft limit, in ms.
-    pub soft_ms: u64,
+    soft_ms: u64,
 }
 
 impl OutputLimit {
@@ -97,13 +113,44 @@ impl OutputLimit {
     }
 }
 
+impl Outputs {
+    pub(super) fn new(setup: Rc<WorkerSetup>) -> Outputs {
+        let (subscriber_limit, spares, pushed) = Default::default();
+        Outputs { setup, subscriber_limit, spares, pushed }
+    }
+
+    pub(super) fn configure(&self, settings: &Settings) {
+        let [hard, soft, seconds] = settings.pubsub_output_limits();
+        self.subscriber_limit.set(OutputLimit { hard, soft, soft_ms: seconds as u64 * 1000 });
+    }
+
+    /// Returns the total bytes of push messages that were sent.
+    pub(super) fn pushed(&self) -> u64 {
+        self.pushed.get()
+    }
+
+    /// Returns an empty message buffer.
+    pub(super) fn spare(&self) -> Vec<u8> {
+        self.spares.borrow_mut().pop().unwrap_or_default()
+    }
+
+    /// Takes back a message buffer for reuse.
+    pub(super) fn recycle(&self, mut buffer: Vec<u8>) {
+        let mut spares = self.spares.borrow_mut();
+        if (1..=SPARE_BYTES_MAX).contains(&buffer.capacity()) && spares.len() < SPARES_MAX {
+            buffer.clear();
+            spares.push(buffer);
+        }
+    }
+}
+
 impl OutputBuffer {
     /// Creates the buffer for a new connection.
-    pub fn new(stream: Writer, entry: Rc<ClientEntry>, worker: Rc<WorkerState>) -> OutputBuffer {
+    pub fn new(stream: Writer, entry: Rc<ClientEntry>, shared: Rc<Outputs>) -> OutputBuffer {
         OutputBuffer {
             stream,
             entry,
-            worker,
+            shared,
             pieces: RefCell::default(),
             begun: Cell::default(),
             unsent: Cell::default(),
@@ -258,11 +305,11 @@ impl OutputBuffer {
         waiting.extend_from_slice(message);
         let bytes = waiting.len() + self.unsent.get();
         let limit = match self.messages.is_subscriber.get() {
-            true => self.worker.unread_limit(),
+            true => self.shared.subscriber_limit.get(),
             // The client receives only invalidations besides its replies, so the normal limit
             // applies.
             false => {
-                OutputLimit { hard: self.worker.setup.limits.output_buffer, soft: 0, soft_ms: 0 }
+                OutputLimit { hard: self.shared.setup.limits.output_buffer, soft: 0, soft_ms: 0 }
             }
         };
         if bytes > limit.least() {
@@ -275,7 +322,7 @@ impl OutputBuffer {
     /// Closes the client if its pending output exceeds the limits.
     #[cold]
     fn enforce_limit(&self, bytes: usize, limit: OutputLimit) {
-        let now = self.worker.now();
+        let now = self.shared.setup.steady();
         let since = self.messages.over_soft_since.get().unwrap_or(now);
         let for_ms = now.0.saturating_sub(since.0);
         let is_many = limit.soft > 0 && bytes > limit.soft;
@@ -303,7 +350,7 @@ impl OutputBuffer {
             return;
         }
         let messages = self.messages.waiting.take();
-        self.worker.counters.borrow_mut().bytes_out += messages.len() as u64;
+        self.shared.pushed.set(self.shared.pushed.get() + messages.len() as u64);
         // Report the socket error to the Session.
         if let Err(error) = self.send(&messages) {
             self.failed.set(Some(error.kind()));
@@ -315,13 +362,13 @@ impl OutputBuffer {
         } else {
             self.messages.over_soft_since.set(None);
         }
-        self.worker.recycle_messages(messages);
+        self.shared.recycle(messages);
     }
 
     #[cold]
     fn buffer(&self, bytes: &[u8]) {
         if self.unsent.get() == 0 {
-            self.entry.unread_since.set(Some(self.worker.setup.steady()));
+            self.entry.unread_since.set(Some(self.shared.setup.steady()));
         }
         self.unsent.set(self.unsent.get() + bytes.len());
         let mut pieces = self.pieces.borrow_mut();
@@ -346,8 +393,8 @@ impl OutputBuffer {
             };
             match written {
                 Ok(()) => {
-                    self.entry.unread_since.set(Some(self.worker.setup.steady()));
-                    if self.unsent.get() <= self.worker.unread_limit().soft {
+                    self.entry.unread_since.set(Some(self.shared.setup.steady()));
+                    if self.unsent.get() <= self.shared.subscriber_limit.get().soft {
                         self.messages.over_soft_since.set(None);
                     }
                 }

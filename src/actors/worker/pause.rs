@@ -1,6 +1,5 @@
 //! `CLIENT PAUSE`: the commands that are paused, the deadline, and the Sessions to wake afterwards.
 
-use super::WorkerState;
 use quorate_base::ids::Millis;
 use quorate_commands::spec::Spec;
 use quorate_commands::transaction::Queue;
@@ -26,7 +25,7 @@ impl Pause {
 
 /// A worker thread's current pause, and the Sessions waiting for it to end.
 #[derive(Debug, Default)]
-pub(super) struct Pauses {
+pub struct Pauses {
     pause: Cell<Option<Pause>>,
     paused: RefCell<Vec<Waker>>,
     /// The number of paused Sessions.
@@ -57,35 +56,33 @@ impl Pauses {
             self.end();
         }
     }
-}
 
-impl WorkerState {
     /// Returns whether a `CLIENT PAUSE` in force applies to a command. A pause of writes applies
     /// only to commands that may write, and to an `EXEC` whose `queue` does.
     #[inline]
-    pub fn is_paused(&self, spec: &Spec, queue: Option<&Queue>) -> bool {
-        self.pauses.pause.get().is_some_and(|pause| {
+    pub fn applies_to(&self, spec: &Spec, queue: Option<&Queue>) -> bool {
+        self.pause.get().is_some_and(|pause| {
             let writes = spec.may_write() || spec.is_exec() && queue.is_some_and(Queue::writes);
             writes || !pause.writes_only
         })
     }
 
     /// Returns whether a pause of writes only is in force.
-    pub fn pauses_writes_only(&self) -> bool {
-        self.pauses.pause.get().is_some_and(|pause| pause.writes_only)
+    pub fn is_for_writes_only(&self) -> bool {
+        self.pause.get().is_some_and(|pause| pause.writes_only)
     }
 
     /// Increments or decrements the number of paused Sessions.
     pub fn count_paused(&self, blocked: bool) {
-        let count = self.pauses.blocked.get();
-        self.pauses.blocked.set(if blocked { count + 1 } else { count.saturating_sub(1) });
+        let count = self.blocked.get();
+        self.blocked.set(if blocked { count + 1 } else { count.saturating_sub(1) });
     }
 
     /// Returns whether a pause is in force. If so, registers `context` to be woken when it ends.
-    pub fn poll_pause(&self, context: &Context<'_>) -> bool {
-        let paused = self.pauses.pause.get().is_some();
+    pub fn poll(&self, context: &Context<'_>) -> bool {
+        let paused = self.pause.get().is_some();
         if paused {
-            self.pauses.paused.borrow_mut().push(context.waker().clone());
+            self.paused.borrow_mut().push(context.waker().clone());
         }
         paused
     }

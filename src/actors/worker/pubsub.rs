@@ -9,15 +9,16 @@
 //! Nodes acknowledge each batch. The unacknowledged bytes per node are bounded: above the limit,
 //! this thread's clients wait. Batches in flight when a link breaks are counted as lost.
 
-use super::output::{OutputBuffer, OutputLimit};
-use super::{WorkerSetup, WorkerState};
-use crate::actors::bucket::{FlushPubSub, PubSubAck};
-use crate::actors::peer::SendPacket;
+use super::output::{OutputBuffer, Outputs};
+use super::setup::WorkerSetup;
+use crate::actors::messages::bucket::{BucketAddress, FlushPubSub, PubSubAck};
+use crate::actors::messages::peer::SendPacket;
 use crate::actors::router::Router;
 use bytes::Bytes;
-use quorate_base::ids::{Incarnation, NodeId};
+use quorate_base::ids::{Incarnation, NodeId, Now};
 use quorate_commands::pubsub::message;
 use quorate_commands::reply::Reply;
+use quorate_commands::settings::Settings;
 use quorate_pubsub::updates::{SubscriberCount, SubscriptionUpdate, UpdateAcks, UpdateRecipient};
 use quorate_pubsub::{
     MessageCounts, PublishBatch, PublishedMessage, Recipients, SendWindow, SubscriptionTable,
@@ -29,7 +30,11 @@ use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+
+/// The payload of a change message that invalidates all keys.
+const ALL_KEYS: &[u8] = &[0, 0];
 
 /// The size in bytes at which a new publish batch is started.
 const PUBLISH_BATCH_BYTES: usize = 1 << 20;
@@ -38,13 +43,14 @@ const PUBLISH_BATCH_BYTES: usize = 1 << 20;
 /// than the time for which senders wait for its acknowledgement.
 const STALL_MS: u64 = 200;
 
-/// The maximum number of spare message buffers. The next constant is the maximum capacity of each.
-const SPARES_MAX: usize = 1 << 10;
-const SPARE_BYTES_MAX: usize = 64 << 10;
-
 /// A worker thread's pub/sub state.
 #[derive(Debug)]
-pub(super) struct PubSubState {
+pub struct PubSub {
+    router: Arc<Router>,
+    /// This thread's Bucket.
+    bucket: BucketAddress,
+    clock: fn() -> Now,
+    outputs: Rc<Outputs>,
     own: WorkerId,
     subscriptions: RefCell<SubscriptionTable<Rc<OutputBuffer>>>,
     announcements: RefCell<UpdateAcks>,
@@ -58,15 +64,13 @@ pub(super) struct PubSubState {
     /// The Sessions waiting for the acknowledgement of a subscription update or of published
     /// messages.
     waiting: RefCell<Vec<Waker>>,
-    spares: RefCell<Vec<Vec<u8>>>,
     /// The monotonic time of the last stall check, in ms.
     awake_at: Cell<u64>,
     /// Whether the thread has stalled since it last synchronised with the other threads and nodes.
     /// If so, it may have missed subscriptions, and must fetch them before it publishes.
     has_stalled: Cell<bool>,
     counts: Cell<MessageCounts>,
-    pub(super) unread: Cell<OutputLimit>,
-    pub(super) events: Cell<EventClasses>,
+    events: Cell<EventClasses>,
     /// Whether the next subscription update must ask all threads in the cluster to flush their
     /// pending key changes and subscriptions, because a client needs them.
     needs_sync: Cell<bool>,
@@ -80,19 +84,28 @@ fn gap() -> PublishBatch {
         workers: u64::MAX,
         kind: TopicKind::Change,
         channel: b"",
-        payload: super::tracking::ALL_KEYS,
+        payload: ALL_KEYS,
     });
     gap
 }
 
-impl PubSubState {
-    pub(super) fn new(router: &Router, own: usize, setup: &WorkerSetup) -> PubSubState {
-        let worker = own as u16;
+impl PubSub {
+    pub(super) fn new(
+        router: Arc<Router>,
+        bucket: BucketAddress,
+        worker: u16,
+        setup: &WorkerSetup,
+        outputs: Rc<Outputs>,
+    ) -> PubSub {
         let own = WorkerId { node: router.node, worker };
         let mut announcements = UpdateAcks::default();
         let others = (0..router.buckets.len() as u16).filter(|other| *other != worker);
         others.for_each(|other| announcements.join(UpdateRecipient::Worker(other)));
-        PubSubState {
+        PubSub {
+            router,
+            bucket,
+            clock: setup.clock,
+            outputs,
             own,
             subscriptions: RefCell::new(SubscriptionTable::new(
                 own,
@@ -105,14 +118,16 @@ impl PubSubState {
             pending_outputs: RefCell::default(),
             flush_scheduled: Cell::default(),
             waiting: RefCell::default(),
-            spares: RefCell::default(),
             awake_at: Cell::new((setup.clock)().mono),
             has_stalled: Cell::default(),
             counts: Cell::default(),
-            unread: Cell::default(),
             events: Cell::default(),
             needs_sync: Cell::default(),
         }
+    }
+
+    pub(super) fn configure(&self, settings: &Settings) {
+        self.events.set(settings.events());
     }
 
     fn count(&self, count: impl FnOnce(&mut MessageCounts)) {
@@ -121,7 +136,8 @@ impl PubSubState {
         self.counts.set(counts);
     }
 
-    fn wake_all(&self) {
+    /// Wakes the Sessions that wait in [`PubSub::poll_until`].
+    pub(super) fn wake_all(&self) {
         self.waiting.take().into_iter().for_each(Waker::wake);
     }
 
@@ -138,7 +154,7 @@ impl PubSubState {
             let resp3 = output.reads_resp3();
             let form = &mut forms[usize::from(resp3)];
             if form.is_empty() {
-                *form = self.spares.borrow_mut().pop().unwrap_or_default();
+                *form = self.outputs.spare();
                 let PublishedMessage { kind, channel, payload, .. } = *message;
                 self::message(kind, pattern, channel, payload, &mut Reply::new(form, resp3));
             }
@@ -146,16 +162,8 @@ impl PubSubState {
                 self.pending_outputs.borrow_mut().push(output.clone());
             }
         }
-        forms.into_iter().for_each(|form| self.recycle(form));
+        forms.into_iter().for_each(|form| self.outputs.recycle(form));
         self.count(|counts| counts.delivered += to.len() as u64);
-    }
-
-    fn recycle(&self, mut buffer: Vec<u8>) {
-        let mut spares = self.spares.borrow_mut();
-        if (1..=SPARE_BYTES_MAX).contains(&buffer.capacity()) && spares.len() < SPARES_MAX {
-            buffer.clear();
-            spares.push(buffer);
-        }
     }
 
     /// Removes the matching batches from a node's send window. Returns the number of messages in
@@ -170,26 +178,21 @@ impl PubSubState {
             self.wake_all();
         }
     }
-}
 
-impl WorkerState {
-    /// Publishes a message. Returns the number of subscribers in the cluster.
+    /// Publishes a message. Returns the number of subscribers in the cluster. Key changes go only
+    /// to other threads.
     pub fn publish(&self, kind: TopicKind, channel: &[u8], payload: &[u8]) -> u64 {
-        let pubsub = &self.pubsub;
         let mut message = PublishedMessage { workers: 0, kind, channel, payload };
-        let subscriptions = pubsub.subscriptions.borrow();
+        let subscriptions = self.subscriptions.borrow();
         let reached = subscriptions.publish(kind, channel, |pattern, to| match kind {
             TopicKind::Change => {}
-            _ => pubsub.deliver(&message, pattern, to),
+            _ => self.deliver(&message, pattern, to),
         });
         drop(subscriptions);
-        if kind == TopicKind::Change {
-            self.on_key_changes(payload);
-        }
         let Recipients { clients, nodes, missed } = reached;
         for (node, arbiters) in nodes {
             message.workers = arbiters;
-            let mut batches = pubsub.batches.borrow_mut();
+            let mut batches = self.batches.borrow_mut();
             let batches = batches.entry(node).or_default();
             match batches.last_mut().filter(|last| last.bytes.len() < PUBLISH_BATCH_BYTES) {
                 Some(last) => last.push(message),
@@ -201,7 +204,7 @@ impl WorkerState {
             }
         }
         if kind != TopicKind::Change {
-            pubsub.count(|counts| {
+            self.count(|counts| {
                 counts.published += 1;
                 counts.lost += u64::from(missed);
             });
@@ -214,18 +217,18 @@ impl WorkerState {
 
     /// Schedules a flush of messages and subscription updates after the current turn.
     fn schedule_flush(&self) {
-        if !self.pubsub.flush_scheduled.replace(true) {
+        if !self.flush_scheduled.replace(true) {
             self.bucket.do_send(FlushPubSub);
         }
     }
 
     /// Sends the pending subscription updates and messages.
-    pub fn flush_pubsub(self: &Rc<WorkerState>) {
-        self.pubsub.flush_scheduled.set(false);
+    pub fn flush(&self) {
+        self.flush_scheduled.set(false);
         if self.has_announcement() {
-            let flushes_invalidations = self.pubsub.needs_sync.take();
+            let flushes_invalidations = self.needs_sync.take();
             loop {
-                let mut subscriptions = self.pubsub.subscriptions.borrow_mut();
+                let mut subscriptions = self.subscriptions.borrow_mut();
                 let (subscriber_counts, is_last) =
                     (subscriptions.take_changes(), !subscriptions.has_changed());
                 drop(subscriptions);
@@ -236,33 +239,33 @@ impl WorkerState {
             }
         }
         self.queue_gap_notices();
-        let batches = self.pubsub.batches.take();
+        let batches = self.batches.take();
         for (node, batches) in batches {
             batches.into_iter().for_each(|batch| self.send_batch(node, batch));
         }
         // Sending these does not schedule another flush.
-        let mut outputs = self.pubsub.pending_outputs.take();
+        let mut outputs = self.pending_outputs.take();
         outputs.iter().for_each(|output| output.send_messages());
         outputs.clear();
-        self.pubsub.pending_outputs.replace(outputs);
+        self.pending_outputs.replace(outputs);
     }
 
     /// Queues an invalidation of all keys for each node that has missed key changes, once its send
     /// window has space.
     fn queue_gap_notices(&self) {
-        let mut windows = self.pubsub.windows.borrow_mut();
+        let mut windows = self.windows.borrow_mut();
         for (node, to) in windows.iter_mut() {
             if to.take_gap(false) {
-                self.pubsub.batches.borrow_mut().entry(*node).or_default().insert(0, gap());
+                self.batches.borrow_mut().entry(*node).or_default().insert(0, gap());
             }
         }
     }
 
     /// Answers a node's sync request: sends all pending changes, and an invalidation of all keys if
     /// some were dropped.
-    pub fn answer_sync(self: &Rc<WorkerState>, node: NodeId) {
-        self.flush_pubsub();
-        let mut windows = self.pubsub.windows.borrow_mut();
+    pub fn answer_sync(&self, node: NodeId) {
+        self.flush();
+        let mut windows = self.windows.borrow_mut();
         let Some(to) = windows.get_mut(&node) else { return };
         if to.take_gap(true) {
             let gap = gap();
@@ -272,26 +275,26 @@ impl WorkerState {
         }
     }
 
-    fn send_batch(self: &Rc<WorkerState>, node: NodeId, batch: PublishBatch) {
-        let mut windows = self.pubsub.windows.borrow_mut();
+    fn send_batch(&self, node: NodeId, batch: PublishBatch) {
+        let mut windows = self.windows.borrow_mut();
         let number = windows.entry(node).or_default().send(batch.bytes.len(), batch.messages);
         drop(windows);
         match number {
             Some(number) => self.transmit_batch(node, number, batch),
-            None => self.pubsub.count(|counts| counts.lost += u64::from(batch.messages)),
+            None => self.count(|counts| counts.lost += u64::from(batch.messages)),
         }
     }
 
-    fn transmit_batch(self: &Rc<WorkerState>, node: NodeId, number: u64, batch: PublishBatch) {
-        self.pubsub.update_backpressure();
-        let worker = self.pubsub.own.worker;
+    fn transmit_batch(&self, node: NodeId, number: u64, batch: PublishBatch) {
+        self.update_backpressure();
+        let worker = self.own.worker;
         if node == self.router.node {
             let taken =
                 self.router.deliver_messages(Some(worker), batch.workers, batch.bytes.into());
-            let worker_state = self.clone();
+            let bucket = self.bucket.clone();
             actix_rt::spawn(async move {
                 taken.await;
-                worker_state.on_batch_ack(node, number);
+                bucket.do_send(PubSubAck::Published(node, number));
             });
         } else if let Some(peer) = self.router.peers.get(&node) {
             let PublishBatch { bytes, workers, .. } = batch;
@@ -302,17 +305,17 @@ impl WorkerState {
 
     /// Broadcasts this thread's subscriber counts to all other worker threads in the cluster.
     fn announce(
-        self: &Rc<WorkerState>,
+        &self,
         subscriber_counts: Vec<SubscriberCount>,
         flushes_invalidations: bool,
         is_last: bool,
     ) {
         // Only the last part of an update is numbered, so its acknowledgement covers all parts.
         let number = match is_last {
-            true => self.pubsub.announcements.borrow_mut().next_number(),
+            true => self.announcements.borrow_mut().next_number(),
             false => 0,
         };
-        let worker = self.pubsub.own.worker;
+        let worker = self.own.worker;
         let update = SubscriptionUpdate {
             worker,
             number,
@@ -333,37 +336,37 @@ impl WorkerState {
             peer.do_send(SendPacket(Packet::SubscriptionUpdate(update.clone())));
         }
         // If there are no recipients, the update counts as acknowledged already.
-        self.pubsub.wake_all();
+        self.wake_all();
     }
 
     /// Subscribes a client of this thread to a topic.
     pub fn subscribe(&self, kind: TopicKind, name: &[u8], client: u64, output: &Rc<OutputBuffer>) {
-        self.pubsub.subscriptions.borrow_mut().subscribe(kind, name, client, output.clone());
+        self.subscriptions.borrow_mut().subscribe(kind, name, client, output.clone());
         self.schedule_flush();
     }
 
     /// Unsubscribes a client of this thread from a topic.
     pub fn unsubscribe(&self, kind: TopicKind, name: &[u8], client: u64) {
-        self.pubsub.subscriptions.borrow_mut().unsubscribe(kind, name, client);
+        self.subscriptions.borrow_mut().unsubscribe(kind, name, client);
         self.schedule_flush();
     }
 
     /// Returns the number of the subscription update, sent or pending, that covers all changes so
     /// far. Callers wait for its acknowledgement before they confirm a command.
     pub fn next_announcement(&self) -> u64 {
-        let last = self.pubsub.announcements.borrow().last();
+        let last = self.announcements.borrow().last();
         last + u64::from(self.has_announcement())
     }
 
     fn has_announcement(&self) -> bool {
-        self.pubsub.needs_sync.get() || self.pubsub.subscriptions.borrow().has_changed()
+        self.needs_sync.get() || self.subscriptions.borrow().has_changed()
     }
 
     /// Returns whether any client in the cluster needs keyspace events or tracking invalidations.
     /// Otherwise the core does not produce key events.
     pub fn needs_key_events(&self) -> bool {
-        let subscriptions = self.pubsub.subscriptions.borrow();
-        self.pubsub.events.get().any() && subscriptions.has_keyspace_subscribers()
+        let subscriptions = self.subscriptions.borrow();
+        self.events.get().any() && subscriptions.has_keyspace_subscribers()
             || subscriptions.has_trackers()
     }
 
@@ -374,37 +377,37 @@ impl WorkerState {
         if self.router.peers.is_empty() {
             return false;
         }
-        let now = (self.setup.clock)().mono;
-        let since = now.saturating_sub(self.pubsub.awake_at.replace(now));
+        let now = (self.clock)().mono;
+        let since = now.saturating_sub(self.awake_at.replace(now));
         if since > STALL_MS {
-            self.pubsub.has_stalled.set(true);
+            self.has_stalled.set(true);
         }
-        self.pubsub.has_stalled.get()
+        self.has_stalled.get()
     }
 
     /// Records that this thread has received the updates that it missed during a stall.
     pub fn has_caught_up(&self) {
-        self.pubsub.has_stalled.set(false);
+        self.has_stalled.set(false);
     }
 
     /// Requests that all worker threads in the cluster flush their pending changes. Returns the
     /// number of the update that carries the request. A thread acknowledges it only after sending
     /// the changes of all previously acknowledged writes.
     pub fn request_sync(&self) -> u64 {
-        self.pubsub.needs_sync.set(true);
+        self.needs_sync.set(true);
         self.schedule_flush();
         self.next_announcement()
     }
 
     /// Returns whether a sync request is pending, so that keyspace events must be flushed now.
     pub fn is_sync_requested(&self) -> bool {
-        self.pubsub.needs_sync.get()
+        self.needs_sync.get()
     }
 
     /// Pushes a message to a single client of this thread.
     pub(super) fn push_to(&self, output: &Rc<OutputBuffer>, message: &[u8]) {
         if output.push(message) {
-            self.pubsub.pending_outputs.borrow_mut().push(output.clone());
+            self.pending_outputs.borrow_mut().push(output.clone());
         }
         self.schedule_flush();
     }
@@ -415,7 +418,7 @@ impl WorkerState {
         let (KeyEvent { table, event, .. }, Some(key)) = (key_event, &key_event.key) else {
             return;
         };
-        let ((name, class), classes) = (event.name(), self.pubsub.events.get());
+        let ((name, class), classes) = (event.name(), self.events.get());
         if !classes.has(class) {
             return;
         }
@@ -424,7 +427,7 @@ impl WorkerState {
             channel.clear();
             channel.extend_from_slice(format!("__{place}@{table}__:").as_bytes());
             channel.extend_from_slice(about);
-            if self.pubsub.subscriptions.borrow().may_reach(&channel) {
+            if self.subscriptions.borrow().may_reach(&channel) {
                 self.publish(TopicKind::Channel, &channel, payload);
             }
         };
@@ -438,77 +441,70 @@ impl WorkerState {
 
     /// Returns whether all reachable threads and nodes have acknowledged a subscription update.
     pub(super) fn is_acknowledged(&self, number: u64) -> bool {
-        self.pubsub.announcements.borrow().is_acknowledged(number)
+        self.announcements.borrow().is_acknowledged(number)
     }
 
     /// Polls until all reachable threads and nodes have acknowledged a subscription update.
     pub fn poll_acknowledged(&self, number: u64, context: &Context<'_>) -> Poll<()> {
-        self.poll_pubsub(self.is_acknowledged(number), context)
+        self.poll_until(self.is_acknowledged(number), context)
     }
 
     /// Returns whether a send window is full, so that clients must wait.
     #[inline]
     pub fn is_backlogged(&self) -> bool {
-        self.pubsub.is_backlogged.get()
+        self.is_backlogged.get()
     }
 
     /// Polls until no send window is full.
     pub fn poll_window(&self, context: &Context<'_>) -> Poll<()> {
-        self.poll_pubsub(!self.is_backlogged(), context)
+        self.poll_until(!self.is_backlogged(), context)
     }
 
-    /// Wakes the Sessions that wait in [`WorkerState::poll_pubsub`].
-    pub(super) fn wake_sessions(&self) {
-        self.pubsub.wake_all();
-    }
-
-    pub(super) fn poll_pubsub(&self, is_ready: bool, context: &Context<'_>) -> Poll<()> {
+    /// Returns `Ready` if `is_ready`. Otherwise registers `context` for the next acknowledgement.
+    pub(super) fn poll_until(&self, is_ready: bool, context: &Context<'_>) -> Poll<()> {
         if is_ready {
             return Poll::Ready(());
         }
-        self.pubsub.waiting.borrow_mut().push(context.waker().clone());
+        self.waiting.borrow_mut().push(context.waker().clone());
         Poll::Pending
     }
 
     /// Records that this node's other threads have acknowledged a subscription update.
     pub fn on_local_ack(&self, number: u64) {
         for other in 0..self.router.buckets.len() as u16 {
-            self.pubsub
-                .announcements
-                .borrow_mut()
-                .acknowledge(UpdateRecipient::Worker(other), number);
+            self.announcements.borrow_mut().acknowledge(UpdateRecipient::Worker(other), number);
         }
-        self.pubsub.wake_all();
+        self.wake_all();
     }
 
     /// Records one recipient's acknowledgement of a subscription update.
     pub fn on_update_ack(&self, subscriber: UpdateRecipient, number: u64) {
-        self.pubsub.announcements.borrow_mut().acknowledge(subscriber, number);
-        self.pubsub.wake_all();
+        self.announcements.borrow_mut().acknowledge(subscriber, number);
+        self.wake_all();
     }
 
     /// Records a node's acknowledgement of a publish batch.
     pub fn on_batch_ack(&self, node: NodeId, number: u64) {
-        self.pubsub.acknowledge(node, |resolved| resolved == number);
-        self.pubsub.update_backpressure();
-        if self.pubsub.windows.borrow().get(&node).is_some_and(SendWindow::can_report_gap) {
+        self.acknowledge(node, |resolved| resolved == number);
+        self.update_backpressure();
+        if self.windows.borrow().get(&node).is_some_and(SendWindow::can_report_gap) {
             self.schedule_flush();
         }
     }
 
     /// Delivers messages from another thread to this thread's clients. `is_remote` is true if that
-    /// thread is on another node.
-    pub fn deliver(self: &Rc<WorkerState>, messages: &Bytes, is_remote: bool) {
-        let own = worker_bit(self.pubsub.own.worker);
+    /// thread is on another node. Key changes are passed to `on_changes`.
+    pub fn receive(&self, messages: &Bytes, is_remote: bool, on_changes: impl Fn(&[u8])) {
+        let own = worker_bit(self.own.worker);
         let mut rest = &messages[..];
         while let Some(message) = PublishedMessage::take(&mut rest) {
             if message.workers & own == 0 {
                 continue;
             }
             if message.kind == TopicKind::Change {
-                self.on_key_changes(message.payload);
+                on_changes(message.payload);
             } else {
-                let subscriptions = self.pubsub.subscriptions.borrow();
+                let subscriptions = self.subscriptions.borrow();
                 let PublishedMessage { kind, channel, .. } = message;
                 let is_remote_event = is_remote
                     && (channel.starts_with(b"__keyspace@") || channel.starts_with(b"__keyevent@"))
@@ -519,7 +515,7 @@ impl WorkerState {
                     if is_remote_event && to.values().any(|output| output.is_cluster_mode()) {
                         to.to_mut().retain(|_, output| !output.is_cluster_mode());
                     }
-                    self.pubsub.deliver(&message, pattern, &to);
+                    self.deliver(&message, pattern, &to);
                 });
             }
         }
@@ -528,27 +524,24 @@ impl WorkerState {
 
     /// Applies a subscription update from another thread or node.
     pub fn apply_update(&self, node: NodeId, update: &SubscriptionUpdate) {
-        self.pubsub.subscriptions.borrow_mut().apply_update(node, update);
+        self.subscriptions.borrow_mut().apply_update(node, update);
     }
 
     /// Handles a new link to a node, and sends it all of this thread's subscriptions.
-    pub fn pubsub_node_up(&self, node: NodeId, incarnation: Incarnation) {
-        let mut windows = self.pubsub.windows.borrow_mut();
+    pub(super) fn on_node_up(&self, node: NodeId, incarnation: Incarnation) {
+        let mut windows = self.windows.borrow_mut();
         let is_reset = windows.entry(node).or_default().on_link_up(incarnation);
         drop(windows);
-        let mut subscriptions = self.pubsub.subscriptions.borrow_mut();
+        let mut subscriptions = self.subscriptions.borrow_mut();
         if is_reset {
             subscriptions.forget_node(node);
         }
         subscriptions.cut(node, false);
-        self.set_node_unreachable(node, false);
-        // Invalidations may have been lost while the link was down.
-        self.invalidate_all();
         let Some(peer) = self.router.peers.get(&node) else { return };
-        let mut announcements = self.pubsub.announcements.borrow_mut();
+        let mut announcements = self.announcements.borrow_mut();
         announcements.join(UpdateRecipient::Node(node));
         let parts = subscriptions.full_sync();
-        let (last, worker) = (parts.len() - 1, self.pubsub.own.worker);
+        let (last, worker) = (parts.len() - 1, self.own.worker);
         for (part, subscriber_counts) in parts.into_iter().enumerate() {
             let (begins, ends) = (part == 0, part == last);
             // Only the last part is numbered, so its acknowledgement covers all parts.
@@ -566,63 +559,44 @@ impl WorkerState {
     }
 
     /// Handles an unreachable node. `has_ended` means that its process appears to have exited, so
-    /// its subscriptions are dropped. `is_dead` means that it has certainly exited, so it cannot
-    /// change keys.
-    pub fn pubsub_node_down(&self, node: NodeId, has_ended: bool, is_dead: bool) {
-        self.pubsub.announcements.borrow_mut().leave(UpdateRecipient::Node(node));
+    /// its subscriptions are dropped.
+    pub(super) fn on_node_down(&self, node: NodeId, has_ended: bool) {
+        self.announcements.borrow_mut().leave(UpdateRecipient::Node(node));
         self.drop_in_flight(node);
-        let mut subscriptions = self.pubsub.subscriptions.borrow_mut();
+        let mut subscriptions = self.subscriptions.borrow_mut();
         subscriptions.cut(node, true);
         if has_ended {
             subscriptions.forget_node(node);
         }
         drop(subscriptions);
-        self.set_node_unreachable(node, !is_dead);
-        self.invalidate_all();
-        self.pubsub.wake_all();
+        self.wake_all();
     }
 
     /// Handles a connected node that has stopped responding, or responds again. While it is
-    /// suspected, clients do not wait for its acknowledgements. Suspicion also invalidates all
-    /// tracked keys.
-    pub fn pubsub_node_suspected(&self, node: NodeId, suspected: bool) {
-        self.pubsub.announcements.borrow_mut().suspect(UpdateRecipient::Node(node), suspected);
-        self.pubsub.windows.borrow_mut().entry(node).or_default().suspect(suspected);
-        self.pubsub.update_backpressure();
-        self.set_node_unreachable(node, suspected);
-        if suspected {
-            self.invalidate_all();
-        }
-        self.pubsub.wake_all();
+    /// suspected, clients do not wait for its acknowledgements.
+    pub(super) fn on_node_suspected(&self, node: NodeId, suspected: bool) {
+        self.announcements.borrow_mut().suspect(UpdateRecipient::Node(node), suspected);
+        self.windows.borrow_mut().entry(node).or_default().suspect(suspected);
+        self.update_backpressure();
+        self.wake_all();
     }
 
     /// Counts the messages in flight to a node as lost.
     fn drop_in_flight(&self, node: NodeId) {
-        let lost = self.pubsub.windows.borrow_mut().entry(node).or_default().on_link_down();
-        self.pubsub.count(|counts| counts.lost += u64::from(lost));
-        self.pubsub.update_backpressure();
-    }
-
-    /// Returns the output buffer limits for subscribers.
-    #[inline]
-    pub fn unread_limit(&self) -> OutputLimit {
-        self.pubsub.unread.get()
-    }
-
-    /// Takes back a message buffer for reuse.
-    pub fn recycle_messages(&self, buffer: Vec<u8>) {
-        self.pubsub.recycle(buffer);
+        let lost = self.windows.borrow_mut().entry(node).or_default().on_link_down();
+        self.count(|counts| counts.lost += u64::from(lost));
+        self.update_backpressure();
     }
 
     /// Returns the pub/sub statistics.
-    pub fn pubsub_counts(&self) -> MessageCounts {
-        let subscriptions = self.pubsub.subscriptions.borrow();
-        self.with_tracking_counts(MessageCounts {
+    pub(super) fn counts(&self) -> MessageCounts {
+        let subscriptions = self.subscriptions.borrow();
+        MessageCounts {
             channels: subscriptions.channel_count(TopicKind::Channel),
             patterns: subscriptions.pattern_count(),
             shards: subscriptions.channel_count(TopicKind::Shard),
-            ..self.pubsub.counts.get()
-        })
+            ..self.counts.get()
+        }
     }
 
     /// Calls `read` with this thread's subscription table.
@@ -630,6 +604,6 @@ impl WorkerState {
         &self,
         read: impl FnOnce(&SubscriptionTable<Rc<OutputBuffer>>) -> T,
     ) -> T {
-        read(&self.pubsub.subscriptions.borrow())
+        read(&self.subscriptions.borrow())
     }
 }

@@ -1,11 +1,11 @@
 //! A worker thread's request statistics: calls by command, latency by class, and errors by kind.
 
-use super::WorkerState;
+use crate::actors::messages::report::SessionStats;
 use crate::metrics::{CommandClass, CommandTimings, Counters, ErrorCounts};
 use quorate_batch::{Batch, OpCode, Replies};
+use quorate_commands::settings::Settings;
 use quorate_commands::spec::{self, Spec, WRITE};
 use quorate_commands::stats::CommandStats;
-use quorate_pubsub::MessageCounts;
 use quorate_scripting::tally::CommandTally;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -15,32 +15,13 @@ use std::time::Duration;
 /// the total.
 const ERROR_KINDS_MAX: usize = 128;
 
-/// A snapshot of the statistics of a worker thread's Sessions.
-#[derive(Clone, Debug, Default)]
-pub struct SessionStats {
-    /// The counters since the node started.
-    pub counters: Counters,
-    /// The counters since the last `CONFIG RESETSTAT`.
-    pub since_reset: Counters,
-    /// The statistics of each command since the last reset.
-    pub calls: Vec<(&'static Spec, CommandStats)>,
-    /// The number of error replies since the last reset, by error code.
-    pub errors: BTreeMap<String, u64>,
-    /// The number of error replies since the node started.
-    pub error_counts: ErrorCounts,
-    /// The times that clients have waited since the node started.
-    pub waits: CommandTimings,
-    /// The number of open Sessions.
-    pub sessions: usize,
-    /// The number of Sessions that are paused or blocked.
-    pub blocked: u64,
-    /// The pub/sub statistics.
-    pub messages: MessageCounts,
-}
-
 /// The per-command and per-error statistics.
 #[derive(Debug)]
-pub(super) struct RequestStats {
+pub struct Statistics {
+    /// The counters of this thread's Sessions.
+    pub counters: RefCell<Counters>,
+    /// The value of `latency-tracking`.
+    tracks_latency: Cell<bool>,
     /// The counters at the last reset.
     baseline: Cell<Counters>,
     /// The statistics of data commands, by opcode. `calls` has all other commands.
@@ -53,9 +34,11 @@ pub(super) struct RequestStats {
     waits: RefCell<CommandTimings>,
 }
 
-impl Default for RequestStats {
-    fn default() -> RequestStats {
-        RequestStats {
+impl Default for Statistics {
+    fn default() -> Statistics {
+        Statistics {
+            counters: RefCell::default(),
+            tracks_latency: Cell::default(),
             baseline: Cell::default(),
             data_calls: RefCell::new(vec![CommandStats::default(); spec::CODES]),
             calls: RefCell::default(),
@@ -63,16 +46,6 @@ impl Default for RequestStats {
             error_counts: RefCell::default(),
             waits: RefCell::default(),
         }
-    }
-}
-
-impl RequestStats {
-    /// Resets the statistics. `counters` has the current values, which become the baseline.
-    pub(super) fn reset(&self, counters: Counters) {
-        self.baseline.set(counters);
-        self.data_calls.borrow_mut().fill(CommandStats::default());
-        self.calls.borrow_mut().clear();
-        self.errors.borrow_mut().clear();
     }
 }
 
@@ -106,28 +79,38 @@ impl Ord for SpecKey {
     }
 }
 
-impl WorkerState {
-    /// Returns a snapshot of the statistics.
-    pub fn session_stats(&self) -> SessionStats {
-        let counters = *self.counters.borrow();
+impl Statistics {
+    pub(super) fn configure(&self, settings: &Settings) {
+        self.tracks_latency.set(settings.tracks_latency());
+    }
+
+    /// Resets the statistics. `counters` has the thread's totals, which become the baseline.
+    pub(super) fn reset(&self, counters: Counters) {
+        self.baseline.set(counters);
+        self.data_calls.borrow_mut().fill(CommandStats::default());
+        self.calls.borrow_mut().clear();
+        self.errors.borrow_mut().clear();
+    }
+
+    /// Returns a snapshot, without the figures of clients and pub/sub. `counters` has the thread's
+    /// totals.
+    pub(super) fn snapshot(&self, counters: Counters) -> SessionStats {
         let known = |calls: &CommandStats| *calls != CommandStats::default();
-        let data = self.command_stats.data_calls.borrow();
+        let data = self.data_calls.borrow();
         let data = (0..).zip(data.iter()).filter(|(_, calls)| known(calls));
         let data =
             data.filter_map(|(code, calls)| Some((spec::by_code(OpCode(code))?.0, calls.clone())));
-        let others = self.command_stats.calls.borrow();
+        let others = self.calls.borrow();
         SessionStats {
             counters,
-            since_reset: counters.since(&self.command_stats.baseline.get()),
+            since_reset: counters.since(&self.baseline.get()),
             calls: data
                 .chain(others.iter().map(|(named, calls)| (named.0, calls.clone())))
                 .collect(),
-            errors: self.command_stats.errors.borrow().clone(),
-            error_counts: *self.command_stats.error_counts.borrow(),
-            waits: self.command_stats.waits.borrow().clone(),
-            sessions: self.clients.count(),
-            blocked: self.pauses.blocked() + self.blocked.waiting(),
-            messages: self.pubsub_counts(),
+            errors: self.errors.borrow().clone(),
+            error_counts: *self.error_counts.borrow(),
+            waits: self.waits.borrow().clone(),
+            ..SessionStats::default()
         }
     }
 
@@ -135,9 +118,7 @@ impl WorkerState {
     #[inline(always)]
     fn note(&self, spec: &'static Spec, note: impl Fn(&mut CommandStats)) {
         let code = spec.data().map(|data| usize::from(data.code.0));
-        match code
-            .and_then(|code| self.command_stats.data_calls.borrow_mut().get_mut(code).map(&note))
-        {
+        match code.and_then(|code| self.data_calls.borrow_mut().get_mut(code).map(&note)) {
             Some(()) => {}
             None => self.note_by_spec(spec, &note),
         }
@@ -145,7 +126,7 @@ impl WorkerState {
 
     /// Applies `note` to the statistics of a command that has no opcode.
     fn note_by_spec(&self, spec: &'static Spec, note: &dyn Fn(&mut CommandStats)) {
-        note(self.command_stats.calls.borrow_mut().entry(SpecKey(spec)).or_default());
+        note(self.calls.borrow_mut().entry(SpecKey(spec)).or_default());
     }
 
     /// Counts a call of a command.
@@ -181,7 +162,7 @@ impl WorkerState {
     #[inline]
     pub fn record_wait(&self, class: CommandClass, waited: Duration, count: u64) {
         if count > 0 {
-            self.command_stats.waits.borrow_mut()[class as usize].record(waited, count);
+            self.waits.borrow_mut()[class as usize].record(waited, count);
         }
     }
 
@@ -206,8 +187,8 @@ impl WorkerState {
         self.counters.borrow_mut().errors += 1;
         let kind = reply[1..].split(|byte| matches!(byte, b' ' | b'\r')).next();
         let kind = String::from_utf8_lossy(kind.unwrap_or_default());
-        self.command_stats.error_counts.borrow_mut().record(&kind);
-        let mut errors = self.command_stats.errors.borrow_mut();
+        self.error_counts.borrow_mut().record(&kind);
+        let mut errors = self.errors.borrow_mut();
         if let Some(count) = errors.get_mut(kind.as_ref()) {
             *count += 1;
         } else if errors.len() < ERROR_KINDS_MAX {
@@ -220,7 +201,7 @@ impl WorkerState {
     /// with the whole of `waited`, because the replies are returned together.
     pub fn note_batch(&self, took: Duration, waited: Duration, batch: &Batch, replies: &Replies) {
         let each = took.as_nanos() as u64 / replies.len().max(1) as u64;
-        let mut all = self.command_stats.data_calls.borrow_mut();
+        let mut all = self.data_calls.borrow_mut();
         // Consecutive operations usually have the same opcode, and are then recorded together.
         let (mut code, mut count, mut start) = (OpCode(0), 0, 0);
         let mut writes = 0;
@@ -249,7 +230,7 @@ impl WorkerState {
     fn add_time(&self, calls: Option<&mut CommandStats>, nanos: u64, count: u64) {
         let Some(calls) = calls.filter(|_| count > 0) else { return };
         calls.nanos += nanos * count;
-        if self.thresholds.get().tracks_latency {
+        if self.tracks_latency.get() {
             calls.durations.record(nanos, count);
         }
     }

@@ -8,11 +8,15 @@
 //! A client in broadcast mode receives one message per prefix for the keys of one command. The keys
 //! of a transaction come from several leaders, so a [`Gatherer`] holds them until all have arrived.
 
-use super::WorkerState;
+use super::clients::Clients;
+use super::clock::WorkerClock;
 use super::output::OutputBuffer;
-use crate::actors::bucket::Invalidate;
+use super::pubsub::PubSub;
+use crate::actors::messages::bucket::Invalidate;
+use crate::actors::router::Router;
 use quorate_base::ids::{Incarnation, NodeId, TxnId};
 use quorate_commands::reply::Reply;
+use quorate_commands::settings::Settings;
 use quorate_pubsub::{
     BroadcastKeys, Gatherer, MessageCounts, TopicKind, TrackedKeys, TrackingMode,
 };
@@ -28,11 +32,18 @@ use tokio::sync::oneshot;
 /// The channel on which a RESP2 client receives redirected invalidations.
 const CHANNEL: &[u8] = b"__redis__:invalidate";
 
-/// The payload of a change message that invalidates all keys.
-pub(super) const ALL_KEYS: &[u8] = &[0, 0];
-
 /// The maximum number of keys evicted per tick after `tracking-table-max-keys` was lowered.
 const EVICTED_KEYS_MAX: usize = 16 << 10;
+
+/// A worker thread's client tracking: its state, and the parts of the thread that it sends through.
+#[derive(Clone, Copy, Debug)]
+pub struct Tracking<'a> {
+    pub(super) trackers: &'a Trackers,
+    pub(super) pubsub: &'a PubSub,
+    pub(super) registry: &'a Clients,
+    pub(super) clock: &'a WorkerClock,
+    pub(super) router: &'a Router,
+}
 
 /// A worker thread's tracking clients and tracked keys.
 #[derive(Debug)]
@@ -46,7 +57,7 @@ pub(super) struct Trackers {
     unreachable: RefCell<BTreeSet<NodeId>>,
     /// The maximum number of tracked keys, or 0 for no limit. Beyond it, a key is evicted and
     /// invalidated for its clients.
-    pub(super) keys_max: Cell<usize>,
+    keys_max: Cell<usize>,
 }
 
 #[derive(Debug)]
@@ -139,7 +150,12 @@ fn take<'a>(bytes: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
     Some(Some(key))
 }
 
-impl WorkerState {
+impl Tracking<'_> {
+    pub(super) fn configure(&self, settings: &Settings) {
+        self.trackers.keys_max.set(settings.size("tracking-table-max-keys"));
+        self.shrink();
+    }
+
     /// Enables tracking for a client, or changes its mode.
     pub fn track(&self, client: u64, output: &Rc<OutputBuffer>, mode: TrackingMode) {
         output.set_tracking(true);
@@ -148,7 +164,7 @@ impl WorkerState {
         let is_broadcast = tracker.mode.is_broadcast;
         let before = self.trackers.clients.borrow_mut().insert(client, tracker);
         if before.is_none() {
-            self.subscribe(TopicKind::Change, b"", client, output);
+            self.pubsub.subscribe(TopicKind::Change, b"", client, output);
         }
         let was_broadcast = before.is_some_and(|before| before.mode.is_broadcast);
         let count = self.trackers.broadcast.get() + usize::from(is_broadcast);
@@ -161,7 +177,7 @@ impl WorkerState {
         if let Some(tracker) = tracker {
             tracker.output.set_tracking(false);
             self.trackers.gatherer.borrow_mut().remove_client(client);
-            self.unsubscribe(TopicKind::Change, b"", client);
+            self.pubsub.unsubscribe(TopicKind::Change, b"", client);
             let count = self.trackers.broadcast.get();
             self.trackers.broadcast.set(count - usize::from(tracker.mode.is_broadcast));
         }
@@ -222,7 +238,7 @@ impl WorkerState {
     }
 
     /// Evicts and invalidates some of the keys in excess of `tracking-table-max-keys`.
-    pub(super) fn shrink_tracked_keys(&self) {
+    pub(super) fn shrink(&self) {
         let max = self.trackers.keys_max.get();
         let evicted = self.trackers.keys.borrow_mut().shrink(max, EVICTED_KEYS_MAX);
         for (key, clients) in evicted {
@@ -231,7 +247,7 @@ impl WorkerState {
     }
 
     /// Returns `counts` with this thread's tracking statistics filled in.
-    pub(super) fn with_tracking_counts(&self, counts: MessageCounts) -> MessageCounts {
+    pub(super) fn with_counts(&self, counts: MessageCounts) -> MessageCounts {
         let (clients, keys) = (self.trackers.clients.borrow(), self.trackers.keys.borrow());
         let prefixes = clients.values().flat_map(|tracker| &tracker.mode.prefixes);
         MessageCounts {
@@ -245,18 +261,19 @@ impl WorkerState {
 
     /// Publishes changed keys to all threads that have tracking clients.
     pub fn publish_changes(&self, events: &[KeyEvent]) {
-        if self.with_subscriptions(|all| all.has_trackers()) {
+        if self.pubsub.with_subscriptions(|all| all.has_trackers()) {
             for events in events.chunk_by(|one, next| one.txn == next.txn) {
                 let changes = encode(events[0].txn, events);
                 if changes.len() > 1 {
-                    self.publish(TopicKind::Change, b"", &changes);
+                    self.on_key_changes(&changes);
+                    self.pubsub.publish(TopicKind::Change, b"", &changes);
                 }
             }
         }
     }
 
     /// Invalidates changed keys for this thread's clients that may have cached them.
-    pub(super) fn on_key_changes(&self, mut changes: &[u8]) {
+    pub fn on_key_changes(&self, mut changes: &[u8]) {
         let txn = take_txn(&mut changes);
         let (mut is_all, mut broadcast) = (false, BroadcastKeys::new());
         while let Some(key) = take(&mut changes) {
@@ -289,22 +306,22 @@ impl WorkerState {
         }
         let Some(txn) = txn else { return self.send_broadcast(&broadcast) };
         let mut gatherer = self.trackers.gatherer.borrow_mut();
-        gatherer.add(txn, broadcast, self.now(), || self.request_sync());
+        gatherer.add(txn, broadcast, self.clock.now(), || self.pubsub.request_sync());
         let is_due = gatherer.is_full() || txn.1 == TxnStage::Aborted;
         drop(gatherer);
         if is_due {
             self.finish_gathering();
-            self.wake_sessions();
+            self.pubsub.wake_all();
         }
     }
 
     /// Sends the broadcast clients the keys of each transaction that expects no more keys.
     pub fn finish_gathering(&self) {
-        let is_acknowledged = |sync| self.is_acknowledged(sync);
-        let due = self.trackers.gatherer.borrow_mut().take_due(self.now(), is_acknowledged);
+        let is_acknowledged = |sync| self.pubsub.is_acknowledged(sync);
+        let due = self.trackers.gatherer.borrow_mut().take_due(self.clock.now(), is_acknowledged);
         if !due.is_empty() {
             due.iter().for_each(|keys| self.send_broadcast(keys));
-            self.wake_sessions();
+            self.pubsub.wake_all();
         }
     }
 
@@ -327,7 +344,7 @@ impl WorkerState {
         let mut pending = self.trackers.gatherer.borrow().pending_for(clients);
         poll_fn(|context| {
             pending.retain(|txn| self.trackers.gatherer.borrow().is_pending(*txn));
-            self.poll_pubsub(pending.is_empty(), context)
+            self.pubsub.poll_until(pending.is_empty(), context)
         })
         .await;
     }
@@ -342,19 +359,19 @@ impl WorkerState {
         let sources: Vec<u64> =
             self.trackers.clients.borrow().iter().filter_map(redirects).collect();
         self.await_gathered(&sources).await;
-        self.output_of(target).iter().for_each(|output| output.send_messages());
+        self.registry.output_of(target).iter().for_each(|output| output.send_messages());
         !sources.is_empty()
     }
 
     /// Invalidates all keys for all tracking clients.
-    pub fn invalidate_all(&self) {
+    pub(super) fn invalidate_all(&self) {
         self.trackers.keys.borrow_mut().clear();
         let clients: Vec<u64> = self.trackers.clients.borrow().keys().copied().collect();
         clients.iter().for_each(|client| self.invalidate(*client, None));
     }
 
     /// Records whether a node's key changes may fail to reach this thread.
-    pub(super) fn set_node_unreachable(&self, node: NodeId, is_unreachable: bool) {
+    pub(super) fn set_unreachable(&self, node: NodeId, is_unreachable: bool) {
         let mut unreachable = self.trackers.unreachable.borrow_mut();
         match is_unreachable {
             true => unreachable.insert(node),
@@ -430,9 +447,9 @@ impl WorkerState {
 
     /// Delivers a redirected invalidation. Returns whether the target client is on this thread.
     pub fn deliver_redirected(&self, target: u64, keys: Option<&[Box<[u8]>]>) -> bool {
-        let Some(output) = self.output_of(target) else { return false };
+        let Some(output) = self.registry.output_of(target) else { return false };
         output.mark_redirect_target();
-        let listens = || self.with_subscriptions(|all| all.is_subscribed(CHANNEL, target));
+        let listens = || self.pubsub.with_subscriptions(|all| all.is_subscribed(CHANNEL, target));
         if keys.is_none_or(|keys| !keys.is_empty()) && (output.reads_resp3() || listens()) {
             let keys: Option<Vec<&[u8]>> = keys.map(|keys| keys.iter().map(|key| &**key).collect());
             self.send_invalidation(&output, keys.as_deref());
@@ -462,7 +479,7 @@ impl WorkerState {
             }
             None => reply.nil(),
         }
-        self.push_to(output, &message);
+        self.pubsub.push_to(output, &message);
     }
 }
 

@@ -3,8 +3,8 @@
 //! Keys are sampled at the node that receives the command, so each command is seen once, however
 //! many partitions and replicas execute it.
 
-use super::WorkerState;
-use quorate_base::ids::{TABLES, TableIndex};
+use super::clock::TICK;
+use quorate_base::ids::{Millis, NodeId, TABLES, TableIndex};
 use quorate_batch::Batch;
 use quorate_batch::machine::StateMachine;
 use quorate_commands::Redis;
@@ -15,18 +15,37 @@ use quorate_commands::latency::SlowLogEntry;
 use quorate_commands::spec::{self, Spec, WRITE};
 use quorate_console::text::{escape, prefix};
 use quorate_console::workload::{
-    ClientSummary, KEY_BYTES_MAX, KeyPrefix, LISTED_MAX, NodeWorkload, SlowCommand,
+    ClientSummary, KEY_BYTES_MAX, KeyPrefix, KeySketch, NodeWorkload, SlowCommand,
 };
 use quorate_txn::protocol::TxnRequest;
+use std::cell::RefCell;
 
 /// The number of a slow command's arguments that are reported, including its name.
 const ARGS_MAX: usize = 12;
 
-impl WorkerState {
+/// A decaying sketch of the keys that this thread's clients access most.
+#[derive(Debug)]
+pub struct HotKeys(RefCell<KeySketch>);
+
+impl HotKeys {
+    pub(super) fn new(seed: u64) -> HotKeys {
+        HotKeys(RefCell::new(KeySketch::new(seed)))
+    }
+
+    /// Ages the samples by one tick.
+    pub(super) fn tick(&self) {
+        self.0.borrow_mut().advance(TICK.as_millis() as u64);
+    }
+
+    /// Returns a workload report that has only the hot keys.
+    pub(super) fn report(&self) -> NodeWorkload {
+        NodeWorkload { hot_keys: self.0.borrow_mut().report(), ..NodeWorkload::default() }
+    }
+
     /// Samples the keys of a batch's first `count` operations.
     #[inline]
     pub fn sample_batch(&self, batch: &Batch, count: usize) {
-        self.hot_keys.borrow_mut().observe(count, |index, visit| {
+        self.0.borrow_mut().observe(count, |index, visit| {
             let op = batch.op(index);
             let writes =
                 spec::by_code(op.head.code).is_some_and(|(spec, _)| spec.flags & WRITE != 0);
@@ -56,7 +75,7 @@ impl WorkerState {
         count: usize,
         request: impl Fn(usize) -> (&'a Spec, Argv<'a>),
     ) {
-        self.hot_keys.borrow_mut().observe(count, |index, visit| {
+        self.0.borrow_mut().observe(count, |index, visit| {
             let (spec, argv) = request(index);
             visit_keys(spec, argv, &mut |key| visit(table.into(), key, spec.may_write()));
         });
@@ -68,62 +87,47 @@ impl WorkerState {
     pub fn sample_request(&self, table: TableIndex, spec: &Spec, argv: Argv<'_>) {
         self.sample_requests(table, 1, |_| (spec, argv));
     }
+}
 
-    /// Returns this thread's hot keys, slow commands and clients.
-    pub fn workload(&self) -> NodeWorkload {
-        let (log, thresholds) = (self.slow.rounds.borrow(), self.thresholds.get());
-        let clients = self.clients.most_active(LISTED_MAX);
-        let slowest = self.slow.slowest((self.setup.clock)().wall);
-        NodeWorkload {
-            hot_keys: self.hot_keys.borrow_mut().report(),
-            slow_threshold_us: thresholds.slow.filter(|_| thresholds.slow_len > 0),
-            slow_log: log.newest().take(LISTED_MAX).map(|entry| self.slow_command(entry)).collect(),
-            slowest: slowest.iter().take(LISTED_MAX).map(|call| self.slow_command(call)).collect(),
-            connected: self.clients.count() as u64,
-            blocked: self.pauses.blocked() + self.blocked.waiting(),
-            clients: clients.iter().map(|client| self.client_summary(client)).collect(),
-            ..NodeWorkload::default()
-        }
+/// Describes a slow log entry of `node`.
+pub(super) fn slow_command(node: NodeId, entry: &SlowLogEntry) -> SlowCommand {
+    let mut args: Vec<Vec<u8>> = entry.argv.iter().take(ARGS_MAX).map(Vec::from).collect();
+    if entry.argv.iter().count() > ARGS_MAX {
+        args.push(b"...".into());
     }
-
-    fn slow_command(&self, entry: &SlowLogEntry) -> SlowCommand {
-        let mut args: Vec<Vec<u8>> = entry.argv.iter().take(ARGS_MAX).map(Vec::from).collect();
-        if entry.argv.iter().count() > ARGS_MAX {
-            args.push(b"...".into());
-        }
-        let key = entry.argv.first_key(spec::begins_with_key).map(|(name, is_truncated)| {
-            let key = KeyPrefix::new(0, name);
-            KeyPrefix { is_truncated: is_truncated || key.is_truncated, ..key }
-        });
-        SlowCommand {
-            node: self.router.node.0,
-            id: entry.id,
-            at_ms: entry.at.0,
-            duration_us: entry.micros,
-            args,
-            key,
-            address: entry.address.clone(),
-            name: display(entry.name.as_bytes()),
-        }
+    let key = entry.argv.first_key(spec::begins_with_key).map(|(name, is_truncated)| {
+        let key = KeyPrefix::new(0, name);
+        KeyPrefix { is_truncated: is_truncated || key.is_truncated, ..key }
+    });
+    SlowCommand {
+        node: node.0,
+        id: entry.id,
+        at_ms: entry.at.0,
+        duration_us: entry.micros,
+        args,
+        key,
+        address: entry.address.clone(),
+        name: display(entry.name.as_bytes()),
     }
+}
 
-    fn client_summary(&self, client: &ClientInfo) -> ClientSummary {
-        let library = [&client.lib_name, &client.lib_ver].map(|text| display(text.as_bytes()));
-        ClientSummary {
-            node: self.router.node.0,
-            id: client.id,
-            address: client.address.to_string(),
-            name: display(client.name.as_bytes()),
-            user: display(&client.user),
-            library: library.join(" ").trim().to_owned(),
-            table: client.table.into(),
-            age_s: self.now().0.saturating_sub(client.connected_at.0) / 1000,
-            idle_s: self.now().0.saturating_sub(client.active_at.0) / 1000,
-            commands: client.usage.commands,
-            last_command: client.last.map(spec::full_name),
-            blocked: client.blocked,
-            output_bytes: client.usage.output_bytes as u64,
-        }
+/// Describes a client of `node`.
+pub(super) fn client_summary(node: NodeId, now: Millis, client: &ClientInfo) -> ClientSummary {
+    let library = [&client.lib_name, &client.lib_ver].map(|text| display(text.as_bytes()));
+    ClientSummary {
+        node: node.0,
+        id: client.id,
+        address: client.address.to_string(),
+        name: display(client.name.as_bytes()),
+        user: display(&client.user),
+        library: library.join(" ").trim().to_owned(),
+        table: client.table.into(),
+        age_s: now.0.saturating_sub(client.connected_at.0) / 1000,
+        idle_s: now.0.saturating_sub(client.active_at.0) / 1000,
+        commands: client.usage.commands,
+        last_command: client.last.map(spec::full_name),
+        blocked: client.blocked,
+        output_bytes: client.usage.output_bytes as u64,
     }
 }
 

@@ -1,135 +1,43 @@
-//! The messages that a Bucket handles, and the reply channels for batches.
+//! The messages that a Bucket receives from other actors.
 
-use super::Report;
-use crate::actors::metrics::Metrics;
-use crate::actors::peer::{self, Peer};
-use crate::actors::router::Router;
-use crate::actors::wal_writer::WalHandle;
-use crate::actors::worker::Feed;
+use super::execute::Execute;
+use super::metrics::MetricsAddress;
+use super::report::Report;
 use crate::net::http::{Command, SessionRequest};
 use crate::net::listen::LooseStream;
-use actix::{Addr, Message};
+use ::quorate_consensus as consensus;
+use actix::Message;
 use bytes::Bytes;
 use quorate_acl::denials::DenialLog;
 use quorate_acl::lease::LeaseDeadlines;
 use quorate_acl::users::Users;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId};
-use quorate_batch::refusal::Refusal;
-use quorate_batch::{Batch, Replies};
 use quorate_cluster::barrier::{Hello, Readiness};
 use quorate_commands::Redis;
 use quorate_commands::node_query::{WorkerRequest, WorkerResponse};
 use quorate_commands::settings::Settings;
 use quorate_commands::stats::NodeStats;
-use quorate_config::Encryption;
-use quorate_config::Limits;
-use quorate_consensus as consensus;
+use quorate_config::{Encryption, Limits};
+use quorate_consensus::Fetch;
+use quorate_console::workload::NodeWorkload;
 use quorate_partition::Partition;
 use quorate_partition::snapshots::FromSnapshotStore;
 use quorate_pubsub::updates::SubscriptionUpdate;
-use quorate_store::eventual::progress::ReplicationReply;
 use quorate_store::waiters::Waiter;
 use quorate_txn::protocol::{Ticket, ToPartition};
+use quorate_wal::Records;
 use std::sync::Arc;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 
-/// A batch to execute, from a local or remote Session.
-#[derive(Message, Debug)]
-#[rtype(result = "()")]
-pub struct Execute {
-    /// The operations.
-    pub batch: Batch,
-    /// An empty buffer for their replies.
-    pub replies: Replies,
-    /// The recipient of the replies.
-    pub answer: ReplyTo,
-}
-
-/// The result of an [`Execute`]: replies or a failure. The batch is returned so that its buffers
-/// can be reused. There may be fewer replies than operations, if the reply size limit was reached.
-pub type Outcome = Result<(Batch, Replies), (Batch, Failure)>;
-
-/// The reason why a batch has no replies.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Failure {
-    /// The operations were definitely not executed.
-    Refused(Refusal),
-    /// The node failed or became unreachable while the batch was in flight, so the outcome is
-    /// unknown.
-    Unknown(NodeId),
-}
-
-/// The recipient of a batch's outcome.
-#[derive(Debug)]
-pub enum ReplyTo {
-    /// A task on this node.
-    Session(oneshot::Sender<Outcome>),
-    /// Another node, reached through its Peer.
-    Peer {
-        /// The Peer actor that sends the reply to that node.
-        peer: Addr<Peer>,
-        /// The stream on which the request arrived.
-        stream: u64,
-        /// The request's id on that stream.
-        id: u64,
-        /// The time until which this node may execute the request. After it, the sender may have
-        /// abandoned the request.
-        lease: ServingLease,
-    },
-    /// A reply channel to the local task that split a remote request over several Buckets.
-    Split(oneshot::Sender<Outcome>, ServingLease),
-}
-
-/// The time until which this node may execute another node's request; after it, the sender may have
-/// abandoned the request. The Peer extends it with each ping, and closes the channel when the
-/// request is revoked.
-pub type ServingLease = watch::Receiver<Now>;
-
-impl ReplyTo {
-    /// Returns the lease of a request that came from another node.
-    pub(super) fn lease(&self) -> Option<&ServingLease> {
-        match self {
-            ReplyTo::Session(_) => None,
-            ReplyTo::Peer { lease, .. } | ReplyTo::Split(_, lease) => Some(lease),
-        }
-    }
-
-    /// Returns the time from which another node may have abandoned its request.
-    pub(super) fn deadline(&self) -> Option<Now> {
-        self.lease().map(|lease| *lease.borrow())
-    }
-
-    pub(in crate::actors) fn send(self, batch: Batch, replies: Replies) {
-        match self {
-            // If the Session has gone, the reply is dropped.
-            ReplyTo::Session(task) | ReplyTo::Split(task, _) => {
-                drop(task.send(Ok((batch, replies))))
-            }
-            ReplyTo::Peer { peer, stream, id, .. } => {
-                peer.do_send(peer::RequestCompleted { stream, id, batch, replies });
-            }
-        }
-    }
-}
-
-/// Returns replies that mark every operation as not executed, so that the sender may retry.
-pub fn not_executed(batch: &Batch) -> Replies {
-    let mut replies =
-        Replies { not_leader: (0..batch.len() as u32).collect(), ..Replies::default() };
-    (0..batch.len()).for_each(|_| replies.end());
-    replies
-}
-
-/// The result of sending records to another replica of an eventual table.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct ReplicationResult {
-    /// The local replica and the remote replica.
-    pub between: (PartitionId, PartitionId),
-    /// The number of the replication message that this result answers.
-    pub number: u64,
-    /// The outcome of sending that message to the remote replica.
-    pub reply: ReplicationReply,
+address! {
+    /// The address of a Bucket.
+    BucketAddress:
+    AddMonitor, ApplySubscriptions, AuthenticateHttp, BucketQuery, BumpIncarnation, Connect,
+    ConnectConsole, CutOff, DeliverMessages, DiskBusy, Drain, Execute, Fetched, FlushPubSub,
+    FlushRedirected, ForPartitions, Granted, HandOver, Invalidate, NodeBusy, NodeDown,
+    NodeSuspected, NodeUp, Observe, Persisted, Pinned, PubSubAck, Raft, Rejoin, RemoteCacheRooms,
+    ReplicaGenerations, ReportWorkload, ResolveReplicas, RunHttpCommand, Serve, SetMetrics,
+    SetReadiness, SetSettings, SetStats, SetUsers, ShowDenials, SnapshotEvent, Wake,
 }
 
 /// A notification that the submission queue has batches from this thread's Sessions.
@@ -196,16 +104,6 @@ pub struct Rejoin(pub Vec<Partition<Redis>>);
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct ResolveReplicas(pub Vec<(PartitionId, Option<consensus::GroupConfig>)>);
-
-/// A request to snapshot a partition to disk, if the Bucket holds a replica of it.
-#[derive(Clone, Copy, Message)]
-#[rtype(result = "()")]
-pub struct Snapshot(pub PartitionId);
-
-/// Provides the router and the WAL handle at startup.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Wire(pub Arc<Router>, pub Option<WalHandle>);
 
 /// A change in the node's readiness, or in the set of nodes that it is waiting for.
 #[derive(Message)]
@@ -398,6 +296,9 @@ pub struct Invalidate {
 #[rtype(result = "bool")]
 pub struct FlushRedirected(pub u64);
 
+/// The channel to a monitor, with one line per command.
+pub type Feed = mpsc::Sender<Arc<[u8]>>;
+
 /// Registers a `MONITOR` client.
 #[derive(Message)]
 #[rtype(result = "()")]
@@ -412,7 +313,7 @@ pub struct AddMonitor {
 /// statistics and reset the counters.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct SetMetrics(pub Addr<Metrics>);
+pub struct SetMetrics(pub MetricsAddress);
 
 /// Updates the node statistics that commands such as `INFO` report.
 #[derive(Message)]
@@ -433,3 +334,35 @@ pub struct CutOff;
 #[derive(Message)]
 #[rtype(result = "Report")]
 pub struct Observe;
+
+/// Requests an actor's share of the Workload view.
+#[derive(Message)]
+#[rtype(result = "NodeWorkload")]
+pub struct ReportWorkload;
+
+/// An acknowledgement that the partitions' records are persisted up to the given numbers.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Persisted {
+    /// The partitions and their persist numbers.
+    pub numbers: Vec<(PartitionId, u64)>,
+    /// Empty buffers for reuse.
+    pub spares: Vec<Records>,
+}
+
+/// The entries read for a fetch.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Fetched {
+    /// The partition whose log entries were read.
+    pub partition: PartitionId,
+    /// The original request.
+    pub fetch: Fetch,
+    /// The index and payload of each entry. Empty if the first entry is no longer available.
+    pub entries: Vec<(u64, Bytes)>,
+}
+
+/// Requests snapshots of the partitions that pin the oldest segment of a log that is too long.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Pinned(pub Vec<PartitionId>);

@@ -1,0 +1,105 @@
+//! The node's buffer budgets, from which Sessions obtain shares for large requests and replies.
+
+use quorate_batch::admission::{BufferBudgets, ShareSize};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::timeout;
+
+/// The time after which a share expires.
+const LEASE: Duration = Duration::from_millis(250);
+
+/// The number of leases for which a share lasts during a memory alarm. On an overloaded node,
+/// expired shares would otherwise admit requests faster than they finish.
+const ALARM_LEASES_MAX: usize = 8;
+
+/// A node's budgets for the requests and replies that exceed their connections' allowances.
+#[derive(Debug)]
+pub struct ClientBudgets {
+    /// The sizes of the budgets.
+    pub sizes: BufferBudgets,
+    pub(super) requests: Budget,
+    pub(super) replies: Budget,
+}
+
+impl ClientBudgets {
+    /// Creates budgets that are entirely free.
+    pub fn new(sizes: BufferBudgets) -> ClientBudgets {
+        let (requests, replies) = (Budget::new(sizes.requests), Budget::new(sizes.replies));
+        ClientBudgets { sizes, requests, replies }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Budget {
+    /// One permit per byte.
+    free: Arc<Semaphore>,
+    bytes: u32,
+}
+
+/// A part of a budget, which is returned on drop.
+pub(super) struct Share {
+    pub(super) bytes: usize,
+    /// Closed once the share has expired.
+    pub(super) lease: oneshot::Sender<()>,
+}
+
+impl Budget {
+    fn new(bytes: u32) -> Budget {
+        Budget { free: Arc::new(Semaphore::new(bytes as usize)), bytes }
+    }
+
+    /// Obtains a share. A size above the budget takes the whole budget.
+    pub(super) async fn acquire(
+        &self,
+        size: ShareSize,
+        is_alarmed: impl Fn() -> bool + 'static,
+    ) -> Option<Share> {
+        let permits = |bytes: usize| bytes.min(self.bytes as usize) as u32;
+        let free = || self.free.clone();
+        let (permit, bytes) = match free().try_acquire_many_owned(permits(size.preferred)) {
+            Ok(permit) => (permit, size.preferred),
+            Err(_) if size.required == 0 => return None,
+            Err(_) => {
+                (free().acquire_many_owned(permits(size.required)).await.ok()?, size.required)
+            }
+        };
+        let (lease, mut returned) = oneshot::channel();
+        actix_rt::spawn(async move {
+            for _ in 0..ALARM_LEASES_MAX {
+                if timeout(LEASE, &mut returned).await.is_ok() || !is_alarmed() {
+                    break;
+                }
+            }
+            drop(permit);
+        });
+        Some(Share { bytes, lease })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+
+    #[test]
+    fn connection_waits_until_an_earlier_share_is_returned_or_expires() {
+        actix_rt::System::new().block_on(async {
+            let budget = Budget::new(100);
+            let acquire =
+                |preferred, required| budget.acquire(ShareSize { preferred, required }, || false);
+            let at_once = |preferred, required| {
+                Some(acquire(preferred, required).now_or_never()?.map(|share| share.bytes))
+            };
+            let first = acquire(60, 10).await;
+            assert_eq!(at_once(41, 41), None);
+            assert_eq!(at_once(41, 0), Some(None));
+            assert_eq!(at_once(41, 40), Some(Some(40)));
+            drop(first);
+
+            let _stuck = acquire(usize::MAX, usize::MAX).await;
+            assert_eq!(at_once(1, 1), None);
+            assert!(acquire(1, 1).await.is_some());
+        });
+    }
+}

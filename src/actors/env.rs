@@ -1,0 +1,27 @@
+//! The process environment of a node.
+
+use crate::actors::failpoint::Failpoint;
+use crate::actors::wal_writer::Stop;
+use crate::metrics::{DiskUsage, Usage};
+use quorate_base::ids::{Millis, Now};
+use std::path::Path;
+
+/// The process environment of a node: clocks and hooks that tests can replace.
+#[derive(Clone, Copy, Debug)]
+pub struct NodeEnv {
+    /// Reads the wall clock and the monotonic clock.
+    pub clock: fn() -> Now,
+    /// Returns the process's CPU and memory usage, if the platform reports it.
+    pub usage: fn() -> Option<Usage>,
+    /// Measures a directory and its file system. Blocks if the disk hangs.
+    pub disk_usage: fn(&Path) -> Option<DiskUsage>,
+    /// The wall-clock time at which the node started.
+    pub started: Millis,
+    /// Returns the machine's boot id, which changes with each reboot. Recovery uses it to
+    /// distinguish a process crash from a machine crash, which may lose unsynced writes.
+    pub boot: fn() -> String,
+    /// Terminates the process after a fatal error, with the given reason.
+    pub stop: Stop,
+    /// The point at which a test crashes the node.
+    pub failpoint: Failpoint,
+}

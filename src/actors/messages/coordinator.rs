@@ -1,0 +1,159 @@
+//! The messages that the Coordinator receives from other actors.
+
+use actix::Message;
+use quorate_base::ids::{ClusterId, Incarnation, LastSeen, NodeId, PartitionId, Term, TxnId};
+use quorate_cluster::barrier::{Hello, Readiness};
+use quorate_cluster::cluster_id::DialProbe;
+use quorate_txn::coordinator;
+use quorate_txn::coordinator::{LockedRead, NextStep};
+use quorate_txn::protocol::{ToCoordinator, TxnPart, TxnRequest, TxnResult};
+use tokio::sync::{mpsc, oneshot};
+
+address! {
+    /// The address of the Coordinator.
+    CoordinatorAddress:
+    Begin, BeginInteractive, BlockingAttempt, ForCoordinator, LeaderElected, LocalVerified,
+    NodeBusy, NodeDown, NodeFormed, NodeProbed, NodeReady, NodeSuspected, NodeUp, Observe, Proceed,
+    StaleIncarnation, Verified,
+}
+
+/// Commit protocol messages, in the order sent.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct ForCoordinator(pub Vec<ToCoordinator>);
+
+/// Starts transactions for a Session.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Begin(pub Vec<Start>);
+
+/// A request to start or cancel one attempt of a blocking command that spans partitions. The
+/// Session cancels the attempt if its client disconnects, because a popped element would be lost.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct BlockingAttempt {
+    /// The id of the client's connection.
+    pub connection: u64,
+    /// The transaction to start, or `None` to cancel the connection's current one.
+    pub start: Option<Start>,
+}
+
+/// A transaction to start.
+#[derive(Debug)]
+pub struct Start {
+    /// The transaction's operations and locks.
+    pub work: TxnRequest,
+    /// The channel that receives the result.
+    pub ended: oneshot::Sender<TxnResult>,
+}
+
+/// A notification that the link to a node is up in both directions.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct NodeUp(pub Hello);
+
+/// A notification that dialling a node has had a new result.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct NodeProbed(pub NodeId, pub DialProbe);
+
+/// A notification that a node is unreachable.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct NodeDown(pub NodeId);
+
+/// A notification that a node is busy with long-running work, so timeouts are extended.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct NodeBusy;
+
+/// A notification that a connected node has stopped responding, or responds again.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct NodeSuspected {
+    /// The node that stopped or resumed responding.
+    pub node: NodeId,
+    /// Whether the node is now suspected to have failed.
+    pub suspected: bool,
+}
+
+/// A notification that another node, in this incarnation, has connected to all nodes and is ready
+/// to form the cluster.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct NodeReady(pub NodeId, pub Incarnation);
+
+/// A notification that a connected node is part of a formed cluster.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct NodeFormed(pub NodeId);
+
+/// A notification that a node leads a partition as of a term.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct LeaderElected(pub PartitionId, pub NodeId, pub Term);
+
+/// A notification that another node's replicas of these partitions are now verified: they no longer
+/// may lack acknowledged writes. This can settle the decision on this node's own unverified
+/// replicas.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Verified(pub NodeId, pub Vec<PartitionId>);
+
+/// A notification that this node's replicas of these partitions have become voters and are
+/// therefore verified. The Coordinator announces that to the peers.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct LocalVerified(pub Vec<PartitionId>);
+
+/// A notification that a peer has seen a newer incarnation of this node.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct StaleIncarnation(pub NodeId, pub LastSeen);
+
+/// Requests the Coordinator's state and counters.
+#[derive(Message)]
+#[rtype(result = "Report")]
+pub struct Observe;
+
+/// The reply to [`Observe`].
+#[derive(Clone, Debug)]
+pub struct Report {
+    /// The node's readiness.
+    pub readiness: Readiness,
+    /// The cluster's id, once it is settled.
+    pub cluster_id: Option<ClusterId>,
+    /// The number of transactions in progress.
+    pub active: usize,
+    /// The cumulative transaction counters.
+    pub counts: coordinator::TxnCounts,
+}
+
+/// Starts an interactive transaction. The caller must respond to each locked read with a next step,
+/// until the transaction ends.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct BeginInteractive {
+    /// The initial locks, ordered by partition.
+    pub parts: Vec<(PartitionId, TxnPart)>,
+    /// Whether to give up early on locks and leaders. Set for a batch of independent script calls,
+    /// which the caller splits and retries after a refusal.
+    pub fails_fast: bool,
+    /// The channel for the transaction's events. There is one event per step and per attempt.
+    pub events: mpsc::UnboundedSender<TxnEvent>,
+}
+
+/// The caller's response to `TxnEvent::Locked`: the next step of an interactive transaction's
+/// attempt, such as locking more keys, committing or aborting.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Proceed(pub TxnId, pub NextStep);
+
+/// An event of an interactive transaction.
+#[derive(Debug)]
+pub enum TxnEvent {
+    /// The attempt holds the requested locks and has read the keys.
+    Locked(TxnId, Vec<LockedRead>),
+    /// The transaction has ended.
+    Ended(TxnResult),
+}

@@ -1,0 +1,34 @@
+//! The messages that the SnapshotStore receives from other actors.
+
+use actix::Message;
+use quorate_base::ids::{NodeId, PartitionId};
+use quorate_partition::snapshots::ToSnapshotStore;
+use quorate_wire::Transfer;
+use std::path::PathBuf;
+
+address! {
+    /// The address of the SnapshotStore.
+    SnapshotStoreAddress:
+    SegmentsCollected, SnapshotRequest, TransferReceived,
+}
+
+/// The result of a garbage collection of the WAL's oldest segment.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct SegmentsCollected {
+    /// A segment file that is no longer needed and must be deleted.
+    pub obsolete: Option<PathBuf>,
+    /// Whether the log exceeds its target size, which makes snapshots urgent.
+    pub is_long: bool,
+}
+
+/// A local partition's request to the snapshot store: to schedule a snapshot, write its pieces, or
+/// send it to a follower.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct SnapshotRequest(pub PartitionId, pub ToSnapshotStore);
+
+/// A transfer message from another node.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct TransferReceived(pub NodeId, pub Transfer);

@@ -1,0 +1,47 @@
+//! The messages that the UserStore receives from other actors.
+
+use actix::Message;
+use quorate_acl::edit::UsersEdit;
+use quorate_acl::lease::UsersGossip;
+use quorate_base::error::Result;
+use quorate_base::ids::NodeId;
+use tokio::sync::oneshot;
+
+address! {
+    /// The address of the UserStore.
+    UserStoreAddress:
+    Change, Formed, Linked, Reload, Save, UsersMessage,
+}
+
+/// A notification that the cluster is formed, so the catalog can be queried.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Formed;
+
+/// A notification that the link to a node is up.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Linked(pub NodeId);
+
+/// A message about users from another node.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct UsersMessage(pub NodeId, pub UsersGossip);
+
+/// The number of users that a change has deleted, or the error text for the client.
+pub type Outcome = Result<usize, String>;
+
+/// Applies an edit to the users.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Change(pub UsersEdit, pub oneshot::Sender<Outcome>);
+
+/// Rereads the node's configuration files and replaces all users with the ones declared there.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Reload(pub oneshot::Sender<Outcome>);
+
+/// Writes the users to the node's ACL file.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Save(pub oneshot::Sender<Outcome>);

@@ -1,0 +1,139 @@
+//! A worker thread's copy of the node-wide state: readiness, statistics and settings.
+
+use super::setup::WorkerSetup;
+use crate::actors::messages::users;
+use crate::actors::router::Router;
+use quorate_base::ids::Millis;
+use quorate_cluster::availability::{AvailabilityEvent, HostSet};
+use quorate_cluster::barrier::Readiness;
+use quorate_commands::argv::{Argv, ArgvBuf};
+use quorate_commands::client::Client;
+use quorate_commands::settings::Settings;
+use quorate_commands::spec::{STREAM_BLOCKS, Spec};
+use quorate_commands::stats::NodeStats;
+use quorate_config::Limits;
+use quorate_store::stream::BlockSize;
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The node's state as last sent to this thread.
+#[derive(Debug)]
+pub struct NodeView {
+    router: Arc<Router>,
+    readiness: RefCell<Readiness>,
+    stats: RefCell<Arc<NodeStats>>,
+    limits: Cell<Limits>,
+    idle: Cell<Duration>,
+    stream_block: Cell<BlockSize>,
+    changes: Cell<u64>,
+    /// The client hosts that this thread has reported to the Sentinel actor.
+    hosts: Cell<HostSet>,
+}
+
+impl NodeView {
+    /// Creates the view of a node that is waiting for its peers.
+    pub(super) fn new(router: Arc<Router>, setup: &WorkerSetup) -> NodeView {
+        NodeView {
+            readiness: RefCell::new(Readiness::Waiting(router.peers.keys().copied().collect())),
+            router,
+            stats: RefCell::default(),
+            limits: Cell::new(setup.limits),
+            idle: Cell::new(setup.limits.idle),
+            stream_block: Cell::new(setup.settings.collections().stream_block()),
+            changes: Cell::new(1),
+            hosts: Cell::default(),
+        }
+    }
+
+    /// Returns whether the node is serving.
+    #[inline]
+    pub fn serves(&self) -> bool {
+        *self.readiness.borrow() == Readiness::Formed
+    }
+
+    /// Returns the node's readiness, including the nodes that it is waiting for.
+    pub fn readiness(&self) -> Readiness {
+        self.readiness.borrow().clone()
+    }
+
+    /// Updates the node's readiness.
+    pub fn set_readiness(&self, readiness: Readiness) {
+        if readiness == Readiness::Formed {
+            self.router.users.do_send(users::Formed);
+            self.router.notify_sentinel(AvailabilityEvent::Formed);
+        }
+        self.readiness.replace(readiness);
+    }
+
+    /// Returns the latest node statistics and settings.
+    pub fn stats(&self) -> Arc<NodeStats> {
+        self.stats.borrow().clone()
+    }
+
+    /// Updates the node statistics, but keeps this thread's settings.
+    pub fn set_stats(&self, stats: &NodeStats) {
+        let stats = self.with_settings(stats);
+        self.stats.replace(Arc::new(stats));
+    }
+
+    /// Returns a copy of `stats` with this thread's settings and time of the last `SAVE`.
+    pub fn with_settings(&self, stats: &NodeStats) -> NodeStats {
+        let own = self.stats.borrow();
+        NodeStats { settings: own.settings.clone(), saved_at: own.saved_at, ..stats.clone() }
+    }
+
+    /// Records the time of a `SAVE`.
+    pub(super) fn note_save(&self, at: Millis) {
+        let mut stats = self.stats.borrow_mut();
+        let stats = Arc::make_mut(&mut stats);
+        stats.saved_at = stats.saved_at.max(at);
+    }
+
+    /// Replaces the settings and limits.
+    pub(super) fn configure(&self, settings: Settings, limits: Limits) {
+        // `timeout` is in whole seconds. Unless it was changed, keep the millisecond precision of
+        // cluster.yaml.
+        let idle = settings.size("timeout") as u64;
+        let is_unchanged = idle == limits.idle.as_millis().div_ceil(1000) as u64;
+        self.idle.set(if is_unchanged { limits.idle } else { Duration::from_secs(idle) });
+        self.limits.set(limits);
+        self.stream_block.set(settings.collections().stream_block());
+        let stats = NodeStats { settings, ..NodeStats::clone(&self.stats.borrow()) };
+        self.stats.replace(Arc::new(stats));
+        self.changes.set(self.changes.get() + 1);
+    }
+
+    /// Returns the time after which an idle client is closed, or zero for no limit.
+    pub(super) fn idle_timeout(&self) -> Duration {
+        self.idle.get()
+    }
+
+    /// Returns the limits of the node's configuration, as of the last SIGHUP.
+    #[inline]
+    pub fn limits(&self) -> Limits {
+        self.limits.get()
+    }
+
+    /// Returns the number of changes to the settings. Sessions use it as a version, to detect that
+    /// they must reload their limits.
+    #[inline]
+    pub fn changes(&self) -> u64 {
+        self.changes.get()
+    }
+
+    /// Returns a copy of a stream command's arguments with this node's stream block size added, so
+    /// that the size travels with the operation. Returns `None` if the command does not need it.
+    pub fn with_block_size(&self, spec: &Spec, argv: Argv<'_>) -> Option<ArgvBuf> {
+        let size = self.stream_block.get();
+        (spec.flags & STREAM_BLOCKS != 0).then(|| quorate_commands::with_block_size(argv, size))?
+    }
+
+    /// Reports the host of a data connection to the Sentinel actor, unless it is already known.
+    pub fn report_host(&self, client: &Client) {
+        let hosts = self.hosts.get().union(HostSet::of(&client.address));
+        if self.hosts.replace(hosts) != hosts {
+            self.router.notify_sentinel(AvailabilityEvent::Connected(hosts));
+        }
+    }
+}
