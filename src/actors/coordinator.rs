@@ -21,6 +21,7 @@ use crate::actors::wal_writer::{self as disk, Stop, WalWriter};
 use actix::fut::{ActorFuture, ActorFutureExt, WrapFuture};
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult};
 use quorate_base::ids::{ClusterIdState, Incarnation, LastSeen, NodeId, Now};
+use quorate_batch::retry::WaitLimits;
 use quorate_cluster::barrier::{self, Barrier, Readiness};
 use quorate_commands::stats;
 use quorate_txn::coordinator::{self, ClientId, Transactions};
@@ -506,7 +507,8 @@ impl Handler<BlockingAttempt> for Coordinator {
             return self.transactions.cancel(client, &mut self.effects);
         };
         self.clients.insert(client, ended);
-        self.transactions.begin_blocking(client, work, (self.clock)(), &mut self.effects);
+        let now = (self.clock)();
+        self.transactions.begin_within(client, work, WaitLimits::BLOCKING, now, &mut self.effects);
     }
 }
 

@@ -33,7 +33,7 @@ pub use self::clients::{ClientEntry, Signal};
 pub use self::clock::TICK;
 pub use self::monitors::MONITOR_QUEUE;
 pub use self::output::OutputBuffer;
-pub use self::scripts::ScriptTxnResult;
+pub use self::scripts::{ScriptClient, ScriptTxnResult};
 pub use self::setup::{WorkerSetup, settings};
 pub use self::waker::{BlockedWaker, WakeReason};
 

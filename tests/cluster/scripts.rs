@@ -299,7 +299,7 @@ fn unavailable_key_fails_only_the_calls_that_access_it() {
 fn dead_partition_fails_only_its_call_in_a_pipeline() {
     let mut cluster = Cluster::new(3);
     let text = cluster.yaml(cluster.name(), PARTITIONS).replace("replicas: 3", "replicas: 1");
-    cluster.write("cluster.yaml", &(text + "limits: { lock_wait: 1s }\n"));
+    cluster.write("cluster.yaml", &(text + "limits: { failover_wait: 1s, lock_wait: 600s }\n"));
     cluster.start_all();
     let (near, far, dead) =
         (cluster.key_on(1, "k"), cluster.key_on(2, "k"), cluster.key_on(3, "k"));

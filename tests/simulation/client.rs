@@ -20,9 +20,6 @@ use tokio::time::{Instant, sleep, timeout};
 /// The longest wait for a reply: `limits.failover_wait`, `limits.lock_wait` and two elections.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// The longest wait for a script, which can wait four times for a leader.
-const SCRIPT_TIMEOUT: Duration = Duration::from_secs(24);
-
 /// The additional wait if a disk can hang. Its node exits after 20 s.
 const DISK_TIMEOUT: Duration = Duration::from_secs(22);
 
@@ -338,7 +335,7 @@ impl Client {
             let started = Instant::now();
             let limit = match vanishes {
                 true => Duration::from_millis(self.rng.below(4) as u64),
-                false => self.reply_timeout(request).saturating_add(request.blocks),
+                false => self.reply_timeout().saturating_add(request.blocks),
             };
             let replies = self.replies(&std::mem::take(&mut output), request, limit).await;
             ensure!(
@@ -367,12 +364,10 @@ impl Client {
         Ok(calls)
     }
 
-    fn reply_timeout(&self, request: &Request) -> Duration {
-        let is_script = matches!(&request.commands[0][0][..], b"EVAL" | b"FCALL");
-        let timeout = if is_script { SCRIPT_TIMEOUT } else { REPLY_TIMEOUT };
+    fn reply_timeout(&self) -> Duration {
         match self.context.scenario.has_fault(FaultKind::HungDisk) {
-            true => timeout + DISK_TIMEOUT,
-            false => timeout,
+            true => REPLY_TIMEOUT + DISK_TIMEOUT,
+            false => REPLY_TIMEOUT,
         }
     }
 

@@ -44,6 +44,7 @@ use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
 use quorate_batch::machine::{StateMachine, TxnCost, TxnReplyBytes};
 use quorate_batch::refusal::Refusal;
+use quorate_batch::retry::WaitLimits;
 use quorate_cluster::slots::SlotMap;
 use quorate_cluster::topology::Topology;
 use quorate_store::key_state::KeyState;
@@ -61,10 +62,6 @@ const FAILURES_MAX: u32 = 16;
 /// The delay before retrying an attempt that found a partition without a reachable, responsive
 /// leader, in ms.
 const PAUSE_MS: u64 = 20;
-
-/// The shortened wait of [`Transactions::begin_fail_fast`] and [`Transactions::begin_blocking`], in
-/// ms.
-const FAIL_FAST_MS: u64 = 250;
 
 /// The interval at which a decision request is resent, in case the primary's leader changed, in ms.
 const REDECIDE_AFTER_MS: u64 = 300;
@@ -380,40 +377,20 @@ impl<M: StateMachine> Transactions<M> {
         self.attempt(sequence, now, effects);
     }
 
-    /// Starts a transaction in which each wait for locks or a leader lasts at most
-    /// [`FAIL_FAST_MS`].
-    ///
-    /// This is for a batch of independent script calls. Its client splits the batch after a
-    /// refusal, so that the other calls do not wait for the keys of one.
-    pub fn begin_fail_fast(
+    /// Begins a transaction whose waits are at most as long as `limits`.
+    pub fn begin_within(
         &mut self,
         client: ClientId,
         work: TxnRequest,
+        limits: WaitLimits,
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
         let waited = self.timeout_clock.advance(now.mono);
         let Some(txn) = self.admit(client, work, now, effects) else { return };
-        txn.wait_ms = txn.wait_ms.min(FAIL_FAST_MS);
-        (txn.deadline, txn.leader_wait_ms) = (waited + txn.wait_ms, txn.wait_ms);
-        let sequence = txn.id.sequence;
-        self.attempt(sequence, now, effects);
-    }
-
-    /// Starts an attempt of a blocking command. It waits at most [`FAIL_FAST_MS`] for a missing
-    /// leader, because its client holds a turn meanwhile and can retry.
-    ///
-    /// Waits for locks are not shortened. Slow disks and contention also cause them, and attempts
-    /// that time out for those reasons would only add to the load.
-    pub fn begin_blocking(
-        &mut self,
-        client: ClientId,
-        work: TxnRequest,
-        now: Now,
-        effects: &mut Vec<TxnEffect>,
-    ) {
-        let Some(txn) = self.admit(client, work, now, effects) else { return };
-        txn.leader_wait_ms = txn.wait_ms.min(FAIL_FAST_MS);
+        txn.wait_ms = limits.locks.as_millis().min(txn.wait_ms.into()) as u64;
+        txn.leader_wait_ms = limits.leader.as_millis().min(txn.wait_ms.into()) as u64;
+        txn.deadline = waited.saturating_add(txn.wait_ms);
         let sequence = txn.id.sequence;
         self.attempt(sequence, now, effects);
     }

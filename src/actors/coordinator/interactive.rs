@@ -12,7 +12,7 @@ impl Handler<BeginInteractive> for Coordinator {
 
     fn handle(
         &mut self,
-        BeginInteractive { parts, fails_fast, events }: BeginInteractive,
+        BeginInteractive { parts, limits, events }: BeginInteractive,
         _: &mut Context<Self>,
     ) {
         self.next_client += 1;
@@ -22,11 +22,7 @@ impl Handler<BeginInteractive> for Coordinator {
         let work =
             TxnRequest { mode, parts, coordinator_ops: Batch::new(), is_all_or_nothing: false };
         let now = (self.clock)();
-        if fails_fast {
-            self.transactions.begin_fail_fast(client, work, now, &mut self.effects);
-        } else {
-            self.transactions.begin(client, work, now, &mut self.effects);
-        }
+        self.transactions.begin_within(client, work, limits, now, &mut self.effects);
     }
 }
 

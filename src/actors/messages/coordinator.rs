@@ -2,6 +2,7 @@
 
 use actix::Message;
 use quorate_base::ids::{ClusterId, Incarnation, LastSeen, NodeId, PartitionId, Term, TxnId};
+use quorate_batch::retry::WaitLimits;
 use quorate_cluster::barrier::{Hello, Readiness};
 use quorate_cluster::cluster_id::DialProbe;
 use quorate_txn::coordinator;
@@ -136,9 +137,8 @@ pub struct Report {
 pub struct BeginInteractive {
     /// The initial locks, ordered by partition.
     pub parts: Vec<(PartitionId, TxnPart)>,
-    /// Whether to give up early on locks and leaders. Set for a batch of independent script calls,
-    /// which the caller splits and retries after a refusal.
-    pub fails_fast: bool,
+    /// The longest waits for a leader and for locks.
+    pub limits: WaitLimits,
     /// The channel for the transaction's events. There is one event per step and per attempt.
     pub events: mpsc::UnboundedSender<TxnEvent>,
 }

@@ -1,11 +1,14 @@
 //! The `SCRIPT` and `FUNCTION` commands, and script lookup. All of them query the catalog
 //! partition.
 
-use super::fan_out::{await_replies, send};
+use super::fan_out::send;
+use super::outcome::into_replies;
+use super::redirect::retry_within;
 use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::worker::WorkerState;
 use futures::future::join_all;
 use quorate_base::ids::Now;
+use quorate_batch::retry::RetryBudget;
 use quorate_batch::{Batch, OpCode, OpHead, OpResult, Replies};
 use quorate_commands::argv::Argv;
 use quorate_commands::catalog::{CatalogQuery, CatalogReply};
@@ -42,6 +45,7 @@ type Refused = Vec<u8>;
 
 async fn query_catalog(
     worker: &Rc<WorkerState>,
+    budget: &mut RetryBudget,
     query: CatalogQuery<'_>,
 ) -> Result<CatalogReply, Refused> {
     let (partition, mut error) =
@@ -49,7 +53,8 @@ async fn query_catalog(
     for _ in 0..TRIES_MAX {
         let ticket = worker.scripts.cache.borrow_mut().begin_request((worker.setup.clock)());
         let pending = send(worker, partition, query.batch(partition));
-        let Ok(replies) = await_replies(worker.clone(), pending).await else { break };
+        let Ok((batch, replies)) = into_replies(pending.await) else { break };
+        let Ok((_, replies)) = retry_within(batch, replies, 0, worker, budget).await else { break };
         let OpResult::Answered(reply) = replies.result(0) else { continue };
         if let Some(answer) = CatalogReply::read(reply) {
             worker.scripts.cache.borrow_mut().on_response(ticket, &answer);
@@ -76,7 +81,8 @@ pub(super) fn lease_expired(worker: &Rc<WorkerState>, now: Now) -> bool {
         worker.scripts.renewal.set(Some(now.mono));
         let worker = worker.clone();
         actix_rt::spawn(async move {
-            while query_catalog(&worker, CatalogQuery::Exists(b"")).await.is_err() {
+            let query = CatalogQuery::Exists(b"");
+            while query_catalog(&worker, &mut RetryBudget::default(), query).await.is_err() {
                 sleep(Duration::from_millis(LEASE_MS)).await;
             }
             worker.scripts.renewal.set(None);
@@ -96,19 +102,21 @@ fn is_unresponsive(worker: &WorkerState, now: Now) -> bool {
 
 /// Renews the script cache's lease with a catalog request, which checks that the cached entries are
 /// still valid. Gives up silently after `REQUEST_TIMEOUT`.
-pub(super) async fn renew(worker: &Rc<WorkerState>) {
-    let _ = timeout(REQUEST_TIMEOUT, query_catalog(worker, CatalogQuery::Exists(b""))).await;
+pub(super) async fn renew(worker: &Rc<WorkerState>, budget: &mut RetryBudget) {
+    let _ =
+        timeout(REQUEST_TIMEOUT, query_catalog(worker, budget, CatalogQuery::Exists(b""))).await;
 }
 
 /// Resolves the script or function of a call after a cache miss.
 pub(super) async fn find(
     worker: &Rc<WorkerState>,
+    budget: &mut RetryBudget,
     callee: Callee,
     argv: Argv<'_>,
 ) -> Result<Program, Refused> {
     let name = argv.get(1);
     if callee == Callee::Function {
-        let (libraries, _) = libraries(worker).await?;
+        let (libraries, _) = libraries(worker, budget).await?;
         return Ok(libraries.function(name).ok_or("ERR Function not found")?.clone());
     }
     // Check in the same order as Redis.
@@ -118,15 +126,18 @@ pub(super) async fn find(
     callee.keys(argv.get(2), argv.len() - 3)?;
     let (program, answer) = if callee == Callee::Digest {
         let answer =
-            query_catalog(worker, CatalogQuery::Source(Sha::parse(name).ok_or(NO_SCRIPT)?)).await?;
+            query_catalog(worker, budget, CatalogQuery::Source(Sha::parse(name).ok_or(NO_SCRIPT)?))
+                .await?;
         (compile(worker, answer.content.as_deref().ok_or(NO_SCRIPT)?, Duration::MAX)?, Some(answer))
     } else if is_unresponsive(worker, (worker.setup.clock)()) {
         (compile(worker, name, LOAD_MAX)?, None)
     } else {
         let program = compile(worker, name, LOAD_MAX)?;
-        let response =
-            timeout(REQUEST_TIMEOUT, query_catalog(worker, CatalogQuery::Cache(program.sha, name)))
-                .await;
+        let response = timeout(
+            REQUEST_TIMEOUT,
+            query_catalog(worker, budget, CatalogQuery::Cache(program.sha, name)),
+        )
+        .await;
         (program, response.ok().and_then(Result::ok))
     };
     worker.scripts.cache.borrow_mut().insert_script(program.clone(), answer.as_ref());
@@ -140,7 +151,10 @@ pub(super) async fn is_read_only(worker: &Rc<WorkerState>, callee: Callee, argv:
     let known = worker.scripts.cache.borrow().program(callee, name, now).map(|known| known.flags);
     let flags = match known {
         Some(flags) => Some(flags),
-        None => find(worker, callee, argv).await.ok().map(|program| program.flags),
+        None => find(worker, &mut RetryBudget::default(), callee, argv)
+            .await
+            .ok()
+            .map(|program| program.flags),
     };
     flags.is_some_and(|flags| flags.has(quorate_lua::ScriptFlags::NO_WRITES))
 }
@@ -153,9 +167,12 @@ fn compile(worker: &WorkerState, text: &[u8], max: Duration) -> Result<Program, 
 }
 
 /// Returns the current libraries and their version.
-pub(super) async fn libraries(worker: &Rc<WorkerState>) -> Result<(Arc<Libraries>, Sha), Refused> {
+pub(super) async fn libraries(
+    worker: &Rc<WorkerState>,
+    budget: &mut RetryBudget,
+) -> Result<(Arc<Libraries>, Sha), Refused> {
     let (known, version) = worker.scripts.cache.borrow().libraries();
-    let answer = query_catalog(worker, CatalogQuery::Libraries(version)).await?;
+    let answer = query_catalog(worker, budget, CatalogQuery::Libraries(version)).await?;
     let texts = match answer.content.as_deref() {
         None => return Ok((known, version)),
         Some([]) => Vec::new(),
@@ -206,12 +223,13 @@ async fn execute(
     is_repeatable: bool,
     reply: &mut Reply<'_>,
 ) -> Result<(), Refused> {
+    let budget = &mut RetryBudget::default();
     match command {
         ScriptCommand::Call(_) => return Err("ERR a script cannot be called here".into()),
         ScriptCommand::Load => {
             let program = compile(worker, argv.get(2), LOAD_MAX)?;
             let answer =
-                query_catalog(worker, CatalogQuery::Load(program.sha, argv.get(2))).await?;
+                query_catalog(worker, budget, CatalogQuery::Load(program.sha, argv.get(2))).await?;
             answer
                 .content
                 .as_ref()
@@ -222,21 +240,22 @@ async fn execute(
         ScriptCommand::Exists => {
             let digests = argv.from(2).flat_map(|hex| Sha::parse(hex).map_or([0; 20], |sha| sha.0));
             let answer =
-                query_catalog(worker, CatalogQuery::Exists(&digests.collect::<Vec<u8>>())).await?;
+                query_catalog(worker, budget, CatalogQuery::Exists(&digests.collect::<Vec<u8>>()))
+                    .await?;
             let known = answer.content.unwrap_or_default();
             reply.array(known.len());
             known.into_iter().for_each(|is_there| reply.int(is_there.into()));
         }
         ScriptCommand::Flush => {
-            query_catalog(worker, CatalogQuery::Flush).await?;
+            query_catalog(worker, budget, CatalogQuery::Flush).await?;
             end_leases(worker).await;
             reply.ok();
         }
         ScriptCommand::Kill { function } if kill(worker, function).await => reply.ok(),
         ScriptCommand::Kill { .. } => reply.error("NOTBUSY No scripts in execution right now."),
-        ScriptCommand::DumpLibraries => reply.bulk(&libraries(worker).await?.0.dump()),
-        ScriptCommand::ListLibraries => libraries(worker).await?.0.list(argv, reply),
-        ScriptCommand::Stats => stats(worker, &libraries(worker).await?.0, reply),
+        ScriptCommand::DumpLibraries => reply.bulk(&libraries(worker, budget).await?.0.dump()),
+        ScriptCommand::ListLibraries => libraries(worker, budget).await?.0.list(argv, reply),
+        ScriptCommand::Stats => stats(worker, &libraries(worker, budget).await?.0, reply),
         ScriptCommand::LoadLibrary
         | ScriptCommand::DeleteLibrary
         | ScriptCommand::FlushLibraries
@@ -244,7 +263,7 @@ async fn execute(
             let mut change = LibraryChange::read(command, argv)?;
             change.is_repeatable = is_repeatable;
             let added = compile_all(worker, &change.added, LOAD_MAX).await?;
-            swap(worker, &change, &added).await?;
+            swap(worker, budget, &change, &added).await?;
             match added.first().filter(|_| command == ScriptCommand::LoadLibrary) {
                 Some(library) => reply.bulk(library.name()),
                 None => reply.ok(),
@@ -258,6 +277,7 @@ async fn execute(
 /// first.
 async fn swap(
     worker: &Rc<WorkerState>,
+    budget: &mut RetryBudget,
     change: &LibraryChange,
     added: &[Library],
 ) -> Result<(), Refused> {
@@ -265,14 +285,15 @@ async fn swap(
         let (before, version) = match change.flushes {
             // Do not load the libraries: the flush may be meant to remove one that no longer
             // compiles.
-            true => {
-                (Arc::default(), query_catalog(worker, CatalogQuery::Exists(b"")).await?.version)
-            }
-            false => libraries(worker).await?,
+            true => (
+                Arc::default(),
+                query_catalog(worker, budget, CatalogQuery::Exists(b"")).await?.version,
+            ),
+            false => libraries(worker, budget).await?,
         };
         let after = change.apply(&before, added)?;
         let payload = after.dump();
-        if query_catalog(worker, CatalogQuery::Swap(version, &payload)).await?.version
+        if query_catalog(worker, budget, CatalogQuery::Swap(version, &payload)).await?.version
             == Sha::of(&payload)
         {
             // This is needed even if nothing has changed: a cache may hold a library that another

@@ -11,6 +11,7 @@ use crate::actors::exporter::{Advance, Exporter};
 use crate::actors::messages::bucket::BucketQuery;
 use crate::actors::wal_writer::SyncLog;
 use crate::net::credentials::random;
+use quorate_batch::retry::RetryBudget;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::dump::export::{ExportSource, ExportStep};
 use quorate_commands::node_query::WorkerRequest;
@@ -99,7 +100,7 @@ impl Session {
     }
 
     async fn dump_libraries(&self) -> Result<Vec<u8>, Refused> {
-        match catalog::libraries(&self.worker).await {
+        match catalog::libraries(&self.worker, &mut RetryBudget::default()).await {
             Ok((libraries, _)) => Ok(libraries.dump()),
             Err(error) => Err(String::from_utf8_lossy(&error).into_owned()),
         }

@@ -2,14 +2,16 @@
 //! worker thread's Lua evaluator and a Runner. Calls that need the same keys are batched into one
 //! transaction.
 
+use super::redirect::wait_limits;
 use crate::actors::messages::coordinator::{BeginInteractive, Proceed, TxnEvent};
 use crate::actors::runner::{RunLong, RunnerEvent};
 use crate::actors::time_slice::{TimeSlice, answer_script};
-use crate::actors::worker::{ScriptTxnResult, WorkerState};
+use crate::actors::worker::{ScriptClient, ScriptTxnResult, WorkerState};
 use futures::future::join_all;
 use quorate_base::ids::{PartitionId, TableIndex, TxnId};
 use quorate_batch::Replies;
 use quorate_batch::refusal::Refusal;
+use quorate_batch::retry::{RetryBudget, WaitLimits};
 use quorate_commands::reply::Reply;
 use quorate_scripting::batching::{
     CallGroup, GroupSplit, QueuedCall, ReadyBatch, TxnBatchId, split,
@@ -51,10 +53,15 @@ const QUEUE_GRACE: Duration = Duration::from_secs(1);
 const STOPPING: TxnResult = TxnResult::Unknown(Refusal::Stopping);
 
 /// Runs a client's calls, batched with other clients' calls that need the same keys.
-pub(super) async fn join(worker: &Rc<WorkerState>, calls: CallList) -> ScriptTxnResult {
+pub(super) async fn join(
+    worker: &Rc<WorkerState>,
+    calls: CallList,
+    budget: RetryBudget,
+) -> ScriptTxnResult {
     let place = worker.setup.routing_context(TableIndex::default(), false);
     let key_hashes = worker.scripts.predicted_keys.borrow().key_hashes(&calls, &place);
-    let (client, result) = oneshot::channel();
+    let (sender, result) = oneshot::channel();
+    let client = ScriptClient { result: sender, budget };
     let ready =
         worker.scripts.txn_batches.borrow_mut().submit(QueuedCall { calls, key_hashes, client });
     if let Some(ready) = ready {
@@ -63,10 +70,7 @@ pub(super) async fn join(worker: &Rc<WorkerState>, calls: CallList) -> ScriptTxn
     result.await.unwrap_or(Err(STOPPING))
 }
 
-async fn run_batch(
-    worker: Rc<WorkerState>,
-    (id, clients): ReadyBatch<oneshot::Sender<ScriptTxnResult>>,
-) {
+async fn run_batch(worker: Rc<WorkerState>, (id, clients): ReadyBatch<ScriptClient>) {
     let mut running = pin!(serve(&worker, CallGroup { clients, waits_together: false }));
     let has_ended = timeout(HOLD_BACK_MAX, &mut running).await.is_ok();
     release(&worker, id);
@@ -77,10 +81,13 @@ async fn run_batch(
 
 /// Runs a group of calls as one transaction and answers its clients. A refused group is retried in
 /// parts.
-async fn serve(worker: &WorkerState, group: CallGroup<oneshot::Sender<ScriptTxnResult>>) {
+async fn serve(worker: &WorkerState, mut group: CallGroup<ScriptClient>) {
     let mut calls = CallList::default();
     group.clients.iter().for_each(|one| calls.extend(&one.calls, 0..one.calls.ops().len()));
-    let result = run(worker, calls, None, group.waits_together).await;
+    // The group has the earliest deadline of its clients, and its parts inherit that deadline.
+    let mut budget = group.clients.iter().map(|one| one.client.budget).max().unwrap_or_default();
+    let result = run(worker, calls, None, group.waits_together, &mut budget).await;
+    group.clients.iter_mut().for_each(|one| one.client.budget = budget);
     let (answered, retried) = match &result {
         Err(TxnResult::Refused(refusal)) => {
             let GroupSplit { retried, refused } = split(group, refusal, &worker.setup.slot_map);
@@ -91,7 +98,7 @@ async fn serve(worker: &WorkerState, group: CallGroup<oneshot::Sender<ScriptTxnR
     let mut next = 0..;
     for QueuedCall { calls, client, .. } in answered {
         // If the client has disconnected, the result is dropped.
-        let _ = client.send(result.as_ref().map_err(TxnResult::clone).map(|all| {
+        let _ = client.result.send(result.as_ref().map_err(TxnResult::clone).map(|all| {
             let mut answers = Replies::default();
             let own = next.by_ref().take(calls.ops().len());
             own.for_each(|index| answers.push(all.answers.get(index)));
@@ -117,6 +124,7 @@ pub(super) async fn run(
     calls: CallList,
     watched: Option<Vec<(PartitionId, Watched)>>,
     waits_together: bool,
+    budget: &mut RetryBudget,
 ) -> ScriptTxnResult {
     let (calls, predictions) = (Arc::new(calls), &worker.scripts.predicted_keys);
     let place = worker.setup.routing_context(TableIndex::default(), false);
@@ -127,9 +135,15 @@ pub(super) async fn run(
         Job::watch(&calls, watched.clone().unwrap_or_default(), &mut parts);
         let job = Job::new(calls.clone(), mode, &worker.scripts.evaluator.borrow());
         let (sender, events) = mpsc::unbounded_channel();
+        let limits = match job.fails_fast() {
+            true => WaitLimits::FAIL_FAST,
+            false => budget.remaining(wait_limits(worker)),
+        };
+        let begun = Instant::now();
         let mut driver = BatchDriver {
             worker,
             job,
+            limits,
             event_sender: Some(sender),
             events,
             attempt: None,
@@ -142,9 +156,11 @@ pub(super) async fn run(
             learned.into_iter().for_each(|prediction| predictions.borrow_mut().learn(prediction));
             return Ok(results);
         };
+        let TxnResult::Refused(refusal) = &ended else { return Err(ended) };
+        budget.on_refused(refusal, begun.elapsed());
         // The transaction may have failed because of a predicted key that no call needs.
         let was_speculative = mode.may_guess && (has_predictions || driver.job.has_guessed());
-        if !was_speculative || driver.job.may_split() || !matches!(ended, TxnResult::Refused(_)) {
+        if !was_speculative || driver.job.may_split() {
             return Err(ended);
         }
         predictions.borrow_mut().forget(&calls);
@@ -155,6 +171,7 @@ pub(super) async fn run(
 struct BatchDriver<'a> {
     worker: &'a WorkerState,
     job: Job,
+    limits: WaitLimits,
     /// The event sender, which is passed to the Coordinator with the first lock request. A job
     /// without keys needs no transaction.
     event_sender: Option<mpsc::UnboundedSender<TxnEvent>>,
@@ -219,8 +236,8 @@ impl BatchDriver<'_> {
         let Some(events) = self.event_sender.take() else {
             return self.request_step(NextStep::Extend(parts)).await;
         };
-        let (parts, fails_fast) = (parts.into_iter().collect(), self.job.fails_fast());
-        self.worker.router.coordinator.do_send(BeginInteractive { parts, fails_fast, events });
+        let (parts, limits) = (parts.into_iter().collect(), self.limits);
+        self.worker.router.coordinator.do_send(BeginInteractive { parts, limits, events });
         self.events.recv().await
     }
 

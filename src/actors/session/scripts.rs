@@ -12,6 +12,7 @@ use crate::metrics::CommandClass;
 use quorate_acl::denials::Denial;
 use quorate_base::ids::{Now, PartitionId};
 use quorate_batch::refusal::Refusal;
+use quorate_batch::retry::RetryBudget;
 use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::plan::RoutingContext;
@@ -49,6 +50,8 @@ pub(super) struct Calls {
     answered: usize,
     /// The next calls to run, with their scripts resolved.
     list: CallList,
+    /// The time that the calls have waited for the catalog's leader.
+    budget: RetryBudget,
     /// Reusable buffers for the batches sent to Buckets.
     spare: (Batch, Replies),
 }
@@ -101,6 +104,7 @@ async fn resolve(
     place: &RoutingContext<'_>,
     (now, micros): (Now, u64),
     list: &mut CallList,
+    budget: &mut RetryBudget,
 ) -> Result<(), Vec<u8>> {
     let chance = (micros, worker.scripts.seed(micros));
     {
@@ -109,16 +113,20 @@ async fn resolve(
             return Ok(list.push((spec, callee), argv, program, place, chance)?);
         }
     }
-    let program = Box::pin(catalog::find(worker, callee, argv)).await?;
+    let program = Box::pin(catalog::find(worker, budget, callee, argv)).await?;
     Ok(list.push((spec, callee), argv, &program, place, chance)?)
 }
 
 /// Renews the script cache's lease if it has expired. Returns the current clocks, and the
 /// wall-clock time of `begun` in microseconds.
-async fn read_clocks(worker: &Rc<WorkerState>, begun: Instant) -> (Now, u64) {
+async fn read_clocks(
+    worker: &Rc<WorkerState>,
+    begun: Instant,
+    budget: &mut RetryBudget,
+) -> (Now, u64) {
     let now = (worker.setup.clock)();
     if catalog::lease_expired(worker, now) {
-        Box::pin(catalog::renew(worker)).await;
+        Box::pin(catalog::renew(worker, budget)).await;
     }
     (now, worker.clock.micros(begun))
 }
@@ -128,8 +136,10 @@ impl Session {
     pub(super) async fn call_scripts(&mut self) -> io::Result<()> {
         let Some(mut calls) = self.gathered.calls.take() else { return Ok(()) };
         let (worker, begun) = (self.worker.clone(), Instant::now());
-        let (place, clocks) =
-            (place(&self.state.client, &worker), read_clocks(&worker, begun).await);
+        let (place, clocks) = (
+            place(&self.state.client, &worker),
+            read_clocks(&worker, begun, &mut calls.budget).await,
+        );
         worker.hot_keys.sample_requests(place.table, calls.len(), |index| {
             let GatheredCall { spec, args, .. } = &calls.gathered[index];
             (spec, calls.args.argv().part(args.clone()))
@@ -140,8 +150,9 @@ impl Session {
         for index in 0..calls.len() {
             let GatheredCall { spec, callee, ref args, .. } = calls.gathered[index];
             let argv = calls.args.argv().part(args.clone());
+            let (list, budget) = (&mut calls.list, &mut calls.budget);
             if let Err(error) =
-                resolve(&worker, (spec, callee, argv), &place, clocks, &mut calls.list).await
+                resolve(&worker, (spec, callee, argv), &place, clocks, list, budget).await
             {
                 self.run_list(&mut calls).await?;
                 let mut reply = Vec::new();
@@ -162,7 +173,7 @@ impl Session {
         if calls.args.argv().bytes() + calls.spare.1.bytes.capacity() <= self.allowance.retained {
             calls.args.clear();
             calls.gathered.clear();
-            calls.answered = 0;
+            (calls.answered, calls.budget) = (0, RetryBudget::default());
             self.gathered.calls = Some(calls);
         }
         self.write_collected().await?;
@@ -287,7 +298,7 @@ impl Session {
                 |id: &_| declares_key_in(&list.ops().op(0), *id, &self.worker.setup.slot_map);
             let result = match leaderless.filter(is_needed) {
                 Some(partition) => Err(TxnResult::Refused(Refusal::NoLeader(partition))),
-                None => script_batch::join(&self.worker, list).await,
+                None => script_batch::join(&self.worker, list, calls.budget).await,
             };
             let answers = match result {
                 Ok(results) => self.record_writes(results),
@@ -392,7 +403,8 @@ impl Session {
         }
         self.state.info_changed = true;
         let (worker, mut client) = (self.worker.clone(), self.state.client.clone());
-        let clocks = read_clocks(&worker, Instant::now()).await;
+        let budget = &mut RetryBudget::default();
+        let clocks = read_clocks(&worker, Instant::now(), budget).await;
         let (mut list, mut steps) = (CallList::default(), Vec::new());
         list.restrict(self.state.guard.restrictions());
         list.report_commands(worker.monitors.any());
@@ -404,7 +416,8 @@ impl Session {
             match spec.run {
                 Run::Script(ScriptCommand::Call(callee)) => {
                     if let Err(error) =
-                        resolve(&worker, (spec, callee, argv), &place, clocks, &mut list).await
+                        resolve(&worker, (spec, callee, argv), &place, clocks, &mut list, budget)
+                            .await
                     {
                         reply.error_bytes(&error);
                     }
@@ -434,9 +447,8 @@ impl Session {
             steps.push(if known.is_empty() { From::Call(next) } else { From::Known(known) });
         }
         worker.statistics.counters.borrow_mut().transactions += 1;
-        let result =
-            script_batch::run(&worker, list, Some(self.state.watching.watched().collect()), true)
-                .await;
+        let watched = Some(self.state.watching.watched().collect());
+        let result = script_batch::run(&worker, list, watched, true, budget).await;
         forget_watched(&mut self.state, &worker);
         let mut out = std::mem::take(&mut self.out);
         let mut reply = Reply::new(&mut out, self.state.client.resp3);

@@ -2,6 +2,7 @@
 
 use super::setup::WorkerSetup;
 use crate::actors::runner::RunnerPool;
+use quorate_batch::retry::RetryBudget;
 use quorate_commands::settings::Settings;
 use quorate_pubsub::WorkerId;
 use quorate_scripting::Evaluator;
@@ -19,6 +20,15 @@ use tokio::sync::oneshot;
 /// The replies of script calls that ran under locks, or the failure of their transaction.
 pub type ScriptTxnResult = Result<CallResults, TxnResult>;
 
+/// A client whose calls wait for a transaction.
+#[derive(Debug)]
+pub struct ScriptClient {
+    /// The destination of the replies.
+    pub result: oneshot::Sender<ScriptTxnResult>,
+    /// The time that the calls have already waited.
+    pub budget: RetryBudget,
+}
+
 /// A worker thread's Lua evaluator and script caches.
 #[derive(Debug)]
 pub struct Scripts {
@@ -33,7 +43,7 @@ pub struct Scripts {
     /// they can be locked in advance.
     pub predicted_keys: RefCell<PredictedKeys>,
     /// The calls waiting to be committed together.
-    pub txn_batches: RefCell<TxnBatcher<oneshot::Sender<ScriptTxnResult>>>,
+    pub txn_batches: RefCell<TxnBatcher<ScriptClient>>,
     runners: RunnerPool,
     revocations: Arc<AtomicU64>,
     busy_threshold: Cell<Duration>,

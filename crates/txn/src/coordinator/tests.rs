@@ -429,7 +429,8 @@ fn fail_fast_transaction_waits_only_briefly_for_locks_and_leaders() {
     let (now, mut effects) = (Now::default(), Vec::new());
     for id in 0..2 {
         let work = work(Mode::Interactive { allows_follower_reads: true }, &[PartitionId(id)]);
-        transactions.begin_fail_fast(ClientId(id.into()), work.clone(), now, &mut effects);
+        let limits = WaitLimits::FAIL_FAST;
+        transactions.begin_within(ClientId(id.into()), work.clone(), limits, now, &mut effects);
         transactions.begin(ClientId(9), work, now, &mut effects);
     }
     let mut replies_at = |ms| {
@@ -463,7 +464,8 @@ fn blocking_attempt_waits_for_locks_until_it_is_cancelled() {
     let mut effects = Vec::new();
     for id in 0..2 {
         let work = work(Mode::Read, &[PartitionId(id)]);
-        transactions.begin_blocking(ClientId(id.into()), work, Now::default(), &mut effects);
+        let limits = WaitLimits::BLOCKING;
+        transactions.begin_within(ClientId(id.into()), work, limits, Now::default(), &mut effects);
     }
     for ms in (0..1_000).step_by(100) {
         transactions.tick(Now { wall: Millis(ms), mono: ms }, &mut effects);

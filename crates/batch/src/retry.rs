@@ -1,0 +1,162 @@
+//! The retry policy: how long a command waits for a leader, and when it is sent again.
+//!
+//! A command can be refused several times before its client gets a reply. A script, for example,
+//! may look up its source in the catalog, run in a batch with other calls, run alone with predicted
+//! keys, and run again without them. All of these attempts draw on one [`RetryBudget`], so the
+//! command has one deadline.
+//!
+//! The deadline is not a point in time, because only refused attempts count. A command that has
+//! spent a minute running, or queued at a busy leader, can still wait for an election.
+//!
+//! ```
+//! use quorate_batch::refusal::Refusal;
+//! use quorate_batch::retry::{RetryBudget, WaitLimits};
+//! use std::time::Duration;
+//!
+//! let limits = WaitLimits { leader: Duration::from_secs(5), locks: Duration::from_secs(5) };
+//! let mut budget = RetryBudget::default();
+//! budget.on_refused(&Refusal::Locked, Duration::from_secs(2));
+//! assert_eq!(budget.remaining(limits).leader, Duration::from_secs(3));
+//! ```
+
+use crate::refusal::Refusal;
+use std::time::Duration;
+
+/// The delay before an operation is resent for the second time, and for each time after that.
+const RESEND_DELAY: Duration = Duration::from_millis(5);
+
+/// The most that one resend counts towards the deadline. A node that is not the leader replies at
+/// once, so a longer attempt was waiting for a busy leader.
+const RESEND_CHARGE_MAX: Duration = Duration::from_millis(100);
+
+/// The wait of a transaction that holds up other clients, and that is retried after a refusal.
+const SHORT_WAIT: Duration = Duration::from_millis(250);
+
+/// The wait of a transaction that starts near or after the deadline. Such a retry omits the calls
+/// or keys that may have caused the refusal, and needs time to take the other locks.
+const LAST_WAIT: Duration = Duration::from_millis(500);
+
+/// The longest waits of a command, or of one of its transactions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WaitLimits {
+    /// The wait for a partition to get a leader.
+    pub leader: Duration,
+    /// The wait for locked keys.
+    pub locks: Duration,
+}
+
+impl WaitLimits {
+    /// The limits of a batch of independent script calls. The batch is split after a refusal, so
+    /// that the other calls do not wait for the keys of one.
+    pub const FAIL_FAST: WaitLimits = WaitLimits { leader: SHORT_WAIT, locks: SHORT_WAIT };
+
+    /// The limits of one attempt of a blocking command, whose client holds a turn meanwhile.
+    ///
+    /// Waits for locks are not shortened. Slow disks and contention also cause them, and attempts
+    /// that time out for those reasons would only add to the load.
+    pub const BLOCKING: WaitLimits = WaitLimits { leader: SHORT_WAIT, locks: Duration::MAX };
+}
+
+/// The time that one command has spent on refused attempts.
+///
+/// The methods take the limits as arguments, because an operator can change them at any time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RetryBudget {
+    waited: Duration,
+    has_resent: bool,
+}
+
+impl RetryBudget {
+    /// Returns the delay before resending operations that reached a non-leader, or `None` if the
+    /// deadline has passed. The first resend is immediate, because the leader is usually known.
+    pub fn resend_delay(&self, limits: WaitLimits) -> Option<Duration> {
+        let delay = if self.has_resent { RESEND_DELAY } else { Duration::ZERO };
+        (self.waited < limits.leader).then_some(delay)
+    }
+
+    /// Records the duration of a resend, including its delay.
+    pub fn on_resent(&mut self, took: Duration) {
+        self.has_resent = true;
+        self.waited += took.min(RESEND_CHARGE_MAX);
+    }
+
+    /// Returns how long the command's next transaction may wait.
+    pub fn remaining(&self, limits: WaitLimits) -> WaitLimits {
+        let left = |limit: Duration| limit.saturating_sub(self.waited).max(limit.min(LAST_WAIT));
+        WaitLimits { leader: left(limits.leader), locks: left(limits.locks) }
+    }
+
+    /// Records the duration of a refused transaction. It counts only if a wait has timed out.
+    pub fn on_refused(&mut self, refusal: &Refusal, took: Duration) {
+        if matches!(refusal, Refusal::NoLeader(_) | Refusal::Locked) {
+            self.waited += took;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_base::ids::PartitionId;
+
+    const LIMITS: WaitLimits = WaitLimits { leader: ms(5000), locks: ms(8000) };
+    const NO_LEADER: Refusal = Refusal::NoLeader(PartitionId(0));
+
+    const fn ms(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
+    /// Resends until the deadline, and returns the delays. Each reply takes `round_trip`.
+    fn resend(budget: &mut RetryBudget, limits: WaitLimits, round_trip: Duration) -> Vec<Duration> {
+        let attempt = || {
+            let delay = budget.resend_delay(limits)?;
+            budget.on_resent(delay + round_trip);
+            Some(delay)
+        };
+        std::iter::from_fn(attempt).take(10_000).collect()
+    }
+
+    #[test]
+    fn resends_start_at_once_and_end_at_the_deadline() {
+        let delays = resend(&mut RetryBudget::default(), LIMITS, Duration::ZERO);
+        assert_eq!(delays[..3], [ms(0), ms(5), ms(5)]);
+        assert_eq!(delays.iter().sum::<Duration>(), LIMITS.leader);
+    }
+
+    #[test]
+    fn wait_for_a_busy_leader_hardly_counts() {
+        assert_eq!(resend(&mut RetryBudget::default(), LIMITS, ms(60_000)).len(), 50);
+    }
+
+    #[test]
+    fn resends_and_transactions_share_one_deadline() {
+        let mut budget = RetryBudget::default();
+        assert_eq!(budget.remaining(LIMITS), LIMITS);
+        (0..10).for_each(|_| budget.on_resent(ms(100)));
+        budget.on_refused(&Refusal::Locked, ms(250));
+        budget.on_refused(&NO_LEADER, ms(750));
+        assert_eq!(budget.remaining(LIMITS), WaitLimits { leader: ms(3000), locks: ms(6000) });
+        assert_eq!(resend(&mut budget, LIMITS, Duration::ZERO).iter().sum::<Duration>(), ms(3000));
+    }
+
+    #[test]
+    fn transaction_after_the_deadline_waits_briefly() {
+        let mut budget = RetryBudget::default();
+        budget.on_refused(&NO_LEADER, ms(9000));
+        assert_eq!(budget.remaining(LIMITS), WaitLimits { leader: LAST_WAIT, locks: LAST_WAIT });
+        assert_eq!(budget.resend_delay(LIMITS), None);
+    }
+
+    #[test]
+    fn refusal_without_a_timeout_does_not_count() {
+        let mut budget = RetryBudget::default();
+        budget.on_refused(&Refusal::Busy, ms(9000));
+        assert_eq!(budget.remaining(LIMITS), LIMITS);
+    }
+
+    #[test]
+    fn limit_of_zero_allows_no_wait() {
+        let (budget, limits) = (RetryBudget::default(), WaitLimits { leader: ms(0), locks: ms(1) });
+        assert_eq!((budget.resend_delay(limits), budget.remaining(limits)), (None, limits));
+    }
+}
