@@ -21,7 +21,6 @@ const CRATES_WITH_CYCLES: &[&str] = &[
     "console",
     "loadgen",
     "lua",
-    "partition",
     "pubsub",
     "scripting",
     "store",

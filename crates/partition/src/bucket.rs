@@ -8,6 +8,7 @@
 //! Once the mailbox is empty, [`Bucket::flush`] runs a ready cycle for each partition with pending
 //! work. Requests that arrived together are therefore proposed, logged and sent together.
 
+mod admission;
 pub mod anti_entropy;
 pub mod ceiling;
 mod eviction;
@@ -19,23 +20,28 @@ mod nodes;
 mod parking;
 pub mod quorum;
 mod recovery;
+mod replace;
 pub mod replication;
 mod tombstones;
 
 use replication::EventualReplicas;
 
 pub use self::in_place::InPlace;
-pub use self::parking::Parked;
+pub use crate::op::Parked;
 
+use self::admission::{needs_memory, try_reserve_memory};
 use self::eviction::Evictor;
 use self::leadership::LeaderBalancer;
 use self::memory::MemoryBudget;
 use self::parking::{ParkedBatch, Parking};
-use crate::estimates::is_repeatable;
-use crate::proposals::{OpOutcome, OpWaiter, ReadyOutput};
+use self::replace::replace_members;
+use crate::estimates::{self, ONE_REPLY_BYTES_MAX, ReplySizeEstimator, is_repeatable};
+use crate::op::{ExecuteStatus, OpOutcome, OpWaiter};
+use crate::partition::ReadyOutput;
 use crate::replica::REPLY_BYTES_RETAINED;
 use crate::snapshots::{FromSnapshotStore, ToSnapshotStore};
-use crate::{ExecuteStatus, Liveness, Partition, PartitionEffect, ReplySizeEstimator};
+use crate::sweep::Sweep;
+use crate::{Liveness, Partition, PartitionEffect};
 use bytes::Bytes;
 use quorate_base::ids::Term;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, TableIndex};
@@ -61,10 +67,6 @@ pub(crate) const REPLY_BYTES_MAX: usize = 1 << 20;
 /// The number of processed bytes at which a batch stops early. This corresponds to about ten
 /// milliseconds in which no other client is served.
 const BATCH_COST_MAX: usize = 1 << 24;
-
-/// The maximum size of a single reply in bytes, plus a margin of `REPLY_BYTES_MAX`. A larger reply
-/// would overflow a frame and its end offset, so it is replaced by an error.
-pub(crate) const ONE_REPLY_BYTES_MAX: usize = 1 << 29;
 
 /// The maximum number of active expiry steps per partition and tick.
 const EXPIRE_STEPS_MAX: usize = 16;
@@ -305,7 +307,7 @@ impl<M: StateMachine> Bucket<M> {
     pub fn notify_prepared_writes(&mut self) {
         for index in 0..self.partitions.len() {
             if let Some(partition) = &mut self.partitions[index] {
-                partition.notify_prepared_writes();
+                partition.local.replica.announce_intents();
                 if partition.has_ready() {
                     self.mark_dirty(PartitionId(index as u16));
                 }
@@ -322,7 +324,7 @@ impl<M: StateMachine> Bucket<M> {
     pub fn set_thresholds(&mut self, thresholds: Thresholds) {
         self.thresholds = thresholds;
         let partitions = self.partitions.iter_mut().flatten();
-        partitions.for_each(|partition| partition.replica.set_thresholds(thresholds));
+        partitions.for_each(|partition| partition.local.replica.set_thresholds(thresholds));
     }
 
     /// Returns whether the node's memory is exhausted. Operations that need memory are then
@@ -346,12 +348,15 @@ impl<M: StateMachine> Bucket<M> {
     /// which happens when writes outpace the client.
     fn check_backups(&mut self, now: Now) {
         let partitions = self.partitions.iter_mut().flatten();
-        let held: usize =
-            partitions.map(|partition| partition.check_backup_timeout(now.mono)).sum();
+        let held: usize = partitions
+            .map(|partition| partition.backup.check(&mut partition.local, now.mono))
+            .sum();
         if held > self.backup_bytes_max {
             let max = self.backup_bytes_max;
             log::warn!(target: "backup", "backup aborted: {held} bytes buffered, limit is {max}");
-            self.partitions.iter_mut().flatten().for_each(Partition::abandon_backup);
+            for partition in self.partitions.iter_mut().flatten() {
+                partition.local.replica.abandon_backup();
+            }
         }
     }
 
@@ -402,20 +407,21 @@ impl<M: StateMachine> Bucket<M> {
                     M::refuse(&self.budget.refusal(table), &mut replies.bytes);
                 }
                 Some(Some(partition)) => {
-                    cost = cost.saturating_add(partition.cost(&op));
+                    cost = cost
+                        .saturating_add(estimates::cost::<M>(partition.replica().tables(), &op));
                     let took = partition.execute(&op, now, waiter, allowance, &mut replies.bytes);
                     let touched = partition.has_ready();
                     match took {
                         ExecuteStatus::Done => {}
                         ExecuteStatus::Proposed => {
                             holes += 1;
-                            late =
-                                late.saturating_add(partition.estimate_reply_size(&op, &mut waits));
+                            let tables = partition.replica().tables();
+                            late = late.saturating_add(waits.estimate::<M>(tables, &op));
                         }
                         ExecuteStatus::Blocked(lock_requests) => {
                             holes += 1;
-                            late =
-                                late.saturating_add(partition.estimate_reply_size(&op, &mut waits));
+                            let tables = partition.replica().tables();
+                            late = late.saturating_add(waits.estimate::<M>(tables, &op));
                             self.wait(waiter, id, lock_requests, now, out);
                         }
                         ExecuteStatus::NotLeader => replies.not_leader.push(waiter.index),
@@ -528,18 +534,16 @@ impl<M: StateMachine> Bucket<M> {
     pub fn handle(&mut self, to: PartitionId, message: ToPartition, now: Now, out: &mut Outbox) {
         let ticket = Ticket(self.next());
         if let Some(Some(partition)) = self.partitions.get_mut(to.index()) {
-            if partition.is_led_here()
-                && let Some(txn) = partition.exceeds_cost_limit(&message)
-            {
-                out.effects
-                    .push(PartitionEffect::Coordinator(txn.node, ToCoordinator::CostLimit { txn }));
-                return;
-            }
-            if let Some(answer) = partition.fail_fast_reply(&message) {
-                return out.effects.push(answer);
-            }
-            if partition.is_led_here() {
-                match partition.needs_memory(&message, &self.budget, now) {
+            if let Some(locks) = partition.locks() {
+                let tables = partition.replica().tables();
+                if let Some(txn) = estimates::exceeds_cost_limit::<M>(tables, &message) {
+                    let too_costly = ToCoordinator::CostLimit { txn };
+                    return out.effects.push(PartitionEffect::Coordinator(txn.node, too_costly));
+                }
+                if let Some(answer) = locks.fail_fast_reply::<M>(&message) {
+                    return out.effects.push(answer);
+                }
+                match needs_memory(&mut partition.local, &message, &self.budget, now) {
                     Ok(bytes) => self.budget.reserve(bytes),
                     Err((txn, table)) => {
                         let is_alarm = self.budget.refusal(table) == Refusal::MemoryAlarm;
@@ -569,9 +573,13 @@ impl<M: StateMachine> Bucket<M> {
     ) {
         match (&message, self.partition(to)) {
             (ToPartition::Prepare(prepare), Some(partition))
-                if prepare.voters > 0 && (!time_left || partition.would_queue(prepare)) =>
+                if prepare.voters > 0
+                    && (!time_left
+                        || partition
+                            .locks()
+                            .is_some_and(|locks| locks.would_queue::<M>(prepare))) =>
             {
-                partition.refuse(prepare.txn, &mut out.effects);
+                out.effects.push(PartitionEffect::refusal(prepare.txn, to));
             }
             _ => self.handle(to, message, now, out),
         }
@@ -631,7 +639,7 @@ impl<M: StateMachine> Bucket<M> {
     /// Requests a snapshot of a partition, even if none is due.
     pub fn snapshot(&mut self, id: PartitionId, out: &mut Outbox) {
         if let Some(Some(partition)) = self.partitions.get_mut(id.index()) {
-            partition.request_snapshot(&mut self.snapshot_requests);
+            partition.snapshots.request(&partition.local, &mut self.snapshot_requests);
             out.snapshot_requests.extend(self.snapshot_requests.drain(..).map(|order| (id, order)));
         }
     }
@@ -645,7 +653,8 @@ impl<M: StateMachine> Bucket<M> {
         out: &mut Outbox,
     ) {
         if let Some(Some(partition)) = self.partitions.get_mut(id.index()) {
-            let covered = partition.on_snapshot_event(event, now, &mut self.snapshot_requests);
+            let (local, requests) = (&mut partition.local, &mut self.snapshot_requests);
+            let covered = partition.snapshots.handle(local, event, now, requests);
             out.snapshot_requests.extend(self.snapshot_requests.drain(..).map(|order| (id, order)));
             out.covered.extend(covered.map(|index| (id, index)));
             self.mark_dirty(id);
@@ -752,10 +761,10 @@ impl<M: StateMachine> Bucket<M> {
                     self.liveness.incarnations.iter().map(|(n, l)| (*n, *l)).collect();
                 if let Some(Some(partition)) = self.partitions.get_mut(id.index()) {
                     incarnations.iter().for_each(|(node, incarnation)| {
-                        partition.record_incarnation(*node, *incarnation)
+                        partition.local.record_incarnation(*node, *incarnation)
                     });
                     for node in &self.liveness.suspected {
-                        partition.set_waiters_suspected(*node, true);
+                        partition.local.replica.waiters_mut().suspect(*node, true);
                     }
                 }
                 self.mark_dirty(id);
@@ -811,18 +820,25 @@ impl<M: StateMachine> Bucket<M> {
             let Some(partition) = &mut self.partitions[index] else { continue };
             partition.tick(now, &self.liveness, &mut out.effects);
             // A replica that was restored from a snapshot starts without these settings.
-            partition.replica.set_thresholds(self.thresholds);
-            partition.replica.tables_mut().track_accesses(self.evictor.tracked());
+            partition.local.replica.set_thresholds(self.thresholds);
+            partition.local.replica.tables_mut().track_accesses(self.evictor.tracked());
             partition.set_events_enabled(self.events_enabled);
-            if partition.is_leader_only && !partition.is_led_here() {
-                partition.discard_keys();
+            if partition.local.is_leader_only && !partition.is_led_here() {
+                partition.local.discard_keys();
             }
             let id = partition.id();
             let of_it = (id, NodeId(0))..=(id, NodeId(u16::MAX));
             let generations = self.generations.range(of_it);
-            partition.replace_members(generations.map(|((_, node), number)| (*node, *number)));
-            if partition.snapshot_is_due(self.snapshot_after, now.mono, is_full) {
-                partition.request_snapshot(&mut self.snapshot_requests);
+            if let Some(pipeline) = partition.pipeline_mut() {
+                replace_members(
+                    id,
+                    pipeline,
+                    generations.map(|((_, node), number)| (*node, *number)),
+                );
+            }
+            if partition.snapshots.is_due(&partition.local, self.snapshot_after, now.mono, is_full)
+            {
+                partition.snapshots.request(&partition.local, &mut self.snapshot_requests);
                 let orders = self.snapshot_requests.drain(..);
                 out.snapshot_requests
                     .extend(orders.map(|order| (PartitionId(index as u16), order)));
@@ -861,7 +877,7 @@ impl<M: StateMachine> Bucket<M> {
         while steps < WORK_STEPS_MAX && !busy.is_empty() {
             busy.retain_mut(|partition| {
                 steps += 1;
-                partition.run_background_step()
+                partition.local.replica.run_background_step()
             });
         }
     }
@@ -887,7 +903,8 @@ impl<M: StateMachine> Bucket<M> {
             let most =
                 EXPIRE_SUBSCRIBED_STEPS_MAX / self.partitions.iter().flatten().count().max(1);
             for partition in self.partitions.iter_mut().flatten() {
-                for _ in 0..partition.expiry_round().div_ceil(TICKS_A_SECOND).min(most.max(1)) {
+                let round = Sweep::steps_per_round(partition.replica().tables());
+                for _ in 0..round.div_ceil(TICKS_A_SECOND).min(most.max(1)) {
                     partition.expire_some(now);
                 }
             }
@@ -911,31 +928,6 @@ impl<M: StateMachine> Bucket<M> {
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
-}
-
-/// Returns whether the memory budget allows an operation, and reserves its growth if so. Operations
-/// that add no more than their own arguments reserve nothing; memory usage is measured ten times
-/// per second. A follower allows everything, because it redirects the operation to the leader.
-///
-/// The growth is added to the batch's `cost`, so that a cache can evict before it grows further.
-#[inline]
-fn try_reserve_memory<M: StateMachine>(
-    budget: &mut MemoryBudget,
-    partition: &Partition<M>,
-    op: &Op<'_>,
-    cost: &mut usize,
-) -> bool {
-    let is_full = budget.is_full(op.head.table);
-    if !is_full && M::max_growth(op) == 0 || !partition.is_led_here() {
-        return true;
-    }
-    let (table, growth) = partition.memory_demand(op);
-    let fits = growth.max(1) <= budget.room(table);
-    if fits {
-        budget.reserve(growth);
-        *cost = cost.saturating_add(growth);
-    }
-    fits
 }
 
 #[cfg(test)]

@@ -1,30 +1,60 @@
-//! The commit protocol for participants and primaries: message dispatch, proposals, and the actions
-//! that follow an applied proposal.
+//! The commit protocol for participants and primaries.
+//!
+//! A [`Leader`] exists for one term. It holds everything about open transactions that is not in the
+//! log, so a step-down drops it and the next leader rebuilds it from the intents. Its methods act on
+//! the rest of the partition through a [`CommitContext`], which also sends the messages that a
+//! deposed leader still has to send.
 
+mod confirmations;
+mod context;
 mod exchange;
-mod interactive;
+mod follower_reads;
+mod grants;
 mod outcomes;
 mod polls;
 mod sent_replies;
+mod status_query;
 mod timeouts;
 mod votes;
 
-pub(super) use self::exchange::VoteExchange;
-pub(super) use self::sent_replies::SentReplies;
+pub(crate) use self::confirmations::Confirmations;
+pub(crate) use self::context::CommitContext;
+pub(crate) use self::follower_reads::FollowerReads;
+pub(crate) use self::sent_replies::SentReplies;
+pub use self::timeouts::RESOLVE_AFTER_MS;
+pub use self::votes::{PREPARE_LATE_MS, QUEUED_MAX_MS};
 
-use super::{Liveness, Partition, PartitionEffect};
+use self::exchange::VoteExchange;
+use self::status_query::StatusQueries;
+use self::timeouts::RetryTimers;
+use crate::liveness::Liveness;
+use crate::locks::{LockOwner, Locks};
 use crate::proposals::Completion;
 use crate::replica::{Applied, Mutation};
-use quorate_base::ids::Term;
-use quorate_base::ids::{Now, TxnId};
+use quorate_base::ids::{PartitionId, Term, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_consensus::ReadIndexTicket;
-use quorate_txn::protocol::{Decide, Decision, Lock, Prepare, Ticket, ToPartition, TxnStatus};
+use quorate_txn::protocol::{
+    Decide, Decision, Lock, Participants, Prepare, Ticket, ToPartition, TxnStatus,
+};
+use std::collections::BTreeMap;
+
+/// The state of a partition that exists only on its leader, for one term.
+#[derive(Debug)]
+pub(crate) struct Leader {
+    pub(crate) locks: Locks,
+    deferred: Vec<Deferred>,
+    exchange: VoteExchange,
+    /// For each transaction that this partition polls as primary, the voters that have not replied.
+    polls: BTreeMap<TxnId, Participants>,
+    status_queries: StatusQueries,
+    timers: RetryTimers,
+}
 
 /// A request that waits for earlier proposals to be applied, or for confirmation of leadership.
 #[derive(Debug)]
-pub(super) enum Deferred {
+enum Deferred {
     /// A `Lock` that holds its locks. It is granted once the given number of proposed mutations is
     /// applied, so that its reads and key snapshots reflect them.
     Grant(Box<Lock>, u64),
@@ -37,7 +67,7 @@ pub(super) enum Deferred {
 }
 
 impl Deferred {
-    pub(super) fn txn(&self) -> TxnId {
+    fn txn(&self) -> TxnId {
         match self {
             Deferred::Grant(lock, _) => lock.txn,
             Deferred::Prepare(prepare, _) => prepare.txn,
@@ -46,20 +76,77 @@ impl Deferred {
     }
 }
 
-impl<M: StateMachine> Partition<M> {
+impl Leader {
+    /// Creates the leader of a partition that has no intents.
+    pub(crate) fn new(id: PartitionId) -> Leader {
+        Leader {
+            locks: Locks::new(id),
+            deferred: Vec::new(),
+            exchange: VoteExchange::default(),
+            polls: BTreeMap::new(),
+            status_queries: StatusQueries::default(),
+            timers: RetryTimers::default(),
+        }
+    }
+
+    /// Creates the leader of a new term. It locks the keys of the logged intents, and resends their
+    /// direct votes.
+    pub(crate) fn inherit<M: StateMachine>(cx: &mut CommitContext<'_, M>) -> Leader {
+        let mut leader = Leader::new(cx.local.id);
+        let intents = cx.local.replica.intents().iter();
+        let locked: Vec<_> =
+            intents.map(|(txn, intent)| (*txn, intent.age, intent.lock_requests())).collect();
+        for (txn, age, lock_requests) in locked {
+            cx.local.lamport = cx.local.lamport.max(age.time);
+            match cx.local.replica.txn_status(txn) {
+                // This replica applied the intent as leader of an earlier term, or was restored
+                // from a snapshot of a replica that did.
+                Some(TxnStatus::Committed) => cx.queue_marker(txn, Decision::Commit),
+                _ => {
+                    let owner = LockOwner::new(lock_requests, None, 0);
+                    leader.locks.hold(txn, age, LockOwner { is_inherited: true, ..owner });
+                    // The previous leader may not have sent its replies to the Coordinator.
+                    leader.cast_vote(txn, true, cx.local);
+                }
+            }
+        }
+        leader
+    }
+
+    /// Ends the term: withdraws everything from the lock manager, and rejects the deferred requests.
+    pub(crate) fn step_down<M: StateMachine>(mut self, cx: &mut CommitContext<'_, M>) {
+        self.locks.cancel_all(cx.effects);
+        let holding: Vec<TxnId> = self.locks.held().iter().map(|(txn, _)| *txn).collect();
+        for txn in holding {
+            self.release(txn, cx);
+        }
+        self.deferred.iter().for_each(|deferred| cx.refuse(deferred.txn()));
+    }
+
+    /// Returns whether no lock, request or recovery is open.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.locks.is_idle()
+            && self.deferred.is_empty()
+            && self.exchange.is_empty()
+            && self.polls.is_empty()
+            && self.status_queries.is_empty()
+            && self.timers.is_empty()
+    }
+
+    /// Returns whether a request waits for the log or for confirmation of leadership.
+    pub(crate) fn has_deferred(&self) -> bool {
+        !self.deferred.is_empty()
+    }
+
     /// Handles one commit protocol message. `ticket` is consumed if the request has to wait for
     /// locks.
-    pub fn handle(
+    pub(crate) fn handle<M: StateMachine>(
         &mut self,
         message: ToPartition,
         ticket: Ticket,
-        now: Now,
         liveness: &Liveness,
-        effects: &mut Vec<PartitionEffect>,
+        cx: &mut CommitContext<'_, M>,
     ) {
-        if !self.is_led_here() && !matches!(message, ToPartition::FollowerRead(_)) {
-            return self.reject_not_leader(&message, effects);
-        }
         let begins = match &message {
             ToPartition::Lock(lock) => Some(lock.txn),
             ToPartition::Prepare(prepare) => Some(prepare.txn),
@@ -68,126 +155,142 @@ impl<M: StateMachine> Partition<M> {
         // Reject requests from a suspected node. Had they arrived before the suspicion, their locks
         // would have been released.
         if let Some(txn) = begins.filter(|txn| liveness.suspected.contains(&txn.node)) {
-            return self.refuse(txn, effects);
+            return cx.refuse(txn);
         }
         match message {
-            ToPartition::Lock(lock) => self.on_lock(lock, ticket, now, effects),
-            ToPartition::Extend(lock, term) => self.on_extend((lock, term), ticket, now, effects),
-            ToPartition::FollowerRead(follower_read) => {
-                self.follower_reads.push((*follower_read, now.mono))
-            }
-            ToPartition::Busy { txn } => self.on_busy(txn),
-            ToPartition::Prepare(prepare) => {
-                self.operations += 1;
-                self.on_prepare(prepare, ticket, now, effects)
-            }
-            ToPartition::Decide(decide) => self.on_decide(decide, now, effects),
-            ToPartition::Confirm { txn, term } => self.on_confirm(txn, term, now, effects),
-            ToPartition::Poll { txn, requester } => self.on_poll(txn, requester, now, effects),
-            ToPartition::Polled { txn, from, status } => {
-                self.on_polled(txn, from, status, now, effects)
-            }
+            ToPartition::Lock(lock) => self.on_lock(lock, ticket, cx),
+            ToPartition::Extend(lock, term) => self.on_extend(lock, term, ticket, cx),
+            // These are for the replica, whether or not it leads.
+            ToPartition::FollowerRead(_) => {}
+            ToPartition::Busy { txn } => self.locks.mark_busy(txn),
+            ToPartition::Prepare(prepare) => self.on_prepare(prepare, ticket, cx),
+            ToPartition::Decide(decide) => self.on_decide(decide, cx),
+            ToPartition::Confirm { txn, term } => self.on_confirm(txn, term, cx),
+            ToPartition::Poll { txn, requester } => self.on_poll(txn, requester, cx),
+            ToPartition::Polled { txn, from, status } => self.on_polled(txn, from, status, cx),
             ToPartition::Resolve { txn, requester, primary_incarnation } => {
-                self.on_resolve(txn, requester, primary_incarnation, now, effects);
+                self.on_resolve(txn, requester, primary_incarnation, cx);
             }
-            ToPartition::Lost { txn } => {
-                if self.replica.intents().contains_key(&txn) {
-                    self.query_status(txn, liveness, effects);
-                }
-            }
+            ToPartition::Lost { txn } => self.status_queries.ask(txn, liveness, cx),
             ToPartition::QueryStatus { txn, requester } => {
-                self.on_status_query(txn, requester, now, liveness, effects);
+                self.on_status_query(txn, requester, liveness, cx);
             }
             ToPartition::Status { txn, from, status } => {
-                self.on_status(txn, Some(from), status, now, liveness, effects);
+                self.on_status(txn, Some(from), status, liveness, cx);
             }
             ToPartition::CoordinatorStatus { txn, status } => {
-                let unlogged = self.held.get(&txn).is_some_and(|held| held.unlogged.is_some());
-                if unlogged && status != TxnStatus::Undecided {
-                    self.release(txn, effects);
+                if self.locks.unlogged_in(txn).is_some() && status != TxnStatus::Undecided {
+                    self.release(txn, cx);
                 }
-                self.on_status(txn, None, status, now, liveness, effects);
+                self.on_status(txn, None, status, liveness, cx);
             }
             ToPartition::Applied { watermarks, txns, from } => {
-                self.on_applied(watermarks, txns, from, now, effects)
+                self.on_applied(watermarks, txns, from, cx)
             }
-            ToPartition::Votes { txns, from } => self.on_votes(&txns, from, effects),
+            ToPartition::Votes { txns, from } => self.on_votes(&txns, from, cx),
         }
     }
 
-    /// Rejects a message that was meant for the leader. Only Coordinators get a reply; participants
-    /// and primaries retry on their own.
-    fn reject_not_leader(&self, message: &ToPartition, effects: &mut Vec<PartitionEffect>) {
-        match message {
-            ToPartition::Lock(lock) | ToPartition::Extend(lock, _) => {
-                self.refuse(lock.txn, effects)
-            }
-            ToPartition::Prepare(prepare) => self.refuse(prepare.txn, effects),
-            ToPartition::Confirm { txn, .. }
-            | ToPartition::Decide(Decide { txn, deciding: true, .. }) => {
-                self.refuse(*txn, effects);
-            }
-            // This node may have logged the prepare while it was leader, so it must not report a
-            // rejection.
-            ToPartition::Poll { txn, requester: None } => {
-                match enabled(Rule::RefusalsAnswerThePrepare) {
-                    true => self.send_pending(*txn, effects),
-                    false => self.refuse(*txn, effects),
-                }
+    /// Updates the locks and votes after one of this node's mutations is applied.
+    /// [`CommitContext::report`] must follow.
+    pub(crate) fn complete<M: StateMachine>(
+        &mut self,
+        completion: &Completion,
+        applied: &Applied,
+        cx: &mut CommitContext<'_, M>,
+    ) {
+        match (completion, applied) {
+            (Completion::Vote(txn), Applied::Voted(_)) => self.cast_vote(*txn, false, cx.local),
+            (Completion::Vote(txn), Applied::Prepared) => self.cast_vote(*txn, true, cx.local),
+            (Completion::Vote(_), Applied::ReplyTooLarge) => {}
+            (Completion::Vote(txn), _) => self.release(*txn, cx),
+            (
+                Completion::Decide(Decide { txn, .. })
+                | Completion::SendDecision { txn, .. }
+                | Completion::Poll { txn, .. }
+                | Completion::SendStatus { txn, .. },
+                Applied::Decided(_),
+            ) => {
+                self.status_queries.remove(*txn);
+                self.polls.remove(txn);
+                self.release_finished(*txn, cx);
             }
             _ => {}
         }
     }
 
+    /// Ends a ready cycle: sends the direct votes, and resumes the deferred requests that are ready.
+    #[inline]
+    pub(crate) fn resume<M: StateMachine>(&mut self, cx: &mut CommitContext<'_, M>) {
+        self.send_votes(cx);
+        if self.has_deferred() {
+            self.run_deferred(cx);
+        }
+    }
+
+    /// Releases the locks of a request whose mutation could not be proposed, and rejects it.
+    pub(crate) fn reject<M: StateMachine>(&mut self, txn: TxnId, cx: &mut CommitContext<'_, M>) {
+        self.release(txn, cx);
+        cx.refuse(txn);
+    }
+
+    /// Rejects a deferred grant that waits for a mutation which could not be proposed. A retry here
+    /// would keep failing until another node leads.
+    pub(crate) fn reject_deferred<M: StateMachine>(
+        &mut self,
+        txn: TxnId,
+        cx: &mut CommitContext<'_, M>,
+    ) {
+        let before = self.deferred.len();
+        self.deferred.retain(|deferred| deferred.txn() != txn);
+        if self.deferred.len() < before {
+            self.reject(txn, cx);
+        }
+    }
+
     /// Continues a request once all current proposals are applied, or immediately if they already
     /// are.
-    fn when_applied<T>(
+    fn when_applied<T, M: StateMachine>(
         &mut self,
         defer: fn(T, u64) -> Deferred,
         message: T,
-        now: Now,
-        effects: &mut Vec<PartitionEffect>,
+        cx: &mut CommitContext<'_, M>,
     ) {
-        let fence = self.pipeline.as_ref().map_or(0, |pipeline| pipeline.proposed());
+        let fence = cx.local.pipeline.as_ref().map_or(0, |pipeline| pipeline.proposed());
         let deferred = defer(message, fence);
-        match self.pipeline.as_ref().is_some_and(|pipeline| !pipeline.has_resolved(fence)) {
+        match cx.local.pipeline.as_ref().is_some_and(|pipeline| !pipeline.has_resolved(fence)) {
             true if enabled(Rule::GrantsWaitForProposed) => self.deferred.push(deferred),
-            _ => self.proceed(deferred, now, effects),
+            _ => self.proceed(deferred, cx),
         }
     }
 
-    fn proceed(&mut self, deferred: Deferred, now: Now, effects: &mut Vec<PartitionEffect>) {
+    fn proceed<M: StateMachine>(&mut self, deferred: Deferred, cx: &mut CommitContext<'_, M>) {
         // The transaction may have been aborted while it waited.
         match deferred {
             Deferred::Grant(lock, _) => {
-                let held = self.held.get(&lock.txn);
-                if held.is_some_and(|held| held.unlogged == Some(self.term)) {
-                    self.grant(lock, now, effects);
+                if self.locks.unlogged_in(lock.txn) == Some(cx.local.term) {
+                    self.grant(lock, cx);
                 }
             }
             Deferred::Prepare(prepare, _) => {
-                if self.held.contains_key(&prepare.txn) {
-                    self.log_intent(prepare, now, effects);
+                if self.locks.held().contains_key(&prepare.txn) {
+                    self.log_intent(prepare, cx);
                 }
             }
-            Deferred::Confirm(txn, term, _) => self.confirm(txn, term, effects),
+            Deferred::Confirm(txn, term, _) => self.confirm(txn, term, cx),
         }
     }
 
-    /// Resumes the deferred requests that are now ready.
-    pub(super) fn run_deferred(&mut self, now: Now, effects: &mut Vec<PartitionEffect>) {
-        if self.deferred.is_empty() {
-            return;
-        }
+    fn run_deferred<M: StateMachine>(&mut self, cx: &mut CommitContext<'_, M>) {
         for deferred in std::mem::take(&mut self.deferred) {
-            let ready = self.pipeline.as_mut().is_none_or(|pipeline| match &deferred {
+            let ready = cx.local.pipeline.as_mut().is_none_or(|pipeline| match &deferred {
                 Deferred::Grant(_, fence) | Deferred::Prepare(_, fence) => {
                     pipeline.has_resolved(*fence)
                 }
                 Deferred::Confirm(_, _, requested) => pipeline.is_confirmed(*requested),
             });
             match ready {
-                true => self.proceed(deferred, now, effects),
+                true => self.proceed(deferred, cx),
                 false => self.deferred.push(deferred),
             }
         }
@@ -195,85 +298,25 @@ impl<M: StateMachine> Partition<M> {
 
     /// Proposes a mutation, or applies it immediately in an in-memory partition. `completion` runs
     /// after the mutation is applied.
-    pub(super) fn propose(
+    fn propose<M: StateMachine>(
         &mut self,
         mutation: Mutation<'_>,
         completion: Completion,
-        now: Now,
-        effects: &mut Vec<PartitionEffect>,
+        cx: &mut CommitContext<'_, M>,
     ) {
-        let synced = self.must_sync(&mutation);
-        match &mut self.pipeline {
-            Some(pipeline) => {
-                if synced {
-                    pipeline.sync();
-                }
-                pipeline.propose(mutation, completion);
-            }
-            None => {
-                let timestamp = self.timestamp(now);
-                let applied = self.replica.apply(mutation, timestamp, &mut Vec::new());
-                self.run_completion(completion, applied, effects);
-            }
+        if let Some((completion, applied)) = cx.local.propose(mutation, completion, cx.now) {
+            self.complete(&completion, &applied, cx);
+            cx.report(completion, applied);
         }
     }
 
-    /// Returns whether a mutation belongs to a transaction that must survive a power failure. A
-    /// decision on an unknown transaction is assumed to.
-    fn must_sync(&self, mutation: &Mutation<'_>) -> bool {
-        match mutation {
-            Mutation::Prepare(prepare, _) => prepare.synced,
-            Mutation::Decide(txn, _) => {
-                self.replica.intents().get(txn).is_none_or(|intent| intent.synced)
-            }
-            _ => false,
+    /// Releases a transaction's locks and cancels its queued request, if any.
+    fn release<M: StateMachine>(&mut self, txn: TxnId, cx: &mut CommitContext<'_, M>) {
+        if cx.local.is_leader_only
+            && let Some(held) = self.locks.held().get(&txn).filter(|held| held.is_inherited)
+        {
+            cx.local.discard_inherited_writes(&held.lock_requests);
         }
-    }
-
-    /// Runs the completion of an applied mutation.
-    pub(super) fn run_completion(
-        &mut self,
-        completion: Completion,
-        applied: Applied,
-        effects: &mut Vec<PartitionEffect>,
-    ) {
-        match completion {
-            // A waiting grant is in `deferred` and resumes once all of its mutations are applied.
-            Completion::Nothing | Completion::Reply(_) | Completion::Grant(_) => {}
-            Completion::Vote(txn) => match applied {
-                Applied::Voted(replies) => {
-                    self.vote(txn, Some(replies), effects);
-                    self.cast_vote(txn, false);
-                }
-                Applied::Prepared => self.cast_vote(txn, true),
-                Applied::ReplyTooLarge => self.report_cost_limit(txn, effects),
-                _ => self.vote_against(txn, effects),
-            },
-            Completion::Decide(decide) => {
-                let Some(decision) = self.finish_if_decided(decide.txn, applied, effects) else {
-                    return;
-                };
-                if decide.deciding {
-                    self.send_decided(decide.txn, decision, effects);
-                } else if decide.decision == Decision::Commit {
-                    self.confirm_commit(decide.txn, decide.primary, effects);
-                }
-            }
-            // If a vote reached the log first, there is no decision yet, and the participant
-            // retries.
-            Completion::SendDecision { txn, requester } => {
-                let Some(decided) = self.finish_if_decided(txn, applied, effects) else { return };
-                self.send_decision(txn, decided, requester, effects);
-            }
-            Completion::Poll { txn, requester } => {
-                let decided = self.finish_if_decided(txn, applied, effects).map(TxnStatus::from);
-                let Some(status) = decided.or(self.replica.txn_status(txn)) else { return };
-                self.answer_poll(txn, requester, status, effects);
-            }
-            Completion::SendStatus { txn, requester } => {
-                let Some(decided) = self.finish_if_decided(txn, applied, effects) else { return };
-                self.send_status(txn, requester, decided.into(), effects);
-            }
-        }
+        self.locks.release(txn, cx.effects);
     }
 }

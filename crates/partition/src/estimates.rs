@@ -1,18 +1,21 @@
 //! Estimates of an operation's memory growth, processing cost and reply size, made before it runs.
 
-use super::bucket::ONE_REPLY_BYTES_MAX;
-use super::bucket::memory::MemoryBudget;
-use super::pending::PendingValue;
-use super::{ExecuteStatus, Partition};
-use quorate_base::ids::{Now, TableIndex, TxnId};
+use crate::op::ExecuteStatus;
+use crate::pending::PendingValue;
+use crate::proposals::ProposalPipeline;
+use crate::replica::Replica;
+use quorate_base::ids::{TableIndex, TxnId};
 use quorate_batch::machine::{
     Scope, StateMachine, TXN_REPLY_BYTES_MAX, check_estimated_cost, constant_replies,
 };
 use quorate_batch::{Batch, Op, OpHead};
-use quorate_store::key_state::KeyState;
 use quorate_store::tables::{Access, Tables};
-use quorate_txn::protocol::{LockKey, LockRequest, Prepare, Prepared, ToPartition, TxnPart};
+use quorate_txn::protocol::{Prepare, Prepared, ToPartition, TxnPart};
 use std::collections::BTreeMap;
+
+/// The maximum size of a single reply in bytes, plus a margin of `REPLY_BYTES_MAX`. A larger reply
+/// would overflow a frame and its end offset, so it is replaced by an error.
+pub(crate) const ONE_REPLY_BYTES_MAX: usize = 1 << 29;
 
 /// The smallest pending write, in bytes, that reply size estimates track. Smaller writes cannot
 /// cause large replies, because a batch has a limited number of operations.
@@ -25,11 +28,41 @@ const TXN_BATCH_BYTES_MAX: usize = TXN_REPLY_BYTES_MAX / 8;
 /// The growth that a batch's waiting writes will cause, used to estimate the reply sizes of its
 /// later operations.
 #[derive(Debug, Default)]
-pub struct ReplySizeEstimator {
+pub(crate) struct ReplySizeEstimator {
     /// The maximum growth in bytes of each key, by table and key hash.
     grown: BTreeMap<(TableIndex, u64), usize>,
     /// Whether some value may grow by an amount that cannot be bounded from the arguments.
     has_unbounded_growth: bool,
+}
+
+impl ReplySizeEstimator {
+    /// Estimates the reply size in bytes of an operation that has to wait, so that it counts
+    /// towards the batch's reply limit. Records its growth for the later operations.
+    #[inline]
+    pub(crate) fn estimate<M: StateMachine>(&mut self, tables: &Tables, op: &Op<'_>) -> usize {
+        let is_unbounded = self.has_unbounded_growth;
+        let grown = &mut self.grown;
+        let bytes = M::reply_bytes(op, &mut || {
+            let mut bytes = if is_unbounded { usize::MAX } else { 0 };
+            M::keys(op, &mut |table, key| {
+                let hash = tables.hasher().hash(key);
+                let more = grown.get(&(table, hash)).copied().unwrap_or(0);
+                let held = tables.value_bytes(table, hash, key);
+                bytes = bytes.saturating_add(held).saturating_add(more);
+            });
+            bytes
+        });
+        let written = op.args.bytes().len().max(M::max_growth(op));
+        if written == usize::MAX {
+            self.has_unbounded_growth = true;
+        } else if written >= GROWN_BYTES && M::access(op.head.code) == Access::Write {
+            M::keys(op, &mut |table, key| {
+                let more = grown.entry((table, tables.hasher().hash(key))).or_default();
+                *more = more.saturating_add(written);
+            });
+        }
+        bytes
+    }
 }
 
 /// Returns whether an operation only reads keys, so that its reply may be dropped and the operation
@@ -75,204 +108,112 @@ fn value_dependent_batch<M: StateMachine>(prepare: &Prepare) -> Option<&Batch> {
     (prepare.is_group && constant_replies::<M>(batch.iter()).is_none()).then_some(batch)
 }
 
-impl<M: StateMachine> Partition<M> {
-    /// Estimates the number of bytes that an operation processes, beyond its arguments and reply.
-    #[inline]
-    pub fn cost(&self, op: &Op<'_>) -> usize {
-        M::cost(op, &mut || value_bytes::<M>(self.replica.tables(), op))
-    }
+/// Estimates the number of bytes that an operation processes, beyond its arguments and reply.
+#[inline]
+pub(crate) fn cost<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
+    M::cost(op, &mut || value_bytes::<M>(tables, op))
+}
 
-    /// Returns the maximum number of bytes that an operation may add to stored values, beyond its
-    /// own arguments.
-    pub fn growth(&self, op: &Op<'_>) -> usize {
-        M::growth(op, &mut || value_bytes::<M>(self.replica.tables(), op))
-    }
+/// Returns the maximum number of bytes that an operation may add to stored values, beyond its
+/// own arguments.
+fn growth<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
+    M::growth(op, &mut || value_bytes::<M>(tables, op))
+}
 
-    /// Returns the table in which an operation needs memory, and the most bytes that it may add
-    /// there beyond its own arguments.
-    #[inline(never)]
-    pub(crate) fn memory_demand(&self, op: &Op<'_>) -> (TableIndex, usize) {
-        let Some(destination) = M::destination(op) else { return (op.head.table, self.growth(op)) };
-        let (tables, mut bytes) = (self.replica.tables(), None);
+/// Returns the table in which an operation needs memory, and the most bytes that it may add
+/// there beyond its own arguments.
+#[inline(never)]
+pub(crate) fn memory_demand<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> (TableIndex, usize) {
+    let Some(destination) = M::destination(op) else {
+        return (op.head.table, growth::<M>(tables, op));
+    };
+    let mut bytes = None;
+    M::keys(op, &mut |table, key| {
+        bytes.get_or_insert_with(|| tables.value_bytes(table, tables.hasher().hash(key), key));
+    });
+    (destination, bytes.unwrap_or(0))
+}
+
+/// Returns whether the values that a group commit reads cannot be measured yet, because writes
+/// to them are proposed but not applied. The prepare is then deferred.
+pub(crate) fn awaits_values<M: StateMachine>(
+    tables: &Tables,
+    pipeline: Option<&mut ProposalPipeline>,
+    prepare: &Prepare,
+) -> bool {
+    let (Some(batch), Some(pipeline)) = (value_dependent_batch::<M>(prepare), pipeline) else {
+        return false;
+    };
+    let mut awaits = false;
+    for op in batch.iter() {
+        M::keys(&op, &mut |table, key| {
+            let pending = pipeline.pending_value(tables.key(table, key));
+            awaits |= !matches!(pending, PendingValue::Applied);
+        });
+    }
+    awaits
+}
+
+/// Returns whether a part of an attempt with voters may exceed its fraction of the
+/// transaction's reply limit. A vote cannot be retracted, so such a part is rejected before it
+/// is logged. Assumes that each key may receive all the data that the part writes or moves.
+pub(crate) fn may_exceed_reply_limit<M: StateMachine>(
+    replica: &Replica<M>,
+    prepare: &Prepare,
+) -> bool {
+    let Prepared::Part(TxnPart { batch, .. }) = &prepare.work else { return false };
+    if prepare.voters == 0 || prepare.term.is_some() {
+        return false;
+    }
+    let tables = replica.tables();
+    let held = |op: &Op<'_>| {
+        let (mut keys, mut bytes) = (0_usize, 0_usize);
         M::keys(op, &mut |table, key| {
-            bytes.get_or_insert_with(|| tables.value_bytes(table, tables.hasher().hash(key), key));
+            keys += 1;
+            bytes += tables.value_bytes(table, tables.hasher().hash(key), key);
         });
-        (destination, bytes.unwrap_or(0))
-    }
-
-    /// Estimates the reply size in bytes of an operation that has to wait, so that it counts
-    /// towards the batch's reply limit. `waits` tracks the growth caused by the batch's earlier
-    /// waiting operations, and is updated with this one.
-    #[inline]
-    pub(crate) fn estimate_reply_size(&self, op: &Op<'_>, waits: &mut ReplySizeEstimator) -> usize {
-        let tables = self.replica.tables();
-        let is_unbounded = waits.has_unbounded_growth;
-        let grown = &mut waits.grown;
-        let bytes = M::reply_bytes(op, &mut || {
-            let mut bytes = if is_unbounded { usize::MAX } else { 0 };
-            M::keys(op, &mut |table, key| {
-                let hash = tables.hasher().hash(key);
-                let more = grown.get(&(table, hash)).copied().unwrap_or(0);
-                let held = tables.value_bytes(table, hash, key);
-                bytes = bytes.saturating_add(held).saturating_add(more);
-            });
-            bytes
+        (keys, bytes)
+    };
+    if prepare.is_group {
+        // The batched transactions would share the limit of one reply, and would wait for
+        // copies of each other's values.
+        return value_dependent_batch::<M>(prepare).is_some_and(|batch| {
+            replica.prefetch(batch.as_batch_ref(), 0);
+            let bytes =
+                batch.iter().map(|op| held(&op).1).fold(batch.bytes(), usize::saturating_add);
+            bytes.saturating_mul(batch.iter().map(|op| op.args.len()).sum()) > TXN_BATCH_BYTES_MAX
         });
-        let written = op.args.bytes().len().max(M::max_growth(op));
-        if written == usize::MAX {
-            waits.has_unbounded_growth = true;
-        } else if written >= GROWN_BYTES && M::access(op.head.code) == Access::Write {
-            M::keys(op, &mut |table, key| {
-                let more = grown.entry((table, tables.hasher().hash(key))).or_default();
-                *more = more.saturating_add(written);
-            });
-        }
-        bytes
     }
-
-    /// Returns whether the values that a group commit reads cannot be measured yet, because writes
-    /// to them are proposed but not applied. The prepare is then deferred.
-    pub(super) fn awaits_values(&mut self, prepare: &Prepare) -> bool {
-        let (Some(batch), Some(pipeline)) =
-            (value_dependent_batch::<M>(prepare), &mut self.pipeline)
-        else {
-            return false;
+    let argument_bytes = |op: Op<'_>| {
+        let moved = match held(&op) {
+            (2.., bytes) => bytes,
+            _ => 0,
         };
-        let mut awaits = false;
-        for op in batch.iter() {
-            M::keys(&op, &mut |table, key| {
-                let pending = pipeline.pending_value(self.replica.tables().key(table, key));
-                awaits |= !matches!(pending, PendingValue::Applied);
-            });
-        }
-        awaits
-    }
+        let grown = if M::max_growth(&op) > 0 { growth::<M>(tables, &op) } else { 0 };
+        grown.saturating_add(moved + op.args.bytes().len())
+    };
+    let writes = || batch.iter().filter(|op| M::access(op.head.code) == Access::Write);
+    let mut written = None;
+    let replies = batch.iter().map(|op| {
+        M::reply_bytes(&op, &mut || {
+            let written = written
+                .get_or_insert_with(|| writes().map(argument_bytes).fold(0, usize::saturating_add));
+            let (keys, bytes) = held(&op);
+            written.saturating_mul(keys).saturating_add(bytes)
+        })
+    });
+    replies.fold(0, usize::saturating_add) > TXN_REPLY_BYTES_MAX / prepare.participants.len().max(1)
+}
 
-    /// Returns whether a part of an attempt with voters may exceed its fraction of the
-    /// transaction's reply limit. A vote cannot be retracted, so such a part is rejected before it
-    /// is logged. Assumes that each key may receive all the data that the part writes or moves.
-    pub(super) fn may_exceed_reply_limit(&self, prepare: &Prepare) -> bool {
-        let Prepared::Part(TxnPart { batch, .. }) = &prepare.work else { return false };
-        if prepare.voters == 0 || prepare.term.is_some() {
-            return false;
-        }
-        let tables = self.replica.tables();
-        let held = |op: &Op<'_>| {
-            let (mut keys, mut bytes) = (0_usize, 0_usize);
-            M::keys(op, &mut |table, key| {
-                keys += 1;
-                bytes += tables.value_bytes(table, tables.hasher().hash(key), key);
-            });
-            (keys, bytes)
-        };
-        if prepare.is_group {
-            // The batched transactions would share the limit of one reply, and would wait for
-            // copies of each other's values.
-            return value_dependent_batch::<M>(prepare).is_some_and(|batch| {
-                self.replica.prefetch(batch.as_batch_ref(), 0);
-                let bytes =
-                    batch.iter().map(|op| held(&op).1).fold(batch.bytes(), usize::saturating_add);
-                bytes.saturating_mul(batch.iter().map(|op| op.args.len()).sum())
-                    > TXN_BATCH_BYTES_MAX
-            });
-        }
-        let argument_bytes = |op: Op<'_>| {
-            let moved = match held(&op) {
-                (2.., bytes) => bytes,
-                _ => 0,
-            };
-            let grown = if M::max_growth(&op) > 0 { self.growth(&op) } else { 0 };
-            grown.saturating_add(moved + op.args.bytes().len())
-        };
-        let writes = || batch.iter().filter(|op| M::access(op.head.code) == Access::Write);
-        let mut written = None;
-        let replies = batch.iter().map(|op| {
-            M::reply_bytes(&op, &mut || {
-                let written = written.get_or_insert_with(|| {
-                    writes().map(argument_bytes).fold(0, usize::saturating_add)
-                });
-                let (keys, bytes) = held(&op);
-                written.saturating_mul(keys).saturating_add(bytes)
-            })
-        });
-        replies.fold(0, usize::saturating_add)
-            > TXN_REPLY_BYTES_MAX / prepare.participants.len().max(1)
-    }
-
-    /// Estimates how many bytes of the memory budget a message needs for operations that
-    /// enlarge values.
-    ///
-    /// # Errors
-    /// Returns the message's transaction and the table if its operations, or the growth of the
-    /// values that it replaces, would exceed that table's budget. No state is recorded. The
-    /// Coordinator aborts the transaction without a retry, because it needs this part to commit.
-    pub fn needs_memory(
-        &mut self,
-        message: &ToPartition,
-        budget: &MemoryBudget,
-        now: Now,
-    ) -> Result<usize, (TxnId, TableIndex)> {
-        let grows = |part: &TxnPart, txn: TxnId| {
-            let mut bytes = 0_usize;
-            for op in part.batch.iter().filter(|op| M::grows(op.head.code)) {
-                let (table, growth) = match M::max_growth(&op) {
-                    0 => (op.head.table, 0),
-                    _ => self.memory_demand(&op),
-                };
-                bytes = bytes.saturating_add(growth);
-                if bytes.max(1) > budget.room(table) {
-                    return Err((txn, table));
-                }
-            }
-            Ok(bytes)
-        };
-        match message {
-            ToPartition::Lock(lock) => grows(&lock.part, lock.txn),
-            ToPartition::Prepare(prepare) => {
-                let images = match &prepare.work {
-                    Prepared::Part(part) => return grows(part, prepare.txn),
-                    Prepared::KeyStates(images) | Prepared::Whole(_, images) => images,
-                };
-                let bytes = |images: &[KeyState]| -> usize {
-                    let held = images.iter().filter_map(|image| image.held.as_ref());
-                    held.map(|held| held.value.bytes()).sum()
-                };
-                let written = images.iter().filter(|image| image.held.is_some());
-                let room = written.map(|image| budget.room(image.table)).min().unwrap_or(0);
-                if bytes(images) <= room {
-                    return Ok(0);
-                }
-                let lock_request = |image: &KeyState| LockRequest {
-                    key: LockKey::Key(image.table, image.key.clone()),
-                    access: Access::Read,
-                };
-                let lock_requests: Vec<LockRequest> = images.iter().map(lock_request).collect();
-                let timestamp = self.timestamp(now);
-                let before = self.replica.key_snapshots(&lock_requests, timestamp);
-                // Bytes that one table frees do not make room in another.
-                let full = TableIndex::stored().find(|table| {
-                    let bytes = |images: &[KeyState]| -> usize {
-                        let own = images.iter().filter(|image| image.table == *table);
-                        own.map(|image| bytes(std::slice::from_ref(image))).sum()
-                    };
-                    bytes(images).saturating_sub(bytes(&before)) > budget.room(*table)
-                });
-                full.map_or(Ok(0), |table| Err((prepare.txn, table)))
-            }
-            _ => Ok(0),
-        }
-    }
-
-    /// Returns the message's transaction if its operations would exceed the cost limit for
-    /// uninterrupted work.
-    ///
-    /// As with [`Partition::needs_memory`], no state is recorded.
-    pub(crate) fn exceeds_cost_limit(&self, message: &ToPartition) -> Option<TxnId> {
-        let (txn, part) = message.part()?;
-        let tables = self.replica.tables();
-        let estimate = check_estimated_cost::<M>(&part.batch, |table, key| {
-            tables.value_bytes(table, tables.hasher().hash(key), key)
-        });
-        estimate.is_err().then_some(txn)
-    }
+/// Returns the message's transaction if its operations would exceed the cost limit for
+/// uninterrupted work.
+pub(crate) fn exceeds_cost_limit<M: StateMachine>(
+    tables: &Tables,
+    message: &ToPartition,
+) -> Option<TxnId> {
+    let (txn, part) = message.part()?;
+    let estimate = check_estimated_cost::<M>(&part.batch, |table, key| {
+        tables.value_bytes(table, tables.hasher().hash(key), key)
+    });
+    estimate.is_err().then_some(txn)
 }

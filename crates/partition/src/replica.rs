@@ -3,7 +3,7 @@
 //! A replica changes only by applying log entries ([`Replica::apply_entry`], or [`Replica::apply`]
 //! for a single mutation). Entries are applied in order and at their logged timestamps, so the same
 //! log always produces the same state. Leader-only state, such as locks, queues and parked
-//! requests, is in [`crate`].
+//! requests, is outside it.
 //!
 //! There is one exception to log order. A leader that learns of a commit applies the intent's
 //! writes immediately ([`Replica::apply_early`]), before the outcome is logged. The intent remains
@@ -26,6 +26,7 @@ mod state;
 pub use self::intents::Intent;
 pub(crate) use self::outcomes::Outcome;
 pub use self::outcomes::Outcomes;
+pub(crate) use self::state::{MAGIC, SnapshotHead, VERSION};
 
 use crate::record::{Entry, Section};
 use finished::FinishedTxns;

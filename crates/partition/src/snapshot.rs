@@ -15,52 +15,17 @@
 //! cross disks and networks and are stored for a long time. A corruption error gives the byte
 //! offset of the affected block.
 
-use crate::replica::Replica;
-use quorate_base::ids::{Millis, PartitionId, STORED_TABLES};
+use crate::replica::{MAGIC, Replica, SnapshotHead, VERSION};
+use quorate_base::ids::{PartitionId, STORED_TABLES};
 use quorate_batch::machine::StateMachine;
 use quorate_store::pages::{
     self, BLOCK_BYTES, BLOCK_BYTES_MAX, BlockKind, Damaged, ITEM_BYTES, PagedItem, PagesReader,
-    UnreadableKey, put_value, read_value,
+    UnreadableKey, read_value,
 };
 use quorate_store::tables::{KeyHasher, Tables};
-use serde::{Deserialize, Serialize};
 
-const MAGIC: [u8; 4] = *b"QRSN";
-const VERSION: u8 = 3;
 /// Bytes before the first block.
 const PREFIX_BYTES: usize = 5;
-/// The first block of a snapshot.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SnapshotHead {
-    /// The partition that the snapshot belongs to.
-    pub partition: PartitionId,
-    /// The timestamp of the latest mutation in the snapshot.
-    pub timestamp: Millis,
-    /// The number of items in each table.
-    pub items: [u64; STORED_TABLES],
-}
-
-/// Writes the magic bytes, the version and the head block.
-pub(super) fn put_head(out: &mut Vec<u8>, head: &SnapshotHead) {
-    out.extend_from_slice(&MAGIC);
-    out.push(VERSION);
-    put_value(out, BlockKind::Head, head);
-}
-
-/// Writes an intent with its transaction ID.
-pub(super) fn put_intent(out: &mut Vec<u8>, intent: &impl Serialize) {
-    put_value(out, BlockKind::Intent, intent);
-}
-
-/// Writes an unconfirmed commit with its transaction ID.
-pub(super) fn put_outcome(out: &mut Vec<u8>, outcome: &impl Serialize) {
-    put_value(out, BlockKind::Outcome, outcome);
-}
-
-/// Writes the finished transactions of one Coordinator node.
-pub(super) fn put_finished(out: &mut Vec<u8>, ends: &impl Serialize) {
-    put_value(out, BlockKind::FinishedTxns, ends);
-}
 
 /// A decoder that rebuilds a replica from a snapshot stream, which may arrive in chunks of any
 /// size.

@@ -13,8 +13,7 @@
 //! waits for at most one chunk, and the unwritten data is bounded. Once the snapshot is durable,
 //! the log that it covers can be discarded from memory and disk.
 
-use super::Partition;
-use super::proposals::{OpOutcome, ReadyOutput, fail_completions};
+use crate::local::LocalReplica;
 use crate::replica::Replica;
 use bytes::Bytes;
 use quorate_base::ids::Now;
@@ -130,7 +129,7 @@ struct SnapshotInProgress {
 
 /// The snapshot state of one partition.
 #[derive(Debug)]
-pub(super) struct Snapshots<M> {
+pub(crate) struct Snapshots<M> {
     /// Bytes of log applied since the last snapshot.
     since: u64,
     /// The size of the last snapshot in bytes. The log normally grows by at least this much before
@@ -161,130 +160,125 @@ impl<M> Default for Snapshots<M> {
     }
 }
 
-impl<M> Snapshots<M> {
-    /// Counts an applied entry of this size towards the next snapshot.
-    pub(super) fn applied(&mut self, bytes: usize) {
-        self.since += bytes as u64 + ENTRY_OVERHEAD;
-    }
-}
-
 /// Returns the token by which raft and the snapshot store identify a snapshot.
 fn token(meta: &SnapshotMeta) -> Bytes {
     Bytes::copy_from_slice(&meta.index.to_le_bytes())
 }
 
-impl<M: StateMachine> Partition<M> {
-    /// Records the metadata and size of the snapshot from which the partition was recovered, and
-    /// offers that snapshot to followers.
-    pub fn recovered_from(&mut self, meta: SnapshotMeta, bytes: u64) {
-        self.snapshots.bytes = bytes;
-        self.offer_snapshot(meta);
+impl<M: StateMachine> Snapshots<M> {
+    /// Counts an applied entry of this size towards the next snapshot.
+    pub(crate) fn applied(&mut self, bytes: usize) {
+        self.since += bytes as u64 + ENTRY_OVERHEAD;
     }
 
-    /// Offers a snapshot to followers, unless the membership has changed since it was taken. A new
-    /// member would reject such a snapshot on every attempt.
-    fn offer_snapshot(&mut self, meta: SnapshotMeta) {
-        if let Some(pipeline) = &mut self.pipeline
-            && meta.members == *pipeline.group().members()
-        {
-            let token = token(&meta);
-            pipeline.group_mut().offer_snapshot(meta, token);
-        }
+    /// Records the metadata and size of the snapshot from which the partition was recovered, and
+    /// offers that snapshot to followers.
+    pub(crate) fn recovered_from(
+        &mut self,
+        local: &mut LocalReplica<M>,
+        meta: SnapshotMeta,
+        bytes: u64,
+    ) {
+        self.bytes = bytes;
+        offer(local, meta);
     }
 
     /// Returns the bytes of log applied since the last snapshot, which a restart would have to
     /// replay.
-    pub fn log_since_snapshot(&self) -> u64 {
-        self.snapshots.since
+    pub(crate) fn log_bytes(&self) -> u64 {
+        self.since
     }
 
     /// Returns whether a snapshot is due. It is due once the log has grown by both `after` bytes
     /// and the size of the last snapshot, or consists mostly of obsolete writes. If memory is
     /// `scarce`, the second case ignores its minimum interval.
-    pub(crate) fn snapshot_is_due(&self, after: u64, mono: u64, scarce: bool) -> bool {
+    pub(crate) fn is_due(
+        &self,
+        local: &LocalReplica<M>,
+        after: u64,
+        mono: u64,
+        scarce: bool,
+    ) -> bool {
         // Even with a small log limit, snapshots must not write more bytes than the log does.
-        let snapshot_bytes = self.snapshots.bytes;
-        self.pipeline.is_some()
-            && (self.snapshots.since >= after.max(snapshot_bytes).max(1)
-                || self.log_is_mostly_obsolete(mono, scarce))
-            && self.snapshots.not_before <= mono
+        let snapshot_bytes = self.bytes;
+        local.pipeline.is_some()
+            && (self.since >= after.max(snapshot_bytes).max(1)
+                || self.log_is_mostly_obsolete(local, mono, scarce))
+            && self.not_before <= mono
     }
 
     /// Returns whether the log since the last snapshot is much larger than the live data. Unless
     /// memory is `scarce`, the minimum interval must also have passed.
-    fn log_is_mostly_obsolete(&self, mono: u64, scarce: bool) -> bool {
-        let Snapshots { since, completed_at, .. } = self.snapshots;
+    fn log_is_mostly_obsolete(&self, local: &LocalReplica<M>, mono: u64, scarce: bool) -> bool {
+        let Snapshots { since, completed_at, .. } = *self;
         since >= IDLE_LOG_MIN
             && (scarce || mono >= completed_at + IDLE_LOG_EVERY_MS)
-            && since / IDLE_LOG_PART >= self.replica.tables().bytes() as u64
+            && since / IDLE_LOG_PART >= local.replica.tables().bytes() as u64
     }
 
     /// Requests a snapshot, unless one is already requested or in progress.
-    pub(crate) fn request_snapshot(&mut self, requests: &mut Vec<ToSnapshotStore>) {
-        if self.pipeline.is_some()
-            && !self.snapshots.requested
-            && self.snapshots.in_progress.is_none()
-        {
-            self.snapshots.requested = true;
+    pub(crate) fn request(&mut self, local: &LocalReplica<M>, requests: &mut Vec<ToSnapshotStore>) {
+        if local.pipeline.is_some() && !self.requested && self.in_progress.is_none() {
+            self.requested = true;
             requests.push(ToSnapshotStore::Due);
         }
     }
 
     /// Handles an event from the snapshot store. When a snapshot becomes durable, returns the index
     /// up to which the log can be discarded.
-    pub fn on_snapshot_event(
+    pub(crate) fn handle(
         &mut self,
+        local: &mut LocalReplica<M>,
         event: FromSnapshotStore<M>,
         now: Now,
         requests: &mut Vec<ToSnapshotStore>,
     ) -> Option<u64> {
         match event {
-            FromSnapshotStore::Begin => self.begin_snapshot(requests),
+            FromSnapshotStore::Begin => self.begin(local, requests),
             FromSnapshotStore::Written => {
-                if let Some(making) = &mut self.snapshots.in_progress {
+                if let Some(making) = &mut self.in_progress {
                     making.unwritten = making.unwritten.saturating_sub(1);
                 }
-                self.copy_chunks(requests);
+                self.copy_chunks(local, requests);
             }
             FromSnapshotStore::Durable { bytes } => {
-                return self.snapshot_is_durable(bytes, now.mono);
+                return self.on_durable(local, bytes, now.mono);
             }
             FromSnapshotStore::Failed => {
-                self.replica.abandon_snapshot();
-                self.snapshots.in_progress = None;
-                self.snapshots.requested = false;
-                self.snapshots.not_before = now.mono + RETRY_AFTER_MS;
+                local.replica.abandon_snapshot();
+                self.in_progress = None;
+                self.requested = false;
+                self.not_before = now.mono + RETRY_AFTER_MS;
             }
             FromSnapshotStore::Sent { to, arrived } => {
-                if let Some(pipeline) = &mut self.pipeline {
+                if let Some(pipeline) = &mut local.pipeline {
                     pipeline.group_mut().report_snapshot(to, arrived);
                 }
             }
-            FromSnapshotStore::ReceivedSnapshot(arrived) => self.snapshot_arrived(arrived, now),
+            FromSnapshotStore::ReceivedSnapshot(arrived) => self.on_received(local, arrived, now),
         }
         None
     }
 
-    fn begin_snapshot(&mut self, requests: &mut Vec<ToSnapshotStore>) {
-        self.snapshots.requested = false;
-        let meta = self.pipeline.as_ref().and_then(|pipeline| pipeline.group().snapshot_meta());
+    fn begin(&mut self, local: &mut LocalReplica<M>, requests: &mut Vec<ToSnapshotStore>) {
+        self.requested = false;
+        let meta = local.pipeline.as_ref().and_then(|pipeline| pipeline.group().snapshot_meta());
         let Some(meta) = meta else { return requests.push(ToSnapshotStore::Abandon) };
         let mut piece = Vec::with_capacity(PIECE_BYTES);
-        self.replica.begin_snapshot(&mut piece);
+        local.replica.begin_snapshot(&mut piece);
         requests.push(ToSnapshotStore::Begin { index: meta.index, meta: meta.to_bytes() });
         requests.push(ToSnapshotStore::Piece(piece));
-        let since = self.snapshots.since;
-        self.snapshots.in_progress =
-            Some(SnapshotInProgress { meta, unwritten: 1, copied: false, since });
+        let since = self.since;
+        self.in_progress = Some(SnapshotInProgress { meta, unwritten: 1, copied: false, since });
     }
 
     /// Copies further chunks until the limit of unwritten chunks is reached.
-    fn copy_chunks(&mut self, requests: &mut Vec<ToSnapshotStore>) {
-        let Some(making) = &mut self.snapshots.in_progress else { return };
+    fn copy_chunks(&mut self, local: &mut LocalReplica<M>, requests: &mut Vec<ToSnapshotStore>) {
+        let Some(making) = &mut self.in_progress else { return };
         // The first chunk is small, so its acknowledgement fills the pipeline with several more.
         while !making.copied && making.unwritten < PIECES_MAX {
             let mut piece = Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 4);
-            making.copied = !self.replica.snapshot_step(&mut piece, PIECE_BYTES);
+            making.copied = !local.replica.snapshot_step(&mut piece, PIECE_BYTES);
             if !piece.is_empty() {
                 making.unwritten += 1;
                 requests.push(ToSnapshotStore::Piece(piece));
@@ -295,31 +289,28 @@ impl<M: StateMachine> Partition<M> {
         }
     }
 
-    fn snapshot_is_durable(&mut self, bytes: u64, mono: u64) -> Option<u64> {
-        let SnapshotInProgress { meta, since, .. } = self.snapshots.in_progress.take()?;
-        (self.snapshots.bytes, self.snapshots.completed_at) = (bytes, mono);
-        self.snapshots.since = self.snapshots.since.saturating_sub(since);
+    fn on_durable(&mut self, local: &mut LocalReplica<M>, bytes: u64, mono: u64) -> Option<u64> {
+        let SnapshotInProgress { meta, since, .. } = self.in_progress.take()?;
+        (self.bytes, self.completed_at) = (bytes, mono);
+        self.since = self.since.saturating_sub(since);
         let index = meta.index;
-        self.pipeline.as_mut()?.group_mut().compact(index, bytes);
-        self.offer_snapshot(meta);
+        local.pipeline.as_mut()?.group_mut().compact(index, bytes);
+        offer(local, meta);
         Some(index)
     }
 
-    /// Abandons the snapshot in progress, if any.
-    fn abort_snapshot(&mut self, requests: &mut Vec<ToSnapshotStore>) {
-        if self.snapshots.in_progress.take().is_some() {
-            self.replica.abandon_snapshot();
-            requests.push(ToSnapshotStore::Abandon);
-        }
-    }
-
-    /// Passes the leader's snapshot message to raft. [`Partition::install`] follows if raft accepts
+    /// Passes the leader's snapshot message to raft. [`Snapshots::install`] follows if raft accepts
     /// the snapshot.
-    fn snapshot_arrived(&mut self, arrived: Box<ReceivedSnapshot<M>>, now: Now) {
-        let id = self.id;
-        let Some(pipeline) = &mut self.pipeline else { return };
+    fn on_received(
+        &mut self,
+        local: &mut LocalReplica<M>,
+        arrived: Box<ReceivedSnapshot<M>>,
+        now: Now,
+    ) {
+        let id = local.id;
+        let Some(pipeline) = &mut local.pipeline else { return };
         match pipeline.group_mut().step(&arrived.message, now) {
-            Ok(()) => self.snapshots.arrived = Some(arrived),
+            Ok(()) => self.arrived = Some(arrived),
             Err(reason) => log::warn!(target: "raft", "partition {id}: {reason}"),
         }
     }
@@ -328,28 +319,26 @@ impl<M: StateMachine> Partition<M> {
     ///
     /// # Errors
     /// Fails if raft accepted the message but the snapshot data has not arrived.
-    pub(super) fn install(
+    pub(crate) fn install(
         &mut self,
+        local: &mut LocalReplica<M>,
         incoming: &IncomingSnapshot,
-        turn: &mut ReadyOutput,
+        requests: &mut Vec<ToSnapshotStore>,
     ) -> Result<(), String> {
         let index = incoming.meta.index;
-        let arrived = self.snapshots.arrived.take().filter(|arrived| arrived.meta.index == index);
+        let arrived = self.arrived.take().filter(|arrived| arrived.meta.index == index);
         let Some(arrived) = arrived else {
-            return Err(format!("partition {}: snapshot {index} has not been received", self.id));
+            return Err(format!("partition {}: snapshot {index} has not been received", local.id));
         };
-        self.abort_snapshot(&mut turn.snapshot_requests);
-        let ReceivedSnapshot { meta, replica, bytes, .. } = *arrived;
-        self.replica = replica;
-        (self.snapshots.since, self.snapshots.bytes) = (0, bytes);
-        log::info!(target: "raft", "partition {}: installed snapshot at index {index}", self.id);
-        let Some(pipeline) = &mut self.pipeline else { return Ok(()) };
-        // The snapshot may or may not include the entries that this node proposed as an earlier
-        // leader.
-        while pipeline.in_flight.front().is_some_and(|proposal| proposal.position.index <= index) {
-            let Some(proposal) = pipeline.in_flight.pop_front() else { break };
-            fail_completions(proposal.completions, OpOutcome::Unknown, turn);
+        if self.in_progress.take().is_some() {
+            local.replica.abandon_snapshot();
+            requests.push(ToSnapshotStore::Abandon);
         }
+        let ReceivedSnapshot { meta, replica, bytes, .. } = *arrived;
+        local.replica = replica;
+        (self.since, self.bytes) = (0, bytes);
+        log::info!(target: "raft", "partition {}: installed snapshot at index {index}", local.id);
+        let Some(pipeline) = &mut local.pipeline else { return Ok(()) };
         let token = token(&meta);
         pipeline.group_mut().offer_snapshot(meta, token);
         Ok(())
@@ -357,8 +346,19 @@ impl<M: StateMachine> Partition<M> {
 
     /// Drops a received snapshot that raft did not install, because the log had already reached its
     /// index.
-    pub(super) fn drop_arrived(&mut self) {
-        self.snapshots.arrived = None;
+    pub(crate) fn drop_arrived(&mut self) {
+        self.arrived = None;
+    }
+}
+
+/// Offers a snapshot to followers, unless the membership has changed since it was taken. A new
+/// member would reject such a snapshot on every attempt.
+fn offer<M>(local: &mut LocalReplica<M>, meta: SnapshotMeta) {
+    if let Some(pipeline) = &mut local.pipeline
+        && meta.members == *pipeline.group().members()
+    {
+        let token = token(&meta);
+        pipeline.group_mut().offer_snapshot(meta, token);
     }
 }
 

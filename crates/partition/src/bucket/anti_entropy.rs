@@ -96,7 +96,7 @@ impl<M: StateMachine> Bucket<M> {
         let mut requests = Vec::new();
         for (from, others) in &self.replicas.others {
             let Some(Some(partition)) = self.partitions.get(from.index()) else { continue };
-            let tables = partition.replica.tables();
+            let tables = partition.replica().tables();
             let Some(copy) = tables.eventual().filter(|_| partition.is_led_here()) else {
                 continue;
             };
@@ -139,7 +139,7 @@ impl<M: StateMachine> Bucket<M> {
                 let number = queue.next_number();
                 queue.round = Some(RepairRound {
                     number,
-                    summary: copy.progress.summary(partition.replica.last_timestamp()),
+                    summary: copy.progress.summary(partition.replica().last_timestamp()),
                     receiver: None,
                     nodes: Vec::new(),
                     requested: BTreeSet::new(),
@@ -217,7 +217,7 @@ impl<M: StateMachine> Bucket<M> {
         if reply.is_empty() {
             return Some(Vec::new());
         }
-        let tables = self.partition(from)?.replica.tables();
+        let tables = self.partition(from)?.replica().tables();
         let mut leaves = Vec::new();
         for (leaf, ours) in tables.eventual()?.leaves().iter().enumerate() {
             if take_u64(&mut reply)? != *ours {
@@ -251,7 +251,7 @@ impl<M: StateMachine> Bucket<M> {
             let key = take_bytes(&mut reply)?;
             theirs.insert((*table, key), take_u64(&mut reply)?);
         }
-        let tables = self.partition(from)?.replica.tables();
+        let tables = self.partition(from)?.replica().tables();
         let copy = tables.eventual()?;
         let (mut compared, mut differing) = (0, Vec::new());
         for table in TableIndex::all().filter(|table| copy.rules[table.index()].is_some()) {

@@ -134,7 +134,7 @@ impl<M: StateMachine> PartitionPool for Pool<'_, M> {
     #[inline]
     fn tables(&self, id: PartitionId) -> Option<&Tables> {
         let partition = self.partitions.get(id.index())?.as_ref()?;
-        partition.is_led_here().then(|| partition.replica.tables())
+        partition.is_led_here().then(|| partition.replica().tables())
     }
 
     fn after(&self, id: PartitionId) -> PartitionId {
@@ -185,7 +185,7 @@ impl<M: StateMachine> Bucket<M> {
             }
         }
         for partition in self.partitions.iter_mut().flatten() {
-            partition.replica.tables_mut().track_accesses(evictor.tracked);
+            partition.local.replica.tables_mut().track_accesses(evictor.tracked);
         }
     }
 
@@ -198,7 +198,7 @@ impl<M: StateMachine> Bucket<M> {
     /// the result to the node's other Buckets.
     pub fn measure_memory(&mut self) -> MemoryUsage {
         let mut own = MemoryUsage::default();
-        for tables in self.partitions().map(|partition| partition.replica.tables()) {
+        for tables in self.partitions().map(|partition| partition.replica().tables()) {
             own.total += tables.bytes();
             own.garbage += tables.garbage_bytes();
             for (table, limit) in TableIndex::all().zip(&self.evictor.limits.tables) {
@@ -392,8 +392,9 @@ impl<M: StateMachine> Bucket<M> {
         for partition in self.partitions.iter_mut().flatten() {
             let (id, leads) = (partition.id(), partition.is_led_here());
             led.extend(leads.then_some(id));
-            let proposed = partition.evictions.unapplied(partition.pipeline.as_deref());
-            let tables = partition.replica.tables_mut();
+            let pipeline = partition.local.pipeline.as_deref_mut();
+            let proposed = pipeline.map_or(&[0; TABLES], |pipeline| pipeline.unapplied_evictions());
+            let tables = partition.local.replica.tables_mut();
             for cache in caches.iter_mut() {
                 let Some(mut usage) = tables.usage(cache.table, cache.selector.policy()) else {
                     continue;
@@ -424,7 +425,7 @@ impl<M: StateMachine> Bucket<M> {
     fn shrink(&mut self, cache: &mut Cache, allowed: usize, now: Now) {
         let mut key = std::mem::take(&mut self.evictor.key);
         // While the log is behind, only new data is compensated, so that the backlog stays bounded.
-        let is_paused = self.partitions().any(Partition::has_long_backlog);
+        let is_paused = self.partitions().any(|partition| partition.local.has_long_backlog());
         let (mut steps, mut last_victim) = (if is_paused { STEPS } else { 0 }, 0);
         let (aged, mut met_lock) = (cache.selector.aged(), false);
         while cache.pool.bytes > allowed && cache.pool.evictable > 0 {
@@ -439,7 +440,8 @@ impl<M: StateMachine> Bucket<M> {
                 key.extend_from_slice(item.key());
                 let only_expiring = cache.selector.policy().is_volatile();
                 let Some(partition) = self.partition_mut(id) else { continue };
-                if partition.evict(cache.table, &key, only_expiring, bytes, now) {
+                if partition.locks().is_some_and(|locks| !locks.is_locked(cache.table, &key)) {
+                    partition.local.evict(cache.table, &key, only_expiring, bytes, now);
                     let freed = bytes.min(cache.pool.evictable);
                     cache.pool.bytes -= freed;
                     cache.pool.evictable -= freed;

@@ -9,8 +9,9 @@
 use super::parking::ParkedBatch;
 use super::{Bucket, Executed, Parked};
 use crate::Partition;
+use crate::op::OpWaiter;
 use crate::pending::PendingValue;
-use crate::proposals::{Completion, OpWaiter};
+use crate::proposals::Completion;
 use crate::replica::Mutation;
 use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
 use quorate_batch::machine::StateMachine;
@@ -80,7 +81,7 @@ impl<M: StateMachine> InPlace<'_, M> {
             return true;
         };
         // An expiry must be logged before any client observes it.
-        let is_known = is_plain && partition.replica.expired().is_none();
+        let is_known = is_plain && partition.local.replica.expired().is_none();
         is_known && partition.pipeline_mut().is_some_and(|pipeline| pipeline.has_lease(now))
     }
 
@@ -90,8 +91,8 @@ impl<M: StateMachine> InPlace<'_, M> {
         for (number, op) in (1..).zip(effects.iter()) {
             let Some(partition) = self.bucket.partition_mut(op.head.partition) else { continue };
             let Some(pipeline) = partition.pipeline_mut() else {
-                let timestamp = partition.timestamp(self.now);
-                partition.replica.run(&op, timestamp, &mut Vec::new());
+                let timestamp = partition.local.timestamp(self.now);
+                partition.local.replica.run(&op, timestamp, &mut Vec::new());
                 continue;
             };
             // The effects are in one entry and share its fate, so only the last needs a waiter.
@@ -157,59 +158,53 @@ impl<M: StateMachine> InPlace<'_, M> {
     }
 }
 
-impl<M: StateMachine> Partition<M> {
-    fn pending_value(&mut self, key: KeyRef<'_>) -> PendingValue<'_> {
-        self.pipeline_mut().map_or(PendingValue::Applied, |pipeline| pipeline.pending_value(key))
-    }
-}
-
 impl<M: StateMachine> KeySource for InPlace<'_, M> {
     fn open(&mut self, id: PartitionId, key: KeyRef<'_>) -> Option<Millis> {
         let partition = self.bucket.partitions.get_mut(id.index())?.as_mut()?;
-        let is_logged = partition.pipeline.is_some();
+        let is_logged = partition.pipeline().is_some();
         let is_one_step =
             if is_logged { id == self.home && !self.is_unlogged } else { self.logged.is_none() };
-        let locks = &partition.locks;
-        let is_locked = !locks.is_empty() && locks.blocks(key.table, key.name, Access::Write);
-        if !is_one_step || is_locked || !partition.is_led_here() {
+        if !is_one_step || partition.locks()?.is_locked(key.table, key.name) {
             return None;
         }
-        match partition.pending_value(key) {
+        match partition.local.pending_value(key) {
             PendingValue::Applied => {}
             PendingValue::Known(_) => self.is_ahead = true,
             PendingValue::Unknown => return None,
         }
-        if partition.is_leader_only {
+        if partition.local.is_leader_only {
             self.opened.push((key.table, key.hash));
         }
         (self.logged, self.is_unlogged) = (is_logged.then_some(id), !is_logged);
-        let timestamp = partition.timestamp(self.now);
+        let timestamp = partition.local.timestamp(self.now);
         (*self.timestamp.get_or_insert(timestamp) == timestamp).then_some(timestamp)
     }
 
     fn snapshot(&mut self, id: PartitionId, key: KeyRef<'_>) -> Option<HeldValue> {
         let now = self.now;
         let partition = self.partition(id)?;
-        if let PendingValue::Known(held) = partition.pending_value(key) {
+        if let PendingValue::Known(held) = partition.local.pending_value(key) {
             return held.clone();
         }
-        let timestamp = partition.timestamp(now);
-        let tables = partition.replica.tables_mut();
+        let timestamp = partition.local.timestamp(now);
+        let tables = partition.local.replica.tables_mut();
         tables.begin(timestamp, Access::Read);
         tables.copy(key)
     }
 
     fn is_held(&self, id: PartitionId) -> bool {
-        self.bucket.partition(id).is_some_and(|partition| partition.replica.tables().is_held())
+        self.bucket
+            .partition(id)
+            .is_some_and(|partition| partition.local.replica.tables().is_held())
     }
 
     fn read(&mut self, op: &Op<'_>, key: KeyRef<'_>, reply: &mut Vec<u8>) -> bool {
         let now = self.now;
         let Some(partition) = self.partition(op.head.partition) else { return false };
-        let is_applied = matches!(partition.pending_value(key), PendingValue::Applied);
+        let is_applied = matches!(partition.local.pending_value(key), PendingValue::Applied);
         if is_applied {
-            let timestamp = partition.timestamp(now);
-            partition.replica.read(op, timestamp, reply);
+            let timestamp = partition.local.timestamp(now);
+            partition.local.replica.read(op, timestamp, reply);
         }
         is_applied
     }

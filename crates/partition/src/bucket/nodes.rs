@@ -19,7 +19,7 @@ impl<M: StateMachine> Bucket<M> {
     /// Adds a replicated partition to this Bucket.
     pub fn place(&mut self, mut partition: Partition<M>) {
         let id = partition.id();
-        partition.is_leader_only = self.leader_only.contains(&id);
+        partition.local.is_leader_only = self.leader_only.contains(&id);
         self.replicas.begin(&mut partition, self.incarnation);
         if !is_voter(&partition) {
             self.unverified.insert(id);
@@ -140,7 +140,7 @@ impl<M: StateMachine> Bucket<M> {
             if known.is_some_and(|known| known < incarnation) {
                 partition.coordinator_lost(node, &mut out.effects);
             }
-            partition.record_incarnation(node, incarnation);
+            partition.local.record_incarnation(node, incarnation);
             self.mark_dirty(PartitionId(index as u16));
         }
     }
@@ -156,7 +156,7 @@ impl<M: StateMachine> Bucket<M> {
         for index in 0..self.partitions.len() {
             let Some(partition) = &mut self.partitions[index] else { continue };
             partition.coordinator_lost(node, &mut out.effects);
-            partition.remove_node_waiters(node);
+            partition.local.replica.waiters_mut().forget_node(node);
             if let Some(pipeline) = partition.pipeline_mut() {
                 // Messages in flight to the node are lost, so the leader must resend them.
                 let there = pipeline.group().members().of_node(node);
@@ -214,7 +214,7 @@ impl<M: StateMachine> Bucket<M> {
     fn suspect_clients(&mut self, node: NodeId, suspected: bool) {
         for index in 0..self.partitions.len() {
             let Some(partition) = &mut self.partitions[index] else { continue };
-            partition.set_waiters_suspected(node, suspected);
+            partition.local.replica.waiters_mut().suspect(node, suspected);
             if partition.has_ready_waiters() {
                 self.mark_dirty(PartitionId(index as u16));
             }

@@ -3,7 +3,7 @@
 
 use super::{Bucket, Outbox};
 use crate::estimates::is_repeatable;
-use crate::proposals::OpWaiter;
+use crate::op::{OpWaiter, Parked};
 use quorate_base::ids::PartitionId;
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::{StateMachine, too_long};
@@ -11,20 +11,6 @@ use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
 use quorate_store::tables::Access;
 use quorate_txn::protocol::Ticket;
-
-/// A handle to a batch that waits for the log or a lock: a slot index, and a generation that
-/// detects reuse of the slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Parked {
-    /// The slot index. Indexes are small and are reused.
-    pub place: u32,
-    generation: u32,
-}
-
-impl Parked {
-    /// A handle that refers to no batch. A reply addressed to it is discarded.
-    pub(super) const NONE: Parked = Parked { place: u32::MAX, generation: 0 };
-}
 
 /// A batch that is waiting for some of its replies.
 #[derive(Debug)]

@@ -1,7 +1,8 @@
 //! Startup of a replicated partition whose log is replayed before its raft group runs.
 
 use super::Bucket;
-use crate::proposals::{ProposalPipeline, ReadyOutput};
+use crate::proposals::ProposalPipeline;
+use crate::replica::ApplyResults;
 use quorate_base::ids::PartitionId;
 use quorate_batch::machine::StateMachine;
 use quorate_consensus::{Committed, Group};
@@ -14,20 +15,20 @@ impl<M: StateMachine> Bucket<M> {
     /// Returns a description if an entry cannot be read.
     pub fn replay(&mut self, id: PartitionId, entries: &[Committed]) -> Result<(), String> {
         let Some(Some(partition)) = self.partitions.get_mut(id.index()) else { return Ok(()) };
-        partition.replica.set_thresholds(self.thresholds);
+        partition.local.replica.set_thresholds(self.thresholds);
         // No client or transaction waits for these entries, so they have no output.
-        let (mut effects, mut turn) = (Vec::new(), ReadyOutput::default());
-        for Committed { index, term, data } in entries {
-            partition.apply(*index, *term, data, &mut effects, &mut turn)?;
+        let mut results = ApplyResults::default();
+        for entry in entries {
+            partition.apply(entry, false, &mut results)?;
         }
-        while partition.run_background_step() {}
+        while partition.local.replica.run_background_step() {}
         Ok(())
     }
 
     /// Gives a partition the raft group that continues after its replayed entries.
     pub fn finish_replay(&mut self, id: PartitionId, group: Group) {
         if let Some(Some(partition)) = self.partitions.get_mut(id.index()) {
-            partition.pipeline = Some(Box::new(ProposalPipeline::new(group)));
+            partition.local.pipeline = Some(Box::new(ProposalPipeline::new(group)));
         }
     }
 }

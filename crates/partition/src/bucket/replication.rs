@@ -255,9 +255,9 @@ impl EventualReplicas {
         };
         let id = partition.id();
         let group = others.iter().copied().fold(id, PartitionId::min);
-        let progress = partition.replica.restored_progress.take().unwrap_or_default();
-        let timestamp = partition.replica.last_timestamp();
-        let tables = partition.replica.tables_mut();
+        let progress = partition.local.replica.restored_progress.take().unwrap_or_default();
+        let timestamp = partition.local.replica.last_timestamp();
+        let tables = partition.local.replica.tables_mut();
         let mut copy = EventualReplica::new((replica, group), *progress, self.rules, tables);
         copy.written_at = (timestamp > Millis(0)).then_some(timestamp);
         let writers = self.writers.iter().filter(|writer| writer.copy == id);
@@ -333,7 +333,7 @@ impl<M: StateMachine> Bucket<M> {
         let EventualReplicas { others, queues, collectors, .. } = &mut self.replicas;
         for (from, others) in others {
             let Some(Some(partition)) = self.partitions.get_mut(from.index()) else { continue };
-            let tables = partition.replica.tables_mut();
+            let tables = partition.local.replica.tables_mut();
             let Some(copy) = tables.eventual_mut() else { continue };
             let mut waits = |to: &PartitionId| {
                 let Some(queues) = queues.get_mut(&(*from, *to)) else { return false };
@@ -442,14 +442,15 @@ impl<M: StateMachine> Bucket<M> {
     /// Returns whether a local replica has replayed its log and has no pending transaction, so that
     /// it cannot be about to apply a flush.
     pub(super) fn is_up_to_date(&self, id: PartitionId) -> bool {
-        self.partition(id).is_some_and(|one| one.is_led_here() && one.replica.intents().is_empty())
+        self.partition(id)
+            .is_some_and(|one| one.is_led_here() && one.replica().intents().is_empty())
     }
 
     /// Returns the replication status of a local replica towards each of its remote replicas.
     pub fn replication_status(&self, from: PartitionId, now: Now) -> Vec<ReplicationStatus> {
         let all = (from, PartitionId(0))..=(from, PartitionId(u16::MAX));
         let partition = self.partitions.get(from.index()).and_then(Option::as_ref);
-        let copy = partition.and_then(|partition| partition.replica.tables().eventual());
+        let copy = partition.and_then(|partition| partition.local.replica.tables().eventual());
         let delta = copy.map_or(0, |copy| copy.delta.len());
         let readiness =
             |((_, copy), queue): (&(PartitionId, PartitionId), &HandoffQueue)| ReplicationStatus {

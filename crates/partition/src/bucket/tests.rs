@@ -760,7 +760,7 @@ fn snapshot_buffers_cause_no_evictions() {
     let (mut bucket, hasher) = cache("allkeys-lru", 2_000);
     let before = held(&bucket);
     assert!((950..1_024).contains(&before), "{before}");
-    bucket.partition_mut(PartitionId(0)).unwrap().replica.begin_snapshot(&mut Vec::new());
+    bucket.partition_mut(PartitionId(0)).unwrap().local.replica.begin_snapshot(&mut Vec::new());
     for key in 2_000..2_050 {
         write_to_cache(&mut bucket, hasher, &[&format!("{key:06}")]);
         bucket.measure_memory();

@@ -122,7 +122,7 @@ impl<M: StateMachine> Bucket<M> {
     /// replicas.
     pub(super) fn is_short_of_memory(&self) -> bool {
         let replicas = self.replicas.others.keys().filter_map(|id| self.partition(*id));
-        let bytes: usize = replicas.map(|one| one.replica.tables().bytes()).sum();
+        let bytes: usize = replicas.map(|one| one.replica().tables().bytes()).sum();
         self.budget.node_room().is_some_and(|room| room <= bytes / RESERVE_PART)
     }
 
@@ -138,13 +138,13 @@ impl<M: StateMachine> Bucket<M> {
             others.iter().map(|to| self.replicas.address((id, *to)).writer).collect();
         let peer_clocks = self.slowest_peer_clock(id, is_short, now);
         let partition = self.partitions.get_mut(id.index())?.as_mut()?;
-        if !partition.is_led_here() || partition.has_long_backlog() {
+        if !partition.is_led_here() || partition.local.has_long_backlog() {
             return None;
         }
-        let expired_everywhere = partition.timestamp(now).min(peer_clocks);
+        let expired_everywhere = partition.local.timestamp(now).min(peer_clocks);
         let collector = self.replicas.collectors.entry(id).or_default();
-        let copy = partition.replica.tables().eventual()?;
-        let summary = collector.advance(copy, partition.replica.last_timestamp(), peers, now);
+        let copy = partition.replica().tables().eventual()?;
+        let summary = collector.advance(copy, partition.replica().last_timestamp(), peers, now);
         writers.push(copy.replica);
         let envelope = ReplicationEnvelope { from: copy.replica, to: copy.address() };
         // Another replica can extend a CRDT value's time to live without rewriting its elements.
@@ -157,8 +157,8 @@ impl<M: StateMachine> Bucket<M> {
         let (mut collected, mut freed) = (ReplicationDelta::default(), ReplicationDelta::default());
         for _ in 0..SWEEP_STEPS_MAX.div_ceil(self.replicas.others.len()) {
             let before = collected.len();
-            for (table, name) in partition.take_deleted(now) {
-                let tables = partition.replica.tables();
+            for (table, name) in partition.tombstones.find_deleted(&mut partition.local, now) {
+                let tables = partition.replica().tables();
                 let (copy, key) = (tables.eventual()?, tables.key(table, &name));
                 let Some(mut record) = Record::read_from(tables.content(key)) else { continue };
                 let merges = tables.rule(table) == Some(SiblingRule::Merged);
@@ -178,7 +178,7 @@ impl<M: StateMachine> Bucket<M> {
                     freed.push(key, &record.to_bytes());
                 }
             }
-            if collected.len() - before < SWEEP_MORE || partition.has_swept_deleted() {
+            if collected.len() - before < SWEEP_MORE || partition.tombstones.is_at_end() {
                 break;
             }
         }

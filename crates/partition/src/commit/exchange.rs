@@ -6,12 +6,12 @@
 //! leader sent it. A lost or discarded vote only causes delay: votes are resent, and the primary
 //! eventually polls.
 
-use crate::{Partition, PartitionEffect};
+use crate::effect::PartitionEffect;
+use crate::locks::Locks;
 use quorate_base::ids::{PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled};
-use quorate_batch::machine::StateMachine;
 use quorate_txn::maps::TxnMap;
-use quorate_txn::protocol::{Decision, Participants, ToPartition};
+use quorate_txn::protocol::{Participants, ToPartition};
 
 /// The maximum number of attempts whose direct votes are tracked. At the limit, incoming votes are
 /// dropped unless their attempt holds locks here.
@@ -45,16 +45,16 @@ impl VoteTally {
 
 /// A leader's received and unsent direct votes.
 #[derive(Debug, Default)]
-pub(crate) struct VoteExchange {
+pub(super) struct VoteExchange {
     tallies: TxnMap<VoteTally>,
     /// This partition's unsent votes, each with its recipient.
     unsent: Vec<(PartitionId, TxnId)>,
     /// Attempts that have all their votes, to be applied together.
-    unanimous: Vec<TxnId>,
+    pub(super) unanimous: Vec<TxnId>,
 }
 
 impl VoteExchange {
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.tallies.is_empty()
     }
 
@@ -63,76 +63,56 @@ impl VoteExchange {
     pub(super) fn close(&mut self, txn: TxnId) -> bool {
         self.tallies.remove(&txn).is_some_and(|tally| tally.has_unsent_replies)
     }
-}
 
-impl<M: StateMachine> Partition<M> {
-    /// Counts this partition's own vote and queues it for the other leaders, if the intent uses
-    /// direct votes. `has_unsent_replies` means that the Coordinator must be sent the replies at
-    /// commit. May be called again to resend the vote.
-    pub(crate) fn cast_vote(&mut self, txn: TxnId, has_unsent_replies: bool) {
-        let intent = self.replica.intents().get(&txn).filter(|intent| intent.is_direct);
-        let Some(intent) = intent.filter(|_| self.has_proposed_intent(txn)) else { return };
-        let others = intent.participants.iter().filter(|id| **id != self.id);
-        self.exchange.unsent.extend(others.map(|id| (*id, txn)));
-        let tally = self.exchange.tallies.get_or_insert_with(txn, VoteTally::default);
-        tally.needed = intent.participants.len();
-        tally.has_unsent_replies |= has_unsent_replies;
-        if tally.count(self.id) {
-            self.exchange.unanimous.push(txn);
-        }
-    }
-
-    pub(super) fn on_votes(
+    /// Counts the vote of the partition `own`, and queues it for the other participants.
+    /// `has_unsent_replies` means that the Coordinator must be sent the replies at commit. May be
+    /// called again to resend the vote.
+    pub(super) fn cast(
         &mut self,
-        txns: &[TxnId],
-        from: PartitionId,
-        effects: &mut Vec<PartitionEffect>,
+        txn: TxnId,
+        own: PartitionId,
+        participants: &[PartitionId],
+        has_unsent_replies: bool,
     ) {
-        let VoteExchange { tallies, unanimous, .. } = &mut self.exchange;
+        self.unsent.extend(participants.iter().filter(|id| **id != own).map(|id| (*id, txn)));
+        let tally = self.tallies.get_or_insert_with(txn, VoteTally::default);
+        tally.needed = participants.len();
+        tally.has_unsent_replies |= has_unsent_replies;
+        if tally.count(own) {
+            self.unanimous.push(txn);
+        }
+    }
+
+    /// Counts another participant's votes.
+    pub(super) fn receive(&mut self, txns: &[TxnId], from: PartitionId, locks: &Locks) {
         for txn in txns {
-            let has_room = tallies.len() < TALLIES_MAX || self.held.contains_key(txn);
-            if has_room && tallies.get_or_insert_with(*txn, VoteTally::default).count(from) {
-                unanimous.push(*txn);
+            let has_room = self.tallies.len() < TALLIES_MAX || locks.held().contains_key(txn);
+            if has_room && self.tallies.get_or_insert_with(*txn, VoteTally::default).count(from) {
+                self.unanimous.push(*txn);
             }
         }
-        self.commit_unanimous(effects);
     }
 
-    /// Sends the queued votes in one message per recipient, and commits the attempts that now have
-    /// all votes.
     #[inline]
-    pub(crate) fn send_votes(&mut self, effects: &mut Vec<PartitionEffect>) {
-        let unsent = &mut self.exchange.unsent;
-        if unsent.is_empty() {
-            return;
-        }
-        unsent.sort_by_key(|(to, _)| *to);
-        for votes in unsent.chunk_by(|one, other| one.0 == other.0) {
-            let txns = votes.iter().map(|(_, txn)| *txn).collect();
-            let message = ToPartition::Votes { txns, from: self.id };
-            effects.push(PartitionEffect::Partition(votes[0].0, message));
-        }
-        unsent.clear();
-        self.commit_unanimous(effects);
+    pub(super) fn has_unsent(&self) -> bool {
+        !self.unsent.is_empty()
     }
 
-    fn commit_unanimous(&mut self, effects: &mut Vec<PartitionEffect>) {
-        let mut unanimous = std::mem::take(&mut self.exchange.unanimous);
-        self.replica.prefetch_intents(unanimous.iter().copied());
-        for txn in unanimous.drain(..) {
-            if self.is_in_doubt(txn) {
-                self.act_on_outcome(txn, Decision::Commit, effects);
-            }
+    /// Sends the queued votes in one message per recipient.
+    pub(super) fn send(&mut self, from: PartitionId, effects: &mut Vec<PartitionEffect>) {
+        self.unsent.sort_by_key(|(to, _)| *to);
+        for votes in self.unsent.chunk_by(|one, other| one.0 == other.0) {
+            let txns = votes.iter().map(|(_, txn)| *txn).collect();
+            effects.push(PartitionEffect::Partition(votes[0].0, ToPartition::Votes { txns, from }));
         }
-        self.exchange.unanimous = unanimous;
+        self.unsent.clear();
     }
 
     /// Discards a tally on the second tick that finds its attempt neither holding nor waiting for
     /// locks here.
-    pub(super) fn discard_stray_votes(&mut self) {
-        self.exchange.tallies.retain(|txn, tally| {
-            let is_here = self.held.contains_key(txn) || self.tickets.contains_key(txn);
-            is_here || !std::mem::replace(&mut tally.is_stray, true)
+    pub(super) fn discard_strays(&mut self, locks: &Locks) {
+        self.tallies.retain(|txn, tally| {
+            locks.contains(*txn) || !std::mem::replace(&mut tally.is_stray, true)
         });
     }
 }

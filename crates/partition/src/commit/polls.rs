@@ -5,123 +5,93 @@
 //! rejection that a poll caused it to log. Every poll therefore reaches the same outcome, at any
 //! time and under any leader.
 
-use super::Deferred;
+use super::{CommitContext, Deferred, Leader};
+use crate::local::LocalReplica;
+use crate::locks::WaitingRequest;
 use crate::proposals::Completion;
 use crate::replica::Mutation;
-use crate::{Partition, PartitionEffect, WaitingRequest};
-use quorate_base::ids::{Now, PartitionId, TxnId};
+use quorate_base::ids::{PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
-use quorate_txn::protocol::{Decision, ToCoordinator, ToPartition, TxnStatus};
+use quorate_txn::protocol::{Decision, ToPartition, TxnStatus};
 
-impl<M: StateMachine> Partition<M> {
-    pub(super) fn on_poll(
+impl Leader {
+    pub(super) fn on_poll<M: StateMachine>(
         &mut self,
         txn: TxnId,
         requester: Option<PartitionId>,
-        now: Now,
-        effects: &mut Vec<PartitionEffect>,
+        cx: &mut CommitContext<'_, M>,
     ) {
-        if let Some(status) = self.replica.txn_status(txn) {
-            return self.answer_poll(txn, requester, status, effects);
+        if let Some(status) = cx.local.replica.txn_status(txn) {
+            return cx.answer_poll(txn, requester, status);
         }
         if requester.is_none() && self.has_waiting_prepare(txn) {
             // This is the only copy of the prepare, so a wound can drop it without a log entry.
-            return self.vote_against(txn, effects);
+            return self.vote_against(txn, cx);
         }
-        let is_proposed = self.has_proposed_intent(txn);
+        let is_proposed = self.locks.has_intent(txn);
         if !is_proposed && !enabled(Rule::RefusalIsLoggedBeforeSent) {
-            return self.answer_poll(txn, requester, TxnStatus::Aborted, effects);
+            return cx.answer_poll(txn, requester, TxnStatus::Aborted);
         }
         if requester.is_none() {
-            self.send_pending(txn, effects);
+            cx.send_pending(txn);
         }
         // If the intent is already proposed, the Coordinator will receive the vote without a poll.
         if requester.is_some() || !is_proposed {
             let refusal = Mutation::Decide(txn, Decision::Abort);
-            self.propose(refusal, Completion::Poll { txn, requester }, now, effects);
+            self.propose(refusal, Completion::Poll { txn, requester }, cx);
         }
     }
 
     /// Returns whether an attempt's prepare has arrived but has not been proposed yet.
     pub(super) fn has_waiting_prepare(&self, txn: TxnId) -> bool {
-        let queued = self.tickets.get(&txn).and_then(|ticket| self.queued.get(ticket));
         let is_it = |one: &Deferred| matches!(one, Deferred::Prepare(..)) && one.txn() == txn;
-        queued.is_some_and(|queued| matches!(queued.waiting, WaitingRequest::Prepare(..)))
-            || self.held.contains_key(&txn) && self.deferred.iter().any(is_it)
-    }
-
-    pub(super) fn send_pending(&self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
-        let pending = ToCoordinator::Pending { txn, partition: self.id };
-        effects.push(PartitionEffect::Coordinator(txn.node, pending));
-    }
-
-    pub(super) fn answer_poll(
-        &mut self,
-        txn: TxnId,
-        requester: Option<PartitionId>,
-        status: TxnStatus,
-        effects: &mut Vec<PartitionEffect>,
-    ) {
-        match (requester, status) {
-            (Some(primary), _) => {
-                let polled = ToPartition::Polled { txn, from: self.id, status };
-                effects.push(PartitionEffect::Partition(primary, polled));
-            }
-            (None, TxnStatus::Undecided) => {
-                let replies = self.replica.replies_of(txn);
-                self.vote(txn, Some(replies), effects);
-            }
-            (None, TxnStatus::Committed) => match self.sent_replies.get(txn) {
-                Some(replies) => self.vote(txn, Some(replies), effects),
-                None => self.send_decided(txn, Decision::Commit, effects),
-            },
-            (None, TxnStatus::Aborted) => self.send_decided(txn, Decision::Abort, effects),
-        }
+        matches!(self.locks.waiting(txn), Some(WaitingRequest::Prepare(..)))
+            || self.locks.held().contains_key(&txn) && self.deferred.iter().any(is_it)
     }
 
     /// Returns whether this partition has voted for an attempt and does not know its outcome.
-    pub(super) fn is_in_doubt(&self, txn: TxnId) -> bool {
-        let intent = self.replica.intents().get(&txn);
-        self.has_proposed_intent(txn)
-            && intent.is_some_and(|intent| intent.voters().contains(&self.id))
+    pub(super) fn is_in_doubt<M: StateMachine>(&self, txn: TxnId, local: &LocalReplica<M>) -> bool {
+        let intent = local.replica.intents().get(&txn);
+        self.locks.has_intent(txn)
+            && intent.is_some_and(|intent| intent.voters().contains(&local.id))
     }
 
     /// Polls the voters that have not replied yet, or commits the attempt if none remain. Called on
     /// a primary that is in doubt.
-    pub(super) fn poll(&mut self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
-        let Some(intent) = self.replica.intents().get(&txn) else { return };
-        let waiting = self.polls.entry(txn).or_insert_with(|| intent.query_targets(self.id));
+    pub(super) fn poll<M: StateMachine>(&mut self, txn: TxnId, cx: &mut CommitContext<'_, M>) {
+        let Some(intent) = cx.local.replica.intents().get(&txn) else { return };
+        let waiting = self.polls.entry(txn).or_insert_with(|| intent.query_targets(cx.local.id));
         if waiting.is_empty() {
-            return self.resolve_as_committed(txn, effects);
+            return self.resolve_as_committed(txn, cx);
         }
-        let poll = ToPartition::Poll { txn, requester: Some(self.id) };
-        effects.extend(waiting.iter().map(|id| PartitionEffect::Partition(*id, poll.clone())));
+        let poll = ToPartition::Poll { txn, requester: Some(cx.local.id) };
+        waiting.iter().for_each(|id| cx.send(*id, poll.clone()));
     }
 
-    pub(super) fn on_polled(
+    pub(super) fn on_polled<M: StateMachine>(
         &mut self,
         txn: TxnId,
         from: PartitionId,
         status: TxnStatus,
-        now: Now,
-        effects: &mut Vec<PartitionEffect>,
+        cx: &mut CommitContext<'_, M>,
     ) {
         let Some(waiting) = self.polls.get_mut(&txn) else { return };
         waiting.retain(|id| *id != from);
         match status {
             TxnStatus::Undecided if !waiting.is_empty() => {}
-            TxnStatus::Undecided | TxnStatus::Committed => self.resolve_as_committed(txn, effects),
-            TxnStatus::Aborted => self.resolve_as_aborted(txn, now, effects),
+            TxnStatus::Undecided | TxnStatus::Committed => self.resolve_as_committed(txn, cx),
+            TxnStatus::Aborted => self.resolve_as_aborted(txn, cx),
         }
     }
 
-    fn resolve_as_committed(&mut self, txn: TxnId, effects: &mut Vec<PartitionEffect>) {
-        let Some(intent) = self.replica.intents().get(&txn) else { return };
-        for participant in intent.participants.iter().filter(|id| **id != self.id) {
-            self.send_decision(txn, Decision::Commit, *participant, effects);
+    fn resolve_as_committed<M: StateMachine>(&mut self, txn: TxnId, cx: &mut CommitContext<'_, M>) {
+        let Some(intent) = cx.local.replica.intents().get(&txn) else { return };
+        let own = cx.local.id;
+        for participant in intent.participants.clone().into_iter().filter(|id| *id != own) {
+            cx.send_decision(txn, Decision::Commit, participant);
         }
-        self.act_on_outcome(txn, Decision::Commit, effects);
+        self.act_on_outcome(txn, Decision::Commit, cx);
     }
 
     /// Aborts an attempt that a voter has rejected.
@@ -129,17 +99,16 @@ impl<M: StateMachine> Partition<M> {
     /// A voter also rejects an attempt that it committed and then discarded, after a later leader
     /// of the primary confirmed the commit. The abort is therefore sent to the other participants
     /// only after a log entry commits, which proves that no such leader exists.
-    fn resolve_as_aborted(&mut self, txn: TxnId, now: Now, effects: &mut Vec<PartitionEffect>) {
-        let Some(intent) = self.replica.intents().get(&txn) else { return };
+    fn resolve_as_aborted<M: StateMachine>(&mut self, txn: TxnId, cx: &mut CommitContext<'_, M>) {
+        let Some(intent) = cx.local.replica.intents().get(&txn) else { return };
         let mut others = intent.participants.clone();
-        others.retain(|id| *id != self.id);
-        self.act_on_outcome(txn, Decision::Abort, effects);
+        others.retain(|id| *id != cx.local.id);
+        self.act_on_outcome(txn, Decision::Abort, cx);
         for requester in others {
             self.propose(
                 Mutation::Decide(txn, Decision::Abort),
                 Completion::SendDecision { txn, requester },
-                now,
-                effects,
+                cx,
             );
         }
     }

@@ -37,7 +37,7 @@ impl SentReplies {
     }
 
     /// Evicts replies that have timed out or whose Coordinator has finished the transaction.
-    pub(super) fn evict(&mut self, mono: u64, is_done: impl Fn(TxnId) -> bool) {
+    pub(crate) fn evict(&mut self, mono: u64, is_done: impl Fn(TxnId) -> bool) {
         self.bytes = 0;
         self.by_txn.retain(|txn, (replies, since)| {
             let stays = !is_done(*txn) && mono < *since.get_or_insert(mono) + RETENTION_MS;

@@ -4,12 +4,27 @@
 use super::finished::CoordinatorHistory;
 use super::intents::{Write, Writes};
 use super::{Intent, Outcome, Replica};
-use crate::snapshot::{self, SnapshotHead};
-use quorate_base::ids::{NodeId, STORED_TABLES, TableIndex, TxnId};
+use quorate_base::ids::{Millis, NodeId, PartitionId, STORED_TABLES, TableIndex, TxnId};
 use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::machine::StateMachine;
-use quorate_store::pages;
+use quorate_store::pages::{self, BlockKind, put_value};
 use quorate_store::tables::Tables;
+use serde::{Deserialize, Serialize};
+
+/// The first bytes of a snapshot, which its format version follows.
+pub(crate) const MAGIC: [u8; 4] = *b"QRSN";
+pub(crate) const VERSION: u8 = 3;
+
+/// The first block of a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SnapshotHead {
+    /// The partition that the snapshot belongs to.
+    pub partition: PartitionId,
+    /// The timestamp of the latest mutation in the snapshot.
+    pub timestamp: Millis,
+    /// The number of items in each table.
+    pub items: [u64; STORED_TABLES],
+}
 
 impl<M: StateMachine> Replica<M> {
     /// Starts a snapshot of the current state and appends the start of its stream to `out`. Any
@@ -19,13 +34,19 @@ impl<M: StateMachine> Replica<M> {
         for table in TableIndex::stored() {
             items[table.index()] = self.tables.snapshot_len(table) as u64;
         }
-        snapshot::put_head(
-            out,
-            &SnapshotHead { partition: self.id, timestamp: self.timestamp, items },
-        );
-        self.intents.iter().for_each(|intent| snapshot::put_intent(out, &intent));
-        self.outcomes.by_commit().iter().for_each(|outcome| snapshot::put_outcome(out, &outcome));
-        self.finished.by_node.iter().for_each(|ends| snapshot::put_finished(out, &ends));
+        out.extend_from_slice(&MAGIC);
+        out.push(VERSION);
+        let head = SnapshotHead { partition: self.id, timestamp: self.timestamp, items };
+        put_value(out, BlockKind::Head, &head);
+        self.intents.iter().for_each(|intent| put_value(out, BlockKind::Intent, &intent));
+        self.outcomes
+            .by_commit()
+            .iter()
+            .for_each(|outcome| put_value(out, BlockKind::Outcome, &outcome));
+        self.finished
+            .by_node
+            .iter()
+            .for_each(|ends| put_value(out, BlockKind::FinishedTxns, &ends));
         if let Some(copy) = self.tables.eventual() {
             copy.progress.put_block(out);
         }

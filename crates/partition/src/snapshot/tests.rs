@@ -2,7 +2,7 @@ use super::*;
 use crate::replica::ApplyResults;
 use crate::replica::tests::{ID, LogGenerator, hasher, replica};
 use bytes::Bytes;
-use quorate_base::ids::TableIndex;
+use quorate_base::ids::{Millis, TableIndex};
 use quorate_commands::Redis;
 
 /// An upper bound in bytes on the streams in these tests.
@@ -212,8 +212,8 @@ fn impossible_item_count_is_rejected_before_allocation() {
         let mut items = [0; STORED_TABLES];
         (items[0], items[1]) = (first - 1, 1);
         let head = SnapshotHead { partition: ID, timestamp: Millis(1), items };
-        let mut stream = Vec::new();
-        put_head(&mut stream, &head);
+        let mut stream = [&MAGIC[..], &[VERSION]].concat();
+        pages::put_value(&mut stream, BlockKind::Head, &head);
         let taken = Restorer::<Redis>::new(ID, hasher(), length).push(&stream);
         assert_eq!(taken.is_ok(), fits, "{first} items: {taken:?}");
     }

@@ -329,9 +329,10 @@ fn a_snapshot_is_not_due_before_the_log_is_as_long_as_the_last_one() {
     nodes.run_until_idle();
     nodes.take_snapshot(0, |_| ());
     set(&mut nodes, 90);
-    assert!(!nodes.partition(0).snapshot_is_due(1, nodes.mono, false));
+    let is_due = |one: &Partition<Redis>, mono| one.snapshots.is_due(&one.local, 1, mono, false);
+    assert!(!is_due(nodes.partition(0), nodes.mono));
     set(&mut nodes, 20);
-    assert!(nodes.partition(0).snapshot_is_due(1, nodes.mono, false));
+    assert!(is_due(nodes.partition(0), nodes.mono));
 }
 
 #[test]

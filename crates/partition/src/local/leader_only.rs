@@ -16,20 +16,20 @@
 //!    value that never existed. Its keys are evicted before they are unlocked.
 //! 5. Followers serve no reads.
 
-use crate::Partition;
+use super::LocalReplica;
+use crate::op::OpWaiter;
 use crate::pending::PendingValue;
-use crate::proposals::OpWaiter;
 use quorate_base::ids::{Now, TableIndex};
 use quorate_batch::Op;
 use quorate_batch::machine::{Scope, StateMachine};
 use quorate_store::tables::Access;
 use quorate_txn::protocol::{LockKey, LockRequest};
 
-impl<M: StateMachine> Partition<M> {
+impl<M: StateMachine> LocalReplica<M> {
     /// Returns whether a write on unlocked keys may run without a log entry. `may_overtake` is as
-    /// for a read: see [`Partition::run`].
+    /// for a read: see [`LocalReplica::run`].
     #[inline(never)]
-    pub(crate) fn may_skip_log(
+    pub(super) fn may_skip_log(
         &mut self,
         op: &Op<'_>,
         now: Now,
@@ -38,7 +38,7 @@ impl<M: StateMachine> Partition<M> {
     ) -> bool {
         let mut may_skip = M::scope(op.head.code) == Scope::Keys
             && op.head.table != TableIndex::CATALOG
-            && self.pipeline_mut().is_some_and(|pipeline| {
+            && self.pipeline.as_mut().is_some_and(|pipeline| {
                 (may_overtake || pipeline.backlog() == 0) && pipeline.may_read(now, waiter)
             });
         M::keys(op, &mut |table, key| may_skip = may_skip && self.is_absent_from_log(table, key));
@@ -46,7 +46,7 @@ impl<M: StateMachine> Partition<M> {
     }
 
     /// Returns whether no unapplied proposal and no intent names the key.
-    pub(crate) fn is_absent_from_log(&mut self, table: TableIndex, key: &[u8]) -> bool {
+    pub(super) fn is_absent_from_log(&mut self, table: TableIndex, key: &[u8]) -> bool {
         let Some(pipeline) = &mut self.pipeline else { return true };
         let pending = pipeline.pending_value(self.replica.tables().key(table, key));
         matches!(pending, PendingValue::Applied) && !self.replica.locks_key(table, key)

@@ -10,9 +10,12 @@
 //! Coordinator is gone too or has no commit to send. Until then, their messages may still be in
 //! flight.
 
-use super::{Liveness, Partition, PartitionEffect};
+use super::CommitContext;
+use crate::effect::PartitionEffect;
+use crate::liveness::Liveness;
+use crate::local::LocalReplica;
 use crate::replica::Intent;
-use quorate_base::ids::{Incarnation, Now, PartitionId, TxnId};
+use quorate_base::ids::{Incarnation, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_txn::protocol::{Decision, ToCoordinator, ToPartition, TxnStatus};
@@ -21,7 +24,7 @@ use std::collections::BTreeMap;
 /// The answers collected so far from the participants and the Coordinator about a transaction whose
 /// primary has lost its state.
 #[derive(Debug, Default)]
-pub(super) struct StatusQuery {
+struct StatusQuery {
     answers: BTreeMap<PartitionId, TxnStatus>,
     /// The incarnation of each participant's node when the answers were collected, and whether it
     /// had exited.
@@ -53,94 +56,98 @@ impl StatusQuery {
     }
 }
 
-impl<M: StateMachine> Partition<M> {
+/// A leader's open queries, by transaction.
+#[derive(Debug, Default)]
+pub(super) struct StatusQueries(BTreeMap<TxnId, StatusQuery>);
+
+impl StatusQueries {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Closes the query of a finished transaction.
+    pub(super) fn remove(&mut self, txn: TxnId) {
+        self.0.remove(&txn);
+    }
+
     /// Returns whether no outcome can still arrive from the primary or the Coordinator. Queries the
     /// Coordinator if only its answer is missing.
-    pub(super) fn no_outcome_can_arrive(
+    pub(super) fn no_outcome_can_arrive<M: StateMachine>(
         &mut self,
         txn: TxnId,
         liveness: &Liveness,
-        effects: &mut Vec<PartitionEffect>,
+        cx: &mut CommitContext<'_, M>,
     ) -> bool {
         if !enabled(Rule::UndecidedIsLast) {
             return true;
         }
-        let Some(intent) = self.replica.intents().get(&txn) else { return true };
+        let Some(intent) = cx.local.replica.intents().get(&txn) else { return true };
         if !liveness.primary_lost_state(intent.primary, intent.primary_incarnation) {
             return false;
         }
-        match self.status_queries.get(&txn) {
+        match self.0.get(&txn) {
             Some(query) if query.has_final_coordinator_answer() => true,
             _ if liveness.has_exited(txn.node, txn.incarnation) => true,
             Some(_) => false,
             None => {
-                self.query_status(txn, liveness, effects);
+                self.ask(txn, liveness, cx);
                 false
             }
         }
     }
 
-    pub(super) fn on_status(
-        &mut self,
-        txn: TxnId,
-        from: Option<PartitionId>,
-        status: TxnStatus,
-        now: Now,
-        liveness: &Liveness,
-        effects: &mut Vec<PartitionEffect>,
-    ) {
-        let Some(query) = self.status_queries.get_mut(&txn) else { return };
+    /// Records the answer of a participant, or of the Coordinator if `from` is `None`.
+    pub(super) fn record(&mut self, txn: TxnId, from: Option<PartitionId>, status: TxnStatus) {
+        let Some(query) = self.0.get_mut(&txn) else { return };
         match from {
             Some(partition) => drop(query.answers.insert(partition, status)),
             None => query.coordinator = Some(status),
         }
-        self.conclude(txn, now, liveness, effects);
     }
 
     /// Queries the other participants and the Coordinator for the outcome of a transaction whose
     /// primary has lost its state.
-    pub(super) fn query_status(
+    pub(super) fn ask<M: StateMachine>(
         &mut self,
         txn: TxnId,
         liveness: &Liveness,
-        effects: &mut Vec<PartitionEffect>,
+        cx: &mut CommitContext<'_, M>,
     ) {
-        let Some(intent) = self.replica.intents().get(&txn) else { return };
-        let query = self.status_queries.entry(txn).or_default();
+        let Some(intent) = cx.local.replica.intents().get(&txn) else { return };
+        let query = self.0.entry(txn).or_default();
         query.refresh(intent, liveness);
         for &participant in &intent.participants {
-            let is_queried = participant != self.id && participant != intent.primary;
+            let is_queried = participant != cx.local.id && participant != intent.primary;
             if is_queried && !query.answers.contains_key(&participant) {
-                let request = ToPartition::QueryStatus { txn, requester: self.id };
-                effects.push(PartitionEffect::Partition(participant, request));
+                let request = ToPartition::QueryStatus { txn, requester: cx.local.id };
+                cx.effects.push(PartitionEffect::Partition(participant, request));
             }
         }
         if !query.has_final_coordinator_answer() && !liveness.has_exited(txn.node, txn.incarnation)
         {
-            let request = ToCoordinator::QueryStatus { txn, requester: self.id };
-            effects.push(PartitionEffect::Coordinator(txn.node, request));
+            let request = ToCoordinator::QueryStatus { txn, requester: cx.local.id };
+            cx.reply(txn, request);
         }
     }
 
-    /// Decides a transaction whose primary is gone. Commits as soon as any answer reports a commit.
-    /// Aborts once the Coordinator and every participant have answered or exited without reporting
-    /// one.
-    pub(super) fn conclude(
+    /// Returns the outcome of a transaction whose primary is gone, once the answers determine it.
+    /// It commits as soon as any answer reports a commit. It aborts once the Coordinator and every
+    /// participant have answered or exited without reporting one.
+    pub(super) fn conclude<M: StateMachine>(
         &mut self,
         txn: TxnId,
-        now: Now,
         liveness: &Liveness,
-        effects: &mut Vec<PartitionEffect>,
-    ) {
-        let Some(query) = self.status_queries.get_mut(&txn) else { return };
-        let Some(intent) = self.replica.intents().get(&txn) else { return };
+        local: &LocalReplica<M>,
+    ) -> Option<Decision> {
+        let query = self.0.get_mut(&txn)?;
+        let intent = local.replica.intents().get(&txn)?;
         query.refresh(intent, liveness);
         let committed = query.coordinator == Some(TxnStatus::Committed)
             || query.answers.values().any(|answer| *answer == TxnStatus::Committed);
         let coordinator =
             query.has_final_coordinator_answer() || liveness.has_exited(txn.node, txn.incarnation);
         let answered = intent.participants.iter().all(|participant| {
-            *participant == self.id
+            *participant == local.id
                 || *participant == intent.primary
                 || query.answers.contains_key(participant)
                 || liveness.leader_of(*participant).is_some_and(|home| {
@@ -148,10 +155,9 @@ impl<M: StateMachine> Partition<M> {
                     liveness.has_exited(home, incarnation)
                 })
         });
-        if committed {
-            self.propose_decision(txn, Decision::Commit, now, effects);
-        } else if coordinator && answered {
-            self.propose_decision(txn, Decision::Abort, now, effects);
+        match committed {
+            true => Some(Decision::Commit),
+            false => (coordinator && answered).then_some(Decision::Abort),
         }
     }
 }

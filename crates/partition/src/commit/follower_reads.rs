@@ -1,0 +1,116 @@
+//! Grants of interactive transactions that a follower serves.
+//!
+//! Large values need not cross the network if the Coordinator's node has a replica. The leader
+//! delegates the grant to that replica as a *follower read*, together with its applied index. The
+//! keys are locked, so every replica that has reached that index has the same values. If the locks
+//! are lost meanwhile, the transaction can neither prepare nor confirm.
+
+use super::CommitContext;
+use crate::effect::PartitionEffect;
+use crate::local::LocalReplica;
+use quorate_base::ids::{Millis, Now};
+use quorate_base::rules::{Rule, enabled};
+use quorate_batch::Replies;
+use quorate_batch::machine::StateMachine;
+use quorate_txn::protocol::{FollowerRead, Lock, LockKey, Mode, ToCoordinator, ToPartition};
+
+/// The total value size in bytes up to which the leader sends the values itself. That is cheaper
+/// than waiting for a follower.
+const SENT_BYTES_MAX: usize = if cfg!(test) || quorate_base::TESTING { 8 } else { 2 << 10 };
+
+/// The time in ms that a follower waits to catch up before it requests that the leader send the
+/// values.
+const FOLLOWER_READ_TIMEOUT_MS: u64 = 200;
+
+/// The grants that the leader has delegated to this replica, each with its monotonic arrival time
+/// in ms.
+#[derive(Debug, Default)]
+pub(crate) struct FollowerReads(Vec<(FollowerRead, u64)>);
+
+impl FollowerReads {
+    pub(crate) fn push(&mut self, follower_read: FollowerRead, mono: u64) {
+        self.0.push((follower_read, mono));
+    }
+
+    /// Serves the delegated grants for which this replica has caught up, and returns timed-out ones
+    /// to the leader.
+    pub(crate) fn serve<M: StateMachine>(
+        &mut self,
+        local: &mut LocalReplica<M>,
+        now: Now,
+        effects: &mut Vec<PartitionEffect>,
+    ) {
+        if self.0.is_empty() {
+            return;
+        }
+        let applied =
+            local.pipeline.as_ref().map_or(0, |pipeline| pipeline.group().applied_index());
+        for (follower_read, since) in std::mem::take(&mut self.0) {
+            let FollowerRead { index, term, time, timestamp, .. } = follower_read;
+            if applied >= index || !enabled(Rule::FollowerReadsWaitForTheLog) {
+                if enabled(Rule::FollowerReadsCarryCommits) {
+                    follower_read.committed.iter().for_each(|txn| local.replica.apply_early(*txn));
+                }
+                let Lock { txn, mode, part, .. } = follower_read.lock;
+                let images = local.replica.key_snapshots(&part.locks, timestamp);
+                let (partition, replies) = (local.id, Replies::default());
+                let expiries = local.replica.expiries(&part.locks, mode, timestamp);
+                let granted = ToCoordinator::Granted {
+                    txn,
+                    partition,
+                    term,
+                    time,
+                    timestamp,
+                    expiries,
+                    replies,
+                    images,
+                };
+                effects.push(PartitionEffect::Coordinator(txn.node, granted));
+            } else if now.mono >= since.saturating_add(FOLLOWER_READ_TIMEOUT_MS) {
+                let lock = Lock {
+                    mode: Mode::Interactive { allows_follower_reads: false },
+                    ..follower_read.lock
+                };
+                let again = ToPartition::Extend(Box::new(lock), term);
+                effects.push(PartitionEffect::Partition(local.id, again));
+            } else {
+                self.0.push((follower_read, since));
+            }
+        }
+    }
+}
+
+/// Returns the index that the replica on the Coordinator's node must apply to serve this grant,
+/// or `None` if the leader should serve it.
+pub(super) fn delegated_index<M: StateMachine>(
+    local: &mut LocalReplica<M>,
+    lock: &Lock,
+) -> Option<u64> {
+    let may_refer =
+        lock.mode == Mode::Interactive { allows_follower_reads: true } && !local.is_leader_only;
+    if !may_refer || lock.txn.node == local.node || !lock.part.batch.is_empty() {
+        return None;
+    }
+    let tables = local.replica.tables();
+    let bytes = lock.part.locks.iter().map(|lock_request| match &lock_request.key {
+        LockKey::Key(table, key) => tables.value_bytes(*table, tables.hasher().hash(key), key),
+        LockKey::Whole => 0,
+    });
+    let is_large = bytes.sum::<usize>() > SENT_BYTES_MAX;
+    let group = local.pipeline.as_mut()?.group_mut();
+    (is_large && group.send_commit_index(lock.txn.node)).then(|| group.applied_index())
+}
+
+/// Delegates a grant to the replica on the Coordinator's node.
+pub(super) fn delegate<M: StateMachine>(
+    lock: Lock,
+    index: u64,
+    timestamp: Millis,
+    cx: &mut CommitContext<'_, M>,
+) {
+    let (node, term, time) = (lock.txn.node, cx.local.term, cx.local.lamport);
+    let intents = cx.local.replica.intents().iter().filter(|(_, intent)| intent.is_applied());
+    let committed = intents.map(|(txn, _)| *txn).collect();
+    let read = Box::new(FollowerRead { lock, index, committed, term, time, timestamp });
+    cx.effects.push(PartitionEffect::Replica(node, cx.local.id, ToPartition::FollowerRead(read)));
+}

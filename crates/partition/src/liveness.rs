@@ -1,0 +1,80 @@
+//! What a Bucket knows about the other nodes.
+
+use quorate_base::ids::{Incarnation, NodeId, PartitionId};
+use quorate_cluster::topology::Topology;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The local view of the cluster: topology, incarnations and reachability of nodes.
+#[derive(Clone, Debug)]
+pub struct Liveness {
+    /// The replicas and leader of each partition, shared by the whole node.
+    pub topology: Arc<Topology>,
+    /// The latest known incarnation of each node.
+    pub incarnations: BTreeMap<NodeId, Incarnation>,
+    /// Nodes that are currently unreachable.
+    pub unreachable: BTreeSet<NodeId>,
+    /// Nodes that are connected but unresponsive. Their processes may still be running.
+    pub suspected: BTreeSet<NodeId>,
+    /// Incarnations that are known to have exited.
+    pub ended: BTreeSet<(NodeId, Incarnation)>,
+}
+
+impl Liveness {
+    /// Creates a view that contains only the topology.
+    pub fn new(topology: Arc<Topology>) -> Liveness {
+        Liveness {
+            topology,
+            incarnations: BTreeMap::new(),
+            unreachable: BTreeSet::new(),
+            suspected: BTreeSet::new(),
+            ended: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the node that leads a partition.
+    pub fn leader_of(&self, partition: PartitionId) -> Option<NodeId> {
+        self.topology.leader(partition)
+    }
+
+    /// Records that this incarnation of a node is reachable. Its earlier incarnations have
+    /// therefore exited.
+    pub(crate) fn mark_alive(&mut self, node: NodeId, incarnation: Incarnation) {
+        let known = self.incarnations.entry(node).or_insert(incarnation);
+        *known = incarnation.max(*known);
+        self.unreachable.remove(&node);
+        self.suspected.remove(&node);
+    }
+
+    /// Returns whether a node is unreachable or unresponsive.
+    pub(crate) fn is_unavailable(&self, node: NodeId) -> bool {
+        self.unreachable.contains(&node) || self.suspected.contains(&node)
+    }
+
+    /// Records that an incarnation of a node has exited.
+    pub(crate) fn mark_exited(&mut self, node: NodeId, incarnation: Incarnation) {
+        self.unreachable.insert(node);
+        self.ended.insert((node, incarnation));
+        // Keep only the latest incarnation. Earlier ones are recognised by their smaller numbers.
+        self.ended.retain(|(other, ended)| *other != node || *ended >= incarnation);
+    }
+
+    /// Returns whether this incarnation of the node is known to have exited.
+    pub(crate) fn has_exited(&self, node: NodeId, incarnation: Incarnation) -> bool {
+        self.incarnations.get(&node).is_some_and(|latest| *latest > incarnation)
+            || self.ended.contains(&(node, incarnation))
+    }
+
+    /// Returns whether `primary` has lost its decisions, because it is an in-memory partition and
+    /// incarnation `primary_incarnation` of its node has exited.
+    pub(crate) fn primary_lost_state(
+        &self,
+        primary: PartitionId,
+        primary_incarnation: Incarnation,
+    ) -> bool {
+        primary_incarnation != Incarnation::REPLICATED
+            && self
+                .leader_of(primary)
+                .is_some_and(|home| self.has_exited(home, primary_incarnation))
+    }
+}

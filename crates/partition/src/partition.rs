@@ -1,0 +1,373 @@
+//! A partition on one node: the composition of its parts, and the routing of requests to them.
+
+mod ready;
+
+pub(crate) use self::ready::ReadyOutput;
+
+use crate::backups::BackupTimer;
+use crate::commit::{CommitContext, Confirmations, FollowerReads, Leader, SentReplies};
+use crate::effect::PartitionEffect;
+use crate::liveness::Liveness;
+use crate::local::LocalReplica;
+use crate::locks::{Locks, WaitingRequest};
+use crate::op::{ExecuteStatus, OpWaiter};
+use crate::proposals::ProposalPipeline;
+use crate::replica::Replica;
+use crate::snapshots::Snapshots;
+use crate::sweep::Sweep;
+use quorate_base::ids::{Age, Incarnation, NodeId, Now, PartitionId, Term};
+use quorate_batch::Op;
+use quorate_batch::machine::StateMachine;
+use quorate_consensus::{Group, SnapshotMeta};
+use quorate_store::events::KeyEvent;
+use quorate_store::tables::KeyHasher;
+use quorate_store::waiters::Waiters;
+use quorate_txn::lock_requests::locks_for_ops;
+use quorate_txn::protocol::{LockRequest, Ticket, ToPartition};
+
+/// The number of sequence numbers below a Coordinator's low watermark for which an in-memory
+/// partition still retains outcomes. This covers about one second of a busy Coordinator.
+const LINGER: u64 = 1 << 12;
+
+/// One partition of the key space on one node.
+#[derive(Debug)]
+pub struct Partition<M> {
+    pub(crate) local: LocalReplica<M>,
+    /// The locks and open transactions of the current term, while this node leads and is ready to
+    /// serve.
+    leader: Option<Leader>,
+    /// These two outlive a term, because a deposed leader still reports on its own entries.
+    sent_replies: SentReplies,
+    confirmations: Confirmations,
+    follower_reads: FollowerReads,
+    pub(crate) snapshots: Snapshots<M>,
+    pub(crate) backup: BackupTimer,
+    expiry: Sweep,
+    pub(crate) tombstones: Sweep,
+    /// Whether any client subscribes to keyspace events.
+    events_enabled: bool,
+    pub(crate) operations: u64,
+}
+
+impl<M: StateMachine> Partition<M> {
+    /// Creates an empty, unreplicated in-memory partition, served by incarnation `incarnation` of
+    /// `node`.
+    pub fn new(
+        id: PartitionId,
+        node: NodeId,
+        incarnation: Incarnation,
+        hasher: KeyHasher,
+    ) -> Partition<M> {
+        let mut replica = Replica::new(id, hasher);
+        replica.reset_watches(incarnation);
+        replica.linger(LINGER);
+        let local = LocalReplica::new(id, node, incarnation, replica, None);
+        Partition::from_parts(local, Some(Leader::new(id)))
+    }
+
+    /// Creates a replicated partition from recovered state. It is a follower until its raft group
+    /// elects this node.
+    pub fn replicated(
+        id: PartitionId,
+        node: NodeId,
+        incarnation: Incarnation,
+        replica: Replica<M>,
+        group: Group,
+    ) -> Partition<M> {
+        let pipeline = Some(Box::new(ProposalPipeline::new(group)));
+        Partition::from_parts(LocalReplica::new(id, node, incarnation, replica, pipeline), None)
+    }
+
+    fn from_parts(local: LocalReplica<M>, leader: Option<Leader>) -> Partition<M> {
+        Partition {
+            local,
+            leader,
+            sent_replies: SentReplies::default(),
+            confirmations: Confirmations::default(),
+            follower_reads: FollowerReads::default(),
+            snapshots: Snapshots::default(),
+            backup: BackupTimer::default(),
+            expiry: Sweep::default(),
+            tombstones: Sweep::default(),
+            events_enabled: false,
+            operations: 0,
+        }
+    }
+
+    /// Records the metadata and size of the snapshot from which the partition was recovered, and
+    /// offers that snapshot to followers.
+    pub fn recovered_from(&mut self, meta: SnapshotMeta, bytes: u64) {
+        self.snapshots.recovered_from(&mut self.local, meta, bytes);
+    }
+
+    /// Switches to a later incarnation of this node. Call this only before the node has served
+    /// requests in its initial incarnation.
+    pub(crate) fn bump_incarnation(&mut self, incarnation: Incarnation) {
+        self.local.incarnation = incarnation;
+        if self.local.pipeline.is_none() {
+            self.local.term = Term(incarnation.0);
+            self.local.replica.reset_watches(incarnation);
+        }
+    }
+
+    /// Returns the number of operations, script calls and prepares that this replica has received.
+    pub fn operations(&self) -> u64 {
+        self.operations
+    }
+
+    /// Returns the partition's ID.
+    pub fn id(&self) -> PartitionId {
+        self.local.id
+    }
+
+    /// Returns the ID of the local node.
+    pub fn node(&self) -> NodeId {
+        self.local.node
+    }
+
+    /// Returns the local replica.
+    pub fn replica(&self) -> &Replica<M> {
+        &self.local.replica
+    }
+
+    /// Returns the proposal pipeline and its raft group, or `None` for an in-memory partition.
+    pub fn pipeline(&self) -> Option<&ProposalPipeline> {
+        self.local.pipeline.as_deref()
+    }
+
+    /// Returns the proposal pipeline mutably, or `None` for an in-memory partition.
+    pub(crate) fn pipeline_mut(&mut self) -> Option<&mut ProposalPipeline> {
+        self.local.pipeline.as_deref_mut()
+    }
+
+    /// Returns whether this node is the leader and is ready to serve requests.
+    #[inline]
+    pub fn is_led_here(&self) -> bool {
+        self.leader.is_some()
+    }
+
+    /// Returns the latest leader term known to this node.
+    pub fn term(&self) -> Term {
+        self.local.term
+    }
+
+    /// Returns the locks, which only a leader has.
+    #[inline]
+    pub(crate) fn locks(&self) -> Option<&Locks> {
+        self.leader.as_ref().map(|leader| &leader.locks)
+    }
+
+    /// Returns the bytes of log applied since the last snapshot, which a restart would have to
+    /// replay.
+    pub fn log_since_snapshot(&self) -> u64 {
+        self.snapshots.log_bytes()
+    }
+
+    /// Returns whether no locks, intents, unconfirmed commits or waiting requests remain.
+    pub fn is_idle(&self) -> bool {
+        self.leader.as_ref().is_none_or(Leader::is_idle)
+            && self.confirmations.is_empty()
+            && self.replica().intents().is_empty()
+            && self.replica().outcomes().is_empty()
+            && self.pipeline().is_none_or(ProposalPipeline::is_idle)
+    }
+
+    /// Runs a single operation, or proposes it on behalf of `waiter`, if this node is the leader.
+    /// Returns [`ExecuteStatus::Blocked`] if one of its keys has a conflicting lock holder or
+    /// waiter. If waiting is futile, as behind a long-running script, it replies with an error
+    /// instead. `allowance` is the batch's limit on its replies in bytes.
+    #[inline]
+    pub(crate) fn execute(
+        &mut self,
+        op: &Op<'_>,
+        now: Now,
+        waiter: OpWaiter,
+        allowance: usize,
+        reply: &mut Vec<u8>,
+    ) -> ExecuteStatus {
+        let Some(Leader { locks, .. }) = &self.leader else { return ExecuteStatus::NotLeader };
+        self.operations += 1;
+        if locks.blocks::<M>(op) {
+            let lock_requests = locks_for_ops::<M>(std::iter::once(*op));
+            let Some(refusal) = locks.fail_fast_reason(&lock_requests) else {
+                return ExecuteStatus::Blocked(lock_requests);
+            };
+            M::refuse(&refusal, reply);
+            return ExecuteStatus::Done;
+        }
+        self.local.run(op, locks, now, waiter, true, allowance, reply)
+    }
+
+    /// Queues a single operation that [`Partition::execute`] reported as blocked. The Bucket stores
+    /// the operation and later runs it through [`Partition::granted`].
+    pub(crate) fn wait(
+        &mut self,
+        ticket: Ticket,
+        lock_requests: Vec<LockRequest>,
+        effects: &mut Vec<PartitionEffect>,
+    ) {
+        let Some(leader) = &mut self.leader else { return };
+        self.local.lamport += 1;
+        // Coordinator sequence numbers never set the top bit, so this tie-breaker keeps all ages
+        // distinct.
+        let age =
+            Age { time: self.local.lamport, node: self.local.node, tie: (1 << 63) | ticket.0 };
+        leader.locks.queue(ticket, age, lock_requests, WaitingRequest::Op, effects);
+    }
+
+    /// Resumes the request that the lock manager has granted. For a single operation, `op` supplies
+    /// the operation and its waiter, and the result is returned.
+    pub(crate) fn granted(
+        &mut self,
+        ticket: Ticket,
+        op: Option<(&Op<'_>, OpWaiter)>,
+        now: Now,
+        reply: &mut Vec<u8>,
+        effects: &mut Vec<PartitionEffect>,
+    ) -> Option<ExecuteStatus> {
+        let (leader, mut cx) = self.split(now, effects);
+        let leader = leader?;
+        match leader.locks.granted(ticket, cx.local.term, now.mono, cx.effects)? {
+            WaitingRequest::Op => {
+                let (op, waiter) = op?;
+                return Some(cx.local.run(
+                    op,
+                    &leader.locks,
+                    now,
+                    waiter,
+                    false,
+                    usize::MAX,
+                    reply,
+                ));
+            }
+            WaitingRequest::Lock(lock) | WaitingRequest::Extend(lock) => leader.lock(lock, &mut cx),
+            WaitingRequest::Prepare(prepare, since) => {
+                leader.prepare_queued(prepare, since, &mut cx)
+            }
+        }
+        None
+    }
+
+    /// Cancels a single operation that waits for a lock. The caller must notify its client.
+    pub(crate) fn cancel(&mut self, ticket: Ticket, effects: &mut Vec<PartitionEffect>) {
+        if let Some(leader) = &mut self.leader {
+            leader.locks.cancel(ticket, effects);
+        }
+    }
+
+    /// Releases the unlogged locks and rejects the queued requests of a lost node's transactions.
+    pub(crate) fn coordinator_lost(&mut self, node: NodeId, effects: &mut Vec<PartitionEffect>) {
+        if let Some(leader) = &mut self.leader {
+            leader.locks.coordinator_lost(node, effects);
+        }
+    }
+
+    /// Handles one commit protocol message. `ticket` is consumed if the request has to wait for
+    /// locks.
+    pub(crate) fn handle(
+        &mut self,
+        message: ToPartition,
+        ticket: Ticket,
+        now: Now,
+        liveness: &Liveness,
+        effects: &mut Vec<PartitionEffect>,
+    ) {
+        match message {
+            ToPartition::FollowerRead(read) => return self.follower_reads.push(*read, now.mono),
+            ToPartition::Prepare(_) if self.is_led_here() => self.operations += 1,
+            _ => {}
+        }
+        match self.split(now, effects) {
+            (Some(leader), mut cx) => leader.handle(message, ticket, liveness, &mut cx),
+            (None, mut cx) => cx.reject_not_leader(&message),
+        }
+    }
+
+    /// Runs periodic maintenance: sends buffered confirmations, expires watches, and runs the
+    /// leader's timeouts.
+    pub(crate) fn tick(
+        &mut self,
+        now: Now,
+        liveness: &Liveness,
+        effects: &mut Vec<PartitionEffect>,
+    ) {
+        let local = &mut self.local;
+        self.follower_reads.serve(local, now, effects);
+        if let Some(pipeline) = &mut local.pipeline {
+            pipeline.prune_pending();
+        }
+        self.confirmations.send(local, effects);
+        self.sent_replies.evict(now.mono, |txn| local.replica.is_reported_finished(txn));
+        let (leader, mut cx) = self.split(now, effects);
+        let Some(leader) = leader else {
+            return cx.local.replica.expire_watches(cx.local.replica.last_timestamp());
+        };
+        let timestamp = cx.local.timestamp(now);
+        cx.local.replica.expire_watches(timestamp);
+        let waiters = cx.local.replica.waiters_mut();
+        waiters.tick(timestamp, |table, key| leader.locks.is_locked(table, key));
+        leader.tick(timestamp, liveness, &mut cx);
+    }
+
+    /// Runs one step of active expiry on a leader. See [`Sweep::expire`].
+    pub(crate) fn expire_some(&mut self, now: Now) -> Option<usize> {
+        self.expiry.expire(&mut self.local, &self.leader.as_ref()?.locks, now)
+    }
+
+    /// Returns whether a key with blocked clients has changed, so that `wake` has work to do.
+    #[inline]
+    pub(crate) fn has_ready_waiters(&self) -> bool {
+        self.local.replica.tables().waiters().has_work()
+    }
+
+    /// Sets whether any client subscribes to keyspace events. Only a leader records them.
+    pub(crate) fn set_events_enabled(&mut self, enabled: bool) {
+        self.events_enabled = enabled;
+        self.local.replica.tables_mut().record_events(enabled && self.leader.is_some());
+    }
+
+    /// Appends to `events` the keyspace events recorded since the last call.
+    #[inline]
+    pub(crate) fn take_events(&mut self, events: &mut Vec<KeyEvent>) {
+        if let Some(recorded) = self.local.replica.tables_mut().events_mut()
+            && !recorded.is_empty()
+        {
+            events.append(&mut recorded.take());
+        }
+    }
+
+    /// Wakes the blocked clients that are next in line for keys that now have data.
+    pub(crate) fn wake(&mut self, now: Now, effects: &mut Vec<PartitionEffect>) {
+        if !self.has_ready_waiters() {
+            return;
+        }
+        if !self.is_led_here() {
+            // A client registered as a waiter, but the request was applied after this replica lost
+            // leadership.
+            *self.local.replica.waiters_mut() = Waiters::default();
+            return;
+        }
+        let timestamp = self.local.timestamp(now);
+        effects.extend(
+            self.local.replica.serve_waiters(timestamp).into_iter().map(PartitionEffect::Wake),
+        );
+    }
+
+    /// Reads the locally applied state without checking leadership. Intended for external
+    /// consistency checks.
+    pub fn peek(&mut self, op: &Op<'_>, reply: &mut Vec<u8>) {
+        let timestamp = self.local.replica.last_timestamp();
+        self.local.replica.read(op, timestamp, reply);
+    }
+
+    /// Separates the leader's state from the parts that the commit protocol acts on.
+    #[inline]
+    fn split<'a>(
+        &'a mut self,
+        now: Now,
+        effects: &'a mut Vec<PartitionEffect>,
+    ) -> (Option<&'a mut Leader>, CommitContext<'a, M>) {
+        let Partition { local, leader, sent_replies, confirmations, .. } = self;
+        (leader.as_mut(), CommitContext { local, sent_replies, confirmations, now, effects })
+    }
+}

@@ -1,0 +1,342 @@
+//! The ready cycle of a replicated partition: it proposes the open entry, drives raft, applies the
+//! committed entries, and follows changes of leadership.
+
+use super::Partition;
+use crate::commit::Leader;
+use crate::effect::PartitionEffect;
+use crate::op::{OpOutcome, OpWaiter};
+use crate::proposals::{Completion, ProposalPipeline};
+use crate::record::OutcomeMarker;
+use crate::replica::{Applied, ApplyResults};
+use crate::snapshots::ToSnapshotStore;
+use quorate_base::ids::{Incarnation, Millis, NodeId, Now, TableIndex, Term};
+use quorate_base::rules::{Rule, enabled};
+use quorate_batch::OpResult;
+use quorate_batch::machine::StateMachine;
+use quorate_consensus::{Committed, Envelope, Fetch, Output, Persist, Position, ReplicaId, Role};
+use quorate_store::waiters::Waiters;
+use quorate_txn::protocol::Decide;
+
+/// A conservative bound in ms on the age of writes that a power failure can remove from the log.
+/// The log is synced every second.
+const UNSYNCED_MS: u64 = 5_000;
+
+/// The output of one ready cycle of a replicated partition.
+#[derive(Debug, Default)]
+pub(crate) struct ReadyOutput {
+    /// Raft messages for other nodes.
+    pub messages: Vec<Envelope>,
+    /// Writes for the WAL, in order.
+    pub persists: Vec<Persist>,
+    /// Requests to read entries from the WAL.
+    pub fetches: Vec<Fetch>,
+    /// Operations that have completed, with their results.
+    pub outcomes: Vec<(OpWaiter, OpOutcome)>,
+    /// A reusable buffer for the results of the entry being applied.
+    answers: ApplyResults,
+    /// The concatenated replies of the operations.
+    pub replies: quorate_batch::Replies,
+    /// The new leader and its term, if the leader has changed.
+    pub leader: Option<(NodeId, Term)>,
+    /// `Some(true)` if this node gained leadership, `Some(false)` if it lost leadership.
+    pub leadership_change: Option<bool>,
+    /// Requests for the snapshot store.
+    pub snapshot_requests: Vec<ToSnapshotStore>,
+    /// The replicas in the raft group, if the membership has changed.
+    pub members: Vec<ReplicaId>,
+    output: Output,
+}
+
+impl<M: StateMachine> Partition<M> {
+    /// Runs one ready cycle of a replicated partition: proposes the open entry, drives raft and
+    /// applies committed entries.
+    ///
+    /// # Errors
+    /// Returns a description if a committed entry cannot be read. The node must then stop.
+    pub(crate) fn handle_ready(
+        &mut self,
+        now: Now,
+        effects: &mut Vec<PartitionEffect>,
+        turn: &mut ReadyOutput,
+    ) -> Result<(), String> {
+        let timestamp = match self.is_led_here() {
+            true => {
+                self.local.warn_of_clock_jump(now);
+                self.local.timestamp(now)
+            }
+            // A follower proposes nothing, so it needs no new timestamp.
+            false => self.local.replica.last_timestamp(),
+        };
+        let Some(pipeline) = &mut self.local.pipeline else { return Ok(()) };
+        let unproposed = pipeline.propose_entry(timestamp, now.mono);
+        if !unproposed.is_empty() {
+            self.reject_unproposed(unproposed, now, effects, turn);
+        }
+        let mut output = std::mem::take(&mut turn.output);
+        let result = self.drive(now, &mut output, effects, turn);
+        turn.output = output;
+        if let (Some(leader), mut cx) = self.split(now, effects) {
+            leader.resume(&mut cx);
+        }
+        self.follower_reads.serve(&mut self.local, now, effects);
+        result
+    }
+
+    /// Returns whether the partition has work for another ready cycle.
+    pub(crate) fn has_ready(&self) -> bool {
+        self.has_ready_waiters()
+            || self.replica().tables().has_events()
+            || self.pipeline().is_some_and(ProposalPipeline::has_ready)
+    }
+
+    /// Returns whether a ready cycle could make progress after the raft group has received a
+    /// message.
+    pub(crate) fn can_make_progress(&self) -> bool {
+        self.has_ready() || self.leader.as_ref().is_some_and(Leader::has_deferred)
+    }
+
+    fn drive(
+        &mut self,
+        now: Now,
+        output: &mut Output,
+        effects: &mut Vec<PartitionEffect>,
+        turn: &mut ReadyOutput,
+    ) -> Result<(), String> {
+        let Some(pipeline) = &mut self.local.pipeline else { return Ok(()) };
+        pipeline.group_mut().set_clock_reading(self.local.clock.known());
+        pipeline.drive(now, output);
+        turn.messages.append(&mut output.messages);
+        if let Some(members) = &output.members {
+            // Skip a joint configuration: another change follows when it ends.
+            if !members.is_joint() {
+                let voters: Vec<String> = members.voters.iter().map(ToString::to_string).collect();
+                let voters = voters.join(", ");
+                let id = self.local.id;
+                log::info!(target: "raft", "partition {id}: replicas {voters} are now voters");
+            }
+            turn.members.extend(members.voters.iter().chain(&members.learners));
+            // The offered snapshot has the old membership. A new member would reject it, and other
+            // replicas would not learn of that member from it. A replica that needs a snapshot
+            // requests a new one. None is needed otherwise, because a restart replays the
+            // membership changes from the log.
+            pipeline.group_mut().withdraw_snapshot();
+        }
+        turn.snapshot_requests.extend(output.snapshots.drain(..).map(ToSnapshotStore::Send));
+        if !output.wants_snapshot.is_empty() {
+            self.snapshots.request(&self.local, &mut turn.snapshot_requests);
+        }
+        for incoming in output.persist.iter().filter_map(|persist| persist.snapshot.as_ref()) {
+            self.snapshots.install(&mut self.local, incoming, &mut turn.snapshot_requests)?;
+            if let Some(pipeline) = self.pipeline_mut() {
+                pipeline.skip_to(incoming.meta.index, &mut turn.outcomes);
+            }
+        }
+        self.snapshots.drop_arrived();
+        turn.persists.append(&mut output.persist);
+        turn.fetches.append(&mut output.fetches);
+        let committed = std::mem::take(&mut output.committed);
+        let timestamped = self.local.replica.last_timestamp();
+        for entry in &committed {
+            self.commit(entry, now, effects, turn)?;
+        }
+        if let Some(last) = committed.last() {
+            self.local.applied(last, timestamped, now.mono);
+        }
+        output.committed = committed;
+        output.clear();
+        self.update_leadership(now, effects, turn);
+        if let Some(pipeline) = self.pipeline_mut() {
+            pipeline.end_cycle(now.mono, &mut turn.outcomes);
+        }
+        Ok(())
+    }
+
+    /// Applies a committed entry to the replica. `is_own` means that this node proposed the entry
+    /// and needs its results.
+    ///
+    /// # Errors
+    /// Returns a description if the entry cannot be read.
+    pub(crate) fn apply(
+        &mut self,
+        Committed { index, term, data }: &Committed,
+        is_own: bool,
+        results: &mut ApplyResults,
+    ) -> Result<(), String> {
+        self.snapshots.applied(data.len());
+        // Do this even for the empty entry that begins a term, because reads must already see the
+        // new writer ID.
+        if let Some(copy) = self.local.replica.tables_mut().eventual_mut() {
+            copy.begin_term(*term);
+        }
+        if data.is_empty() {
+            return Ok(());
+        }
+        let applied = self.local.replica.apply_entry(data, is_own, results);
+        applied.map_err(|damaged| format!("partition {}, entry {index}: {damaged}", self.local.id))
+    }
+
+    /// Applies a committed entry, and completes the proposals that it resolves.
+    fn commit(
+        &mut self,
+        entry: &Committed,
+        now: Now,
+        effects: &mut Vec<PartitionEffect>,
+        turn: &mut ReadyOutput,
+    ) -> Result<(), String> {
+        let ReadyOutput { answers, replies, outcomes, .. } = turn;
+        let position = Position { term: entry.term, index: entry.index };
+        let own =
+            self.pipeline_mut().and_then(|pipeline| pipeline.take_committed(position, outcomes));
+        answers.waiting = replies.bytes.len();
+        self.apply(entry, own.is_some(), answers)?;
+        let Some(own) = own else {
+            answers.clear();
+            return Ok(());
+        };
+        let (mut leader, mut cx) = self.split(now, effects);
+        for OutcomeMarker { txn, confirm_to, .. } in own.markers {
+            confirm_to.into_iter().for_each(|to| cx.confirm_commit(txn, to));
+        }
+        let (mut run, mut others) = (0, answers.applied.drain(..));
+        let resolved = own.completions.len();
+        for completion in own.completions {
+            match completion {
+                Completion::Reply(waiter) => {
+                    let outcome = match answers.replies.result(run) {
+                        OpResult::Answered(reply) => {
+                            replies.push(reply);
+                            OpOutcome::Replied(replies.len() as u32 - 1)
+                        }
+                        OpResult::Deferred | OpResult::NotLeader => OpOutcome::Skipped,
+                    };
+                    outcomes.push((waiter, outcome));
+                    run += 1;
+                }
+                completion => {
+                    let applied = others.next().unwrap_or(Applied::Refused);
+                    if let Some(leader) = &mut leader {
+                        leader.complete(&completion, &applied, &mut cx);
+                    }
+                    cx.report(completion, applied);
+                }
+            }
+        }
+        drop(others);
+        answers.clear();
+        if let Some(pipeline) = self.pipeline_mut() {
+            pipeline.resolve(resolved);
+        }
+        Ok(())
+    }
+
+    /// Becomes leader or steps down to match the state of the raft group.
+    fn update_leadership(
+        &mut self,
+        now: Now,
+        effects: &mut Vec<PartitionEffect>,
+        turn: &mut ReadyOutput,
+    ) {
+        let Some(group) = self.pipeline().map(ProposalPipeline::group) else { return };
+        let (term, elected) = (Term(group.term()), group.leader());
+        let may_serve =
+            group.is_serving() || !enabled(Rule::LeadersApplyFirst) && group.role() == Role::Leader;
+        let serves = may_serve && (self.is_led_here() || self.local.try_init_clock(now));
+        if self.is_led_here() && (!serves || term != self.local.term) {
+            self.step_down(now, effects, turn);
+        }
+        if serves && !self.is_led_here() {
+            self.become_leader(term, now, effects, turn);
+        } else if !serves
+            && let Some(leader) = elected
+            && leader.node() != self.local.node
+            && term > self.local.term
+        {
+            self.local.term = term;
+            turn.leader = Some((leader.node(), term));
+        }
+    }
+
+    /// Becomes leader in `term`. Resets the watches and blocked clients, and takes over the logged
+    /// intents.
+    #[cold]
+    fn become_leader(
+        &mut self,
+        term: Term,
+        now: Now,
+        effects: &mut Vec<PartitionEffect>,
+        turn: &mut ReadyOutput,
+    ) {
+        let local = &mut self.local;
+        let Some(pipeline) = &mut local.pipeline else { return };
+        pipeline.become_leader(&mut turn.outcomes);
+        (turn.leadership_change, turn.leader) = (Some(true), Some((local.node, term)));
+        local.term = term;
+        if local.is_leader_only {
+            local.discard_keys();
+        }
+        if local.replica.tables().eventual().is_some() {
+            // Other replicas may have received writes that a power failure removed from this log.
+            // Their version numbers derive from timestamps, so skip past those timestamps
+            // regardless of the wall clock.
+            let timestamped = local.replica.last_timestamp().0;
+            local.clock.advance_past(Millis(timestamped.saturating_add(UNSYNCED_MS)));
+        }
+        local.replica.tables_mut().record_events(self.events_enabled);
+        if let Some(events) = local.replica.tables_mut().events_mut() {
+            // The previous leader may have left events unsent, so report that any key may have
+            // changed.
+            events.record_table_change(TableIndex::default());
+        }
+        // Watch versions from different terms must never be equal.
+        local.replica.reset_watches(Incarnation(term.0 << 12));
+        let timestamp = local.timestamp(now);
+        *local.replica.waiters_mut() = Waiters::of_new_leader(timestamp);
+        self.leader = Some(Leader::inherit(&mut self.split(now, effects).1));
+    }
+
+    /// Discards all leader-only state after this node loses leadership.
+    #[cold]
+    fn step_down(&mut self, now: Now, effects: &mut Vec<PartitionEffect>, turn: &mut ReadyOutput) {
+        let Some(leader) = self.leader.take() else { return };
+        let unproposed = self.pipeline_mut().map(ProposalPipeline::step_down).unwrap_or_default();
+        turn.leadership_change = Some(false);
+        leader.step_down(&mut self.split(now, effects).1);
+        let replica = &mut self.local.replica;
+        replica.tables_mut().record_events(false);
+        replica.abandon_backup();
+        *replica.waiters_mut() = Waiters::default();
+        self.confirmations.clear();
+        self.reject_unproposed(unproposed, now, effects, turn);
+    }
+
+    /// Fails the completions of mutations that could not be proposed. None was executed, so single
+    /// operations and Coordinators receive `NotLeader` and may retry.
+    #[cold]
+    fn reject_unproposed(
+        &mut self,
+        completions: Vec<Completion>,
+        now: Now,
+        effects: &mut Vec<PartitionEffect>,
+        turn: &mut ReadyOutput,
+    ) {
+        if let Some(pipeline) = self.pipeline_mut() {
+            pipeline.reject(completions.len());
+        }
+        let (mut leader, mut cx) = self.split(now, effects);
+        for completion in completions {
+            match (completion, &mut leader) {
+                (Completion::Reply(waiter), _) => {
+                    turn.outcomes.push((waiter, OpOutcome::NotLeader))
+                }
+                (Completion::Vote(txn), Some(leader)) => leader.reject(txn, &mut cx),
+                (Completion::Grant(txn), Some(leader)) => leader.reject_deferred(txn, &mut cx),
+                (
+                    Completion::Vote(txn) | Completion::Decide(Decide { txn, deciding: true, .. }),
+                    _,
+                ) => cx.refuse(txn),
+                // The requesters of the other completions retry on their own.
+                _ => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Incremental scans for expired keys, which drive active expiry and tombstone removal.
+
+use crate::local::LocalReplica;
+use crate::locks::Locks;
+use quorate_base::ids::{Millis, Now, TableIndex};
+use quorate_batch::machine::StateMachine;
+use quorate_store::tables::{EXPIRED_NOTED_MAX, Tables};
+
+/// The number of hash table cells scanned by one step. A step finds at most this many expired
+/// items, so the list of expired keys cannot overflow.
+const STEP_CELLS: usize = 1024;
+const _: () = assert!(STEP_CELLS <= EXPIRED_NOTED_MAX);
+
+/// The position at which a scan for expired keys resumes.
+#[derive(Debug, Default)]
+pub(crate) struct Sweep {
+    table: TableIndex,
+    cursor: u64,
+}
+
+impl Sweep {
+    /// Estimates the number of steps in one scan of the tables that have expiring keys.
+    pub(crate) fn steps_per_round(tables: &Tables) -> usize {
+        let volatile = TableIndex::all().filter(|table| tables.volatile(*table) > 0);
+        volatile.map(|table| tables.len(table).div_ceil(STEP_CELLS / 2)).sum()
+    }
+
+    /// Runs one step of active expiry on a leader, skipping locked keys. Returns the number of
+    /// removals, or `None` if no key can expire or the backlog is too long.
+    pub(crate) fn expire<M: StateMachine>(
+        &mut self,
+        local: &mut LocalReplica<M>,
+        locks: &Locks,
+        now: Now,
+    ) -> Option<usize> {
+        if local.has_long_backlog() || local.replica.tables().is_held() {
+            return None;
+        }
+        let timestamp = self.step(local, false, now)?;
+        let expired = local.replica.expired().into_iter().flatten();
+        let unlocked = expired.filter(|(table, key)| !locks.is_locked(*table, key));
+        Some(unlocked.map(|(table, key)| local.expire(table, &key, timestamp)).sum())
+    }
+
+    /// Scans the next part of the eventual tables and returns the deleted or expired keys that it
+    /// finds, as candidates for tombstone removal. It removes nothing itself.
+    pub(crate) fn find_deleted<M: StateMachine>(
+        &mut self,
+        local: &mut LocalReplica<M>,
+        now: Now,
+    ) -> Vec<(TableIndex, Vec<u8>)> {
+        self.step(local, true, now).and_then(|_| local.replica.expired()).unwrap_or_default()
+    }
+
+    /// Returns whether the last step reached the end of its table.
+    pub(crate) fn is_at_end(&self) -> bool {
+        self.cursor == 0
+    }
+
+    /// Scans the next cells of the eventual or the other tables, and leaves the expired keys in the
+    /// replica. Returns the scan's timestamp, or `None` if no such table has expiring keys.
+    fn step<M: StateMachine>(
+        &mut self,
+        local: &mut LocalReplica<M>,
+        is_eventual: bool,
+        now: Now,
+    ) -> Option<Millis> {
+        let tables = local.replica.tables();
+        let is_scanned = |table: &TableIndex| {
+            tables.volatile(*table) > 0 && tables.rule(*table).is_some() == is_eventual
+        };
+        if !is_scanned(&self.table) || self.cursor == 0 {
+            let next = self.table.index() + 1;
+            let table = TableIndex::all().chain(TableIndex::all()).skip(next).find(is_scanned)?;
+            *self = Sweep { table, cursor: 0 };
+        }
+        let timestamp = local.timestamp(now);
+        local.replica.clear_expired();
+        self.cursor = local.replica.sweep(self.table, self.cursor, STEP_CELLS, timestamp);
+        Some(timestamp)
+    }
+}
