@@ -17,7 +17,7 @@ use quorate_store::eventual::crdt::{MergeIntent, MergedValue};
 use quorate_store::eventual::record::Record;
 use quorate_store::item::Item;
 use quorate_store::pages::{BLOCK_BYTES, ItemsWriter, PagedItem, PagesReader};
-use quorate_store::tables::{Access, Expires, KeyHasher, Tables};
+use quorate_store::tables::{Access, CopyPurpose, Expires, KeyHasher, Tables};
 
 /// Number of items in the table for lookup benchmarks, chosen to exceed a CPU core's caches.
 const ITEMS: usize = 200_000;
@@ -126,12 +126,12 @@ fn tables_scan(bencher: Bencher<'_, '_>) {
 #[divan::bench]
 fn tables_snapshot_step(bencher: Bencher<'_, '_>) {
     let mut tables = tables(ITEMS);
-    tables.begin_snapshot();
+    tables.keyspace.begin_copy(CopyPurpose::Snapshot);
     let mut out = Vec::new();
     bencher.counter(BytesCount::new(STEP_BYTES)).bench_local(|| {
         out.clear();
-        if !tables.snapshot_step(&mut out, STEP_BYTES) {
-            tables.begin_snapshot();
+        if !tables.keyspace.copy_some(CopyPurpose::Snapshot, &mut out, STEP_BYTES) {
+            tables.keyspace.begin_copy(CopyPurpose::Snapshot);
         }
         black_box(out.len())
     });

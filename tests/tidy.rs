@@ -15,18 +15,8 @@ use std::path::{Path, PathBuf};
 const LAYERS: &[&str] = &["metrics", "net", "actors", "cli"];
 
 /// The crates whose top-level modules still import each other in a cycle. Do not add to this list.
-const CRATES_WITH_CYCLES: &[&str] = &[
-    "config",
-    "consensus",
-    "console",
-    "loadgen",
-    "lua",
-    "pubsub",
-    "scripting",
-    "store",
-    "tools",
-    "wal",
-];
+const CRATES_WITH_CYCLES: &[&str] =
+    &["config", "consensus", "console", "loadgen", "lua", "pubsub", "scripting", "tools", "wal"];
 
 /// The crates that make decisions. They have no clock, socket, file, thread or random source.
 const CORES: &[&str] = &[

@@ -455,7 +455,8 @@ impl RecoveredState {
         let (snapshot, replica) = restored.unzip();
         let replica = replica.unwrap_or_else(|| Replica::new(id, hasher));
         self.partitions += 1;
-        self.items += TableIndex::all().map(|table| replica.tables().len(table)).sum::<usize>();
+        self.items +=
+            TableIndex::all().map(|table| replica.tables().keyspace.len(table)).sum::<usize>();
 
         let invalid =
             |reason: String| Error::Config(format!("partition {id} cannot be recovered: {reason}"));

@@ -51,19 +51,19 @@ impl<'a> Call<'a> {
     /// Returns false while a log entry is replayed that predates the limits on names and repeated
     /// keys.
     pub(crate) fn has_limits(&self) -> bool {
-        self.tables.dialect() > Dialect::Unlimited
+        self.tables.dialect > Dialect::Unlimited
     }
 
     /// Returns whether a log entry is being replayed whose writes must behave as in Redis 7.0.
     pub(crate) fn is_redis_7_0(&self) -> bool {
-        self.tables.dialect() <= Dialect::Redis70
+        self.tables.dialect <= Dialect::Redis70
     }
 
     /// Returns the time up to which keys and hash fields have expired: the operation's timestamp,
     /// or 0 during a hold.
     #[inline]
     pub(crate) fn expiry_time(&self) -> Millis {
-        self.tables.expiry_time(self.now)
+        self.tables.expiry.time(self.now)
     }
 
     /// Returns the item stored at the key in the first argument.

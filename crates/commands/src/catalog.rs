@@ -197,7 +197,7 @@ impl Catalog<'_> {
         let mut bytes = self.number(SCRIPTS_BYTES) as usize;
         while !self.has(digest) {
             let fits = bytes + source.len() <= SCRIPTS_BYTES_MAX
-                && self.0.len(TableIndex::CATALOG) < SCRIPTS_MAX
+                && self.0.keyspace.len(TableIndex::CATALOG) < SCRIPTS_MAX
                 && (is_loaded || evaluated.len() < EVALUATED_MAX);
             if fits {
                 self.put(digest, source);
@@ -218,7 +218,7 @@ impl Catalog<'_> {
 
     fn flush(&mut self) {
         let mut keys = vec![EVALUATED.to_vec(), SCRIPTS_BYTES.to_vec()];
-        self.0.for_each(TableIndex::CATALOG, &mut |item| {
+        self.0.keyspace.for_each(TableIndex::CATALOG, &mut |item| {
             keys.extend((item.key().len() == DIGEST_BYTES).then(|| item.key().to_vec()));
         });
         keys.iter().for_each(|key| self.remove(key));
@@ -238,7 +238,7 @@ impl Catalog<'_> {
     }
 
     fn get(&self, key: &[u8]) -> &[u8] {
-        self.0.content(self.0.key(TableIndex::CATALOG, key))
+        self.0.keyspace.content(self.0.key(TableIndex::CATALOG, key))
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) {

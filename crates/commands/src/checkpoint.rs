@@ -48,7 +48,7 @@ pub(crate) fn run(call: &mut Call<'_>) -> CommandResult {
         return Err(format!("ERR invalid checkpoint: expected 0 to {last}").into());
     };
     let (table, hash) = (TableIndex::CATALOG, call.tables.hasher().hash(name));
-    let stored = call.tables.content(call.tables.key(table, name));
+    let stored = call.tables.keyspace.content(call.tables.key(table, name));
     match args.len() {
         2 => call.reply.bulk(stored),
         4 if args.get(3).len() > VALUE_BYTES_MAX => {

@@ -122,7 +122,7 @@ fn visit(call: &Call<'_>, slot: Slot, max: usize, visit: &mut dyn FnMut(&[u8])) 
 fn verify(call: &mut Call<'_>) -> CommandResult {
     let token =
         name(call.args.get(2)).ok_or("ERR invalid token: expected 16 hexadecimal digits")?;
-    call.tables.begin_verification(token);
+    call.tables.verifier.begin(&mut call.tables.keyspace, token);
     call.reply.ok();
     Ok(())
 }
@@ -183,7 +183,7 @@ pub(super) fn skipped_tables<'a>(
 fn begin_backup(call: &mut Call<'_>) -> CommandResult {
     let name = name(call.args.get(1)).ok_or(NO_NAME)?;
     let skipped = skipped_tables(call.args.iter().skip(2))?;
-    let begun = call.tables.begin_partial_backup(name, skipped).ok_or_else(|| {
+    let begun = call.tables.begin_backup(name, skipped).ok_or_else(|| {
         format!("TRYAGAIN another backup is in progress in partition {}", call.partition)
     })?;
     call.reply.array(1);
@@ -201,7 +201,7 @@ fn image(call: &mut Call<'_>) -> CommandResult {
     let (Some(token), Some(position)) = (name(call.args.get(2)), position) else {
         return Err(NOT_AN_INTEGER);
     };
-    let piece = call.tables.backup_piece(token, position).ok_or_else(|| {
+    let piece = call.tables.backups.piece(&mut call.tables.keyspace, token, position).ok_or_else(|| {
         format!(
             "NOSNAPSHOT partition {} no longer has this backup's snapshot: the leader changed, the \
              client was idle too long, or the snapshot exceeded limits.backup",
@@ -214,7 +214,7 @@ fn image(call: &mut Call<'_>) -> CommandResult {
 
 fn release_backup(call: &mut Call<'_>) -> CommandResult {
     let name = name(call.args.get(1)).ok_or(NO_NAME)?;
-    call.tables.release_backup(name);
+    call.tables.backups.release(&mut call.tables.keyspace, name);
     call.reply.ok();
     Ok(())
 }

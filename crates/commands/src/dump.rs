@@ -138,7 +138,7 @@ fn restore_piece(call: &mut Call<'_>, payload: &[u8]) -> Option<CommandResult> {
 fn deserialise(payload: &[u8], formats: Formats, tables: &Tables) -> CommandResult<ValueBuf> {
     let mut payload = PayloadReader::open(payload)?;
     // Older log entries must fail as they did when the later formats were unknown.
-    let is_old = tables.dialect() <= Dialect::Rdb12;
+    let is_old = tables.dialect <= Dialect::Rdb12;
     if is_old && payload.version > VERSION_WITH_EXPIRY {
         return Err(BAD_FOOTER);
     }
@@ -152,7 +152,7 @@ fn deserialise(payload: &[u8], formats: Formats, tables: &Tables) -> CommandResu
             .filter(|encoding| !matches!(encoding, Encoding::Siblings | Encoding::Pieces))
             .filter(|_| payload.rest().len() <= VALUE_BYTES_MAX)
             .and_then(|encoding| ValueBuf::read(encoding, payload.rest(), tables.hasher()).ok())
-            .map(|value| tables.apply_thresholds(value))
+            .map(|value| tables.builder().apply_thresholds(value))
             .filter(|value| !is_empty_collection(value.borrow())),
         Some(code) => Dumped::read(code, &mut payload).and_then(|value| build(value, tables)),
         None => None,
@@ -185,7 +185,7 @@ pub(super) fn expanded_len(args: Args<'_>) -> usize {
 }
 
 fn dump(call: &mut Call<'_>) -> CommandResult {
-    let frame = (call.tables.thresholds(), call.expiry_time());
+    let frame = (call.tables.thresholds, call.expiry_time());
     let payload = call.get().map(|item| dump_value(item.value(), frame));
     call.reply.bulk_or_nil(payload.as_deref());
     Ok(())

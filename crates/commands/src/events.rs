@@ -173,11 +173,11 @@ pub(super) fn run_with_events(
         // Only client commands record key misses. Internal operations, which have no syntax, do
         // not.
         let is_client_command = spec.flags & READONLY != 0 && !spec.doc.syntax.is_empty();
-        if is_client_command && let Some(events) = call.tables.events_mut() {
+        if is_client_command && let Some(events) = call.tables.observers.events_mut() {
             events.begin(true);
         }
         run(call);
-        return call.tables.events_mut().into_iter().for_each(KeyEventLog::end);
+        return call.tables.observers.events_mut().into_iter().for_each(KeyEventLog::end);
     }
     let now = call.now;
     let mut keys: SmallVec<[KeyBefore<'_>; 1]> = SmallVec::new();
@@ -196,13 +196,13 @@ pub(super) fn run_with_events(
             }
         }
     }
-    if let Some(events) = call.tables.events_mut() {
+    if let Some(events) = call.tables.observers.events_mut() {
         events.begin(false);
         let read = keys.get(keys_read(spec, op.args, keys.len())).into_iter().flatten();
         read.filter(|one| !one.existed).for_each(|one| events.record(one.table, &one.key, MISSED));
     }
     run(call);
-    if let Some(events) = call.tables.events_mut() {
+    if let Some(events) = call.tables.observers.events_mut() {
         events.end();
     }
     record_events(spec, op, default_event, call, &keys);
@@ -235,10 +235,11 @@ fn record_events(
     if spec.doc.syntax.is_empty() && default_event == CHANGED {
         // Replication between eventual replicas emits no named event, because the replica that
         // served the client has already emitted it.
-        let touched =
-            keys.iter().filter(|one| call.tables.has_touched(one.table, hasher.hash(&one.key)));
+        let touched = keys
+            .iter()
+            .filter(|one| call.tables.observers.has_touched(one.table, hasher.hash(&one.key)));
         let touched: SmallVec<[&KeyBefore<'_>; 1]> = touched.collect();
-        let Some(recorder) = call.tables.events_mut() else { return };
+        let Some(recorder) = call.tables.observers.events_mut() else { return };
         return touched.iter().for_each(|one| recorder.record(one.table, &one.key, CHANGED));
     }
     let moves = matches!(spec.name, "rename" | "renamenx" | "move");
@@ -254,11 +255,11 @@ fn record_events(
         let one: &KeyBefore<'_> = &keys[index];
         (!one.existed && !repeated.contains(&index) || is_recreated(index))
             && call.tables.has_key(one.table, &one.key, now)
-            && call.tables.has_touched(one.table, hasher.hash(&one.key))
+            && call.tables.observers.has_touched(one.table, hasher.hash(&one.key))
     };
     for (index, one) in keys.iter().enumerate().filter(|_| moves) {
         if is_new(call, index)
-            && let Some(recorder) = call.tables.events_mut()
+            && let Some(recorder) = call.tables.observers.events_mut()
         {
             recorder.record(one.table, &one.key, NEW);
         }
@@ -269,7 +270,7 @@ fn record_events(
         let exists = call.tables.has_key(*table, key, now);
         let is_new = !moves && is_new(call, index);
         let size = stream.and_then(|_| StreamSize::of(spec, call, *table, key));
-        let Some(recorder) = call.tables.events_mut() else { return };
+        let Some(recorder) = call.tables.observers.events_mut() else { return };
         if !recorder.has_touched(*table, hasher.hash(key))
             || !emits_for_duplicates && repeated.contains(&index)
         {

@@ -22,9 +22,9 @@ use quorate_batch::{Args, Op};
 use quorate_store::eventual::context::Context;
 use quorate_store::eventual::progress::{ReplicationEnvelope, RoundSummary, take_u64};
 use quorate_store::eventual::record::{Record, RecordDigest, SIBLINGS_MAX, Sibling, SiblingRule};
-use quorate_store::eventual::replica::{EventualReplica, TreeNode};
 use quorate_store::item::{ItemRef, VALUE_BYTES_MAX};
 use quorate_store::number::parse_int;
+use quorate_store::tables::eventual::{EventualReplica, TreeNode};
 use quorate_store::tables::{Access, Expires, KeyHasher, KeyRef, Tables};
 use quorate_store::value::{Encoding, Value};
 use quorate_store::varint::put_bytes;
@@ -223,7 +223,7 @@ pub(super) fn run(
         )
         .into());
     }
-    let Some(mut copy) = call.tables.eventual_mut().take() else { return Ok(()) };
+    let Some(mut copy) = call.tables.eventual.take() else { return Ok(()) };
     let done = match rule {
         SiblingRule::Merged => merging::run(spec, data, call, &keys, &mut copy),
         _ => run_on_values(spec, data, call, (&keys, rule), &mut copy),
@@ -232,7 +232,7 @@ pub(super) fn run(
         copy.scratch_tables.begin(call.now, Access::Write);
         copy.scratch_tables.clear(call.table);
     }
-    *call.tables.eventual_mut() = Some(copy);
+    call.tables.eventual = Some(copy);
     done
 }
 
@@ -296,7 +296,7 @@ fn run_on_values(
 fn try_fast_path(spec: &Spec, call: &mut Call<'_>) -> bool {
     match (spec.name, call.args.len()) {
         ("get", 1) => {
-            let held = call.tables.content(call.key());
+            let held = call.tables.keyspace.content(call.key());
             match Record::only_value(held) {
                 Some((value, expires)) if expires.is_none_or(|expires| expires > call.now) => {
                     call.reply.bulk(value);
@@ -307,10 +307,10 @@ fn try_fast_path(spec: &Spec, call: &mut Call<'_>) -> bool {
             true
         }
         ("set", 2) => {
-            let Some(mut copy) = call.tables.eventual_mut().take() else { return false };
+            let Some(mut copy) = call.tables.eventual.take() else { return false };
             let (key, mut record) = (call.key(), std::mem::take(&mut copy.scratch));
             record.clear();
-            let held = call.tables.content(key);
+            let held = call.tables.keyspace.content(key);
             Record::write_over(held, call.args.get(1), (copy.replica, call.now), &mut record);
             match write_bytes(call, &mut copy, key, (&record, None), RECORD_BYTES_MAX) {
                 Ok(()) => call.reply.ok(),
@@ -319,7 +319,7 @@ fn try_fast_path(spec: &Spec, call: &mut Call<'_>) -> bool {
             if record.capacity() <= SCRATCH_BYTES_MAX {
                 copy.scratch = record;
             }
-            *call.tables.eventual_mut() = Some(copy);
+            call.tables.eventual = Some(copy);
             true
         }
         _ => false,
@@ -343,7 +343,7 @@ fn value_of(item: &ItemRef<'_>) -> ValueWithExpiry {
 /// Returns the local record of a key, which may be a tombstone. The record is empty if this replica
 /// has none.
 fn held(call: &Call<'_>, key: KeyRef<'_>) -> Record {
-    Record::read_from(call.tables.content(key)).unwrap_or_default()
+    Record::read_from(call.tables.keyspace.content(key)).unwrap_or_default()
 }
 
 /// The maximum total size in bytes of a key's values after a client write. The limit is low enough
@@ -376,7 +376,7 @@ fn put(
     if record.len() > most {
         return Err(TOO_LONG);
     }
-    copy.change((key.table, key.hash), call.tables.content(key), record);
+    copy.change((key.table, key.hash), call.tables.keyspace.content(key), record);
     let encoding = match copy.rules[key.table.index()] {
         Some(SiblingRule::Merged) => Encoding::Pieces,
         _ => Encoding::Siblings,
@@ -428,9 +428,9 @@ fn with_copy<R>(
     run: impl FnOnce(&mut Call<'_>, &mut EventualReplica) -> CommandResult<R>,
 ) -> CommandResult<R> {
     call.tables.rule(call.table).ok_or(STRONG)?;
-    let mut copy = call.tables.eventual_mut().take().ok_or(STRONG)?;
+    let mut copy = call.tables.eventual.take().ok_or(STRONG)?;
     let result = run(call, &mut copy);
-    *call.tables.eventual_mut() = Some(copy);
+    call.tables.eventual = Some(copy);
     result
 }
 
@@ -567,7 +567,8 @@ fn v_merge(call: &mut Call<'_>) -> CommandResult {
         // Fast path: writes are usually sequential, so the received record supersedes the local
         // one.
         if !merges
-            && let Some(expires) = Record::supersedes(received, call.tables.content(key), watermark)
+            && let Some(expires) =
+                Record::supersedes(received, call.tables.keyspace.content(key), watermark)
             && expires.is_none_or(|expires| expires > call.now)
         {
             put(call, copy, key, (received, expires), VALUE_BYTES_MAX)?;
@@ -604,7 +605,7 @@ fn v_merge(call: &mut Call<'_>) -> CommandResult {
 /// its writes.
 fn v_summary(call: &mut Call<'_>) -> CommandResult {
     let summary = RoundSummary::read(call.args.get(0)).ok_or("ERR invalid summary")?;
-    let copy = call.tables.eventual_mut().as_deref_mut().ok_or(STRONG)?;
+    let copy = call.tables.eventual.as_deref_mut().ok_or(STRONG)?;
     if let Some(envelope) = admit(&mut call.reply, copy, call.args.get(1))? {
         copy.progress.complete_round(envelope.from.node(), summary);
         // Advancing on every summary would make idle replicas exchange summaries for ever.
@@ -623,7 +624,7 @@ fn v_held(call: &mut Call<'_>) -> CommandResult {
     let mut bytes = Vec::new();
     copy.address().write(&mut bytes);
     copy.progress.watermark().write(&mut bytes);
-    bytes.extend_from_slice(call.tables.content(call.key()));
+    bytes.extend_from_slice(call.tables.keyspace.content(call.key()));
     call.reply.bulk(&bytes);
     Ok(())
 }
@@ -686,7 +687,7 @@ fn v_collect(call: &mut Call<'_>) -> CommandResult {
     let horizon = take_u64(&mut call.args.get(1)).map(Millis).ok_or(SYNTAX)?;
     let key = call.key();
     with_copy(call, |call, copy| {
-        let record = Record::read_from(call.tables.content(key));
+        let record = Record::read_from(call.tables.keyspace.content(key));
         let is_garbage = record.is_some_and(|record| copy.is_garbage(key.table, &record, horizon));
         if is_garbage {
             remove(call, copy, key);
@@ -697,7 +698,7 @@ fn v_collect(call: &mut Call<'_>) -> CommandResult {
 }
 
 fn remove(call: &mut Call<'_>, copy: &mut EventualReplica, key: KeyRef<'_>) {
-    copy.change((key.table, key.hash), call.tables.content(key), &[]);
+    copy.change((key.table, key.hash), call.tables.keyspace.content(key), &[]);
     // Expired keys are removed on access.
     call.tables.put(key.table, key.hash, key.name, &[], Expires::Never);
     call.tables.remove(key.table, key.hash, key.name);
@@ -708,7 +709,7 @@ fn remove(call: &mut Call<'_>, copy: &mut EventualReplica, key: KeyRef<'_>) {
 fn v_forget(call: &mut Call<'_>) -> CommandResult {
     let key = call.key();
     with_copy(call, |call, copy| {
-        let held = call.tables.content(key);
+        let held = call.tables.keyspace.content(key);
         let digest = RecordDigest::of(held, call.tables.hasher()).sum.to_le_bytes();
         // Keep a record that is still live by the local clock. It will be sent again to the
         // replicas that consider it expired.
@@ -756,7 +757,7 @@ fn v_leaf(call: &mut Call<'_>) -> CommandResult {
 fn keys_of(tables: &Tables, copy: &EventualReplica, node: TreeNode) -> Vec<u8> {
     let mut bytes = Vec::new();
     for table in TableIndex::all().filter(|table| copy.rules[table.index()].is_some()) {
-        tables.for_each_with_prefix(table, node.bits, node.depth, &mut |item| {
+        tables.keyspace.for_each_with_prefix(table, node.bits, node.depth, &mut |item| {
             bytes.push(table.index() as u8);
             put_bytes(&mut bytes, item.key());
             let hash = tables.hasher().hash(item.key());

@@ -53,7 +53,11 @@ pub(super) const COMMANDS: &[Spec] = &[
 
 /// Returns the partition's fence, or 0 if it has none.
 fn stored(tables: &Tables) -> i64 {
-    tables.content(tables.key(TableIndex::CATALOG, KEY)).try_into().map_or(0, i64::from_le_bytes)
+    tables
+        .keyspace
+        .content(tables.key(TableIndex::CATALOG, KEY))
+        .try_into()
+        .map_or(0, i64::from_le_bytes)
 }
 
 /// Returns whether a request is a `CLUSTER FENCE` that could use up the epochs, because a fence
@@ -136,7 +140,7 @@ fn fenced(call: &mut Call<'_>) -> CommandResult {
             return Err(GAP);
         }
     }
-    if !call.tables.is_recording_events() {
+    if !call.tables.observers.is_recording_events() {
         return (data.run)(call);
     }
     let Call { partition, table, hash, .. } = *call;

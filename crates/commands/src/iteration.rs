@@ -113,7 +113,7 @@ pub(super) fn scan(call: &mut Call<'_>) -> CommandResult {
             break;
         }
     }
-    if call.tables.len(call.table) == 0 {
+    if call.tables.keyspace.len(call.table) == 0 {
         // Deleted keys leave empty segments behind, and those need no visit.
         place = 0;
     }

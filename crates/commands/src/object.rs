@@ -103,7 +103,7 @@ fn idletime(call: &mut Call<'_>) -> CommandResult {
 
 fn freq(call: &mut Call<'_>) -> CommandResult {
     let (seconds, is_tracked) =
-        ((call.now.0 / 1000) as u32, call.tables.tracks_accesses(call.table));
+        ((call.now.0 / 1000) as u32, call.tables.accesses.tracks(call.table));
     match call.tables.peek(call.table, call.hash, call.args.get(1)) {
         Some(item) if is_tracked => call.reply.int(item.access_stats().frequency(seconds).into()),
         Some(_) => return Err(

@@ -82,7 +82,8 @@ const CONFIG: &[Spec] = &[
 ];
 
 fn dbsize(call: &mut Call<'_>) -> CommandResult {
-    call.reply.count(call.tables.len(call.table).saturating_sub(call.tables.deleted(call.table)));
+    let deleted = call.tables.eventual().map_or(0, |copy| copy.deleted(call.table));
+    call.reply.count(call.tables.keyspace.len(call.table).saturating_sub(deleted));
     Ok(())
 }
 

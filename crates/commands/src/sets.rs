@@ -377,7 +377,7 @@ fn large_union(
     call: &mut Call<'_>,
     (first, end): (usize, usize),
 ) -> CommandResult<Option<MemberSet>> {
-    let (mut greatest, mut most) = (None, SET_ENTRIES.max(call.tables.thresholds().set_integers));
+    let (mut greatest, mut most) = (None, SET_ENTRIES.max(call.tables.thresholds.set_integers));
     for index in first..end {
         let set = call.tables.set(call.key_at(index))?;
         if matches!(set, SetRef::Large(_)) && set.len() > most {

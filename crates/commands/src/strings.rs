@@ -275,7 +275,7 @@ fn expiry(call: &Call<'_>, command: &str, (unit, number): (Unit, &[u8])) -> Comm
 /// counts as written, even if it did not exist.
 fn put_until(call: &mut Call<'_>, value: &[u8], moment: Millis) {
     if moment <= call.expiry_time() {
-        call.tables.touch(call.table, call.hash);
+        call.tables.observers.touch(call.table, call.hash);
         call.remove();
     } else {
         call.put(value, Expires::At(moment));

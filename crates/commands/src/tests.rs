@@ -188,11 +188,11 @@ impl Cluster {
                 tables.begin(self.now, access);
                 scratch.install(tables.key_state(*table, key));
             }
-            scratch.take_missed();
+            scratch.observers.take_missed();
             let mut replies = Replies::default();
             Redis::run(&work.coordinator_ops.op(0), &mut scratch, self.now, &mut replies.bytes);
             replies.end();
-            let mut missed = scratch.take_missed();
+            let mut missed = scratch.observers.take_missed();
             for (_, table, key) in &claimed {
                 missed.remove(&(*table, key.clone()));
             }

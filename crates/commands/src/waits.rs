@@ -231,7 +231,7 @@ fn wait(call: &mut Call<'_>) -> CommandResult {
             // Wake a first-time waiter at once if the key has the wrong type, so that it gets the
             // error.
             let is_wrong = place == 0 && try_available(call.tables, target).is_none();
-            let Some(place) = call.tables.waiters_mut().wait(waiter, target, now) else {
+            let Some(place) = call.tables.observers.waiters.wait(waiter, target, now) else {
                 return Err(format!(
                     "ERR too many blocked clients in partition {}: the limit is {WAITERS_MAX}; \
                      retry later",
@@ -240,12 +240,12 @@ fn wait(call: &mut Call<'_>) -> CommandResult {
                 .into());
             };
             call.tables.serve_waiters(available);
-            let status = if call.tables.waiters_mut().take_notification(waiter) || is_wrong {
+            let status = if call.tables.observers.waiters.take_notification(waiter) || is_wrong {
                 KeyStatus::Woken
             } else if available(call.tables, target) > 0 {
-                call.tables.waiters_mut().note_behind(waiter, WaitTarget { place, ..target });
+                call.tables.observers.waiters.note_behind(waiter, WaitTarget { place, ..target });
                 KeyStatus::Behind
-            } else if call.tables.has_expired() {
+            } else if call.tables.expiry.has_expired() {
                 KeyStatus::Expired
             } else {
                 KeyStatus::Empty
@@ -257,21 +257,21 @@ fn wait(call: &mut Call<'_>) -> CommandResult {
             call.reply.bulk(target.want);
         }
         QueueStep::Take(elements) => {
-            call.tables.waiters_mut().take(waiter, target, elements, now);
+            call.tables.observers.waiters.take(waiter, target, elements, now);
             call.reply.ok();
         }
         QueueStep::Leave => {
-            call.tables.waiters_mut().leave(waiter, target);
+            call.tables.observers.waiters.leave(waiter, target);
             call.reply.ok();
         }
         QueueStep::Yield => {
-            call.tables.waiters_mut().yield_turn(waiter, target, now);
+            call.tables.observers.waiters.yield_turn(waiter, target, now);
             call.reply.ok();
         }
     }
     // Ignore the expired keys seen here. They would cause the operation to be logged and run a
     // second time.
-    call.tables.forget_expired();
+    call.tables.expiry.forget_expired();
     Ok(())
 }
 

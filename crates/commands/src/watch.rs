@@ -40,7 +40,7 @@ fn versions(call: &mut Call<'_>) -> CommandResult {
         let hash = call.hash_of(index);
         let Some(version) = call.tables.watch(call.table, hash, key) else {
             for (hash, version) in versions {
-                call.tables.watches_mut().unwatch(call.table, hash, version);
+                call.tables.observers.watches.unwatch(call.table, hash, version);
             }
             return Err(format!(
                 "ERR too many watched keys in partition {}: the limit is {WATCHED_MAX}; retry later",
@@ -62,7 +62,7 @@ fn versions(call: &mut Call<'_>) -> CommandResult {
 fn unwatch(call: &mut Call<'_>) -> CommandResult {
     for pair in call.args.iter().flat_map(|arg| arg.as_chunks::<8>().0.as_chunks::<2>().0) {
         let [hash, version] = pair.map(u64::from_le_bytes);
-        call.tables.watches_mut().unwatch(call.table, hash, version);
+        call.tables.observers.watches.unwatch(call.table, hash, version);
     }
     call.reply.ok();
     Ok(())

@@ -127,7 +127,7 @@ impl Workspace {
 
     /// Sets the size limits for the compact encodings of collections.
     pub fn set_thresholds(&mut self, thresholds: Thresholds) {
-        self.scratch.set_thresholds(thresholds);
+        self.scratch.thresholds = thresholds;
     }
 
     /// Starts a run in an empty workspace. `seed` determines the run's random choices, and
@@ -191,7 +191,7 @@ impl Workspace {
         let mut command = std::mem::take(&mut self.command);
         let head = one.unwrap_or_else(|| place.head_of(spec, &data, argv));
         if spec.flags & STREAM_BLOCKS != 0
-            && let Some(sized) = with_block_size(argv, self.scratch.thresholds().stream_block())
+            && let Some(sized) = with_block_size(argv, self.scratch.thresholds.stream_block())
         {
             command.push(head, sized.argv().from(1));
         } else {
@@ -242,7 +242,8 @@ impl Workspace {
     ) -> Result<bool, AbortReason> {
         let (access, begun) = (spec.access(), reply.len());
         if access == Access::Write && spec.flags & GROWS_VALUES != 0 {
-            let held = self.scratch.value_bytes(op.head.table, op.head.hash, op.args.get(0));
+            let held =
+                self.scratch.keyspace.value_bytes(op.head.table, op.head.hash, op.args.get(0));
             let growth = Redis::growth(op, &mut || held);
             if growth > budget.saturating_sub(self.grown)
                 && self.kind == Some(codes::GROWING_EFFECT)
@@ -255,10 +256,14 @@ impl Workspace {
         }
         self.scratch.begin(timestamp, access);
         match &mut self.changed {
-            Some(changed) if access == Access::Write && !self.scratch.is_recording_events() => {
-                self.scratch.record_events(true);
+            Some(changed)
+                if access == Access::Write && !self.scratch.observers.is_recording_events() =>
+            {
+                self.scratch.observers.record_events(true);
                 Redis::run(op, &mut self.scratch, timestamp, reply);
-                changed.extend(self.scratch.take_changed_keys().into_keys().map(|(_, key)| key));
+                changed.extend(
+                    self.scratch.observers.take_changed_keys().into_keys().map(|(_, key)| key),
+                );
             }
             _ => Redis::run(op, &mut self.scratch, timestamp, reply),
         }
@@ -308,7 +313,7 @@ impl Workspace {
         }
         let timestamp = source.open(partition, key).ok_or(AbortReason::MissingKey)?;
         if self.copies.is_empty() {
-            self.scratch.set_held(source.is_held(partition));
+            self.scratch.expiry.set_held(source.is_held(partition));
         }
         let KeyRef { table, hash, name } = key;
         if !self.emptied[table.index()]
@@ -378,7 +383,7 @@ impl Workspace {
         let buffers = self.names.capacity() + self.effects.capacity() + self.command.capacity();
         let is_large = self.copies.capacity() > RETAINED_KEYS_MAX || buffers > RETAINED_BYTES_MAX;
         if is_large || !self.replaced.is_empty() {
-            let thresholds = self.scratch.thresholds();
+            let thresholds = self.scratch.thresholds;
             *self = Workspace::new(self.scratch.hasher(), self.bytes_max);
             return self.set_thresholds(thresholds);
         }

@@ -36,6 +36,6 @@ impl BackupTimer {
                 local.replica.abandon_backup();
             }
         }
-        local.replica.tables().backup_backlog()
+        local.replica.tables().backups.backlog(&local.replica.tables().keyspace)
     }
 }

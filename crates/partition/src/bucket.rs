@@ -278,10 +278,10 @@ impl<M: StateMachine> Bucket<M> {
     pub fn counts(&self) -> BucketCounts {
         let mut counts = self.counts;
         for tables in self.partitions().map(|partition| partition.replica().tables()) {
-            counts.expired += tables.expirations();
-            counts.evicted += tables.evictions();
-            counts.hits += tables.hits();
-            counts.misses += tables.misses();
+            counts.expired += tables.counts.expirations;
+            counts.evicted += tables.counts.evictions;
+            counts.hits += tables.counts.hits;
+            counts.misses += tables.counts.misses;
             counts.conflicts += tables.eventual().map_or(0, |copy| copy.conflicts);
         }
         counts
@@ -503,15 +503,19 @@ impl<M: StateMachine> Bucket<M> {
     /// Prefetches the batches' keys into the CPU cache, so that their cache misses overlap.
     pub fn prefetch<'a>(&self, batches: impl Iterator<Item = &'a Batch> + Clone) {
         for batch in batches.clone() {
-            self.each_keyed(batch, |tables, head| tables.prefetch_slot(head.table, head.hash));
+            self.each_keyed(batch, |tables, head| {
+                tables.keyspace.prefetch_slot(head.table, head.hash)
+            });
         }
         for batch in batches.clone() {
-            self.each_keyed(batch, |tables, head| tables.prefetch_item(head.table, head.hash));
+            self.each_keyed(batch, |tables, head| {
+                tables.keyspace.prefetch_item(head.table, head.hash)
+            });
         }
         for batch in batches {
             self.each_keyed(batch, |tables, head| {
                 if M::scans_values(head.code) {
-                    tables.prefetch_value(head.table, head.hash);
+                    tables.keyspace.prefetch_value(head.table, head.hash);
                 }
             });
         }
@@ -821,7 +825,7 @@ impl<M: StateMachine> Bucket<M> {
             partition.tick(now, &self.liveness, &mut out.effects);
             // A replica that was restored from a snapshot starts without these settings.
             partition.local.replica.set_thresholds(self.thresholds);
-            partition.local.replica.tables_mut().track_accesses(self.evictor.tracked());
+            partition.local.replica.tables_mut().accesses.track(self.evictor.tracked());
             partition.set_events_enabled(self.events_enabled);
             if partition.local.is_leader_only && !partition.is_led_here() {
                 partition.local.discard_keys();

@@ -47,7 +47,7 @@ impl ReplySizeEstimator {
             M::keys(op, &mut |table, key| {
                 let hash = tables.hasher().hash(key);
                 let more = grown.get(&(table, hash)).copied().unwrap_or(0);
-                let held = tables.value_bytes(table, hash, key);
+                let held = tables.keyspace.value_bytes(table, hash, key);
                 bytes = bytes.saturating_add(held).saturating_add(more);
             });
             bytes
@@ -96,7 +96,7 @@ pub(crate) fn oversized<M: StateMachine>(
 fn value_bytes<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
     let mut bytes = 0;
     M::keys(op, &mut |table, key| {
-        bytes += tables.value_bytes(table, tables.hasher().hash(key), key);
+        bytes += tables.keyspace.value_bytes_of(table, key);
     });
     bytes
 }
@@ -129,7 +129,7 @@ pub(crate) fn memory_demand<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> (T
     };
     let mut bytes = None;
     M::keys(op, &mut |table, key| {
-        bytes.get_or_insert_with(|| tables.value_bytes(table, tables.hasher().hash(key), key));
+        bytes.get_or_insert_with(|| tables.keyspace.value_bytes_of(table, key));
     });
     (destination, bytes.unwrap_or(0))
 }
@@ -170,7 +170,7 @@ pub(crate) fn may_exceed_reply_limit<M: StateMachine>(
         let (mut keys, mut bytes) = (0_usize, 0_usize);
         M::keys(op, &mut |table, key| {
             keys += 1;
-            bytes += tables.value_bytes(table, tables.hasher().hash(key), key);
+            bytes += tables.keyspace.value_bytes_of(table, key);
         });
         (keys, bytes)
     };
@@ -213,7 +213,7 @@ pub(crate) fn exceeds_cost_limit<M: StateMachine>(
 ) -> Option<TxnId> {
     let (txn, part) = message.part()?;
     let estimate = check_estimated_cost::<M>(&part.batch, |table, key| {
-        tables.value_bytes(table, tables.hasher().hash(key), key)
+        tables.keyspace.value_bytes_of(table, key)
     });
     estimate.is_err().then_some(txn)
 }

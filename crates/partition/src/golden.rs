@@ -377,7 +377,7 @@ fn prepare_from(
 fn contents(replica: &Replica<Redis>) -> Vec<String> {
     let mut lines = Vec::new();
     for table in TableIndex::all() {
-        replica.tables().for_each(table, &mut |item| {
+        replica.tables().keyspace.for_each(table, &mut |item| {
             let expires = item.expires().map_or(String::new(), |at| format!(" until {}", at.0));
             let place =
                 if table.index() == 0 { String::new() } else { format!(" in table {table}") };

@@ -317,19 +317,19 @@ impl<M: StateMachine> Partition<M> {
     /// Returns whether a key with blocked clients has changed, so that `wake` has work to do.
     #[inline]
     pub(crate) fn has_ready_waiters(&self) -> bool {
-        self.local.replica.tables().waiters().has_work()
+        self.local.replica.tables().observers.waiters.has_work()
     }
 
     /// Sets whether any client subscribes to keyspace events. Only a leader records them.
     pub(crate) fn set_events_enabled(&mut self, enabled: bool) {
         self.events_enabled = enabled;
-        self.local.replica.tables_mut().record_events(enabled && self.leader.is_some());
+        self.local.replica.tables_mut().observers.record_events(enabled && self.leader.is_some());
     }
 
     /// Appends to `events` the keyspace events recorded since the last call.
     #[inline]
     pub(crate) fn take_events(&mut self, events: &mut Vec<KeyEvent>) {
-        if let Some(recorded) = self.local.replica.tables_mut().events_mut()
+        if let Some(recorded) = self.local.replica.tables_mut().observers.events_mut()
             && !recorded.is_empty()
         {
             events.append(&mut recorded.take());

@@ -204,8 +204,8 @@ impl<M: StateMachine> Replica<M> {
     /// Sets the size limits for the compact encodings of collections. Replicas may use different
     /// limits.
     pub fn set_thresholds(&mut self, thresholds: Thresholds) {
-        self.tables.set_thresholds(thresholds);
-        self.scratch.set_thresholds(thresholds);
+        self.tables.thresholds = thresholds;
+        self.scratch.thresholds = thresholds;
     }
 
     /// Returns the intents, which are the prepared transaction parts whose outcome is not logged
@@ -245,20 +245,20 @@ impl<M: StateMachine> Replica<M> {
     /// client.
     #[inline]
     pub(crate) fn clear_expired(&mut self) {
-        self.tables.forget_expired();
+        self.tables.expiry.forget_expired();
     }
 
     /// Takes the expired items that reads have found since [`Replica::clear_expired`]. The caller
     /// must log their expiry.
     #[inline]
     pub fn expired(&mut self) -> Option<Vec<(TableIndex, Vec<u8>)>> {
-        self.tables.has_expired().then(|| self.tables.take_expired())
+        self.tables.expiry.has_expired().then(|| self.tables.expiry.take_expired())
     }
 
     /// Performs one step of lazy freeing and digest computation. Returns false if no work remains.
     pub(crate) fn run_background_step(&mut self) -> bool {
         let frees = self.tables.free_some();
-        self.tables.verify_some() || frees
+        self.tables.verifier.step(&mut self.tables.keyspace) || frees
     }
 
     /// Returns whether an item had expired by the log's latest timestamp. No later leader can issue
@@ -290,7 +290,7 @@ impl<M: StateMachine> Replica<M> {
     ) -> Result<Replies, CostLimit> {
         let mut replies = Replies::default();
         let tables = &self.tables;
-        let value = |table, key: &[u8]| tables.value_bytes(table, tables.hasher().hash(key), key);
+        let value = |table, key: &[u8]| tables.keyspace.value_bytes_of(table, key);
         if may_exceed_reply_limit::<M>(batch.iter(), value) {
             let mut answered = TxnReplyBytes::default();
             for op in batch.iter() {
@@ -338,7 +338,7 @@ impl<M: StateMachine> Replica<M> {
             },
             LockKey::Whole => Expiries::default(),
         });
-        let start = Expiries { is_held: self.tables.is_held(), ..Expiries::default() };
+        let start = Expiries { is_held: self.tables.expiry.is_held(), ..Expiries::default() };
         each.fold(start, Expiries::merge)
     }
 
@@ -352,26 +352,26 @@ impl<M: StateMachine> Replica<M> {
     /// Starts a new epoch of watch versions, so that no earlier `WATCH` can match. Discards all
     /// existing watches and blocked clients, and resets the backup state.
     pub(crate) fn reset_watches(&mut self, incarnation: Incarnation) {
-        *self.tables.waiters_mut() = Waiters::default();
-        *self.tables.watches_mut() = Watches::new(incarnation);
-        self.tables.reset_backups(incarnation);
+        self.tables.observers.waiters = Waiters::default();
+        self.tables.observers.watches = Watches::new(incarnation);
+        self.tables.backups.reset(&mut self.tables.keyspace, incarnation);
     }
 
     /// Discards watches that have not been used recently.
     pub(crate) fn expire_watches(&mut self, now: Millis) {
-        self.tables.watches_mut().expire(now);
+        self.tables.observers.watches.expire(now);
     }
 
     /// Checks the changed keys that clients are blocked on, and returns the clients to wake.
     pub fn serve_waiters(&mut self, timestamp: Millis) -> Vec<Waiter> {
         self.tables.begin(timestamp, Access::Read);
         self.tables.serve_waiters(M::available);
-        self.tables.waiters_mut().take_notifications()
+        self.tables.observers.waiters.take_notifications()
     }
 
     /// Returns the clients that are blocked on keys.
     pub fn waiters_mut(&mut self) -> &mut Waiters {
-        self.tables.waiters_mut()
+        &mut self.tables.observers.waiters
     }
 
     /// Returns whether this attempt can no longer prepare, according to the log or the
@@ -449,8 +449,8 @@ impl<M: StateMachine> Replica<M> {
     }
 
     fn set_dialect(&mut self, dialect: Dialect) {
-        self.tables.set_dialect(dialect);
-        self.scratch.set_dialect(dialect);
+        self.tables.dialect = dialect;
+        self.scratch.dialect = dialect;
     }
 
     fn apply_sections(
@@ -526,11 +526,11 @@ impl<M: StateMachine> Replica<M> {
         let to = ops.len().min(from + PREFETCHED_OPS);
         if to - from > 1 {
             let keyed = || ops.heads(from, to).filter(|head| head.hash != 0);
-            keyed().for_each(|head| self.tables.prefetch_slot(head.table, head.hash));
-            keyed().for_each(|head| self.tables.prefetch_item(head.table, head.hash));
+            keyed().for_each(|head| self.tables.keyspace.prefetch_slot(head.table, head.hash));
+            keyed().for_each(|head| self.tables.keyspace.prefetch_item(head.table, head.hash));
             keyed()
                 .filter(|head| M::scans_values(head.code))
-                .for_each(|head| self.tables.prefetch_value(head.table, head.hash));
+                .for_each(|head| self.tables.keyspace.prefetch_value(head.table, head.hash));
         }
     }
 
@@ -618,7 +618,7 @@ impl<M: StateMachine> Replica<M> {
             }
             Mutation::Evict { table, key, only_expiring } => {
                 let is_locked = !self.intents.is_empty() && self.locks_key(table, key);
-                if is_locked || self.tables.rule(table).is_some() || self.tables.is_held() {
+                if is_locked || self.tables.rule(table).is_some() || self.tables.expiry.is_held() {
                     return Applied::Refused;
                 }
                 self.tables.evict(table, key, only_expiring, timestamp);

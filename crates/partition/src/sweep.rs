@@ -21,8 +21,8 @@ pub(crate) struct Sweep {
 impl Sweep {
     /// Estimates the number of steps in one scan of the tables that have expiring keys.
     pub(crate) fn steps_per_round(tables: &Tables) -> usize {
-        let volatile = TableIndex::all().filter(|table| tables.volatile(*table) > 0);
-        volatile.map(|table| tables.len(table).div_ceil(STEP_CELLS / 2)).sum()
+        let volatile = TableIndex::all().filter(|table| tables.keyspace.volatile(*table) > 0);
+        volatile.map(|table| tables.keyspace.len(table).div_ceil(STEP_CELLS / 2)).sum()
     }
 
     /// Runs one step of active expiry on a leader, skipping locked keys. Returns the number of
@@ -33,7 +33,7 @@ impl Sweep {
         locks: &Locks,
         now: Now,
     ) -> Option<usize> {
-        if local.has_long_backlog() || local.replica.tables().is_held() {
+        if local.has_long_backlog() || local.replica.tables().expiry.is_held() {
             return None;
         }
         let timestamp = self.step(local, false, now)?;
@@ -67,7 +67,7 @@ impl Sweep {
     ) -> Option<Millis> {
         let tables = local.replica.tables();
         let is_scanned = |table: &TableIndex| {
-            tables.volatile(*table) > 0 && tables.rule(*table).is_some() == is_eventual
+            tables.keyspace.volatile(*table) > 0 && tables.rule(*table).is_some() == is_eventual
         };
         if !is_scanned(&self.table) || self.cursor == 0 {
             let next = self.table.index() + 1;

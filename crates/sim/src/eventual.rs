@@ -96,7 +96,7 @@ impl SimReplica {
     }
 
     fn record(&self, key: usize) -> Vec<u8> {
-        self.tables().content(key_ref(&name(key))).to_vec()
+        self.tables().keyspace.content(key_ref(&name(key))).to_vec()
     }
 
     fn writes_of(&self, key: usize) -> Writes {
@@ -558,8 +558,10 @@ impl EventualWorld {
                     replica.held, self.replicas[0].held
                 ));
             }
-            let (left, held) =
-                (replica.tables().deleted(TableIndex::default()), replica.held.len());
+            let (left, held) = (
+                replica.tables().eventual().map_or(0, |copy| copy.deleted(TableIndex::default())),
+                replica.held.len(),
+            );
             if left > 0 {
                 return Err(format!("replica {at} has not collected {left} tombstones"));
             }

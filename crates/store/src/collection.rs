@@ -6,9 +6,9 @@
 //! outgrows the [`Thresholds`] is converted during the edit. The per-type modules, such as
 //! [`hash`](super::hash), operate on drafts.
 
+use crate::key::KeyHasher;
 use crate::large::Large;
 use crate::stream::BlockSize;
-use crate::tables::KeyHasher;
 use crate::value::{Encoding, ValueType, WrongType};
 use quorate_base::ids::Millis;
 
@@ -95,14 +95,7 @@ pub struct Draft<'e> {
     pub garbage: Vec<Box<Large>>,
 }
 
-impl<'e> Draft<'e> {
-    /// Starts editing `form`. `frame` holds the thresholds, the hasher and the operation's
-    /// timestamp.
-    pub(super) fn new(form: Form<'e>, frame: (Thresholds, KeyHasher, Millis)) -> Draft<'e> {
-        let (thresholds, hasher, now) = frame;
-        Draft { form, changed: false, thresholds, hasher, now, garbage: Vec::new() }
-    }
-
+impl Draft<'_> {
     /// Returns whether the collection is empty, in which case its key is removed. A stream never
     /// counts as empty.
     #[inline]

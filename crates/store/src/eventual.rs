@@ -12,7 +12,5 @@
 pub mod context;
 pub mod crdt;
 pub mod delta;
-pub mod merged;
 pub mod progress;
 pub mod record;
-pub mod replica;

@@ -192,7 +192,8 @@ impl VictimSelector {
             self.sweep(pool);
             return None;
         };
-        let item = pool.tables(candidate.partition)?.item_by_hash(self.table, candidate.hash)?;
+        let item =
+            pool.tables(candidate.partition)?.keyspace.item_by_hash(self.table, candidate.hash)?;
         if !may_evict(self.policy, item) {
             return None;
         }
@@ -227,11 +228,11 @@ impl VictimSelector {
             Some((pool.tables(candidate.partition)?, candidate.hash))
         };
         if let Some((tables, hash)) = at(PREFETCH_CELL) {
-            tables.prefetch_slot(self.table, hash);
+            tables.keyspace.prefetch_slot(self.table, hash);
             self.ghosts.prefetch(hash);
         }
         if let Some((tables, hash)) = at(PREFETCH_ITEM) {
-            tables.prefetch_item(self.table, hash);
+            tables.keyspace.prefetch_item(self.table, hash);
         }
     }
 
@@ -240,7 +241,7 @@ impl VictimSelector {
         let (partition, cursor) = self.hand;
         self.barren_steps += 1;
         let next = pool.tables(partition).map_or(0, |tables| {
-            tables.scan_stored(self.table, cursor, SWEEP_CELLS, &mut |item| {
+            tables.keyspace.scan(self.table, cursor, SWEEP_CELLS, &mut |item| {
                 self.visit(item, (tables.now().0 / 1000) as u32, || KeyHandle {
                     partition,
                     hash: tables.hasher().hash(item.key()),
@@ -319,7 +320,7 @@ impl Ghosts {
     }
 
     fn prefetch(&self, hash: u64) {
-        crate::table::prefetch(self.entries.as_ptr().wrapping_add(self.position(hash)).cast());
+        crate::memory::prefetch(self.entries.as_ptr().wrapping_add(self.position(hash)).cast());
     }
 
     /// Records an eviction from a table of `keys` keys.

@@ -28,7 +28,7 @@ mod block;
 mod region;
 mod tree;
 
-use crate::tables::KeyHasher;
+use crate::key::KeyHasher;
 use block::StoredField;
 use quorate_base::ids::Millis;
 use smallvec::SmallVec;

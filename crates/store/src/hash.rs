@@ -6,9 +6,9 @@
 
 use crate::collection::{Draft, Form};
 use crate::fields::Fields;
+use crate::key::KeyHasher;
 use crate::large::Large;
 use crate::packed::{Element, Packed, PackedMut, Text};
-use crate::tables::KeyHasher;
 use crate::value::{Encoding, Value, WrongType};
 use quorate_base::ids::Millis;
 

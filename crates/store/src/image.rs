@@ -8,11 +8,13 @@
 //! items with ordinary writes, into whichever partitions own them in the target cluster. Version 1
 //! images can still be read.
 
+pub mod merged;
+
 use super::eventual::progress::ImageWatermark;
+use super::key::KeyHasher;
 use super::pages::{
     BLOCK_BYTES, BLOCK_BYTES_MAX, BlockKind, PagedItem, PagesReader, checksum, read_value,
 };
-use super::tables::KeyHasher;
 
 const MAGIC: [u8; 4] = *b"QRIM";
 const VERSION: u8 = 2;

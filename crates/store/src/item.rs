@@ -23,9 +23,11 @@
 //! allocator. A reference to the header would not permit access to the bytes after it.
 
 use crate::access_stats::AccessStats;
+use crate::encoding::{ENCODING_BITS, Encoding};
 use crate::large::Large;
-use crate::table::prefetch;
-use crate::value::{ENCODING_BITS, Encoding, Value, ValueBuf};
+pub use crate::memory::VALUE_BYTES_MAX;
+use crate::memory::{class, prefetch};
+use crate::value::{Value, ValueBuf};
 use quorate_base::ids::Millis;
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error, realloc};
 use std::marker::PhantomData;
@@ -34,10 +36,6 @@ use std::slice;
 
 /// The maximum key length in bytes.
 pub(crate) const KEY_BYTES_MAX: usize = (1 << 24) - 1;
-/// The maximum value length in bytes. As in Redis, a `BITFIELD` integer that starts at the last bit
-/// of 512 MiB may extend beyond it.
-pub const VALUE_BYTES_MAX: usize = (512 << 20) + 8;
-
 /// The offset of the value's length.
 const VALUE_LEN: usize = 4;
 /// The offset of the item's [`AccessStats`].
@@ -61,17 +59,6 @@ const _: () = assert!(size_of::<Option<Item>>() == size_of::<usize>());
 /// The size in bytes of the pointer that an item stores as its value when it owns a large
 /// collection.
 const POINTER: usize = size_of::<*mut Large>();
-
-/// Returns the allocation size for `len` bytes.
-///
-/// The sizes are mimalloc's size classes: four per doubling, at least 16 bytes apart. Rounding up
-/// therefore costs no extra memory, and [`Item::bytes`] reports the real usage.
-#[inline]
-pub(super) const fn class(len: usize) -> usize {
-    let step = if len <= 128 { 16 } else { (1 << (len - 1).ilog2()) / 4 };
-    // The step is a power of two. `next_multiple_of` would compile to a branch.
-    (len + step - 1) & !(step - 1)
-}
 
 /// The size of a cache line in bytes.
 const LINE: usize = 64;

@@ -8,12 +8,12 @@
 //! transactions can therefore read a point-in-time version while writes continue. A collection is
 //! serialised in *pieces* of bounded size. Only the pieces of lists and streams are ordered.
 
+use crate::encoding::Encoding;
 use crate::fields::{Fields, MemberSet};
+use crate::key::KeyHasher;
 use crate::long_list::LongList;
 use crate::sorted::SortedSet;
 use crate::stream::Stream;
-use crate::tables::KeyHasher;
-use crate::value::{Encoding, Value};
 
 /// A large collection.
 #[derive(Clone)]
@@ -187,17 +187,5 @@ impl Large {
 impl std::fmt::Debug for Large {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:?} of {}", self.encoding(), self.len())
-    }
-}
-
-/// Compares the contents by length and 64-bit digest.
-impl PartialEq for Large {
-    fn eq(&self, other: &Large) -> bool {
-        let described = |large| {
-            let mut line = Vec::new();
-            Value::Large(large).describe(KeyHasher::unseeded(), &mut line);
-            line
-        };
-        self.len() == other.len() && described(self) == described(other)
     }
 }

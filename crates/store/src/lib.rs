@@ -12,7 +12,7 @@
 //! # Structure
 //!
 //! ```text
-//! Tables                    16 client tables and the catalog
+//! Keyspace                  16 client tables and the catalog
 //!  └─ Table                 an extendible hash table
 //!      └─ segment           a small hash table, normally at most 1024 cells
 //!          └─ Item          key, expiry and value in one allocation
@@ -32,7 +32,8 @@
 //!    expiry 1100.
 //! 2. `GET a` runs at time 1100. Reads are not logged, so it cannot remove the item. It reports the
 //!    key as absent and records it as expired.
-//! 3. The leader collects the key with [`tables::Tables::take_expired`] and logs its removal.
+//! 3. The leader collects the key with [`tables::ExpiryTracker::take_expired`] and logs its
+//!    removal.
 //! 4. Every replica applies [`tables::Tables::expire`] at the same log position.
 //!
 //! # Modules
@@ -40,8 +41,8 @@
 //! | Area | Modules |
 //! | --- | --- |
 //! | Keys | [`tables`], [`table`], [`item`], [`key_state`] |
-//! | Values | [`value`], [`collection`], [`packed`], [`large`], [`fields`] |
-//! | Collection types | [`hash`], [`list`], [`set`], [`sorted_set`], [`stream`] |
+//! | Values | [`value`], [`collection`], [`builder`], [`packed`], [`large`], [`fields`] |
+//! | Collection types | [`hash`], [`list`], [`set`], [`sorted_set`], [`stream`], [`stream_edit`] |
 //! | Snapshot blocks and backup images | [`pages`], [`image`] |
 //! | `WATCH`, blocked clients and keyspace events | [`watches`], [`waiters`], [`events`] |
 //! | Eviction | [`eviction`], [`access_stats`] |
@@ -49,7 +50,10 @@
 //! | Utilities | [`glob`], [`number`], [`varint`] |
 
 pub mod access_stats;
+pub mod builder;
 pub mod collection;
+mod cursor;
+mod encoding;
 pub mod events;
 pub mod eventual;
 pub mod eviction;
@@ -58,10 +62,12 @@ pub mod glob;
 pub mod hash;
 pub mod image;
 pub mod item;
+mod key;
 pub mod key_state;
 pub mod large;
 pub mod list;
 mod long_list;
+mod memory;
 pub mod number;
 pub mod packed;
 pub mod pages;
@@ -70,6 +76,7 @@ mod shared;
 mod sorted;
 pub mod sorted_set;
 pub mod stream;
+pub mod stream_edit;
 pub mod table;
 pub mod tables;
 pub mod value;

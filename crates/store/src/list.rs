@@ -2,6 +2,7 @@
 
 use crate::collection::{Draft, Form};
 use crate::large::Large;
+pub use crate::long_list::ListEnd;
 use crate::long_list::{ListElements, LongList};
 use crate::packed::{Element, Iter, Packed, PackedMut};
 use crate::value::{Encoding, Value, WrongType};
@@ -144,25 +145,6 @@ impl<'e> ListMut<'e> {
     /// Finishes editing and returns the draft.
     pub(super) fn end(self) -> Draft<'e> {
         self.0
-    }
-}
-
-/// An end of a list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ListEnd {
-    /// The front (left) end.
-    Front,
-    /// The back (right) end.
-    Back,
-}
-
-impl ListEnd {
-    /// Returns the opposite end.
-    pub fn other(self) -> ListEnd {
-        match self {
-            ListEnd::Front => ListEnd::Back,
-            ListEnd::Back => ListEnd::Front,
-        }
     }
 }
 

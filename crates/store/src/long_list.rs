@@ -22,12 +22,30 @@ mod block;
 mod tree;
 
 use crate::SMALL_BLOCKS;
-use crate::list::ListEnd;
 use crate::packed::{Element, EntryRun, Iter};
 use block::ListBlock;
 use std::iter::FusedIterator;
 use std::ops::Range;
 use tree::BlockTree;
+
+/// An end of a list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ListEnd {
+    /// The front (left) end.
+    Front,
+    /// The back (right) end.
+    Back,
+}
+
+impl ListEnd {
+    /// Returns the opposite end.
+    pub fn other(self) -> ListEnd {
+        match self {
+            ListEnd::Front => ListEnd::Back,
+            ListEnd::Back => ListEnd::Front,
+        }
+    }
+}
 
 /// The maximum size in bytes of the entries in a block, unless it has only one entry. A full block
 /// fills an 8 KiB allocation.

@@ -25,8 +25,8 @@
 //! items that have it.
 
 use crate::item::{ItemRef, KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::key::KeyHasher;
 use crate::large::Large;
-use crate::tables::KeyHasher;
 use crate::value::{Encoding, Value};
 use quorate_base::ids::{Millis, TableIndex};
 use serde::{Deserialize, Serialize};
@@ -481,7 +481,7 @@ pub fn read_value<'a, T: Deserialize<'a>>(content: &'a [u8]) -> Result<T, String
 mod tests {
     use super::*;
     use crate::image::{IMAGE_BLOCK_BYTES, IMAGE_PREFIX_BYTES, ImageReader};
-    use crate::tables::{Access, Expires, KeyHasher, Tables};
+    use crate::tables::{Access, CopyPurpose, Expires, KeyHasher, Tables};
 
     type Held = BTreeMap<Vec<u8>, (Encoding, Vec<u8>)>;
 
@@ -551,11 +551,11 @@ mod tests {
             for changed in 0..LENGTHS.len() {
                 let mut tables = tables();
                 let before = held(&tables);
-                tables.begin_snapshot();
+                tables.keyspace.begin_copy(CopyPurpose::Snapshot);
                 let (mut blocks, mut steps) = (Vec::new(), 0);
                 loop {
                     let copied = blocks.len();
-                    let more = tables.snapshot_step(&mut blocks, 1);
+                    let more = tables.keyspace.copy_some(CopyPurpose::Snapshot, &mut blocks, 1);
                     if steps != changed_at + 1 {
                         let step = blocks.len() - copied;
                         assert!(step <= 2 * PAGE_BYTES + 100, "a step of {step} bytes");
@@ -576,7 +576,7 @@ mod tests {
                 let (read, longest) = read(&blocks, 2).unwrap();
                 assert!(read == before, "key{changed} changed after step {changed_at}");
                 assert!(longest <= PAGE_BYTES + 64, "a block of {longest} bytes");
-                assert_eq!(tables.snapshot_backlog(), 0);
+                assert_eq!(tables.keyspace.copy_backlog(CopyPurpose::Snapshot), 0);
             }
         }
     }
@@ -586,11 +586,11 @@ mod tests {
         let mut tables = Tables::new(KeyHasher::new(5));
         put(&mut tables, "long", &value(1, PAGE_BYTES + 1));
         put(&mut tables, "short", b"1");
-        tables.begin_snapshot();
+        tables.keyspace.begin_copy(CopyPurpose::Snapshot);
         let mut blocks = Vec::new();
         loop {
             let mut block = Vec::new();
-            let more = tables.snapshot_step(&mut block, 1);
+            let more = tables.keyspace.copy_some(CopyPurpose::Snapshot, &mut block, 1);
             if !block.is_empty() {
                 blocks.push(block);
             }

@@ -2,10 +2,10 @@
 
 use crate::collection::{Draft, Form, SET_ENTRIES, SET_VALUE};
 use crate::fields::{MemberSet, pick_from};
+use crate::key::KeyHasher;
 use crate::large::Large;
 use crate::packed::intset::{IntSet, IntSetMut};
 use crate::packed::{Element, Packed, PackedMut, Text};
-use crate::tables::KeyHasher;
 use crate::value::{Encoding, Value, WrongType};
 
 /// A borrowed set.

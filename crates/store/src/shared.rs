@@ -8,7 +8,7 @@
 //! holds the reference count followed by `len` initialised elements. The elements are modified only
 //! through a `&mut` to the sole owner.
 
-use crate::table::prefetch;
+use crate::memory::prefetch;
 use std::alloc::{Layout, alloc, dealloc, handle_alloc_error};
 use std::fmt;
 use std::marker::PhantomData;

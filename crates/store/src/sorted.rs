@@ -57,7 +57,7 @@ mod piece;
 mod slab;
 mod tree;
 
-use crate::tables::KeyHasher;
+use crate::key::KeyHasher;
 use index::{Index, fingerprint};
 pub(crate) use leaf::ScoredMember;
 use leaf::{OrderBoundary, Tie};

@@ -20,7 +20,6 @@
 //!   preserve them.
 
 mod block;
-mod edit;
 mod group;
 mod log;
 mod map;
@@ -29,7 +28,6 @@ mod piece;
 mod tree;
 
 pub use block::BlockSize;
-pub use edit::StreamMut;
 pub use group::{
     ConsumerGroup, ConsumerNumber, ConsumerRef, Delivery, GroupMut, GroupRef, PendingEntry,
 };

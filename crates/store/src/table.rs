@@ -60,23 +60,16 @@ mod cell;
 mod copying;
 mod segment;
 
+pub use crate::cursor::CURSOR_BITS;
+use crate::cursor::{Cursor, PREFIX_BITS};
 use crate::item::{Item, ItemRef};
 use crate::large::Large;
+use crate::memory::prefetch;
 use cell::Cell;
-pub(crate) use copying::CopyPurpose;
+pub use copying::CopyPurpose;
 use copying::TableCopy;
 use quorate_base::ids::Millis;
 use segment::{CELLS_SPLIT, Segment};
-
-/// The width of a scan cursor in bits. The caller may use the higher bits.
-pub const CURSOR_BITS: u32 = PREFIX_BITS + 1 + TAG_BITS;
-
-/// The maximum number of hash bits that the directory uses. This suffices for about three billion
-/// items, after which segments grow instead. More bits would make cursors too large for clients
-/// that store them as doubles.
-pub(super) const PREFIX_BITS: u32 = 22;
-/// The number of hash bits that a cell stores.
-pub(super) const TAG_BITS: u32 = 16;
 
 /// The maximum ratio of directory entries to segments. A full segment grows instead of splitting if
 /// doubling the directory would exceed it. With a good hash, two would suffice.
@@ -547,52 +540,11 @@ impl Table {
     }
 }
 
-/// A decoded scan cursor. See the module documentation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Cursor {
-    /// The hash prefix that the segment's items share, padded with zeros.
-    pub(super) prefix: u64,
-    /// The length of the prefix in bits.
-    pub(super) depth: u32,
-    pub(super) tag: u16,
-}
-
-impl Cursor {
-    /// Encodes the prefix, a terminating 1 bit that marks its length, and the tag.
-    pub(super) fn encode(self) -> u64 {
-        let close = 1 << (PREFIX_BITS - self.depth);
-        (self.prefix << 1 | close) << TAG_BITS | u64::from(self.tag)
-    }
-
-    pub(super) fn decode(cursor: u64) -> Cursor {
-        let closed = cursor >> TAG_BITS & ((1 << (PREFIX_BITS + 1)) - 1);
-        if closed == 0 {
-            return Cursor { prefix: 0, depth: 0, tag: 0 };
-        }
-        let close = closed.trailing_zeros();
-        let prefix = (closed ^ (1 << close)) >> 1;
-        Cursor { prefix, depth: PREFIX_BITS - close, tag: cursor as u16 }
-    }
-}
-
 /// Panics because a position was used after the table changed. This is a broken invariant, so it
 /// stops the node.
 #[cold]
 fn stale(place: CellPosition) -> ! {
     unreachable!("no item at {place:?}");
-}
-
-/// Prefetches the cache line at `address`.
-#[inline]
-pub(super) fn prefetch(address: *const u8) {
-    #[cfg(all(target_arch = "x86_64", not(miri)))]
-    // SAFETY: a prefetch has no observable effect and never faults, whatever the address.
-    unsafe {
-        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        _mm_prefetch::<_MM_HINT_T0>(address.cast());
-    }
-    #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-    let _ = address;
 }
 
 #[cfg(test)]

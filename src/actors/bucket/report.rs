@@ -19,8 +19,8 @@ impl Bucket {
         for partition in self.core.partitions() {
             let tables = partition.replica().tables();
             let conflicts = tables.eventual().map_or(0, |replica| replica.conflicts);
-            let (expired, evicted) = (tables.expirations(), tables.evictions());
-            let counts = [expired, evicted, tables.hits(), tables.misses(), conflicts];
+            let (expired, evicted) = (tables.counts.expirations, tables.counts.evictions);
+            let counts = [expired, evicted, tables.counts.hits, tables.counts.misses, conflicts];
             self.table_counts.observe(partition.id(), counts);
         }
         let [expired, evicted, hits, misses, conflicts] = self.table_counts.totals;
@@ -80,7 +80,7 @@ impl PartitionReport {
             log_bytes: 0,
             since_snapshot: 0,
             followers: Vec::new(),
-            items: TableIndex::all().map(|table| tables.len(table)).sum(),
+            items: TableIndex::all().map(|table| tables.keyspace.len(table)).sum(),
             table_items: [0; TABLES],
             operations: partition.operations(),
             bytes: tables.bytes(),
@@ -88,12 +88,12 @@ impl PartitionReport {
             idle: partition.is_idle(),
             holds: tables.holds().map(str::to_owned).collect(),
             peer_replicas: Vec::new(),
-            verified: tables.verified().map(|ContentDigest { token, digest }| {
+            verified: tables.verifier.completed().map(|ContentDigest { token, digest }| {
                 [token, digest].map(|number| format!("{number:016x}"))
             }),
         };
         for table in TableIndex::all() {
-            report.table_items[table.index()] = tables.len(table) as u64;
+            report.table_items[table.index()] = tables.keyspace.len(table) as u64;
         }
         let Some(pipeline) = partition.pipeline() else { return report };
         let group = pipeline.group();
@@ -156,7 +156,7 @@ impl Handler<Observe> for Bucket {
         for partition in self.core.partitions() {
             let replica = partition.replica();
             report.bytes += replica.tables().bytes();
-            report.watched += replica.tables().watches().len();
+            report.watched += replica.tables().observers.watches.len();
             report.unresolved += replica.intents().len() + replica.outcomes().len();
             let preferred = self.core.preferred(partition.id()).map(|node| node.0);
             let mut own = PartitionReport::of(partition, preferred);
@@ -164,10 +164,11 @@ impl Handler<Observe> for Bucket {
             report.partitions.push(own);
             for table in TableIndex::all() {
                 let (items, volatile) = &mut report.tables[table.index()];
-                *items += replica.tables().len(table);
-                *volatile += replica.tables().volatile(table);
-                if let Some(mean) = replica.tables().average_ttl(table, now) {
-                    let estimate = TtlEstimate::new(mean, replica.tables().volatile(table));
+                *items += replica.tables().keyspace.len(table);
+                *volatile += replica.tables().keyspace.volatile(table);
+                if let Some(mean) = replica.tables().keyspace.average_ttl(table, now) {
+                    let estimate =
+                        TtlEstimate::new(mean, replica.tables().keyspace.volatile(table));
                     report.ttls[table.index()].add(estimate);
                 }
             }

@@ -52,7 +52,7 @@ impl LargeKeyScan {
     fn run(&mut self, core: &core::Bucket<Redis>, deadline: Instant) {
         for partition in led(core) {
             let (id, tables) = (partition.id(), partition.replica().tables());
-            for table in TableIndex::all().filter(|table| tables.len(*table) > 0) {
+            for table in TableIndex::all().filter(|table| tables.keyspace.len(*table) > 0) {
                 let position = (id.0, u8::from(table));
                 if position > self.position {
                     (self.position, self.cursor) = (position, 0);
@@ -109,7 +109,7 @@ impl LargeKeyScan {
             refresh(large, partition.replica().tables(), now)
         });
         let count = |partition: &Partition<Redis>| -> usize {
-            TableIndex::all().map(|table| partition.replica().tables().len(table)).sum()
+            TableIndex::all().map(|table| partition.replica().tables().keyspace.len(table)).sum()
         };
         let total = led(core).map(count).sum::<usize>() as u64;
         let (examined, remaining) = match self.is_complete {
@@ -131,9 +131,9 @@ fn refresh(large: &LargeKey, tables: &Tables, now: Millis) -> Option<LargeKey> {
         return Some(large.clone());
     }
     let key = tables.key(TableIndex::new(large.key.table)?, &large.key.bytes);
-    let elements = tables.value_elements(key.table, key.hash, key.name) as u64;
+    let elements = tables.keyspace.value_elements(key.table, key.hash, key.name) as u64;
     tables.has_key(key.table, key.name, now).then(|| LargeKey {
-        bytes: tables.value_bytes(key.table, key.hash, key.name) as u64,
+        bytes: tables.keyspace.value_bytes(key.table, key.hash, key.name) as u64,
         elements: (elements > 0).then_some(elements),
         ..large.clone()
     })

@@ -407,7 +407,8 @@ fn no_duplicate_pops_and_no_client_blocks_on_nonempty_key() {
         // No queue entries remain after all clients have left.
         (0..CLIENTS as usize).for_each(|client| world.leave(client));
         world.quiesce();
-        let waiters = world.bucket.partitions().map(|one| one.replica().tables().waiters().len());
+        let waiters =
+            world.bucket.partitions().map(|one| one.replica().tables().observers.waiters.len());
         assert_eq!(waiters.sum::<usize>(), 0, "seed {seed}");
     }
 }

@@ -13,28 +13,28 @@ use quorate_store::value::{Encoding, ValueBuf};
 pub(super) fn build(value: Dumped, tables: &Tables) -> Option<ValueBuf> {
     let (value, distinct) = match value {
         Dumped::String(string) => (ValueBuf::string(string), true),
-        Dumped::List(elements) => tables.make_list(|list| {
+        Dumped::List(elements) => tables.builder().list(|list| {
             elements.iter().for_each(|element| list.push(ListEnd::Back, element));
             true
         }),
         Dumped::Set(members) => {
-            tables.make_set(|set| members.iter().all(|member| set.insert(member)))
+            tables.builder().set(|set| members.iter().all(|member| set.insert(member)))
         }
-        Dumped::Hash(fields) => {
-            tables.make_hash(|hash| fields.pairs().all(|(field, value)| hash.set(field, value)))
-        }
-        Dumped::ExpiringHash(fields, moments) => tables.make_hash(|hash| {
+        Dumped::Hash(fields) => tables
+            .builder()
+            .hash(|hash| fields.pairs().all(|(field, value)| hash.set(field, value))),
+        Dumped::ExpiringHash(fields, moments) => tables.builder().hash(|hash| {
             fields
                 .pairs()
                 .zip(moments)
                 .all(|((field, value), moment)| hash.set_with_expiry(field, value, expiry(moment)))
         }),
-        Dumped::SortedSet(members, scores) => tables.make_sorted_set(|set| {
+        Dumped::SortedSet(members, scores) => tables.builder().sorted_set(|set| {
             let mut scored = members.iter().zip(scores);
             scored.all(|(member, score)| set.insert(member, score).is_none())
         }),
         Dumped::Stream(mut stream) => {
-            if tables.dialect() <= Dialect::Redis70 {
+            if tables.dialect <= Dialect::Redis70 {
                 let consumers = stream.groups.iter_mut().flat_map(|group| &mut group.consumers);
                 consumers.for_each(|consumer| consumer.active = Some(consumer.seen));
             }

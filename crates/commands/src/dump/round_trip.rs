@@ -18,11 +18,11 @@ use quorate_batch::{Batch, OpHead};
 use quorate_store::eventual::context::{Context, Dot};
 use quorate_store::eventual::progress::ReplicationProgress;
 use quorate_store::eventual::record::SiblingRule;
-use quorate_store::eventual::replica::EventualReplica;
 use quorate_store::image::{IMAGE_BLOCK_BYTES, ImageReader};
 use quorate_store::packed::{Element, PackedMut};
 use quorate_store::pages::{PagedItem, put_end};
-use quorate_store::tables::{Access, KeyHasher, Tables};
+use quorate_store::tables::eventual::EventualReplica;
+use quorate_store::tables::{Access, CopyPurpose, KeyHasher, Tables};
 use quorate_store::value::{Encoding, Value, ValueBuf};
 use quorate_store::varint::put_varint;
 use std::collections::BTreeMap;
@@ -48,7 +48,8 @@ impl TestPartition {
         if rule.is_some() {
             let replica = ReplicaId::new(NodeId(1), 1);
             let (owner, progress) = ((replica, PartitionId(0)), ReplicationProgress::default());
-            tables.set_eventual(EventualReplica::new(owner, progress, [rule; TABLES], &tables));
+            tables.eventual =
+                Some(Box::new(EventualReplica::new(owner, progress, [rule; TABLES], &tables)));
         }
         TestPartition { tables, rule }
     }
@@ -81,7 +82,7 @@ impl TestPartition {
 
     fn value(&self, key: &[u8]) -> Option<ValueBuf> {
         let mut found = None;
-        self.tables.for_each(TableIndex::default(), &mut |item| {
+        self.tables.keyspace.for_each(TableIndex::default(), &mut |item| {
             if item.key() == key {
                 found = Some(item.value().into());
             }
@@ -91,7 +92,7 @@ impl TestPartition {
 
     fn contents(&self) -> Contents {
         let mut contents = Contents::new();
-        self.tables.for_each(TableIndex::default(), &mut |item| {
+        self.tables.keyspace.for_each(TableIndex::default(), &mut |item| {
             let mut described = Vec::new();
             match item.value() {
                 // A record without any write is the same as no record.
@@ -120,9 +121,9 @@ impl TestPartition {
     /// Encodes all items as snapshots and backups do, and decodes them again.
     fn read_back(&mut self, put: &mut dyn FnMut(PagedItem<'_>)) {
         let mut blocks = Vec::new();
-        self.tables.begin_snapshot();
-        while self.tables.snapshot_step(&mut blocks, usize::MAX) {}
-        put_end(&mut blocks, self.tables.len(TableIndex::default()) as u64);
+        self.tables.keyspace.begin_copy(CopyPurpose::Snapshot);
+        while self.tables.keyspace.copy_some(CopyPurpose::Snapshot, &mut blocks, usize::MAX) {}
+        put_end(&mut blocks, self.tables.keyspace.len(TableIndex::default()) as u64);
         let (mut reader, mut rest) = (ImageReader::after_prefix(), &blocks[..]);
         while let Some((head, behind)) = rest.split_first_chunk::<IMAGE_BLOCK_BYTES>() {
             let content;

@@ -132,7 +132,7 @@ fn values_round_trip_in_redis_and_native_formats() {
     values.push(Dumped::Stream(Box::new(long)));
     for value in values {
         let built = super::build::build(value, &tables).unwrap();
-        let written = write::dump_value(built.borrow(), (tables.thresholds(), Millis(1)));
+        let written = write::dump_value(built.borrow(), (tables.thresholds, Millis(1)));
         for payload in [written, super::native::payload(built.borrow())] {
             let restored =
                 super::deserialise(&payload, super::Formats::RedisAndNative, &tables).unwrap();
@@ -259,7 +259,7 @@ fn later_formats_are_restored_except_from_older_log_entries() {
         assert!(reader.byte().and_then(|code| unpacked_bytes(code, &mut reader)).is_some());
         assert_eq!(reader.rest().is_empty(), is_hash, "{code}");
         for dialect in [Dialect::Rdb12, Dialect::Current] {
-            tables.set_dialect(dialect);
+            tables.dialect = dialect;
             let restored = super::deserialise(&payload, super::Formats::Redis, &tables);
             assert_eq!(restored.is_ok(), dialect == Dialect::Current, "{code}");
         }

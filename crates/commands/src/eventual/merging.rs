@@ -12,7 +12,7 @@ use crate::reply::Reply;
 use quorate_base::ids::Millis;
 use quorate_store::eventual::crdt::{ExpiringValue, MergeIntent, MergedValue, PIECES_MAX};
 use quorate_store::eventual::record::Record;
-use quorate_store::eventual::replica::EventualReplica;
+use quorate_store::tables::eventual::EventualReplica;
 use quorate_store::tables::{Access, Expires, KeyRef, Tables};
 use quorate_store::value::ValueType;
 use std::collections::BTreeSet;

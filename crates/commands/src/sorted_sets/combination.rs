@@ -153,7 +153,7 @@ impl CombineRequest {
         }
         let (aggregate, with_scores, limit) = (Aggregate::Sum, false, 0);
         let mut combining = CombineRequest { how, parts, aggregate, with_scores, limit };
-        combining.read_options(args, end, outcome, call.tables.dialect())?;
+        combining.read_options(args, end, outcome, call.tables.dialect)?;
         Ok(combining)
     }
 

@@ -164,7 +164,7 @@ impl StateMachine for Redis {
                 call.reply.replace_by_error(begun, error.as_ref());
             }
         };
-        match call.tables.is_recording_events() {
+        match call.tables.observers.is_recording_events() {
             false => run(&mut call),
             true => {
                 let event = OF_CODE[usize::from(op.head.code.0)];

@@ -87,7 +87,7 @@ pub(super) fn run(call: &mut Call<'_>) -> CommandResult {
     for at in request.keys().filter(|_| is_allowed) {
         let (hash, key) = (call.hash_of(at), args.get(at));
         if matches!(expires, Expires::At(moment) if moment <= call.expiry_time()) {
-            call.tables.touch(table, hash);
+            call.tables.observers.touch(table, hash);
             call.tables.remove(table, hash, key);
         } else {
             call.tables.put(table, hash, key, args.get(at + 1), expires);

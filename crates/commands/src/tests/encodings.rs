@@ -114,7 +114,7 @@ fn expand(template: &str, picks: &[usize]) -> Vec<String> {
 /// bytes.
 fn replica(entries: usize, value: usize) -> Cluster {
     let mut cluster = Cluster::new(1);
-    cluster.partitions[0].set_thresholds(Thresholds {
+    cluster.partitions[0].thresholds = Thresholds {
         hash_entries: entries,
         hash_value: value,
         list_size: entries.max(1) as i64,
@@ -122,7 +122,7 @@ fn replica(entries: usize, value: usize) -> Cluster {
         sorted_set_entries: entries,
         sorted_set_value: value,
         ..Thresholds::default()
-    });
+    };
     cluster
 }
 
@@ -143,9 +143,9 @@ fn reply(cluster: &mut Cluster, template: &str, args: &[String]) -> Vec<String> 
 fn digest(cluster: &mut Cluster) -> u64 {
     let tables = &mut cluster.partitions[0];
     tables.begin(cluster.now, Access::Write);
-    tables.begin_verification(1);
-    while tables.verify_some() {}
-    tables.verified().unwrap().digest
+    tables.verifier.begin(&mut tables.keyspace, 1);
+    while tables.verifier.step(&mut tables.keyspace) {}
+    tables.verifier.completed().unwrap().digest
 }
 
 proptest! {

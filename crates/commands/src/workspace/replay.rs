@@ -69,7 +69,7 @@ impl Workspace {
         }
         let written = || self.copies.iter().filter(|copy| copy.is_written);
         let size = |key: KeyRef<'_>| {
-            key.name.len() + self.scratch.value_bytes(key.table, key.hash, key.name)
+            key.name.len() + self.scratch.keyspace.value_bytes(key.table, key.hash, key.name)
         };
         let bytes: usize = written().map(|copy| size(copy.key(&self.names))).sum();
         let states_cost_more = bytes as u128 * STATE_NANOS_PER_BYTE > took.as_nanos();

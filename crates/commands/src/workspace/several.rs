@@ -66,9 +66,9 @@ impl Workspace {
                 self.record_effect(&piece.op(0), timestamp.copied().unwrap_or(latest))?;
             }
         } else if !self.execute_in_steps(&data, op, place, source, reply)? {
-            self.scratch.record_events(true);
+            self.scratch.observers.record_events(true);
             let ran = self.run_across(spec, op, &keys, budget, reply);
-            let events = self.scratch.take_changed_keys();
+            let events = self.scratch.observers.take_changed_keys();
             ran?;
             self.record_states(op.head, events, &keys, place)?;
         }
@@ -104,14 +104,14 @@ impl Workspace {
     ) -> Result<(), AbortReason> {
         loop {
             let mut trial = Workspace::new(place.hasher, self.bytes_max);
-            trial.scratch.set_held(self.scratch.is_held());
+            trial.scratch.expiry.set_held(self.scratch.expiry.is_held());
             for ((table, key), timestamp) in &*keys {
                 self.scratch.begin(*timestamp, Access::Read);
                 trial.scratch.install(self.scratch.key_state(*table, key));
             }
-            trial.scratch.take_missed();
+            trial.scratch.observers.take_missed();
             trial.run_across(spec, op, keys, usize::MAX, &mut Vec::new())?;
-            let mut missed = trial.scratch.take_missed();
+            let mut missed = trial.scratch.observers.take_missed();
             missed.retain(|key| !keys.contains_key(key));
             if missed.is_empty() {
                 return Ok(());
@@ -192,7 +192,7 @@ impl Workspace {
         for (named, events) in changed {
             let (Some(&timestamp), (table, key)) = (keys.get(&named), &named) else { continue };
             let (table, hash) = (*table, place.hasher.hash(key));
-            let bytes = self.scratch.value_bytes(table, hash, key);
+            let bytes = self.scratch.keyspace.value_bytes(table, hash, key);
             if self.effects.encoded_len() + bytes > self.bytes_max {
                 return Err(AbortReason::LimitExceeded);
             }

@@ -18,7 +18,7 @@ use quorate_base::ids::{Millis, Now, PartitionId, TableIndex};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_store::eventual::progress::{ReplicaAddress, RoundSummary, take_u64};
-use quorate_store::eventual::replica::{LEAF_BITS, TreeNode};
+use quorate_store::tables::eventual::{LEAF_BITS, TreeNode};
 use quorate_store::varint::take_bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -255,7 +255,7 @@ impl<M: StateMachine> Bucket<M> {
         let copy = tables.eventual()?;
         let (mut compared, mut differing) = (0, Vec::new());
         for table in TableIndex::all().filter(|table| copy.rules[table.index()].is_some()) {
-            tables.for_each_with_prefix(table, node.bits, node.depth, &mut |item| {
+            tables.keyspace.for_each_with_prefix(table, node.bits, node.depth, &mut |item| {
                 let hash = tables.hasher().hash(item.key());
                 let digest = copy.digest((table, hash), item.value().content());
                 compared += 1;

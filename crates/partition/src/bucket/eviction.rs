@@ -185,7 +185,7 @@ impl<M: StateMachine> Bucket<M> {
             }
         }
         for partition in self.partitions.iter_mut().flatten() {
-            partition.local.replica.tables_mut().track_accesses(evictor.tracked);
+            partition.local.replica.tables_mut().accesses.track(evictor.tracked);
         }
     }
 
@@ -406,7 +406,7 @@ impl<M: StateMachine> Bucket<M> {
                     cache.pool += usage;
                 }
             }
-            for (table, hash) in tables.take_inserted().filter(|_| leads) {
+            for (table, hash) in tables.accesses.take_inserted().filter(|_| leads) {
                 let cache = caches.get_mut(positions[table.index()]);
                 if let Some(cache) = cache.filter(|cache| cache.table == table) {
                     cache.selector.on_insert(id, hash);

@@ -195,7 +195,7 @@ impl<M: StateMachine> KeySource for InPlace<'_, M> {
     fn is_held(&self, id: PartitionId) -> bool {
         self.bucket
             .partition(id)
-            .is_some_and(|partition| partition.local.replica.tables().is_held())
+            .is_some_and(|partition| partition.local.replica.tables().expiry.is_held())
     }
 
     fn read(&mut self, op: &Op<'_>, key: KeyRef<'_>, reply: &mut Vec<u8>) -> bool {

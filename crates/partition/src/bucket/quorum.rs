@@ -92,7 +92,7 @@ impl<M: StateMachine> Bucket<M> {
             let may_be_flushed = !self.is_up_to_date(own);
             M::keys(&op, &mut |table, key| {
                 let record = match moment {
-                    QuorumPhase::Before => tables.content(tables.key(table, key)).to_vec(),
+                    QuorumPhase::Before => tables.keyspace.content(tables.key(table, key)).to_vec(),
                     QuorumPhase::After => tables.record_to_send(table, key).into_owned(),
                 };
                 let held = HeldRecord { table, key: key.to_vec(), record };

@@ -23,8 +23,8 @@ use quorate_store::eventual::progress::{
     ReplicaAddress, ReplicationEnvelope, ReplicationReply, RoundSummary,
 };
 use quorate_store::eventual::record::SiblingRule;
-use quorate_store::eventual::replica::EventualReplica;
 use quorate_store::tables::Tables;
+use quorate_store::tables::eventual::EventualReplica;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -262,7 +262,7 @@ impl EventualReplicas {
         copy.written_at = (timestamp > Millis(0)).then_some(timestamp);
         let writers = self.writers.iter().filter(|writer| writer.copy == id);
         copy.writers = writers.copied().collect();
-        tables.set_eventual(copy);
+        tables.eventual = Some(Box::new(copy));
     }
 }
 
@@ -334,7 +334,7 @@ impl<M: StateMachine> Bucket<M> {
         for (from, others) in others {
             let Some(Some(partition)) = self.partitions.get_mut(from.index()) else { continue };
             let tables = partition.local.replica.tables_mut();
-            let Some(copy) = tables.eventual_mut() else { continue };
+            let Some(copy) = tables.eventual.as_mut() else { continue };
             let mut waits = |to: &PartitionId| {
                 let Some(queues) = queues.get_mut(&(*from, *to)) else { return false };
                 if queues

@@ -74,7 +74,7 @@ fn run(
 
 fn held(bucket: &Bucket<Redis>) -> usize {
     let table = TableIndex::default();
-    bucket.partitions().map(|partition| partition.replica().tables().len(table)).sum()
+    bucket.partitions().map(|partition| partition.replica().tables().keyspace.len(table)).sum()
 }
 
 #[test]

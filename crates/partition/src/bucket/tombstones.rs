@@ -17,7 +17,7 @@ use quorate_store::eventual::context::{Context, Dot};
 use quorate_store::eventual::delta::ReplicationDelta;
 use quorate_store::eventual::progress::ReplicationEnvelope;
 use quorate_store::eventual::record::{Record, SiblingRule};
-use quorate_store::eventual::replica::EventualReplica;
+use quorate_store::tables::eventual::EventualReplica;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -160,7 +160,9 @@ impl<M: StateMachine> Bucket<M> {
             for (table, name) in partition.tombstones.find_deleted(&mut partition.local, now) {
                 let tables = partition.replica().tables();
                 let (copy, key) = (tables.eventual()?, tables.key(table, &name));
-                let Some(mut record) = Record::read_from(tables.content(key)) else { continue };
+                let Some(mut record) = Record::read_from(tables.keyspace.content(key)) else {
+                    continue;
+                };
                 let merges = tables.rule(table) == Some(SiblingRule::Merged);
                 let horizon = if merges { merged_horizon } else { expired_everywhere };
                 collector.adopt_writers(record.seen(), copy.progress.watermark(), &writers);

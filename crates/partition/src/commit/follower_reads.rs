@@ -93,7 +93,7 @@ pub(super) fn delegated_index<M: StateMachine>(
     }
     let tables = local.replica.tables();
     let bytes = lock.part.locks.iter().map(|lock_request| match &lock_request.key {
-        LockKey::Key(table, key) => tables.value_bytes(*table, tables.hasher().hash(key), key),
+        LockKey::Key(table, key) => tables.keyspace.value_bytes_of(*table, key),
         LockKey::Whole => 0,
     });
     let is_large = bytes.sum::<usize>() > SENT_BYTES_MAX;

@@ -221,11 +221,12 @@ fn exceeds_collect_limit(tables: &Tables, lock_requests: &[LockRequest], are_sha
     });
     keys.any(|(table, key)| {
         let hash = tables.hasher().hash(key);
-        let more = tables.value_elements(table, hash, key);
+        let more = tables.keyspace.value_elements(table, hash, key);
         if are_shared && more > 0 {
             return false;
         }
         elements += more;
-        cost.add(tables.value_bytes(table, hash, key)).is_err() || elements > TXN_ELEMENTS_MAX
+        cost.add(tables.keyspace.value_bytes(table, hash, key)).is_err()
+            || elements > TXN_ELEMENTS_MAX
     })
 }

@@ -171,7 +171,7 @@ impl Leader {
         let Some(held) = self.locks.held().get(&prepare.txn) else { return false };
         let tables = cx.local.replica.tables();
         let expires_soon = |lock_request: &LockRequest| match &lock_request.key {
-            LockKey::Key(table, key) if tables.volatile(*table) > 0 => {
+            LockKey::Key(table, key) if tables.keyspace.volatile(*table) > 0 => {
                 let next = tables.expiries(*table, key, timestamp).next;
                 next.is_some_and(|next| next.0 <= timestamp.0.saturating_add(PART_SPREAD_MAX_MS))
             }

@@ -56,7 +56,7 @@ impl<M: StateMachine> LocalReplica<M> {
     pub(crate) fn discard_keys(&mut self) {
         let timestamp = self.replica.last_timestamp();
         let tables = self.replica.tables_mut();
-        tables.set_ephemeral(true);
+        tables.keyspace.is_ephemeral = true;
         tables.begin(timestamp, Access::Write);
         tables.clear_all();
     }

@@ -85,7 +85,7 @@ impl<M: StateMachine> Partition<M> {
     /// Returns whether the partition has work for another ready cycle.
     pub(crate) fn has_ready(&self) -> bool {
         self.has_ready_waiters()
-            || self.replica().tables().has_events()
+            || self.replica().tables().observers.has_events()
             || self.pipeline().is_some_and(ProposalPipeline::has_ready)
     }
 
@@ -165,7 +165,7 @@ impl<M: StateMachine> Partition<M> {
         self.snapshots.applied(data.len());
         // Do this even for the empty entry that begins a term, because reads must already see the
         // new writer ID.
-        if let Some(copy) = self.local.replica.tables_mut().eventual_mut() {
+        if let Some(copy) = self.local.replica.tables_mut().eventual.as_mut() {
             copy.begin_term(*term);
         }
         if data.is_empty() {
@@ -281,8 +281,8 @@ impl<M: StateMachine> Partition<M> {
             let timestamped = local.replica.last_timestamp().0;
             local.clock.advance_past(Millis(timestamped.saturating_add(UNSYNCED_MS)));
         }
-        local.replica.tables_mut().record_events(self.events_enabled);
-        if let Some(events) = local.replica.tables_mut().events_mut() {
+        local.replica.tables_mut().observers.record_events(self.events_enabled);
+        if let Some(events) = local.replica.tables_mut().observers.events_mut() {
             // The previous leader may have left events unsent, so report that any key may have
             // changed.
             events.record_table_change(TableIndex::default());
@@ -302,7 +302,7 @@ impl<M: StateMachine> Partition<M> {
         turn.leadership_change = Some(false);
         leader.step_down(&mut self.split(now, effects).1);
         let replica = &mut self.local.replica;
-        replica.tables_mut().record_events(false);
+        replica.tables_mut().observers.record_events(false);
         replica.abandon_backup();
         *replica.waiters_mut() = Waiters::default();
         self.confirmations.clear();

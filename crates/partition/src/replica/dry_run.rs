@@ -25,7 +25,7 @@ impl<M: StateMachine> Replica<M> {
         self.prefetch(ops, 0);
         let mut replies = Replies::default();
         let tables = &self.tables;
-        let value = |table, key: &[u8]| tables.value_bytes(table, tables.hasher().hash(key), key);
+        let value = |table, key: &[u8]| tables.keyspace.value_bytes_of(table, key);
         if may_exceed_reply_limit::<M>(ops.iter(), value) {
             self.dry_run(ops, timestamp, false, &mut replies)?;
         }
@@ -42,7 +42,7 @@ impl<M: StateMachine> Replica<M> {
         store_replies: bool,
         replies: &mut Replies,
     ) -> Result<(), CostLimit> {
-        self.scratch.set_held(self.tables.is_held());
+        self.scratch.expiry.set_held(self.tables.expiry.is_held());
         let mut copied = BTreeSet::new();
         let whole = ops.heads(0, ops.len()).any(|head| M::scope(head.code) == Scope::Partition);
         if whole {
@@ -80,8 +80,8 @@ impl<M: StateMachine> Replica<M> {
             // A whole-partition operation may have moved keys between tables.
             TableIndex::all().for_each(|table| self.scratch.clear(table));
         }
-        self.scratch.take_expired();
-        *self.scratch.watches_mut() = Watches::default();
+        self.scratch.expiry.take_expired();
+        self.scratch.observers.watches = Watches::default();
         fits
     }
 

@@ -273,7 +273,7 @@ impl<M: StateMachine> Replica<M> {
         if decision == Decision::Abort {
             if intent.is_announced
                 && !intent.is_applied()
-                && let Some(events) = self.tables.events_mut()
+                && let Some(events) = self.tables.observers.events_mut()
             {
                 events.conclude(txn, TxnStage::Aborted);
             }
@@ -292,7 +292,7 @@ impl<M: StateMachine> Replica<M> {
     /// Records a change for each key that an unapplied intent will write, once per intent. The keys
     /// stay locked until the intent ends, so no client can read and cache an old value afterwards.
     pub(crate) fn announce_intents(&mut self) {
-        let Some(events) = self.tables.events_mut() else { return };
+        let Some(events) = self.tables.observers.events_mut() else { return };
         let is_new = |intent: &Intent| !intent.is_applied() && !intent.is_announced;
         let new = self.intents.iter().filter(|(_, intent)| is_new(intent));
         for txn in new.map(|(txn, _)| *txn).collect::<Vec<TxnId>>() {
@@ -316,10 +316,10 @@ impl<M: StateMachine> Replica<M> {
         is_announced: bool,
         apply: impl FnOnce(&mut Self) -> T,
     ) -> T {
-        let first = self.tables.events_mut().map(|events| events.len());
+        let first = self.tables.observers.events_mut().map(|events| events.len());
         let result = apply(self);
         if let Some(first) = first
-            && let Some(events) = self.tables.events_mut()
+            && let Some(events) = self.tables.observers.events_mut()
         {
             events.mark_transaction(txn, first, is_announced);
         }
@@ -384,10 +384,10 @@ impl<M: StateMachine> Replica<M> {
         let mut hashes = SmallVec::<[_; PREFETCHED_OPS]>::new();
         for (table, key) in keys.take(PREFETCHED_OPS) {
             let hash = self.tables.hasher().hash(key);
-            self.tables.prefetch_slot(table, hash);
+            self.tables.keyspace.prefetch_slot(table, hash);
             hashes.push((table, hash));
         }
-        hashes.iter().for_each(|(table, hash)| self.tables.prefetch_item(*table, *hash));
+        hashes.iter().for_each(|(table, hash)| self.tables.keyspace.prefetch_item(*table, *hash));
     }
 
     /// Returns the low watermark for each Coordinator: the attempt below which this log has no

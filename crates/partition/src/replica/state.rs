@@ -8,7 +8,7 @@ use quorate_base::ids::{Millis, NodeId, PartitionId, STORED_TABLES, TableIndex, 
 use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::machine::StateMachine;
 use quorate_store::pages::{self, BlockKind, put_value};
-use quorate_store::tables::Tables;
+use quorate_store::tables::{CopyPurpose, Tables};
 use serde::{Deserialize, Serialize};
 
 /// The first bytes of a snapshot, which its format version follows.
@@ -32,7 +32,7 @@ impl<M: StateMachine> Replica<M> {
     pub fn begin_snapshot(&mut self, out: &mut Vec<u8>) {
         let mut items = [0; STORED_TABLES];
         for table in TableIndex::stored() {
-            items[table.index()] = self.tables.snapshot_len(table) as u64;
+            items[table.index()] = self.tables.keyspace.snapshot_len(table) as u64;
         }
         out.extend_from_slice(&MAGIC);
         out.push(VERSION);
@@ -48,9 +48,9 @@ impl<M: StateMachine> Replica<M> {
             .iter()
             .for_each(|ends| put_value(out, BlockKind::FinishedTxns, &ends));
         if let Some(copy) = self.tables.eventual() {
-            copy.progress.put_block(out);
+            pages::put_value(out, pages::BlockKind::Watermark, &copy.progress);
         }
-        self.tables.begin_snapshot();
+        self.tables.keyspace.begin_copy(CopyPurpose::Snapshot);
         self.snapshot = Some(items.iter().sum());
     }
 
@@ -58,7 +58,7 @@ impl<M: StateMachine> Replica<M> {
     /// complete. The replica may be modified between calls.
     pub fn snapshot_step(&mut self, out: &mut Vec<u8>, budget: usize) -> bool {
         let Some(items) = self.snapshot else { return false };
-        if self.tables.snapshot_step(out, budget) {
+        if self.tables.keyspace.copy_some(CopyPurpose::Snapshot, out, budget) {
             return true;
         }
         pages::put_end(out, items);
@@ -68,7 +68,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Abandons the snapshot in progress, if any.
     pub(crate) fn abandon_snapshot(&mut self) {
-        self.tables.abandon_snapshot();
+        self.tables.keyspace.abandon_copy(CopyPurpose::Snapshot);
         self.snapshot = None;
     }
 
@@ -81,18 +81,18 @@ impl<M: StateMachine> Replica<M> {
     /// Returns whether a client has read from the backup since the last call, or `None` if no
     /// backup is in progress.
     pub(crate) fn backup_was_pulled(&mut self) -> Option<bool> {
-        self.tables.backup_was_pulled()
+        self.tables.backups.was_pulled()
     }
 
     /// Abandons the backup in progress, if any.
     pub(crate) fn abandon_backup(&mut self) {
-        self.tables.abandon_backup();
+        self.tables.backups.abandon(&mut self.tables.keyspace);
     }
 
     pub(crate) fn restore_head(&mut self, head: &SnapshotHead) {
         self.timestamp = head.timestamp;
         for table in TableIndex::stored() {
-            self.tables.reserve(table, head.items[table.index()] as usize);
+            self.tables.keyspace.reserve(table, head.items[table.index()] as usize);
         }
     }
 
@@ -190,7 +190,7 @@ impl<M: StateMachine> Replica<M> {
         let hasher = self.tables.hasher();
         let mut line = Vec::new();
         for table in TableIndex::stored() {
-            self.tables.for_each(table, &mut |item| {
+            self.tables.keyspace.for_each(table, &mut |item| {
                 line.clear();
                 line.push(table.into());
                 line.extend_from_slice(&item.expires().map_or(u64::MAX, |at| at.0).to_le_bytes());

@@ -476,7 +476,11 @@ fn unknown_operation_fails_the_entry() {
     let mut replica = replica();
     let applied = replica.apply_entry(&writer.take(Millis(1)), true, &mut ApplyResults::default());
     assert_eq!(applied.unwrap_err().problem, "unknown operation");
-    assert_eq!(replica.tables().len(TableIndex::default()), 0, "nothing of the section was run");
+    assert_eq!(
+        replica.tables().keyspace.len(TableIndex::default()),
+        0,
+        "nothing of the section was run"
+    );
 }
 
 #[test]

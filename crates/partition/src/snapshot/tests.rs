@@ -4,6 +4,7 @@ use crate::replica::tests::{ID, LogGenerator, hasher, replica};
 use bytes::Bytes;
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_commands::Redis;
+use quorate_store::tables::CopyPurpose;
 
 /// An upper bound in bytes on the streams in these tests.
 const LENGTH: u64 = 1 << 30;
@@ -63,7 +64,7 @@ fn snapshot_plus_later_entries_reproduces_the_replica() {
             }
             if generator.random_below(2) == 0 {
                 replica.abandon_snapshot();
-                assert_eq!(replica.tables().snapshot_backlog(), 0);
+                assert_eq!(replica.tables().keyspace.copy_backlog(CopyPurpose::Snapshot), 0);
             }
             stream.clear();
         }
@@ -83,7 +84,10 @@ fn snapshot_plus_later_entries_reproduces_the_replica() {
                 break;
             }
         }
-        assert!(!replica.is_in_snapshot() && replica.tables().snapshot_backlog() == 0);
+        assert!(
+            !replica.is_in_snapshot()
+                && replica.tables().keyspace.copy_backlog(CopyPurpose::Snapshot) == 0
+        );
         let mut restored = restore(&stream, &mut generator).unwrap();
         assert!(restored.dump() == dump, "seed {seed}");
         assert_eq!(restored.digest(), digest);
@@ -143,7 +147,7 @@ fn snapshot_preserves_expiry_and_access_times() {
     let used = |replica: &Replica<Redis>| {
         let mut used = Vec::new();
         for table in TableIndex::all() {
-            replica.tables().for_each(table, &mut |item| {
+            replica.tables().keyspace.for_each(table, &mut |item| {
                 used.push((
                     table,
                     item.key().to_vec(),
@@ -156,7 +160,8 @@ fn snapshot_preserves_expiry_and_access_times() {
         used
     };
     assert_eq!(used(&restored), used(&replica));
-    let volatile = |replica: &Replica<Redis>| replica.tables().volatile(TableIndex::default());
+    let volatile =
+        |replica: &Replica<Redis>| replica.tables().keyspace.volatile(TableIndex::default());
     assert!(volatile(&restored) > 0 && volatile(&restored) == volatile(&replica));
 }
 

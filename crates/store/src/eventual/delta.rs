@@ -1,7 +1,7 @@
 //! A buffer of written records that must be sent to the other replicas. The records are stored
 //! contiguously, so a write needs no allocation of its own.
 
-use crate::tables::KeyRef;
+use crate::key::KeyRef;
 use quorate_base::ids::TableIndex;
 
 /// The maximum size in bytes of a buffered record. For a larger record only the key is buffered,

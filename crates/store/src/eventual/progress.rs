@@ -16,7 +16,6 @@
 
 use super::context::{Context, Dot};
 use super::record::SiblingRule;
-use crate::pages::{self, BlockKind};
 use quorate_base::ids::{Millis, NodeId, PartitionId, ReplicaId};
 use quorate_base::rules::{Rule, enabled};
 use serde::{Deserialize, Serialize};
@@ -112,7 +111,7 @@ impl RoundSummary {
 
     /// Decodes a summary.
     pub fn read(bytes: &[u8]) -> Option<RoundSummary> {
-        pages::read_value(bytes).ok()
+        rmp_serde::from_slice(bytes).ok()
     }
 }
 
@@ -207,14 +206,9 @@ impl ReplicationProgress {
 
     /// Records that all tables were cleared. This changes the address and makes the watermark cover
     /// all writes of retired writers, so that late messages cannot restore the keys.
-    pub(super) fn flush(&mut self) {
+    pub(crate) fn flush(&mut self) {
         self.flushes += u64::from(enabled(Rule::FlushesChangeTheAddress));
         self.retired.iter().for_each(|writer| self.watermark.add(Dot::last_possible(*writer)));
-    }
-
-    /// Appends the state as a block of a snapshot.
-    pub fn put_block(&self, out: &mut Vec<u8>) {
-        pages::put_value(out, BlockKind::Watermark, self);
     }
 }
 

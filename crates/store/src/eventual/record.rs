@@ -1,7 +1,7 @@
 //! The record that a key of an eventual table holds: the writes that no later write has replaced.
 
 use super::context::{Context, Dot};
-use crate::tables::KeyHasher;
+use crate::key::KeyHasher;
 use crate::varint::{put_varint, take_varint};
 use quorate_base::ids::{Millis, ReplicaId};
 use serde::{Deserialize, Serialize};
@@ -383,6 +383,23 @@ impl Record {
             siblings.push(Sibling { dot, time, expires, value: value.to_vec(), holding });
         }
         all.rest.is_empty().then_some(Record { seen: all.seen, siblings })
+    }
+
+    /// Applies a write at `timestamp` that replaces the siblings covered by the client's context
+    /// `read`. A `value` of `None` only deletes those siblings.
+    pub fn replace(
+        &mut self,
+        read: &Context,
+        value: Option<(Vec<u8>, Option<Millis>)>,
+        (replica, timestamp): (ReplicaId, Millis),
+    ) {
+        match value {
+            Some((value, expires)) => {
+                let sibling = self.new_sibling(self.at(replica, timestamp), expires, value);
+                self.write(read, sibling);
+            }
+            None => self.delete(read),
+        }
     }
 }
 

@@ -34,7 +34,7 @@ impl Cache {
         }
         let pool = Pool(std::array::from_fn(|_| {
             let mut tables = Tables::new(hasher);
-            tables.track_accesses(tracked);
+            tables.accesses.track(tracked);
             tables
         }));
         let selector = VictimSelector::new(table, EvictionPolicy::named(policy).unwrap());
@@ -42,7 +42,7 @@ impl Cache {
     }
 
     fn len(&self) -> usize {
-        self.pool.0.iter().map(|tables| tables.len(TableIndex::default())).sum()
+        self.pool.0.iter().map(|tables| tables.keyspace.len(TableIndex::default())).sum()
     }
 
     fn contains(&self, key: u32) -> bool {
@@ -60,7 +60,10 @@ impl Cache {
         }
         tables.begin(self.now, Access::Write);
         tables.put(table, hash, &name, b"value", expires);
-        tables.take_inserted().for_each(|(_, hash)| self.selector.on_insert(PartitionId(id), hash));
+        tables
+            .accesses
+            .take_inserted()
+            .for_each(|(_, hash)| self.selector.on_insert(PartitionId(id), hash));
         self.selector.set_keys(self.len(), self.len());
         while self.len() > self.capacity {
             if let Some((id, item)) = self.selector.step(&self.pool) {

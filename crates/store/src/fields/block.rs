@@ -24,8 +24,8 @@
 //! Clones share the block's allocation until one of them modifies it. Out-of-line parts remain
 //! shared even then.
 
-use crate::item::class;
-use crate::tables::KeyHasher;
+use crate::key::KeyHasher;
+use crate::memory::class;
 use quorate_base::ids::Millis;
 use std::sync::Arc;
 

@@ -6,7 +6,7 @@
 
 use super::block::{Block, BlockPosition, NEVER, StoredField, capacity_for};
 use crate::SMALL_BLOCKS;
-use crate::tables::KeyHasher;
+use crate::key::KeyHasher;
 use quorate_base::ids::Millis;
 
 /// The size in bytes above which a block splits. A full block fills a 2 KiB allocation.

@@ -6,7 +6,7 @@
 use super::block::{BlockPosition, NEVER, StoredField};
 use super::region::{Region, place, range_of, update_minimum};
 use crate::SMALL_BLOCKS;
-use crate::tables::KeyHasher;
+use crate::key::KeyHasher;
 use quorate_base::ids::Millis;
 use std::sync::Arc;
 

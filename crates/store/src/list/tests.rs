@@ -78,7 +78,7 @@ proptest! {
             assert!(list.iter().map(Element::to_vec).eq(model.iter().cloned()));
             assert!(list.iter().rev().map(Element::to_vec).eq(model.iter().rev().cloned()));
             assert_eq!(list.get(place).map(Element::to_vec).as_ref(), model.get(place));
-            assert_eq!(tables.len(TableIndex::default()), usize::from(!model.is_empty()));
+            assert_eq!(tables.keyspace.len(TableIndex::default()), usize::from(!model.is_empty()));
         }
     }
 }

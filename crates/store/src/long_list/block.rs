@@ -9,9 +9,8 @@
 //! push at either end need not move existing entries. A pop only adjusts `start` or `end`. It does
 //! not modify the shared bytes, so it never triggers a copy.
 
-use super::BLOCK_BYTES;
-use crate::item::class;
-use crate::list::ListEnd;
+use super::{BLOCK_BYTES, ListEnd};
+use crate::memory::class;
 use crate::packed::{Element, EntryRun};
 use crate::shared::{OWNERS_BYTES, SharedSlice};
 use std::ops::Range;

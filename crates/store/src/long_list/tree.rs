@@ -13,10 +13,9 @@
 //! height. A join merges the adjacent blocks or nodes at the seam if they fit in one. This keeps
 //! underfull blocks and nodes rare without enforcing a minimum occupancy.
 
-use super::BLOCK_BYTES;
 use super::block::ListBlock;
+use super::{BLOCK_BYTES, ListEnd};
 use crate::SMALL_BLOCKS;
-use crate::list::ListEnd;
 use std::cmp::Ordering;
 use std::sync::Arc;
 

@@ -30,10 +30,10 @@
 use super::leaf::ScoredMember;
 use super::slab::Rows;
 use super::tree::Tree;
-use crate::item::class;
+use crate::cursor::{Cursor, PREFIX_BITS, TAG_BITS};
+use crate::key::KeyHasher;
+use crate::memory::{class, prefetch};
 use crate::shared::{OWNERS_BYTES, SharedSlice};
-use crate::table::{Cursor, PREFIX_BITS, TAG_BITS, prefetch};
-use crate::tables::KeyHasher;
 use smallvec::SmallVec;
 
 /// The number of tag bits in a cell, as long as leaf ids fit in the remaining bits.

@@ -14,9 +14,8 @@
 //!
 //! Clones of a leaf share the allocation until one of them is modified ([`SharedSlice`]).
 
-use crate::item::class;
+use crate::memory::{class, prefetch};
 use crate::shared::{OWNERS_BYTES, SharedSlice};
-use crate::table::prefetch;
 use std::cmp::Ordering;
 use std::ops::Range;
 

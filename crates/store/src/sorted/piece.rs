@@ -1,7 +1,7 @@
 //! The encoding of entries in the serialised pieces of a sorted set.
 
 use super::leaf::ScoredMember;
-use crate::item::VALUE_BYTES_MAX;
+use crate::memory::VALUE_BYTES_MAX;
 
 /// The number of payload bits in each byte of a varint length.
 const BITS: u32 = 7;

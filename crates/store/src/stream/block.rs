@@ -23,7 +23,7 @@
 
 use super::tree::TreeBlock;
 use super::{EntryFields, EntryId, StreamEntry};
-use crate::item::class;
+use crate::memory::class;
 use crate::varint::{put_bytes, put_varint, take_bytes, take_varint, varint_len};
 
 /// The maximum number of entries ever appended to a block, including deleted ones.

@@ -93,7 +93,7 @@ pub(super) struct Groups {
 
 /// Returns the allocation size of a name in bytes.
 fn name_bytes(name: &[u8]) -> usize {
-    crate::item::class(2 * size_of::<usize>() + name.len())
+    crate::memory::class(2 * size_of::<usize>() + name.len())
 }
 
 impl Groups {

@@ -2,7 +2,7 @@
 
 use super::tree::{Probe, SharedTree, TreeBlock};
 use crate::SMALL_BLOCKS;
-use crate::item::class;
+use crate::memory::class;
 
 /// The row count at which a block splits.
 const ROWS: usize = if SMALL_BLOCKS { 8 } else { 64 };

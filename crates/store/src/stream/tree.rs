@@ -9,7 +9,7 @@
 //! every key less than the second separator belongs to the first child.
 
 use crate::SMALL_BLOCKS;
-use crate::item::class;
+use crate::memory::class;
 use std::cmp::Ordering;
 use std::sync::Arc;
 

@@ -37,7 +37,7 @@ const _: () = assert!(LARGE_BYTES < PAGE_BYTES, "paged items are copied separate
 /// The purpose of a copy. Copies with different purposes are independent, and each has its own
 /// point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CopyPurpose {
+pub enum CopyPurpose {
     /// A snapshot, which replaces a prefix of the log.
     Snapshot,
     /// A backup, which is exported from the cluster.

@@ -3,6 +3,7 @@
 
 use super::segment::CELLS_MIN;
 use super::*;
+use crate::cursor::TAG_BITS;
 use goldenscript::{ArgumentConsumer, Context};
 use quorate_base::ids::Millis;
 use rand_chacha::ChaCha8Rng;

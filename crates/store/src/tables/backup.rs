@@ -9,19 +9,19 @@
 //! bytes until the next piece is requested, so a lost reply can be retried. The stream uses the
 //! format in [`crate::image`].
 
-use super::Tables;
+use super::Keyspace;
 use crate::eventual::progress::ImageWatermark;
-use crate::table::{CopyPurpose, Table};
+use crate::table::CopyPurpose;
 use crate::{image, pages};
 use quorate_base::ids::{Incarnation, TableIndex, TableSet};
 
 /// The maximum size of a piece in bytes. Copying a piece takes a fraction of a millisecond, unless
 /// it involves a large item.
-pub(crate) const PIECE_BYTES: usize = 256 << 10;
+const PIECE_BYTES: usize = 256 << 10;
 
 /// The backup state of a partition, which runs one backup at a time.
 #[derive(Debug, Default)]
-pub(super) struct Backups {
+pub struct Backups {
     /// The most recently issued token.
     token: u64,
     current: Option<Backup>,
@@ -44,7 +44,7 @@ struct Backup {
     position: u64,
     /// Whether the end of the stream has been written to `bytes`.
     is_copied: bool,
-    /// Whether a piece was requested since the last call to [`Tables::backup_was_pulled`]. It is
+    /// Whether a piece was requested since the last call to [`Backups::was_pulled`]. It is
     /// used to detect an idle client.
     is_pulled: bool,
 }
@@ -58,46 +58,41 @@ pub struct BackupStarted {
     pub items: u64,
 }
 
-impl Tables {
+impl Backups {
     /// Abandons any backup from an earlier incarnation or term, and starts a new range of tokens so
     /// that old ones are never reissued.
-    pub fn reset_backups(&mut self, incarnation: Incarnation) {
-        self.abandon_backup();
-        self.backups.token = incarnation.0 << 20;
+    pub fn reset(&mut self, keyspace: &mut Keyspace, incarnation: Incarnation) {
+        self.abandon(keyspace);
+        self.token = incarnation.0 << 20;
     }
 
-    /// Starts a backup copy of all tables except the catalog. Returns `None` if a backup with
-    /// another name is in progress.
-    ///
-    /// An existing copy with the same name is replaced, because it came from an attempt that was
-    /// not consistent across the cluster.
-    pub fn begin_backup(&mut self, name: u64) -> Option<BackupStarted> {
-        self.begin_partial_backup(name, TableSet::default())
-    }
-
-    /// Like [`Tables::begin_backup`], but leaves out the `skipped` tables.
-    pub fn begin_partial_backup(&mut self, name: u64, skipped: TableSet) -> Option<BackupStarted> {
-        if self.backups.current.as_ref().is_some_and(|backup| backup.name != name) {
+    /// Implements [`Tables::begin_backup`](super::Tables::begin_backup).
+    pub(super) fn begin(
+        &mut self,
+        keyspace: &mut Keyspace,
+        name: u64,
+        skipped: TableSet,
+        watermark: Option<ImageWatermark>,
+    ) -> Option<BackupStarted> {
+        if self.current.as_ref().is_some_and(|backup| backup.name != name) {
             return None;
         }
-        self.begin_copy(CopyPurpose::Backup);
+        keyspace.begin_copy(CopyPurpose::Backup);
         for index in skipped.iter() {
-            if let Some(table) = &mut self.tables[index.index()] {
+            if let Some(table) = keyspace.table_mut(index) {
                 table.abandon_copy(CopyPurpose::Backup);
             }
         }
-        self.backups.token += 1;
-        let token = self.backups.token;
+        self.token += 1;
+        let token = self.token;
         let copied = TableIndex::all().filter(|table| !skipped.contains(*table));
-        let items = copied.map(|table| self.len(table) as u64).sum();
+        let items = copied.map(|table| keyspace.len(table) as u64).sum();
         let mut bytes = Vec::new();
         image::put_image_prefix(&mut bytes);
-        if let Some(copy) = self.eventual() {
-            let (watermark, rules) = (copy.progress.watermark().clone(), copy.rules.to_vec());
-            let mark = ImageWatermark { group: copy.group, watermark, rules };
-            pages::put_value(&mut bytes, pages::BlockKind::Watermark, &mark);
+        if let Some(watermark) = watermark {
+            pages::put_value(&mut bytes, pages::BlockKind::Watermark, &watermark);
         }
-        self.backups.current = Some(Backup {
+        self.current = Some(Backup {
             name,
             token,
             items,
@@ -113,66 +108,57 @@ impl Tables {
     /// Returns the piece at `position` in the copy identified by `token`, or an empty slice at the
     /// end of the stream. Returns `None` if the copy no longer exists, or if `position` is outside
     /// the buffered range, which covers the last piece and the start of the next.
-    pub fn backup_piece(&mut self, token: u64, position: u64) -> Option<&[u8]> {
-        let mut backup = self.backups.current.take_if(|backup| backup.token == token)?;
-        let skipped = position.checked_sub(backup.position).and_then(|skipped| {
-            usize::try_from(skipped)
-                .ok()
-                .filter(|skipped| *skipped <= backup.bytes.len() - backup.at)
-        });
-        if let Some(skipped) = skipped {
-            backup.at += skipped;
-            backup.position = position;
-            backup.is_pulled = true;
-            if backup.bytes.len() - backup.at < PIECE_BYTES && !backup.is_copied {
-                // Compact the buffer only when little remains, so that a large item is not moved
-                // once per piece.
-                backup.bytes.drain(..backup.at);
-                backup.bytes.shrink_to(2 * PIECE_BYTES);
-                backup.at = 0;
-                let budget = PIECE_BYTES - backup.bytes.len();
-                if !self.copy_some(CopyPurpose::Backup, &mut backup.bytes, budget) {
-                    pages::put_end(&mut backup.bytes, backup.items);
-                    backup.is_copied = true;
-                }
+    pub fn piece(&mut self, keyspace: &mut Keyspace, token: u64, position: u64) -> Option<&[u8]> {
+        let backup = self.current.as_mut().filter(|backup| backup.token == token)?;
+        let skipped = usize::try_from(position.checked_sub(backup.position)?).ok()?;
+        if skipped > backup.bytes.len() - backup.at {
+            return None;
+        }
+        backup.at += skipped;
+        backup.position = position;
+        backup.is_pulled = true;
+        if backup.bytes.len() - backup.at < PIECE_BYTES && !backup.is_copied {
+            // Compact the buffer only when little remains, so that a large item is not moved once
+            // per piece.
+            backup.bytes.drain(..backup.at);
+            backup.bytes.shrink_to(2 * PIECE_BYTES);
+            backup.at = 0;
+            let budget = PIECE_BYTES - backup.bytes.len();
+            if !keyspace.copy_some(CopyPurpose::Backup, &mut backup.bytes, budget) {
+                pages::put_end(&mut backup.bytes, backup.items);
+                backup.is_copied = true;
             }
         }
-        let backup = self.backups.current.insert(backup);
-        skipped?;
         let left = &backup.bytes[backup.at..];
         Some(&left[..left.len().min(PIECE_BYTES)])
     }
 
     /// Abandons the current backup if it has this name.
-    pub fn release_backup(&mut self, name: u64) {
-        if self.backups.current.as_ref().is_some_and(|backup| backup.name == name) {
-            self.abandon_backup();
+    pub fn release(&mut self, keyspace: &mut Keyspace, name: u64) {
+        if self.current.as_ref().is_some_and(|backup| backup.name == name) {
+            self.abandon(keyspace);
         }
     }
 
     /// Abandons the current backup, if any.
-    pub fn abandon_backup(&mut self) {
-        if self.backups.current.take().is_some() {
-            self.abandon_copy(CopyPurpose::Backup);
+    pub fn abandon(&mut self, keyspace: &mut Keyspace) {
+        if self.current.take().is_some() {
+            keyspace.abandon_copy(CopyPurpose::Backup);
         }
     }
 
     /// Returns whether a piece was requested since the last call, or `None` if no backup is in
     /// progress. The partition polls this to abandon a backup whose client is idle.
-    pub fn backup_was_pulled(&mut self) -> Option<bool> {
-        let backup = self.backups.current.as_mut()?;
+    pub fn was_pulled(&mut self) -> Option<bool> {
+        let backup = self.current.as_mut()?;
         Some(std::mem::take(&mut backup.is_pulled))
     }
 
     /// Returns the memory in bytes that the backup holds: its piece buffer and the data that writes
     /// forced to be copied early.
-    pub fn backup_backlog(&self) -> usize {
-        let pieces = self.backups.current.as_ref().map_or(0, |backup| backup.bytes.capacity());
-        pieces
-            + self
-                .all_in_memory()
-                .map(|table: &Table| table.copied_ahead(CopyPurpose::Backup))
-                .sum::<usize>()
+    pub fn backlog(&self, keyspace: &Keyspace) -> usize {
+        let pieces = self.current.as_ref().map_or(0, |backup| backup.bytes.capacity());
+        pieces + keyspace.copy_backlog(CopyPurpose::Backup)
     }
 }
 
@@ -180,8 +166,7 @@ impl Tables {
 mod tests {
     use super::*;
     use crate::image::{IMAGE_BLOCK_BYTES, IMAGE_PREFIX_BYTES, ImageReader};
-    use crate::tables::Access;
-    use crate::tables::{Expires, KeyHasher};
+    use crate::tables::{Access, Expires, KeyHasher, Tables};
     use quorate_base::ids::Millis;
     use std::collections::BTreeMap;
 
@@ -189,7 +174,7 @@ mod tests {
 
     fn tables() -> Tables {
         let mut tables = Tables::new(KeyHasher::new(7));
-        tables.reset_backups(Incarnation(3));
+        tables.backups.reset(&mut tables.keyspace, Incarnation(3));
         tables
     }
 
@@ -212,7 +197,7 @@ mod tests {
     fn held(tables: &Tables) -> Keys {
         let mut keys = Keys::new();
         for at in TableIndex::all() {
-            tables.for_each(at, &mut |item| {
+            tables.keyspace.for_each(at, &mut |item| {
                 keys.insert((at, item.key().to_vec()), item.value().content().to_vec());
             });
         }
@@ -245,9 +230,14 @@ mod tests {
     ) -> Vec<u8> {
         let mut stream = Vec::new();
         for round in 0.. {
-            let piece = tables.backup_piece(token, stream.len() as u64).unwrap().to_vec();
+            let piece = tables
+                .backups
+                .piece(&mut tables.keyspace, token, stream.len() as u64)
+                .unwrap()
+                .to_vec();
             assert!(piece.len() <= PIECE_BYTES, "{}", piece.len());
-            let again = tables.backup_piece(token, stream.len() as u64).unwrap();
+            let again =
+                tables.backups.piece(&mut tables.keyspace, token, stream.len() as u64).unwrap();
             assert!(again == piece, "a retried piece is identical");
             if piece.is_empty() {
                 break;
@@ -272,7 +262,7 @@ mod tests {
         let mut tables = tables();
         fill(&mut tables);
         let before = held(&tables);
-        let begun = tables.begin_backup(1).unwrap();
+        let begun = tables.begin_backup(1, TableSet::default()).unwrap();
         assert_eq!(begun.items, before.len() as u64);
         let mut snapshot = Vec::new();
         let mut at_snapshot = Keys::new();
@@ -280,7 +270,7 @@ mod tests {
             if round == 1 {
                 // Start a concurrent snapshot at a different point in time.
                 at_snapshot = held(tables);
-                tables.begin_snapshot();
+                tables.keyspace.begin_copy(CopyPurpose::Snapshot);
             }
             for n in 0..900 {
                 put(tables, table(0), &format!("key{}", n * 10 + round), b"changed");
@@ -300,59 +290,86 @@ mod tests {
         });
         assert!(read(&stream) == before);
         image::put_image_prefix(&mut snapshot);
-        while tables.snapshot_step(&mut snapshot, 10_000) {}
+        while tables.keyspace.copy_some(CopyPurpose::Snapshot, &mut snapshot, 10_000) {}
         pages::put_end(&mut snapshot, at_snapshot.len() as u64);
         assert!(read(&snapshot) == at_snapshot);
         // Neither copy leaves data behind.
-        assert!(tables.backup_backlog() <= 2 * PIECE_BYTES, "{}", tables.backup_backlog());
+        assert!(
+            tables.backups.backlog(&tables.keyspace) <= 2 * PIECE_BYTES,
+            "{}",
+            tables.backups.backlog(&tables.keyspace)
+        );
         while tables.free_some() {}
-        assert_eq!((tables.snapshot_backlog(), tables.retired.len()), (0, 0));
+        assert_eq!(
+            (
+                tables.keyspace.copy_backlog(CopyPurpose::Snapshot),
+                tables.keyspace.transient_bytes()
+            ),
+            (0, 0)
+        );
     }
 
     #[test]
     fn pieces_require_the_current_token() {
         let mut tables = tables();
         fill(&mut tables);
-        let first = tables.begin_backup(1).unwrap();
-        let piece = tables.backup_piece(first.token, 0).unwrap().len() as u64;
-        assert!(tables.backup_piece(first.token + 1, piece).is_none());
-        assert!(tables.backup_piece(first.token, piece * 3).is_none(), "not copied yet");
-        assert!(tables.backup_piece(first.token, piece).is_some());
-        assert!(tables.backup_piece(first.token, 0).is_none(), "aborted by the next backup");
+        let first = tables.begin_backup(1, TableSet::default()).unwrap();
+        let piece =
+            tables.backups.piece(&mut tables.keyspace, first.token, 0).unwrap().len() as u64;
+        assert!(tables.backups.piece(&mut tables.keyspace, first.token + 1, piece).is_none());
+        assert!(
+            tables.backups.piece(&mut tables.keyspace, first.token, piece * 3).is_none(),
+            "not copied yet"
+        );
+        assert!(tables.backups.piece(&mut tables.keyspace, first.token, piece).is_some());
+        assert!(
+            tables.backups.piece(&mut tables.keyspace, first.token, 0).is_none(),
+            "aborted by the next backup"
+        );
 
-        assert!(tables.begin_backup(2).is_none(), "one at a time");
-        let second = tables.begin_backup(1).unwrap();
+        assert!(tables.begin_backup(2, TableSet::default()).is_none(), "one at a time");
+        let second = tables.begin_backup(1, TableSet::default()).unwrap();
         assert!(second.token > first.token);
-        assert!(tables.backup_piece(first.token, piece).is_none(), "belongs to another backup");
-        tables.release_backup(2);
-        assert!(tables.backup_piece(second.token, 0).is_some());
-        tables.release_backup(1);
-        assert!(tables.backup_piece(second.token, 0).is_none());
-        assert_eq!(tables.backup_backlog(), 0);
+        assert!(
+            tables.backups.piece(&mut tables.keyspace, first.token, piece).is_none(),
+            "belongs to another backup"
+        );
+        tables.backups.release(&mut tables.keyspace, 2);
+        assert!(tables.backups.piece(&mut tables.keyspace, second.token, 0).is_some());
+        tables.backups.release(&mut tables.keyspace, 1);
+        assert!(tables.backups.piece(&mut tables.keyspace, second.token, 0).is_none());
+        assert_eq!(tables.backups.backlog(&tables.keyspace), 0);
 
         // A new incarnation never reuses the tokens of the previous one.
-        let third = tables.begin_backup(2).unwrap();
-        tables.reset_backups(Incarnation(4));
-        assert!(tables.backup_piece(third.token, 0).is_none());
-        let fourth = tables.begin_backup(3).unwrap();
+        let third = tables.begin_backup(2, TableSet::default()).unwrap();
+        tables.backups.reset(&mut tables.keyspace, Incarnation(4));
+        assert!(tables.backups.piece(&mut tables.keyspace, third.token, 0).is_none());
+        let fourth = tables.begin_backup(3, TableSet::default()).unwrap();
         assert!(fourth.token > third.token + 1000);
         pull(&mut tables, fourth.token, |_, _| ());
-        assert!(tables.begin_backup(4).is_none(), "the other partitions may be incomplete");
+        assert!(
+            tables.begin_backup(4, TableSet::default()).is_none(),
+            "the other partitions may be incomplete"
+        );
     }
 
     #[test]
     fn backup_reports_whether_it_was_pulled() {
         let mut tables = tables();
         fill(&mut tables);
-        assert_eq!(tables.backup_was_pulled(), None);
-        let begun = tables.begin_backup(1).unwrap();
-        assert_eq!(tables.backup_was_pulled(), Some(true));
-        assert_eq!(tables.backup_was_pulled(), Some(false));
-        assert!(tables.backup_piece(begun.token, 0).is_some());
-        assert_eq!(tables.backup_was_pulled(), Some(true));
+        assert_eq!(tables.backups.was_pulled(), None);
+        let begun = tables.begin_backup(1, TableSet::default()).unwrap();
+        assert_eq!(tables.backups.was_pulled(), Some(true));
+        assert_eq!(tables.backups.was_pulled(), Some(false));
+        assert!(tables.backups.piece(&mut tables.keyspace, begun.token, 0).is_some());
+        assert_eq!(tables.backups.was_pulled(), Some(true));
         for n in 0..9_000 {
             put(&mut tables, table(0), &format!("key{n}"), b"changed");
         }
-        assert!(tables.backup_backlog() > 9_000 * 90, "{}", tables.backup_backlog());
+        assert!(
+            tables.backups.backlog(&tables.keyspace) > 9_000 * 90,
+            "{}",
+            tables.backups.backlog(&tables.keyspace)
+        );
     }
 }

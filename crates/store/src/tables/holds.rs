@@ -4,40 +4,23 @@
 //! could expire a key that the primary has already extended, in a command that is still on its way.
 //! A hold gives a partition the same behaviour. It does not stop the partition's clock, on which
 //! stream IDs, relative expiries and timeouts depend. It only makes expiry see the time 0
-//! ([`Tables::expiry_time`]), so the result does not depend on how the two servers' clocks differ.
+//! ([`ExpiryTracker::time`](super::ExpiryTracker::time)), so the result does not depend on how the
+//! two servers' clocks differ.
 //!
 //! Holds have names, so that one migration cannot end the hold of another. The names are an item of
 //! the partition's catalog table, and therefore part of its snapshots and digests.
 
 use super::{Expires, Tables};
-use quorate_base::ids::{Millis, TableIndex};
+use quorate_base::ids::TableIndex;
 
 /// The catalog key of the names, which are separated by spaces. The key is absent without a hold.
 pub(super) const KEY: &[u8] = b"holds";
 
 impl Tables {
-    /// Returns whether expiry and eviction are suspended.
-    #[inline]
-    pub fn is_held(&self) -> bool {
-        self.expiry_mask == 0
-    }
-
-    /// Sets the result of [`Tables::is_held`] in scratch tables, to match the keys' partition.
-    #[inline]
-    pub fn set_held(&mut self, is_held: bool) {
-        self.expiry_mask = if is_held { 0 } else { u64::MAX };
-    }
-
-    /// Returns the time up to which items have expired at `now`: `now` itself, or 0 during a hold.
-    #[inline]
-    pub fn expiry_time(&self, now: Millis) -> Millis {
-        Millis(now.0 & self.expiry_mask)
-    }
-
     /// Returns the names of the holds, oldest first.
     pub fn holds(&self) -> impl Iterator<Item = &str> {
-        let names = match self.is_held() {
-            true => self.content(self.key(TableIndex::CATALOG, KEY)),
+        let names = match self.expiry.is_held() {
+            true => self.keyspace.content(self.key(TableIndex::CATALOG, KEY)),
             false => &[],
         };
         std::str::from_utf8(names).unwrap_or_default().split_ascii_whitespace()
@@ -48,7 +31,7 @@ impl Tables {
     /// The first hold removes the items that have already expired, which takes one scan of the
     /// tables with expiring keys. A client may have seen them expire, so they must not reappear.
     pub fn add_hold(&mut self, name: &str) {
-        if !self.is_held() {
+        if !self.expiry.is_held() {
             TableIndex::all().for_each(|table| self.remove_expired(table));
         }
         let mut names: Vec<&str> = self.holds().collect();
@@ -67,21 +50,22 @@ impl Tables {
     }
 
     fn store_holds(&mut self, names: &str) {
-        let hash = self.hasher.hash(KEY);
+        let hash = self.keyspace.hasher.hash(KEY);
         if names.is_empty() {
             self.remove(TableIndex::CATALOG, hash, KEY);
         } else {
             self.put(TableIndex::CATALOG, hash, KEY, names.as_bytes(), Expires::Never);
         }
-        self.set_held(!names.is_empty());
+        self.expiry.set_held(!names.is_empty());
     }
 
     fn remove_expired(&mut self, table: TableIndex) {
-        if self.volatile(table) == 0 {
+        if self.keyspace.volatile(table) == 0 {
             return;
         }
         let (mut due, now) = (Vec::new(), self.now);
-        self.for_each(table, &mut |item| due.extend(item.is_due(now).then(|| item.key().to_vec())));
+        self.keyspace
+            .for_each(table, &mut |item| due.extend(item.is_due(now).then(|| item.key().to_vec())));
         for key in due {
             // A large hash loses its expired fields in several steps.
             while self.expire(table, &key, now) {}

@@ -1,104 +1,12 @@
-//! Value construction for `RESTORE`: either before the value is stored under a key, or piece by
-//! piece.
+//! Large values that `RESTORE` receives piece by piece.
 
 use super::{KeyRef, Tables, ValueBuf};
-use crate::collection::{Draft, Form, SET_ENTRIES};
-use crate::hash::HashMut;
 use crate::item::{Item, VALUE_BYTES_MAX};
 use crate::large::Large;
-use crate::list::{ListEnd, ListMut};
-use crate::packed::Packed;
-use crate::packed::intset::IntSet;
-use crate::set::{SetMut, SetRef};
-use crate::sorted_set::SortedSetMut;
 use crate::stream::Stream;
 use crate::value::{Encoding, Value};
 
 impl Tables {
-    /// Builds a hash that is not stored under any key.
-    pub fn make_hash<R>(&self, fill: impl FnOnce(&mut HashMut<'_>) -> R) -> (ValueBuf, R) {
-        self.make(Encoding::PackedHash, |draft| {
-            let mut hash = HashMut::new(draft);
-            let result = fill(&mut hash);
-            (hash.end(), result)
-        })
-    }
-
-    /// Builds a list that is not stored under any key.
-    pub fn make_list<R>(&self, fill: impl FnOnce(&mut ListMut<'_>) -> R) -> (ValueBuf, R) {
-        self.make(Encoding::PackedList, |draft| {
-            let mut list = ListMut::new(draft);
-            let result = fill(&mut list);
-            (list.end(), result)
-        })
-    }
-
-    /// Builds a set that is not stored under any key.
-    pub fn make_set<R>(&self, fill: impl FnOnce(&mut SetMut<'_>) -> R) -> (ValueBuf, R) {
-        self.make(Encoding::IntSet, |draft| {
-            let mut set = SetMut::new(draft);
-            let result = fill(&mut set);
-            (set.end(), result)
-        })
-    }
-
-    /// Builds a sorted set that is not stored under any key.
-    pub fn make_sorted_set<R>(
-        &self,
-        fill: impl FnOnce(&mut SortedSetMut<'_>) -> R,
-    ) -> (ValueBuf, R) {
-        self.make(Encoding::PackedSortedSet, |draft| {
-            let mut set = SortedSetMut::new(draft);
-            let result = fill(&mut set);
-            (set.end(), result)
-        })
-    }
-
-    /// Rebuilds a packed collection of more than [`SET_ENTRIES`] entries element by element, so
-    /// that the encoding thresholds apply. Lookups in a packed collection take linear time.
-    pub fn apply_thresholds(&self, value: ValueBuf) -> ValueBuf {
-        let ValueBuf::Encoded(encoding, content) = &value else { return value };
-        let (packed, integers) = (Packed::new(content), IntSet::new(content));
-        let copy_set = |members: SetRef<'_>| {
-            self.make_set(|set| members.for_each(|member| _ = set.insert(&member)))
-        };
-        let (rebuilt, ()) = match encoding {
-            Encoding::IntSet if integers.len() > SET_ENTRIES => {
-                copy_set(SetRef::Integers(integers))
-            }
-            _ if packed.len() <= SET_ENTRIES => return value,
-            Encoding::PackedSet => copy_set(SetRef::Packed(packed)),
-            Encoding::PackedList => self.make_list(|list| {
-                packed.iter().for_each(|element| list.push(ListEnd::Back, &element.text()));
-            }),
-            Encoding::PackedHash => self.make_hash(|hash| {
-                packed.pairs().for_each(|(name, value)| _ = hash.set(&name.text(), &value.text()));
-            }),
-            Encoding::PackedSortedSet => self.make_sorted_set(|set| {
-                packed.scores().for_each(|(member, score)| _ = set.insert(&member.text(), score));
-            }),
-            _ => return value,
-        };
-        rebuilt
-    }
-
-    /// Builds a collection that starts in the packed encoding `initial`.
-    fn make<R>(
-        &self,
-        initial: Encoding,
-        fill: impl FnOnce(Draft<'_>) -> (Draft<'_>, R),
-    ) -> (ValueBuf, R) {
-        let mut packed = Vec::new();
-        let frame = (self.thresholds, self.hasher, self.expiry_time(self.now));
-        let (draft, result) = fill(Draft::new(Form::Packed(initial, &mut packed), frame));
-        let value = match draft.form {
-            Form::Packed(encoding, content) => ValueBuf::Encoded(encoding, std::mem::take(content)),
-            Form::Grown(large) => ValueBuf::Large(large),
-            Form::Large(_) => unreachable!("a new collection is not stored in an item yet"),
-        };
-        (value, result)
-    }
-
     /// Adds a piece to the key's large collection or existing string. A collection is created if
     /// the key is absent. Repeating a piece has no effect.
     ///
@@ -136,7 +44,7 @@ impl Tables {
         }
         // Work on a clone, so that a corrupt piece leaves the stored collection unchanged.
         let mut large = match found {
-            None => Large::new(encoding, self.hasher)
+            None => Large::new(encoding, self.keyspace.hasher)
                 .ok_or("piece for a value that is not a large collection")?,
             Some(Value::Large(large)) if large.encoding() == encoding => {
                 let begun = large.progress().is_some_and(|now| now > progress || progress == 0);
@@ -148,7 +56,7 @@ impl Tables {
             Some(_) => return Err("piece belongs to a different value"),
         };
         match large.progress() {
-            None => large.merge(piece, self.hasher)?,
+            None => large.merge(piece, self.keyspace.hasher)?,
             Some(now) if now == progress => large.take(piece)?,
             Some(_) => return Err("piece out of order"),
         }
@@ -157,7 +65,7 @@ impl Tables {
             None => drop(self.insert(table, hash, Item::of(name, ValueBuf::Large(large), None))),
             Some((items, place)) => items.edit(place, |item| item.set_large(large)),
         }
-        self.touch(table, hash);
+        self.observers.touch(table, hash);
         Ok(())
     }
 
@@ -184,12 +92,12 @@ impl Tables {
     /// Adds a piece to the key's large hash, set or sorted set. The elements of a piece are spread
     /// over the whole collection, so working on a clone would copy most of its blocks.
     fn merge_in_place(&mut self, key: KeyRef<'_>, piece: &[u8]) -> Result<(), &'static str> {
-        let hasher = self.hasher;
+        let hasher = self.keyspace.hasher;
         let merged = self.live_mut(key.table, key.hash, key.name).and_then(|(items, place)| {
             items.edit(place, |item| Some(item.large_mut()?.merge(piece, hasher)))
         });
         merged.unwrap_or(Err("piece belongs to a different value"))?;
-        self.touch(key.table, key.hash);
+        self.observers.touch(key.table, key.hash);
         Ok(())
     }
 }

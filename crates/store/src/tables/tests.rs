@@ -1,3 +1,4 @@
+use super::expiry::FIELDS_EXPIRED_MAX;
 use super::*;
 use goldenscript::{ArgumentConsumer, Context};
 use proptest::prelude::*;
@@ -164,9 +165,9 @@ fn run(steps: &[(u8, Step)], seed: u64) {
                 }
             }
             Step::TakeExpired => {
-                assert_eq!(tables.has_expired(), !model.noted.is_empty());
+                assert_eq!(tables.expiry.has_expired(), !model.noted.is_empty());
                 let noted = std::mem::take(&mut model.noted);
-                assert_eq!(tables.take_expired(), noted.into_iter().collect::<Vec<_>>());
+                assert_eq!(tables.expiry.take_expired(), noted.into_iter().collect::<Vec<_>>());
             }
             Step::KeyState { key } => {
                 let at = at(key);
@@ -233,9 +234,9 @@ fn run(steps: &[(u8, Step)], seed: u64) {
         let held = || model.items.iter().filter(|(at, _)| at.0 == table);
         // Counting the model's items is slow when the model is large.
         if model.items.len() < 100 || number % 1000 == 0 {
-            assert_eq!(tables.len(table), held().count());
+            assert_eq!(tables.keyspace.len(table), held().count());
             let volatile = held().filter(|(_, held)| held.expires.is_some()).count();
-            assert_eq!(tables.volatile(table), volatile);
+            assert_eq!(tables.keyspace.volatile(table), volatile);
         }
     }
     // After any sequence of steps, the accounted memory must cover the remaining items and return
@@ -349,7 +350,7 @@ fn a_small_item_takes_little_memory() {
             most = most.max(tables.bytes() as f64 / f64::from(n + 1));
         }
     }
-    assert_eq!(tables.len(table), 1_000_000);
+    assert_eq!(tables.keyspace.len(table), 1_000_000);
     assert!(most <= 126.0, "{most} bytes per key at worst");
     let last = tables.bytes() as f64 / 1e6;
     assert!(last <= 116.0, "{last} bytes per key");
@@ -382,16 +383,16 @@ fn expired_fields_are_hidden_noted_and_removed() {
             hash.set_with_expiry(&n.to_le_bytes(), b"", Some(Millis(20)));
         }
     });
-    assert_eq!((edited, tables.volatile(table)), (Ok(()), 1));
+    assert_eq!((edited, tables.keyspace.volatile(table)), (Ok(()), 1));
 
     let noted = [(table, name.to_vec())];
     tables.begin(Millis(9), Access::Read);
-    assert!(tables.hash(key).unwrap().get(b"first").is_some() && !tables.has_expired());
+    assert!(tables.hash(key).unwrap().get(b"first").is_some() && !tables.expiry.has_expired());
     tables.begin(Millis(10), Access::Read);
     assert!(tables.hash(key).unwrap().get(b"first").is_none());
-    assert_eq!(tables.take_expired(), noted);
+    assert_eq!(tables.expiry.take_expired(), noted);
     while tables.sweep(table, 0, 1000) != 0 {}
-    assert_eq!(tables.take_expired(), noted);
+    assert_eq!(tables.expiry.take_expired(), noted);
     assert!(tables.expire(table, name, Millis(10)) && !tables.expire(table, name, Millis(10)));
 
     tables.begin(Millis(20), Access::Read);
@@ -399,14 +400,14 @@ fn expired_fields_are_hidden_noted_and_removed() {
     let steps = std::iter::from_fn(|| tables.expire(table, name, Millis(20)).then_some(()));
     assert_eq!(steps.count(), 2);
     tables.begin(Millis(20), Access::Write);
-    assert_eq!((tables.hash(key).unwrap().len(), tables.volatile(table)), (1, 0));
+    assert_eq!((tables.hash(key).unwrap().len(), tables.keyspace.volatile(table)), (1, 0));
 
     // The key is removed when its last field expires.
     tables.edit_hash(key, |hash| hash.set_expiry(b"stays", Some(Millis(30)))).unwrap();
     tables.begin(Millis(30), Access::Read);
     assert!(tables.get(table, key.hash, name).is_none());
     tables.begin(Millis(30), Access::Write);
-    assert!(tables.get(table, key.hash, name).is_none() && tables.len(table) == 0);
+    assert!(tables.get(table, key.hash, name).is_none() && tables.keyspace.len(table) == 0);
 }
 
 #[test]
@@ -421,9 +422,9 @@ fn recorded_expired_keys_are_bounded() {
     }
     tables.begin(Millis(1), Access::Read);
     let mut rounds = 0;
-    while tables.len(table) > 0 {
+    while tables.keyspace.len(table) > 0 {
         tables.sweep(table, 0, usize::MAX);
-        let noted = tables.take_expired();
+        let noted = tables.expiry.take_expired();
         assert!((1..=EXPIRED_NOTED_MAX).contains(&noted.len()));
         noted.iter().for_each(|(table, key)| assert!(tables.expire(*table, key, Millis(1))));
         rounds += 1;
@@ -543,7 +544,7 @@ impl goldenscript::Runner for Runner {
                 writeln!(out, "{key}: {}", if gone { "expired" } else { "not expired" })?;
             }
             "expired" => {
-                for (table, key) in tables.take_expired() {
+                for (table, key) in tables.expiry.take_expired() {
                     writeln!(out, "table {table}: {}", text(&key))?;
                 }
             }
@@ -573,7 +574,7 @@ impl goldenscript::Runner for Runner {
                 writeln!(out, "{}", keys.join(" "))?;
             }
             "count" => {
-                let (len, volatile) = (tables.len(table), tables.volatile(table));
+                let (len, volatile) = (tables.keyspace.len(table), tables.keyspace.volatile(table));
                 writeln!(out, "{len} items, {volatile} volatile")?;
             }
             name => return Err(format!("unknown command {name}").into()),

@@ -5,17 +5,24 @@
 //! bounded steps and summed into a digest. The digest depends only on the contents, not on the
 //! order of the items or on whether a collection is packed.
 
-use super::Tables;
+use super::Keyspace;
+use crate::key::KeyHasher;
 use crate::pages::{BLOCK_BYTES, BlockKind, PagedItem, PagesReader};
 use crate::table::CopyPurpose;
-use crate::tables::KeyHasher;
 
 /// The number of bytes that one step copies and hashes.
 const STEP_BYTES: usize = 64 << 10;
 
+/// The digest in progress, if any, and the last completed digest.
+#[derive(Debug, Default)]
+pub struct Verifier {
+    running: Option<Verification>,
+    completed: Option<ContentDigest>,
+}
+
 /// A digest in progress.
 #[derive(Debug)]
-pub(super) struct Verification {
+struct Verification {
     token: u64,
     reader: PagesReader,
     digest: u64,
@@ -41,21 +48,21 @@ fn digest_of(item: &PagedItem<'_>, hasher: KeyHasher) -> u64 {
     hasher.hash(&line)
 }
 
-impl Tables {
+impl Verifier {
     /// Starts a digest of the current contents, abandoning any digest in progress.
-    pub fn begin_verification(&mut self, token: u64) {
-        self.begin_copy(CopyPurpose::Verification);
-        let reader = PagesReader::of_version(false, self.hasher);
-        self.verification = Some(Verification { token, reader, digest: 0 });
+    pub fn begin(&mut self, keyspace: &mut Keyspace, token: u64) {
+        keyspace.begin_copy(CopyPurpose::Verification);
+        let reader = PagesReader::of_version(false, keyspace.hasher);
+        self.running = Some(Verification { token, reader, digest: 0 });
     }
 
     /// Advances the digest by one step. Returns `false` if no digest is in progress.
-    pub fn verify_some(&mut self) -> bool {
-        let Some(mut verification) = self.verification.take() else { return false };
+    pub fn step(&mut self, keyspace: &mut Keyspace) -> bool {
+        let Some(mut verification) = self.running.take() else { return false };
         let mut blocks = Vec::new();
-        let more = self.copy_some(CopyPurpose::Verification, &mut blocks, STEP_BYTES);
+        let more = keyspace.copy_some(CopyPurpose::Verification, &mut blocks, STEP_BYTES);
         let Verification { reader, digest, token } = &mut verification;
-        let hasher = self.hasher;
+        let hasher = keyspace.hasher;
         let mut rest = &blocks[..];
         while let Some((&[kind, b0, b1, b2, b3, ..], behind)) =
             rest.split_first_chunk::<BLOCK_BYTES>()
@@ -76,31 +83,31 @@ impl Tables {
             rest = behind;
         }
         if more {
-            self.verification = Some(verification);
+            self.running = Some(verification);
         } else {
-            self.verified = Some(ContentDigest { token: *token, digest: *digest });
+            self.completed = Some(ContentDigest { token: *token, digest: *digest });
         }
         true
     }
 
     /// Returns the last completed digest.
-    pub fn verified(&self) -> Option<ContentDigest> {
-        self.verified
+    pub fn completed(&self) -> Option<ContentDigest> {
+        self.completed
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tables::{Access, Expires, KeyRef};
+    use crate::tables::{Access, Expires, KeyRef, Tables};
     use quorate_base::ids::{Millis, TableIndex};
 
     fn digest(tables: &mut Tables, token: u64, mut meanwhile: impl FnMut(&mut Tables)) -> u64 {
-        tables.begin_verification(token);
-        while tables.verify_some() {
+        tables.verifier.begin(&mut tables.keyspace, token);
+        while tables.verifier.step(&mut tables.keyspace) {
             meanwhile(tables);
         }
-        let ContentDigest { token: done, digest } = tables.verified().unwrap();
+        let ContentDigest { token: done, digest } = tables.verifier.completed().unwrap();
         assert_eq!(done, token);
         digest
     }

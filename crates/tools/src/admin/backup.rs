@@ -380,7 +380,7 @@ mod tests {
     use crate::admin::fake;
     use crate::admin::image::ImageFile;
     use crate::admin::restore::verify;
-    use quorate_base::ids::{Incarnation, Millis, TableIndex};
+    use quorate_base::ids::{Incarnation, Millis, TableIndex, TableSet};
     use quorate_store::tables::Access;
     use quorate_store::tables::{BackupStarted, Expires, KeyHasher, Tables};
     use tempfile::TempDir;
@@ -432,7 +432,8 @@ mod tests {
                     log.push("begun");
                     let mut reply = "*2\r\n".to_owned();
                     for (id, tables) in partitions.iter_mut().enumerate() {
-                        let BackupStarted { token, items } = tables.begin_backup(hex(2)).unwrap();
+                        let BackupStarted { token, items } =
+                            tables.begin_backup(hex(2), TableSet::default()).unwrap();
                         reply += &format!("*3\r\n$16\r\n{token:016x}\r\n:{items}\r\n:{id}\r\n");
                     }
                     // Overwrite all keys after the backup's point in time.
@@ -450,10 +451,16 @@ mod tests {
                         ChunkFault::Refused(error) => {
                             return Some(format!("-{error}\r\n").into_bytes());
                         }
-                        ChunkFault::LeaderChanged => tables.reset_backups(Incarnation(pieces)),
+                        ChunkFault::LeaderChanged => {
+                            tables.backups.reset(&mut tables.keyspace, Incarnation(pieces))
+                        }
                         ChunkFault::Healthy | ChunkFault::CutAfter => {}
                     }
-                    let piece = tables.backup_piece(hex(3), text(4).parse().unwrap());
+                    let piece = tables.backups.piece(
+                        &mut tables.keyspace,
+                        hex(3),
+                        text(4).parse().unwrap(),
+                    );
                     let Some(piece) = piece else { return Some(b"-NOSNAPSHOT gone\r\n".to_vec()) };
                     let head = format!("${}\r\n", piece.len());
                     let reply = [head.as_bytes(), piece, b"\r\n"].concat();
@@ -461,7 +468,9 @@ mod tests {
                 }
                 "RELEASE" => {
                     log.push("released");
-                    partitions.iter_mut().for_each(|tables| tables.release_backup(hex(2)));
+                    partitions
+                        .iter_mut()
+                        .for_each(|tables| tables.backups.release(&mut tables.keyspace, hex(2)));
                     Some(b"+OK\r\n".to_vec())
                 }
                 "BACKUPDONE" => {
@@ -473,7 +482,7 @@ mod tests {
         };
         let taken = fake::cluster(&mut answer, |cluster| take(cluster, dir, &[], timeout));
         assert!(
-            partitions.iter().all(|tables| tables.backup_backlog() == 0),
+            partitions.iter().all(|tables| tables.backups.backlog(&tables.keyspace) == 0),
             "all snapshots are \
                      released"
         );

@@ -2,7 +2,7 @@
 
 use super::image::ImageFile;
 use quorate_store::eventual::context::Context;
-use quorate_store::eventual::merged::MergedReplicas;
+use quorate_store::image::merged::MergedReplicas;
 use std::path::PathBuf;
 
 /// Reads and merges backup files, each given with its watermark.

@@ -343,7 +343,7 @@ mod tests {
     use super::*;
     use crate::admin::fake;
     use crate::admin::manifest::image_name;
-    use quorate_base::ids::{Millis, NodeId, ReplicaId, TableIndex};
+    use quorate_base::ids::{Millis, NodeId, ReplicaId, TableIndex, TableSet};
     use quorate_store::eventual::record::Record;
     use quorate_store::tables::Access;
     use quorate_store::tables::{Expires, KeyHasher, Tables};
@@ -362,9 +362,11 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn write_image(dir: &Path, number: usize, mut tables: Tables) -> Image {
-        let token = tables.begin_backup(1).unwrap().token;
+        let token = tables.begin_backup(1, TableSet::default()).unwrap().token;
         let mut bytes = Vec::new();
-        while let Some(piece @ [_, ..]) = tables.backup_piece(token, bytes.len() as u64) {
+        while let Some(piece @ [_, ..]) =
+            tables.backups.piece(&mut tables.keyspace, token, bytes.len() as u64)
+        {
             bytes.extend_from_slice(piece);
         }
         let file = image_name(number);

@@ -36,20 +36,18 @@ impl<M: StateMachine> Transactions<M> {
             for image in snapshots {
                 scratch.install(image.clone());
                 let hash = scratch.hasher().hash(&image.key);
-                let version = scratch.watches_mut().watch(image.table, hash, false, timestamp);
+                let version = scratch.observers.watches.watch(image.table, hash, false, timestamp);
                 versions.insert((image.table, &image.key), version);
                 timestamps.of.insert((image.table, &image.key), timestamp);
             }
         }
         let Some(txn) = self.current(id) else { return };
-        scratch.record_events(true);
+        scratch.observers.record_events(true);
         let mut replies = Replies::default();
         let (mut cost, mut answers) = (TxnCost::default(), TxnReplyBytes::default());
-        scratch.take_missed();
+        scratch.observers.take_missed();
         let exceeds_cost = txn.request.coordinator_ops.iter().any(|op| {
-            let bytes = cost_of::<M>(&op, |table, key| {
-                scratch.value_bytes(table, scratch.hasher().hash(key), key)
-            });
+            let bytes = cost_of::<M>(&op, |table, key| scratch.keyspace.value_bytes_of(table, key));
             if cost.add(bytes).is_err() {
                 return true;
             }
@@ -60,12 +58,12 @@ impl<M: StateMachine> Transactions<M> {
             self.on_rejected(id, TxnResult::Refused(Refusal::CostLimit), effects);
             return;
         }
-        let mut missed = scratch.take_missed();
+        let mut missed = scratch.observers.take_missed();
         missed.retain(|(table, key)| !versions.contains_key(&(*table, key)));
         if !missed.is_empty() && self.slot_map.is_some() {
             return self.retry_with_more_keys(id, missed, now, effects);
         }
-        let mut events = scratch.take_changed_keys();
+        let mut events = scratch.observers.take_changed_keys();
         let Some(txn) = self.current(id) else { return };
         let mut baseline =
             baseline::<M>(scratch.hasher(), &txn.request, &grants, timestamps.latest);
@@ -77,7 +75,7 @@ impl<M: StateMachine> Transactions<M> {
             for lock_request in locks_for_part::<M>(part) {
                 let LockKey::Key(table, key) = &lock_request.key else { continue };
                 // Compare versions, not values: setting a key to its old value is still a write.
-                let version = scratch.watches().version(*table, scratch.hasher().hash(key));
+                let version = scratch.observers.watches.version(*table, scratch.hasher().hash(key));
                 let mut written = version.as_ref() != versions.get(&(*table, key));
                 let moment = timestamps.at(*table, key);
                 scratch.begin(moment, Access::Write);
@@ -222,7 +220,7 @@ impl KeyTimestamps<'_> {
 /// a hold.
 fn scratch_tables(hasher: KeyHasher, grants: &BTreeMap<PartitionId, Grant>) -> Tables {
     let mut tables = Tables::new(hasher);
-    tables.set_held(grants.values().any(|grant| grant.expiries.is_held));
+    tables.expiry.set_held(grants.values().any(|grant| grant.expiries.is_held));
     tables
 }
 

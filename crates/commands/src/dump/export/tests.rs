@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::dump::crc64::crc64;
-use quorate_base::ids::TableIndex;
+use quorate_base::ids::{TableIndex, TableSet};
 use quorate_store::fields::Fields;
 use quorate_store::large::Large;
 use quorate_store::number::parse_int;
@@ -26,7 +26,7 @@ fn noise(length: usize) -> Vec<u8> {
 
 fn begin(partitions: &mut [Tables]) -> Export {
     let images = (0..).zip(partitions).map(|(partition, tables)| {
-        let begun = tables.begin_backup(1).unwrap();
+        let begun = tables.begin_backup(1, TableSet::default()).unwrap();
         let token = begun.token.to_string().into_bytes();
         ImageHandle { partition, token, keys: begun.items, now_ms: NOW.0 }
     });
@@ -38,7 +38,8 @@ fn begin(partitions: &mut [Tables]) -> Export {
 fn serve(partitions: &mut [Tables], request: &ArgvBuf) -> (usize, Vec<u8>) {
     let [partition, token, position] =
         [2, 3, 4].map(|at| parse_int(request.argv().get(at)).unwrap());
-    let chunk = partitions[partition as usize].backup_piece(token as u64, position as u64);
+    let Tables { backups, keyspace, .. } = &mut partitions[partition as usize];
+    let chunk = backups.piece(keyspace, token as u64, position as u64);
     (partition as usize, chunk.unwrap().to_vec())
 }
 

@@ -4,8 +4,8 @@
 //! that one replica's value was replaced or deleted on another replica. The images are therefore
 //! merged first, using their dots and watermarks.
 
-use super::context::Context;
-use super::record::Record;
+use crate::eventual::context::Context;
+use crate::eventual::record::Record;
 use crate::pages::PagedItem;
 use crate::value::{Encoding, Value};
 use quorate_base::ids::TableIndex;

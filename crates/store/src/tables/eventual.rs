@@ -4,11 +4,11 @@
 //! DeCandia et al., SOSP 2007). Each leaf covers the keys with one hash prefix and holds the sum of
 //! their record digests. A write updates a single leaf, so the leaves are always current.
 
-use super::context::{Context, Dot};
-use super::delta::ReplicationDelta;
-use super::progress::{ReplicaAddress, ReplicationProgress};
-use super::record::{Record, RecordDigest, SiblingRule};
-use crate::tables::{KeyHasher, Tables};
+use super::{KeyHasher, Tables};
+use crate::eventual::context::{Context, Dot};
+use crate::eventual::delta::ReplicationDelta;
+use crate::eventual::progress::{ReplicaAddress, ReplicationProgress};
+use crate::eventual::record::{Record, RecordDigest, SiblingRule};
 use quorate_base::ids::{Millis, PartitionId, ReplicaId, TABLES, TableIndex, WriterName};
 use quorate_base::rules::{Rule, enabled};
 use std::borrow::Cow;
@@ -112,7 +112,7 @@ impl EventualReplica {
             scratch: Vec::new(),
         };
         for table in TableIndex::all().filter(|table| rules[table.index()].is_some()) {
-            tables.for_each(table, &mut |item| {
+            tables.keyspace.for_each(table, &mut |item| {
                 let hash = hasher.hash(item.key());
                 copy.change((table, hash), &[], item.value().content());
             });
@@ -158,6 +158,12 @@ impl EventualReplica {
         }
     }
 
+    /// Returns the table's conflict resolution rule, or `None` if the table is not eventual.
+    #[inline]
+    pub(super) fn rule(&self, table: TableIndex) -> Option<SiblingRule> {
+        *self.rules.get(table.index())?
+    }
+
     /// Returns the address that messages to this replica must carry.
     pub fn address(&self) -> ReplicaAddress {
         self.progress.address(self.replica)
@@ -165,7 +171,7 @@ impl EventualReplica {
 
     /// Resets the Merkle leaves, tombstone counts and unsent delta after all tables were cleared,
     /// and changes the replica's address.
-    pub(crate) fn flush(&mut self) {
+    pub(super) fn flush(&mut self) {
         self.leaves.fill(0);
         (self.deleted, self.delta) = ([0; TABLES], ReplicationDelta::default());
         self.changes += 1;
@@ -209,36 +215,36 @@ impl EventualReplica {
 }
 
 /// Returns the index of the leaf that covers `hash`.
-pub(crate) fn leaf_of(hash: u64) -> usize {
+fn leaf_of(hash: u64) -> usize {
     (hash >> (u64::BITS - LEAF_BITS)) as usize
 }
 
 impl Tables {
+    /// Returns the eventual replica state, if any.
+    pub fn eventual(&self) -> Option<&EventualReplica> {
+        self.eventual.as_deref()
+    }
+
+    /// Returns the table's conflict resolution rule, or `None` if the table is not eventual.
+    #[inline]
+    pub fn rule(&self, table: TableIndex) -> Option<SiblingRule> {
+        self.eventual.as_ref().and_then(|copy| copy.rule(table))
+    }
+
+    /// Returns the number of items in the eventual tables, including tombstones.
+    pub fn eventual_len(&self) -> usize {
+        TableIndex::all()
+            .filter(|table| self.rule(*table).is_some())
+            .map(|table| self.keyspace.len(table))
+            .sum()
+    }
+
     /// Returns the record of a key for another replica, or the implied tombstone if the key has no
     /// record.
     pub fn record_to_send(&self, table: TableIndex, name: &[u8]) -> Cow<'_, [u8]> {
-        match (self.content(self.key(table, name)), self.eventual()) {
+        match (self.keyspace.content(self.key(table, name)), self.eventual()) {
             ([], Some(copy)) => copy.implied_tombstone().into(),
             (record, _) => record.into(),
-        }
-    }
-}
-
-impl Record {
-    /// Applies a write at `timestamp` that replaces the siblings covered by the client's context
-    /// `read`. A `value` of `None` only deletes those siblings.
-    pub fn replace(
-        &mut self,
-        read: &Context,
-        value: Option<(Vec<u8>, Option<Millis>)>,
-        (replica, timestamp): (ReplicaId, Millis),
-    ) {
-        match value {
-            Some((value, expires)) => {
-                let sibling = self.new_sibling(self.at(replica, timestamp), expires, value);
-                self.write(read, sibling);
-            }
-            None => self.delete(read),
         }
     }
 }

@@ -1,0 +1,30 @@
+//! Allocation sizes and cache prefetching, which all data structures of this crate share.
+
+/// The maximum value length in bytes. As in Redis, a `BITFIELD` integer that starts at the last bit
+/// of 512 MiB may extend beyond it.
+pub const VALUE_BYTES_MAX: usize = (512 << 20) + 8;
+
+/// Returns the allocation size for `len` bytes.
+///
+/// The sizes are mimalloc's size classes: four per doubling, at least 16 bytes apart. Rounding up
+/// therefore costs no extra memory, and [`Item::bytes`](crate::item::Item::bytes) reports
+/// the real usage.
+#[inline]
+pub(crate) const fn class(len: usize) -> usize {
+    let step = if len <= 128 { 16 } else { (1 << (len - 1).ilog2()) / 4 };
+    // The step is a power of two. `next_multiple_of` would compile to a branch.
+    (len + step - 1) & !(step - 1)
+}
+
+/// Prefetches the cache line at `address`.
+#[inline]
+pub(crate) fn prefetch(address: *const u8) {
+    #[cfg(all(target_arch = "x86_64", not(miri)))]
+    // SAFETY: a prefetch has no observable effect and never faults, whatever the address.
+    unsafe {
+        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+        _mm_prefetch::<_MM_HINT_T0>(address.cast());
+    }
+    #[cfg(not(all(target_arch = "x86_64", not(miri))))]
+    let _ = address;
+}

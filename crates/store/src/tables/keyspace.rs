@@ -1,0 +1,320 @@
+//! The stored items of one partition.
+//!
+//! The keyspace has no clock and no observers: its queries include expired items, and have no side
+//! effects. Other crates change its items only through [`Tables`](super::Tables).
+
+use super::garbage::Garbage;
+use crate::item::{Item, ItemRef};
+use crate::key::{KeyHasher, KeyRef};
+use crate::table::{CellPosition, CopyPurpose, Table};
+use crate::value::Value;
+use quorate_base::ids::{Millis, STORED_TABLES, TableIndex};
+
+/// The maximum number of items for which a cleared table is freed immediately. A larger table is
+/// freed incrementally.
+const CLEARED_ITEMS_MAX: usize = 1024;
+
+/// The number of keys with an expiry after which [`Keyspace::average_ttl`] stops sampling.
+const SAMPLED_KEYS: u64 = 16;
+
+/// The number of cells in one step of the sample, and the maximum number of steps.
+const SAMPLE_STEP_CELLS: usize = 32;
+const SAMPLE_STEPS_MAX: usize = 16;
+
+/// The hash tables of one partition. Each is allocated on its first write.
+pub struct Keyspace {
+    tables: [Option<Box<Table>>; STORED_TABLES],
+    pub(super) hasher: KeyHasher,
+    /// Cleared tables. They are kept until their running copies finish, and then freed
+    /// incrementally.
+    retired: Vec<Table>,
+    /// Whether snapshots and digests leave out the client tables, because their keys exist only in
+    /// the leader's memory.
+    pub is_ephemeral: bool,
+}
+
+/// Queries.
+impl Keyspace {
+    /// Returns the number of items in the table, including expired items that have not been removed
+    /// yet.
+    #[inline]
+    pub fn len(&self, table: TableIndex) -> usize {
+        self.table(table).map_or(0, Table::len)
+    }
+
+    /// Returns the number of items in the table that have an expiry, on the key or on a hash field.
+    #[inline]
+    pub fn volatile(&self, table: TableIndex) -> usize {
+        self.table(table).map_or(0, Table::volatile)
+    }
+
+    /// Returns the key's item, even if it has expired.
+    #[inline(always)]
+    pub(super) fn item(&self, table: TableIndex, hash: u64, key: &[u8]) -> Option<ItemRef<'_>> {
+        let items = self.table(table)?;
+        Some(items.at(items.find(hash, key)?))
+    }
+
+    /// Returns an item whose key has this hash, even if it has expired.
+    #[inline]
+    pub(crate) fn item_by_hash(&self, table: TableIndex, hash: u64) -> Option<ItemRef<'_>> {
+        self.table(table)?.find_by_hash(hash, |key| self.hasher.hash(key) == hash)
+    }
+
+    /// Returns the size of the key's value in bytes, or 0 if the key is absent. The size of a
+    /// collection is approximate.
+    #[inline]
+    pub fn value_bytes(&self, table: TableIndex, hash: u64, key: &[u8]) -> usize {
+        self.item(table, hash, key).map_or(0, |item| item.value().bytes())
+    }
+
+    /// Like [`Keyspace::value_bytes`], for a caller that does not have the key's hash.
+    #[inline]
+    pub fn value_bytes_of(&self, table: TableIndex, key: &[u8]) -> usize {
+        self.value_bytes(table, self.hasher.hash(key), key)
+    }
+
+    /// Returns the number of elements if the key holds a large collection, and 0 otherwise. It is
+    /// used to limit how much data a transaction collects at one node.
+    pub fn value_elements(&self, table: TableIndex, hash: u64, key: &[u8]) -> usize {
+        match self.item(table, hash, key).map(|item| item.value()) {
+            Some(Value::Large(large)) => large.len(),
+            _ => 0,
+        }
+    }
+
+    /// Returns the stored bytes of the key's value even if it has expired, or an empty slice if the
+    /// key is absent or holds a large collection. Eventual tables use this to read records,
+    /// including tombstones.
+    pub fn content(&self, key: KeyRef<'_>) -> &[u8] {
+        self.item(key.table, key.hash, key.name).map_or(&[], |item| item.value().content())
+    }
+
+    /// Scans like [`Tables::scan`](super::Tables::scan), but includes expired items.
+    pub(crate) fn scan<'a>(
+        &'a self,
+        table: TableIndex,
+        cursor: u64,
+        budget: usize,
+        visit: &mut dyn FnMut(ItemRef<'a>),
+    ) -> u64 {
+        self.table(table).map_or(0, |items| items.scan(cursor, budget, visit))
+    }
+
+    /// Visits all items of a table, including expired ones, in unspecified order.
+    pub fn for_each(&self, table: TableIndex, visit: &mut dyn FnMut(ItemRef<'_>)) {
+        self.scan(table, 0, usize::MAX, visit);
+    }
+
+    /// Visits all items of a table, including expired ones, whose key hashes start with the
+    /// `count`-bit prefix `bits`. Anti-entropy uses this to list the keys below a Merkle tree node.
+    pub fn for_each_with_prefix(
+        &self,
+        table: TableIndex,
+        bits: u64,
+        count: u32,
+        visit: &mut dyn FnMut(ItemRef<'_>),
+    ) {
+        let Some(items) = self.table(table) else { return };
+        items.for_each_with_prefix(bits, count, &mut |item| {
+            if self.hasher.hash(item.key()) >> (u64::BITS - count) == bits {
+                visit(item);
+            }
+        });
+    }
+
+    /// Estimates the mean time to live in ms of a table's keys that have an expiry. Returns `None`
+    /// if the sample has no such key. Keys are stored in hash order, so the first cells of a table
+    /// are an unbiased sample.
+    pub fn average_ttl(&self, table: TableIndex, now: Millis) -> Option<u64> {
+        let items = self.table(table).filter(|items| items.volatile() > 0)?;
+        let (mut total, mut keys, mut cursor) = (0_u64, 0, 0);
+        for _ in 0..SAMPLE_STEPS_MAX {
+            cursor = items.scan(cursor, SAMPLE_STEP_CELLS, &mut |item| {
+                if let Some(expires) = item.expires().filter(|expires| *expires > now) {
+                    total = total.saturating_add(expires.0 - now.0);
+                    keys += 1;
+                }
+            });
+            if cursor == 0 || keys >= SAMPLED_KEYS {
+                break;
+            }
+        }
+        total.checked_div(keys)
+    }
+
+    /// Prefetches the cell at which a lookup of `hash` starts.
+    #[inline]
+    pub fn prefetch_slot(&self, table: TableIndex, hash: u64) {
+        if let Some(items) = self.table(table) {
+            items.prefetch_slot(hash);
+        }
+    }
+
+    /// Prefetches the item that most likely matches `hash`. Call it a few keys after
+    /// [`Keyspace::prefetch_slot`], so that the cell has arrived in the cache.
+    #[inline]
+    pub fn prefetch_item(&self, table: TableIndex, hash: u64) {
+        if let Some(items) = self.table(table) {
+            items.prefetch_item(hash);
+        }
+    }
+
+    /// Prefetches the item's collection. Call it after [`Keyspace::prefetch_item`].
+    #[inline]
+    pub fn prefetch_value(&self, table: TableIndex, hash: u64) {
+        if let Some(items) = self.table(table) {
+            items.prefetch_value(hash);
+        }
+    }
+
+    /// Returns the memory usage in bytes of the tables that have not been cleared.
+    pub(super) fn bytes(&self) -> usize {
+        self.tables.iter().flatten().map(|table| table.bytes()).sum()
+    }
+
+    /// Returns the bytes of the cleared tables, and of the data that copies have buffered.
+    pub(super) fn transient_bytes(&self) -> usize {
+        let copies = self.all_in_memory().map(Table::all_copied_ahead);
+        self.retired.iter().map(Table::bytes).chain(copies).sum()
+    }
+
+    #[inline]
+    pub(super) fn table(&self, table: TableIndex) -> Option<&Table> {
+        self.tables[table.index()].as_deref()
+    }
+
+    /// Iterates over all tables in memory, including cleared ones.
+    fn all_in_memory(&self) -> impl Iterator<Item = &Table> {
+        self.tables.iter().flatten().map(Box::as_ref).chain(&self.retired)
+    }
+}
+
+/// Changes.
+impl Keyspace {
+    pub(super) fn new(hasher: KeyHasher) -> Keyspace {
+        let tables = [const { None }; STORED_TABLES];
+        Keyspace { tables, hasher, retired: Vec::new(), is_ephemeral: false }
+    }
+
+    /// Preallocates an empty table for `items` items.
+    pub fn reserve(&mut self, table: TableIndex, items: usize) {
+        assert!(self.len(table) == 0, "space is reserved before insertion");
+        if items > 0 {
+            self.tables[table.index()] = Some(Box::new(Table::with_capacity(items)));
+        }
+    }
+
+    #[inline]
+    pub(super) fn table_mut(&mut self, table: TableIndex) -> Option<&mut Table> {
+        self.tables[table.index()].as_deref_mut()
+    }
+
+    /// Returns the table and position of the key, even if it has expired.
+    #[inline(always)]
+    pub(super) fn find_mut(
+        &mut self,
+        table: TableIndex,
+        hash: u64,
+        key: &[u8],
+    ) -> Option<(&mut Table, CellPosition)> {
+        let items = self.table_mut(table)?;
+        let place = items.find(hash, key)?;
+        Some((items, place))
+    }
+
+    /// Inserts an item. Its key must be absent.
+    #[inline(always)]
+    pub(super) fn insert(
+        &mut self,
+        table: TableIndex,
+        hash: u64,
+        item: Item,
+    ) -> (&mut Table, CellPosition) {
+        let items = self.tables[table.index()].get_or_insert_default();
+        let hasher = self.hasher;
+        let place = items.insert(hash, item, |key| hasher.hash(key));
+        (items, place)
+    }
+
+    /// Removes and returns the key's item, even if it has expired.
+    pub(super) fn take(&mut self, key: KeyRef<'_>) -> Option<Item> {
+        let (items, place) = self.find_mut(key.table, key.hash, key.name)?;
+        Some(items.remove(place))
+    }
+
+    pub(super) fn swap(&mut self, one: TableIndex, other: TableIndex) {
+        self.tables.swap(one.index(), other.index());
+    }
+
+    /// Empties the table. It is retired if it is too large to free at once, or is being copied.
+    pub(super) fn clear(&mut self, table: TableIndex) {
+        let cleared = self.tables[table.index()].take();
+        let stays = |table: &Table| table.has_active_copy() || table.len() > CLEARED_ITEMS_MAX;
+        self.retired.extend(cleared.map(|table| *table).filter(stays));
+    }
+
+    /// Frees one segment of a cleared table, and moves its large collections to `garbage`. Returns
+    /// `false` if nothing can be freed now.
+    pub(super) fn free_some(&mut self, garbage: &mut Garbage) -> bool {
+        let Some(at) = self.retired.iter().position(|table| !table.has_active_copy()) else {
+            return false;
+        };
+        if !self.retired[at].shrink(|large| garbage.add(Some(large))) {
+            self.retired.swap_remove(at);
+        }
+        true
+    }
+
+    /// Frees all cleared tables at once.
+    pub(super) fn free_all(&mut self) {
+        self.retired.clear();
+    }
+}
+
+/// Point-in-time copies: snapshots, backups and digests.
+impl Keyspace {
+    /// Returns the number of items of the table that a snapshot would contain.
+    pub fn snapshot_len(&self, table: TableIndex) -> usize {
+        if self.is_ephemeral && table != TableIndex::CATALOG { 0 } else { self.len(table) }
+    }
+
+    /// Starts a copy of the current contents, abandoning any copy with the same purpose.
+    pub fn begin_copy(&mut self, purpose: CopyPurpose) {
+        self.abandon_copy(purpose);
+        for (index, table) in TableIndex::stored().zip(&mut self.tables) {
+            // A backup stores functions separately, so it skips the catalog.
+            let is_wanted = match purpose {
+                CopyPurpose::Backup => index != TableIndex::CATALOG,
+                _ => index == TableIndex::CATALOG || !self.is_ephemeral,
+            };
+            if let Some(table) = table.as_mut().filter(|_| is_wanted) {
+                table.begin_copy(purpose, index);
+            }
+        }
+    }
+
+    /// Appends about `budget` bytes of the copy to `out`, as blocks of [`crate::pages`]. Returns
+    /// `false` once the copy is complete.
+    ///
+    /// The budget is exceeded by at most one table segment or one large item.
+    pub fn copy_some(&mut self, purpose: CopyPurpose, out: &mut Vec<u8>, budget: usize) -> bool {
+        let hasher = self.hasher;
+        let full = out.len().saturating_add(budget.max(1));
+        let tables = self.tables.iter_mut().flatten().map(Box::as_mut);
+        let mut tables = tables.chain(&mut self.retired);
+        tables.any(|table| table.copy_some(purpose, out, full, |key| hasher.hash(key)))
+    }
+
+    /// Abandons the copy with this purpose, if one is in progress.
+    pub fn abandon_copy(&mut self, purpose: CopyPurpose) {
+        let tables = self.tables.iter_mut().flatten().map(Box::as_mut);
+        tables.chain(&mut self.retired).for_each(|table| table.abandon_copy(purpose));
+    }
+
+    /// Returns the number of buffered bytes that writes forced the copy to take early and that
+    /// no step has emitted yet. A large value means that the copy is falling behind.
+    pub fn copy_backlog(&self, purpose: CopyPurpose) -> usize {
+        self.all_in_memory().map(|table| table.copied_ahead(purpose)).sum()
+    }
+}
