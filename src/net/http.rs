@@ -20,7 +20,7 @@ mod stream;
 pub use self::admission::{Admit, Caller, ClientCredentials};
 pub use self::console::{SESSIONS_MAX, SessionRequest, ViewRequest};
 pub use self::health::{Health, UnavailablePartition};
-pub use self::keys::{Catalog, Command, TableKind};
+pub use self::keys::{Catalog, Command, CommandReply, TableKind};
 
 use self::admission::Remote;
 use self::budget::BodyBudget;

@@ -5,6 +5,7 @@ use crate::harness::{
 };
 use std::fs;
 use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -185,39 +186,91 @@ fn burst_of_large_writes_fits_in_a_small_node_and_a_stalled_one_blocks_nobody() 
     }
 }
 
+/// Asserts that each client receives `expected`. All of them read at once.
+fn expect_all(clients: &[TcpStream], expected: &str) {
+    std::thread::scope(|scope| {
+        for mut client in clients {
+            scope.spawn(move || {
+                // The last client waits for all the others.
+                client.set_read_timeout(Some(TIMEOUT * 20)).unwrap();
+                let mut reply = vec![0; expected.len()];
+                client.read_exact(&mut reply).unwrap();
+                assert!(reply == expected.as_bytes(), "the replies differ");
+            });
+        }
+    });
+}
+
 #[test]
-fn burst_of_large_reads_fits_in_a_small_node_and_keeps_its_order() {
+fn bursts_of_large_replies_fit_in_a_small_node_and_keep_their_order() {
     let mut cluster = Cluster::start_with("process_memory: 256mb\n");
     let keys = [1, 2, 3].map(|id| cluster.key_on(id, "large"));
-    let value = "x".repeat(1_000_000);
+    let (value, ports) = ("x".repeat(1_000_000), cluster.ports(1));
     let mut writer = cluster.connect(1);
     for key in &keys {
-        assert_eq!(show(&writer.query(&["SET".into(), key.clone(), value.clone()])), "OK");
+        assert_eq!(writer.call(&format!("SET {key} {value}")), "OK");
     }
     let (large, mut clients) = (format!("$1000000\r\n{value}\r\n"), Vec::new());
-    clients.resize_with(250, || dial(cluster.ports(1).client));
-    let expect = |mut client: &std::net::TcpStream, expected: &str| {
-        let mut reply = vec![0; expected.len()];
-        client.read_exact(&mut reply).unwrap();
-        assert!(reply == expected.as_bytes(), "the replies differ");
+    clients.resize_with(250, || dial(ports.client));
+    let send = |clients: &[TcpStream], request: &str| {
+        clients.iter().for_each(|mut client| client.write_all(request.as_bytes()).unwrap());
     };
-    for client in &mut clients {
-        // The last client waits for all the others.
-        client.set_read_timeout(Some(TIMEOUT * 20)).unwrap();
-        client.write_all(format!("GET {}\r\n", keys[1]).as_bytes()).unwrap();
-    }
+    // Without admission, each burst needs 250 MB or more.
+    let mut assert_fits = |burst: &str| {
+        for id in cluster.ids() {
+            let peak = cluster.process(id).peak_memory() >> 20;
+            assert!(peak < 200, "node {id} used {peak} MiB after {burst}");
+        }
+    };
+
+    send(&clients, &format!("GET {}\r\n", keys[1]));
+    expect_all(&clients, &large);
+    assert_fits("GET");
+
+    send(&clients, &format!("MGET a {} b\r\n", keys[1]));
+    expect_all(&clients, &format!("*3\r\n$-1\r\n{large}$-1\r\n"));
+    assert_fits("MGET");
+
+    send(&clients, "XREAD BLOCK 0 STREAMS s 0\r\n");
+    let are_blocked = || writer.call("INFO clients").contains("blocked_clients:250").then_some(());
+    eventually("all clients are blocked", TIMEOUT * 5, are_blocked);
+    assert_eq!(writer.call(&format!("XADD s 1-1 f {value}")), "\"1-1\"");
+    let entry = "*1\r\n*2\r\n$1\r\ns\r\n*1\r\n*2\r\n$3\r\n1-1\r\n*2\r\n$1\r\nf\r\n";
+    expect_all(&clients, &format!("{entry}{large}"));
+    assert_fits("XREAD");
+
+    let path = format!("/tables/0/keys/{}", keys[1]);
     std::thread::scope(|scope| {
-        clients.iter().for_each(|client| drop(scope.spawn(|| expect(client, &large))));
+        for _ in 0..180 {
+            scope.spawn(|| {
+                let mut client = dial(ports.http);
+                client.set_read_timeout(Some(TIMEOUT * 20)).unwrap();
+                write!(client, "GET {path} HTTP/1.0\r\nhost: localhost\r\n\r\n").unwrap();
+                let mut response = String::new();
+                client.read_to_string(&mut response).unwrap();
+                // A request is rejected if the other clients are slow to read their values.
+                assert!(response.ends_with(&value) || response.contains("TRYAGAIN"));
+            });
+        }
     });
-    for id in cluster.ids() {
-        let peak = cluster.process(id).peak_memory() >> 20;
-        assert!(peak < 256, "node {id} used {peak} MiB");
-    }
+    assert_fits("HTTP");
 
     // The idle clients keep the allowance small, so each of these reads is deferred.
-    let request = keys.map(|key| format!("GET {key}\r\nSET {key} y\r\nGET {key}\r\n"));
-    clients[0].write_all(request.concat().as_bytes()).unwrap();
-    expect(&clients[0], &format!("{large}+OK\r\n$1\r\ny\r\n").repeat(3));
+    let reads = |key| format!("MGET a {key}\r\nGET {key}\r\nSET {key} y\r\nGET {key}\r\n");
+    send(&clients[..1], &keys.map(reads).concat());
+    expect_all(&clients[..1], &format!("*2\r\n$-1\r\n{large}{large}+OK\r\n$1\r\ny\r\n").repeat(3));
+
+    send(&clients, "SUBSCRIBE c\r\n");
+    expect_all(&clients, "*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n");
+    // The messages exceed what the sockets accept.
+    let mut messages = String::new();
+    for payload in ["a", &value, "b", &value, &value, &value, &value, "c"] {
+        assert_eq!(writer.call(&format!("PUBLISH c {payload}")), "250");
+        let bytes = payload.len();
+        messages += &format!("*3\r\n$7\r\nmessage\r\n$1\r\nc\r\n${bytes}\r\n{payload}\r\n");
+    }
+    expect_all(&clients[..10], &messages);
+    assert_fits("PUBLISH");
 }
 
 #[test]
@@ -233,6 +286,24 @@ fn client_that_does_not_read_is_closed_when_memory_is_short() {
     while stalled.write_all(gets.as_bytes()).is_ok() {}
     wait_for(&dir.path().join("log"), "it has left replies unread for 1000 ms");
     assert!(client.call("GET key").contains(&"x".repeat(100_000)));
+}
+
+#[test]
+fn subscribers_that_fall_behind_are_closed_when_memory_is_short() {
+    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let variables = [("QUORATE_PROCESS_MEMORY", "192mb"), ("QUORATE_THREADS", "1")];
+    let server = serve(dir.path(), "log", &format!("--port {port} --durability none"), &variables);
+    let subscribe = |_| {
+        let mut subscriber = connect(port);
+        subscriber.call("SUBSCRIBE c");
+        subscriber
+    };
+    // The limits of the individual subscribers allow 640 MiB.
+    let (_stalled, mut client) = ((0..20).map(subscribe).collect::<Vec<_>>(), connect(port));
+    let publish = format!("PUBLISH c {}", "x".repeat(10_000));
+    while client.call(&publish) != "0" {}
+    let peak = server.peak_memory() >> 20;
+    assert!(peak < 320, "the server used {peak} MiB");
 }
 
 #[test]

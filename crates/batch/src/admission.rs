@@ -79,6 +79,7 @@ impl BufferBudgets {
             request: part(self.requests).min(READ_BYTES),
             reply: part(self.replies) as u32,
             unsent: part(self.replies).min(UNSENT_BYTES_MAX),
+            unread: (self.requests as usize).saturating_mul(4),
             retained: part(self.requests).min(KEEP_BYTES_MAX),
         }
     }
@@ -95,6 +96,8 @@ pub struct ClientAllowance {
     pub reply: u32,
     /// The unsent replies above which the client's next commands wait.
     pub unsent: usize,
+    /// The unsent replies that a client may leave unread under [`MemoryPressure::High`].
+    pub unread: usize,
     /// The capacity above which an empty buffer is freed instead of reused.
     pub retained: usize,
 }
@@ -188,14 +191,15 @@ impl ClientAllowance {
 pub enum MemoryPressure {
     /// There is room for unread replies, so they delay no other client.
     Low,
-    /// Caches are shrinking. Further large replies wait for the clients that are reading.
+    /// Caches are shrinking. Further large replies wait for the clients that are reading, and a
+    /// client that leaves very much unread is disconnected.
     High,
     /// The node has raised the memory alarm. Clients that do not read are disconnected.
     Critical,
 }
 
 impl MemoryPressure {
-    /// The time in ms after which a client that reads nothing is closed under critical pressure.
+    /// The time in ms after which a client with too much unread output is closed if it reads none.
     const UNREAD_MS: u64 = 1_000;
 
     /// Returns whether a reply that waits in the output buffer keeps its share. `is_stalled` is
@@ -204,10 +208,20 @@ impl MemoryPressure {
         self == MemoryPressure::Critical || self == MemoryPressure::High && !is_stalled
     }
 
+    /// Returns whether a client has too many `unsent` bytes to be given more. Its commands then
+    /// wait, and a subscriber is closed instead of receiving another message.
+    pub fn is_hoarding(self, unsent: usize, allowance: &ClientAllowance) -> bool {
+        match self {
+            MemoryPressure::Low => false,
+            MemoryPressure::High => unsent > allowance.unread,
+            MemoryPressure::Critical => unsent > allowance.unsent,
+        }
+    }
+
     /// Returns the time in ms for which a client may read none of its `unsent` bytes. `usual_ms` is
     /// the configured timeout.
     pub fn unread_ms(self, unsent: usize, allowance: &ClientAllowance, usual_ms: u64) -> u64 {
-        match self == MemoryPressure::Critical && unsent > allowance.unsent {
+        match self.is_hoarding(unsent, allowance) {
             true => usual_ms.min(MemoryPressure::UNREAD_MS),
             false => usual_ms,
         }
@@ -294,12 +308,13 @@ mod tests {
     }
 
     #[test]
-    fn client_that_does_not_read_delays_others_or_is_closed_only_during_the_alarm() {
+    fn client_that_does_not_read_delays_others_or_is_closed_only_under_pressure() {
         use MemoryPressure::{Critical, High, Low};
         let keeps = |is_stalled| [Low, High, Critical].map(|at| at.keeps_reply_share(is_stalled));
         assert_eq!([keeps(false), keeps(true)], [[false, true, true], [false, false, true]]);
         let allowance = SMALL.allowance(256);
         let ms = |unsent| [Low, High, Critical].map(|at| at.unread_ms(unsent, &allowance, 9_000));
         assert_eq!([ms(8 << 10), ms(9 << 10)], [[9_000; 3], [9_000, 9_000, 1_000]]);
+        assert_eq!([ms(8 << 20), ms(9 << 20)], [[9_000, 9_000, 1_000], [9_000, 1_000, 1_000]]);
     }
 }

@@ -11,7 +11,7 @@
 //!
 //! A lane whose batch has stopped at its [allowance](super::admission) is *suspended*. The caller
 //! resumes it with a larger allowance once its reply is due next, so that a large reply never waits
-//! in memory for an earlier one.
+//! in memory for an earlier one. A transaction that only reads is suspended in the same way.
 //!
 //! ```text
 //!  commands ──▶ in flight ──▶ transactions to begin ──▶ their replies ──▶ in flight
@@ -80,7 +80,9 @@ pub struct InFlight {
     has_mute: bool,
     /// The [`Replies::allowance`] of each batch, unless its lane was resumed with a larger one.
     allowance: u32,
-    /// The number of suspended lanes.
+    /// The size in bytes of the reply of each suspended transaction, by its number.
+    deferred: BTreeMap<u32, u32>,
+    /// The number of suspended lanes and transactions.
     suspended: usize,
 }
 
@@ -237,22 +239,44 @@ impl InFlight {
         self.queues.iter().any(|queue| queue.granted > 0)
     }
 
-    /// Returns the [`Replies::needed`] of the lane whose reply is due next, if it is suspended.
+    /// Returns the size in bytes that the next reply needs, if its lane or transaction is suspended.
     #[inline]
     pub fn needed(&self) -> Option<u32> {
         if self.suspended == 0 {
             return None;
         }
-        let turn = self.order.get(self.next_reply)?;
-        Some(self.queues.get(usize::from(turn & !MUTE))?.needed).filter(|needed| *needed > 0)
+        match self.order.get(self.next_reply)? & !MUTE {
+            TRANSACTION => self.deferred.get(&self.next_transaction).copied(),
+            queue => Some(self.queues.get(usize::from(queue))?.needed).filter(|needed| *needed > 0),
+        }
     }
 
-    /// Resumes the lane that [`InFlight::needed`] reports. Its next batch has an allowance of at
-    /// least `bytes`.
-    pub fn resume(&mut self, bytes: u32) {
-        let of = &mut self.queues[usize::from(self.order[self.next_reply] & !MUTE)];
-        (of.needed, of.granted) = (0, bytes);
-        self.suspended -= 1;
+    /// Suspends a started transaction whose reply needs this many `bytes`.
+    pub fn defer(&mut self, number: u32, bytes: u32) {
+        self.deferred.insert(number, bytes);
+        self.suspended += 1;
+    }
+
+    /// Resumes the lane or transaction that [`InFlight::needed`] reports, with an allowance of at
+    /// least `bytes`. Returns the transactions that the caller must begin again: that one, and as
+    /// many of the following ones as fit.
+    pub fn resume(&mut self, bytes: u32) -> Vec<u32> {
+        let (mut resumed, mut total) = (Vec::new(), 0);
+        let turn = self.order[self.next_reply] & !MUTE;
+        if let Some(of) = self.queues.get_mut(usize::from(turn)) {
+            (of.needed, of.granted) = (0, bytes);
+            self.suspended -= 1;
+            return resumed;
+        }
+        while let Some(next) = self.deferred.first_entry() {
+            total += u64::from(*next.get());
+            if total > u64::from(bytes) && !resumed.is_empty() {
+                break;
+            }
+            resumed.push(next.remove_entry().0);
+        }
+        self.suspended -= resumed.len();
+        resumed
     }
 
     /// Closes the group and computes the dependencies between its commands. `keys` appends the key

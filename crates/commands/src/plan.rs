@@ -251,6 +251,7 @@ fn all_partitions(
         parts,
         coordinator_ops: Batch::new(),
         is_all_or_nothing: false,
+        allowance: 0,
     };
     Plan::MultiPartition { work, layout }
 }
@@ -280,6 +281,7 @@ fn per_key(
         parts,
         coordinator_ops: Batch::new(),
         is_all_or_nothing: false,
+        allowance: 0,
     };
     Plan::MultiPartition { work, layout }
 }
@@ -314,6 +316,7 @@ fn streams(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>)
         parts,
         coordinator_ops: Batch::new(),
         is_all_or_nothing: writes,
+        allowance: 0,
     };
     Plan::MultiPartition { work, layout }
 }
@@ -332,6 +335,7 @@ pub(super) fn all_or_nothing(ops: &Batch, mode: Mode) -> (TxnRequest, ReplyLayou
             parts,
             coordinator_ops: Batch::new(),
             is_all_or_nothing: mode == Mode::Write,
+            allowance: 0,
         },
         layout,
     )
@@ -417,7 +421,7 @@ fn gather(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) 
     let layout = ReplyLayout { merge: Merge::Status, pieces: vec![ReplyPiece { part: 0, op: 0 }] };
     let parts = parts.into_iter().collect();
     Plan::MultiPartition {
-        work: TxnRequest { mode, parts, coordinator_ops, is_all_or_nothing: false },
+        work: TxnRequest { mode, parts, coordinator_ops, is_all_or_nothing: false, allowance: 0 },
         layout,
     }
 }

@@ -650,7 +650,8 @@ impl ExecBuilder {
         let evaluated = if self.gathers { self.unsplit } else { Batch::new() };
         let parts = self.parts.into_iter().collect();
         let is_all_or_nothing = self.is_all_or_nothing;
-        let work = TxnRequest { mode, parts, coordinator_ops: evaluated, is_all_or_nothing };
+        let work =
+            TxnRequest { mode, parts, coordinator_ops: evaluated, is_all_or_nothing, allowance: 0 };
         Exec::Run(work, ExecReplyPlan { steps })
     }
 }

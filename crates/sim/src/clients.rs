@@ -118,6 +118,7 @@ pub(super) fn txn_request(
                 parts,
                 coordinator_ops: Batch::new(),
                 is_all_or_nothing: false,
+                allowance: 0,
             };
         }
         READ => Mode::Read,
@@ -163,7 +164,13 @@ pub(super) fn txn_request(
         Mode::ReadModifyWrite | Mode::Conditional => batch(code, PartitionId(0), keys, tag),
         _ => Batch::new(),
     };
-    TxnRequest { mode, parts, coordinator_ops, is_all_or_nothing: code == APPEND_AS_ONE }
+    TxnRequest {
+        mode,
+        parts,
+        coordinator_ops,
+        is_all_or_nothing: code == APPEND_AS_ONE,
+        allowance: 0,
+    }
 }
 
 impl World {
@@ -262,7 +269,9 @@ impl World {
                 self.record_observations(request, &bytes);
                 Outcome::Done
             }
-            TxnResult::Refused(_) | TxnResult::Changed => Outcome::Refused,
+            TxnResult::Refused(_) | TxnResult::Changed | TxnResult::Deferred(..) => {
+                Outcome::Refused
+            }
             TxnResult::Unknown(_) => {
                 let request = &mut self.requests[request];
                 request.reported_unknown = request.outcome == Outcome::Open;

@@ -473,9 +473,11 @@ impl<M: StateMachine> Transactions<M> {
                 time,
                 timestamp,
                 expiries,
-                replies,
+                mut replies,
+                dropped,
                 images: snapshots,
             } => {
+                replies.needed = dropped;
                 self.clock = self.clock.max(time);
                 let (received, offset) = (now.mono, ClockOffset::default());
                 let grant =
@@ -655,6 +657,7 @@ impl<M: StateMachine> Transactions<M> {
                 part: part.clone(),
                 done_below,
                 pinned: None,
+                allowance: txn.request.allowance,
             };
             effects.push(TxnEffect::Partition(*id, ToPartition::Lock(Box::new(lock))));
         }
@@ -767,7 +770,16 @@ impl<M: StateMachine> Transactions<M> {
             return self.on_rejected(id, TxnResult::Refused(Refusal::CostLimit), effects);
         }
         txn.round.record(grants, partition, grant);
-        if waiting.is_empty() && !self.needs_round(id, now, effects) {
+        if !waiting.is_empty() {
+            return;
+        }
+        let parts = || grants.values().map(|grant| &grant.replies);
+        if parts().any(|part| part.needed > 0) {
+            let sizes = parts().map(|part| part.needed.max(part.bytes.len() as u32));
+            let needed = sizes.fold(0, u32::saturating_add);
+            let deferred = TxnResult::Deferred(Box::new(txn.request.clone()), needed);
+            self.end(id.sequence, deferred, effects);
+        } else if !self.needs_round(id, now, effects) {
             self.on_all_granted(id, now, effects);
         }
     }

@@ -104,6 +104,9 @@ pub struct TxnRequest {
     pub coordinator_ops: Batch,
     /// Whether no operation takes effect if any of them fails, as for the pieces of one command.
     pub is_all_or_nothing: bool,
+    /// The limit in bytes on each part's replies in [`Mode::Read`], or 0 for none. Above it, the
+    /// result is [`TxnResult::Deferred`].
+    pub allowance: u32,
 }
 
 /// The result of a transaction, as returned to its Session.
@@ -115,6 +118,9 @@ pub enum TxnResult {
     Done(Vec<Replies>),
     /// The transaction was not executed because a watched key changed.
     Changed,
+    /// The replies of a read exceeded its allowance, and were dropped. Holds the request, which may
+    /// be submitted again, and the total size of its replies in bytes.
+    Deferred(Box<TxnRequest>, u32),
     /// The transaction was definitely not executed.
     Refused(Refusal),
     /// The outcome is unknown: a participant was lost while its vote, its replies or the decision
@@ -350,6 +356,8 @@ pub struct Lock {
     pub done_below: u64,
     /// The transaction's timestamp, if the keys are locked already and must be read again as of it.
     pub pinned: Option<Millis>,
+    /// The [`TxnRequest::allowance`].
+    pub allowance: u32,
 }
 
 /// A follower read: the leader has granted a lock, and another replica reads the keys.
@@ -497,6 +505,9 @@ pub enum ToCoordinator {
         expiries: Expiries,
         /// The replies of the operations.
         replies: Replies,
+        /// The size in bytes of the replies if they were dropped because they exceed the lock's
+        /// allowance, and otherwise 0.
+        dropped: u32,
         /// Snapshots of the locked keys.
         images: Vec<KeyState>,
     },

@@ -19,8 +19,13 @@ impl Handler<BeginInteractive> for Coordinator {
         let (client, mode) =
             (ClientId(self.next_client), Mode::Interactive { allows_follower_reads: true });
         self.interactive.insert(client, events);
-        let work =
-            TxnRequest { mode, parts, coordinator_ops: Batch::new(), is_all_or_nothing: false };
+        let work = TxnRequest {
+            mode,
+            parts,
+            coordinator_ops: Batch::new(),
+            is_all_or_nothing: false,
+            allowance: 0,
+        };
         let now = (self.clock)();
         self.transactions.begin_within(client, work, limits, now, &mut self.effects);
     }

@@ -178,8 +178,10 @@ pub(super) async fn serve_web(
         tables: config.tables().iter().map(table).collect(),
         default_table: config.http_table,
         value_bytes_max: limits.value,
-        // The buffer limit of one Redis connection, but enough for at least one form.
-        held_bytes_max: limits.query_buffer.max(limits.value.saturating_mul(3)),
+        held_bytes_max: match config.process_memory {
+            0 => limits.query_buffer,
+            available => limits.query_buffer.min((available / 16) as usize),
+        },
     };
     let (connections_max, stop) = (limits.http_connections, std::future::pending());
     if let Err(error) =

@@ -11,7 +11,7 @@ use super::node_query::killed;
 use super::pipeline::HELD_BYTES_MAX;
 use crate::actors::budgets::Share;
 use crate::actors::worker::WorkerState;
-use quorate_batch::admission::{PartialRequest, RequestShare};
+use quorate_batch::admission::{ClientAllowance, PartialRequest, RequestShare, ShareSize};
 use quorate_batch::in_flight::InFlight;
 use quorate_commands::transaction::Queue;
 use std::future::poll_fn;
@@ -77,7 +77,7 @@ impl Session {
         }
         let share = tokio::select! {
             biased;
-            share = self.worker.setup.budgets.requests.acquire(size, alarm(&self.worker)) => share,
+            share = request_share(&self.worker, size) => share,
             () = poll_fn(|context| ready_if(self.entry.signal.poll(context))) => None,
         };
         let Some(share) = share else { return };
@@ -88,25 +88,32 @@ impl Session {
         self.admission = Some(Admission { terms, since: Instant::now(), share });
     }
 
-    /// Waits until the batch whose replies are due next may be resent. It has stopped at its
-    /// allowance, and reported `needed`.
-    pub(super) async fn admit_replies(&mut self, needed: u32) -> io::Result<()> {
+    /// Resumes the batch or transaction whose reply is due next, once there is room for the `needed`
+    /// bytes of that reply.
+    pub(super) async fn resume(&mut self, needed: u32) -> io::Result<()> {
         if !self.out.is_empty() {
             self.write_collected().await?;
         }
         self.free_large_buffers();
-        self.reply_share = None;
-        if let Some(size) = self.allowance.reply_share(needed) {
-            let (budget, signal) = (&self.worker.setup.budgets.replies, &self.entry.signal);
-            self.reply_share = tokio::select! {
-                biased;
-                share = budget.acquire(size, alarm(&self.worker)) => share,
-                () = poll_fn(|context| ready_if(signal.poll_kill(context))) => return Err(killed()),
-            };
+        let allowance = self.admit_reply(needed).await?;
+        let resumed = self.gathered.in_flight.resume(allowance);
+        if !resumed.is_empty() {
+            self.begin(resumed, allowance);
         }
-        let bytes = self.reply_share.as_ref().map_or(0, |share| share.bytes);
-        self.gathered.in_flight.resume(u32::try_from(bytes).unwrap_or(u32::MAX));
         Ok(())
+    }
+
+    /// Waits for room for a reply of `needed` bytes. Returns the allowance for the next attempt.
+    pub(super) async fn admit_reply(&mut self, needed: u32) -> io::Result<u32> {
+        self.reply_share = None;
+        let (allowance, signal) = (self.allowance, &self.entry.signal);
+        let bytes;
+        (bytes, self.reply_share) = tokio::select! {
+            biased;
+            admitted = reply_share(&self.worker, allowance, needed) => admitted,
+            () = poll_fn(|context| ready_if(signal.poll_kill(context))) => return Err(killed()),
+        };
+        Ok(bytes)
     }
 
     /// Waits for more of an admitted request. Returns false if the request has no further use for
@@ -148,6 +155,26 @@ impl Session {
         let queued = self.state.queue.as_ref().map_or(0, Queue::bytes);
         queued + self.requests.required_len(self.input.len())
     }
+}
+
+/// Waits for a share of the request budget.
+pub(super) async fn request_share(worker: &Rc<WorkerState>, size: ShareSize) -> Option<Share> {
+    worker.setup.budgets.requests.acquire(size, alarm(worker)).await
+}
+
+/// Waits for room for a reply of `needed` bytes. Returns the allowance for the next attempt, and
+/// the share that covers it.
+pub(super) async fn reply_share(
+    worker: &Rc<WorkerState>,
+    allowance: ClientAllowance,
+    needed: u32,
+) -> (u32, Option<Share>) {
+    let share = match allowance.reply_share(needed) {
+        Some(size) => worker.setup.budgets.replies.acquire(size, alarm(worker)).await,
+        None => None,
+    };
+    let bytes = share.as_ref().map_or(0, |share| u32::try_from(share.bytes).unwrap_or(u32::MAX));
+    (bytes.max(allowance.reply), share)
 }
 
 /// Returns a function that reports whether the memory alarm is raised.

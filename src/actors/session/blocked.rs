@@ -5,7 +5,7 @@
 //! Later commands of the client wait. The Session keeps reading the socket, so that it detects a
 //! disconnect.
 
-use super::fan_out::{await_replies, send};
+use super::fan_out::{await_replies, execute_within, send};
 use super::outcome::stopping;
 use super::transaction::write_result;
 use super::{Session, node_query, place};
@@ -14,10 +14,11 @@ use crate::actors::worker::{LeaderTenure, WakeReason, WorkerState};
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_base::ids::PartitionId;
-use quorate_batch::Replies;
 use quorate_batch::admission::READ_BYTES;
+use quorate_batch::{OpResult, Replies};
 use quorate_commands::blocked::{BlockedCall, Pop, is_failure, is_nil};
 use quorate_commands::reply::Reply;
+use quorate_commands::spec::WRITE;
 use quorate_txn::protocol::{TxnRequest, TxnResult};
 use std::future::poll_fn;
 use std::io;
@@ -283,27 +284,37 @@ impl Session {
             }
         }
         let worker = self.worker.clone();
-        let mut reply = Vec::new();
-        let mut left = None;
-        match call.pop(&place(&self.state.client, &worker)) {
-            Pop::One(partition, batch, at) => {
-                let count = batch.len();
-                let replies =
-                    await_replies(worker.clone(), send(&worker, partition, batch)).await?;
-                let has_left;
-                (reply, has_left) = BlockedCall::parse_replies(&replies, at, count);
-                left = has_left.then_some(partition);
-            }
-            Pop::Transaction(work, layout) => {
-                let ended = self.run_transaction(work).await?;
-                let resp3 = self.state.client.resp3;
-                write_result(ended, &mut Reply::new(&mut reply, resp3), |replies, reply| {
-                    layout.merge(&replies, reply);
-                });
-            }
-            Pop::Rejected(error) => Reply::new(&mut reply, false).error(&error),
+        // One write can wake any number of `XREAD` clients. The other commands are never deferred.
+        let mut allowance = if call.spec().flags & WRITE == 0 { self.allowance.reply } else { 0 };
+        loop {
+            let mut out = Vec::new();
+            let mut reply = Reply::new(&mut out, self.state.client.resp3);
+            let needed = match call.pop(&place(&self.state.client, &worker)) {
+                Pop::One(partition, batch, at) => {
+                    let (batch, replies) =
+                        execute_within(&worker, partition, batch, allowance).await?;
+                    if replies.needed == 0 || replies.result(at) != OpResult::Deferred {
+                        let (out, has_left) = BlockedCall::parse_replies(&replies, at, batch.len());
+                        return Ok((out, has_left.then_some(partition)));
+                    }
+                    replies.needed
+                }
+                Pop::Transaction(work, layout) => {
+                    match self.run_transaction(TxnRequest { allowance, ..work }).await? {
+                        TxnResult::Deferred(_, needed) => needed,
+                        ended => {
+                            write_result(ended, &mut reply, |all, reply| layout.merge(&all, reply));
+                            return Ok((out, None));
+                        }
+                    }
+                }
+                Pop::Rejected(error) => {
+                    reply.error(&error);
+                    return Ok((out, None));
+                }
+            };
+            allowance = self.admit_reply(needed).await?;
         }
-        Ok((reply, left))
     }
 
     /// Runs an attempt that spans partitions. If the client disconnects meanwhile, the attempt is

@@ -127,6 +127,24 @@ pub(super) fn send(
     outcome
 }
 
+/// Executes a batch on a partition's leader like [`await_replies`], within a reply allowance.
+/// Returns the batch too, so that a deferred read can be resent.
+pub(super) async fn execute_within(
+    worker: &Rc<WorkerState>,
+    partition: PartitionId,
+    batch: Batch,
+    allowance: u32,
+) -> io::Result<(Batch, Replies)> {
+    let (answer, outcome) = oneshot::channel();
+    let (replies, answer) = (Replies::within(allowance), ReplyTo::Session(answer));
+    worker.router.execute(worker.router.route(partition), Execute { batch, replies, answer });
+    let (batch, replies) = into_replies(outcome.await)?;
+    match replies.not_leader.is_empty() {
+        true => Ok((batch, replies)),
+        false => redirect::retry_on_leader(batch, replies, allowance, worker.clone()).await,
+    }
+}
+
 /// Waits for the replies to a batch, and retries on the new leader if the recipient was not the
 /// leader. A failed batch yields error replies; `Err` means that the node is stopping.
 pub(super) async fn await_replies(

@@ -3,15 +3,18 @@
 //! They are executed like any client's commands: they obey `CLIENT PAUSE`, appear in `MONITOR`, and
 //! count in the statistics.
 
-use super::fan_out::{await_replies, send};
+use super::admission::{reply_share, request_share};
+use super::fan_out::execute_within;
 use super::guard::{NO_LOGIN, UNCONFIRMED, needs_majority};
 use super::{loading_error, place, slowlog_args};
+use crate::actors::budgets::Share;
 use crate::actors::worker::WorkerState;
 use crate::metrics::CommandClass;
-use crate::net::http::{Admit, Caller, ClientCredentials, Command};
+use crate::net::http::{Admit, Caller, ClientCredentials, Command, CommandReply};
 use quorate_acl::user::{DEFAULT, User};
 use quorate_base::ids::PartitionId;
-use quorate_batch::Batch;
+use quorate_batch::admission::ShareSize;
+use quorate_batch::{Batch, OpResult};
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::Client;
 use quorate_commands::plan::{self, Plan};
@@ -143,7 +146,7 @@ async fn execute(command: Command, worker: Rc<WorkerState>) {
         ..Client::new(0, client.address.to_string(), String::new(), now)
     };
     let args: ArgvBuf = args.into_iter().collect();
-    let mut out = Vec::new();
+    let (mut out, mut share) = (Vec::new(), None);
     if let Some(spec) = quorate_commands::resolve(args.argv(), &mut Reply::new(&mut out, false)) {
         if !wait_for_pause(spec, &worker, &mut reply).await {
             return;
@@ -163,13 +166,13 @@ async fn execute(command: Command, worker: Rc<WorkerState>) {
                 // The arguments may be large, and the batch has its own copy.
                 drop(args);
                 let begun = Instant::now();
-                match await_replies(worker.clone(), send(&worker, partition, batch)).await {
-                    Ok(replies) if replies.len() == 1 => out = replies.bytes,
-                    _ if spec.flags & WRITE != 0 => Reply::new(&mut out, false).error(UNKNOWN),
-                    _ => Reply::new(&mut out, false).error(STOPPING),
+                let is_write = spec.flags & WRITE != 0;
+                match execute_admitted(&worker, partition, batch).await {
+                    Some(executed) => (out, share) = executed,
+                    None if is_write => Reply::new(&mut out, false).error(UNKNOWN),
+                    None => Reply::new(&mut out, false).error(STOPPING),
                 }
                 let took = begun.elapsed();
-                let is_write = spec.flags & WRITE != 0;
                 let class = if is_write { CommandClass::Write } else { CommandClass::Read };
                 worker.statistics.record_time(spec, class, took);
                 worker.slow.record(took, Some(spec), &client, || logged_args);
@@ -179,14 +182,38 @@ async fn execute(command: Command, worker: Rc<WorkerState>) {
         worker.statistics.note_reply(Some(spec), &out);
     }
     // The client may have disconnected.
-    let _ = reply.send(out);
+    let _ = reply.send(CommandReply { bytes: out, share: share.map(|share| share.lease) });
+}
+
+/// Executes a single operation within the node's buffer budgets. Returns its reply and the share
+/// that covers that reply, or `None` if the node is stopping.
+async fn execute_admitted(
+    worker: &Rc<WorkerState>,
+    partition: PartitionId,
+    mut batch: Batch,
+) -> Option<(Vec<u8>, Option<Share>)> {
+    let (allowance, bytes) = (worker.setup.allowance(), batch.op(0).args.bytes().len());
+    let _admitted = match bytes > allowance.request {
+        true => request_share(worker, ShareSize { preferred: bytes, required: bytes }).await,
+        false => None,
+    };
+    let (mut reply_bytes, mut share) = (allowance.reply, None);
+    loop {
+        let replies;
+        (batch, replies) = execute_within(worker, partition, batch, reply_bytes).await.ok()?;
+        if replies.result(0) != OpResult::Deferred {
+            return Some((replies.bytes, share));
+        }
+        drop(share);
+        (reply_bytes, share) = reply_share(worker, allowance, replies.needed).await;
+    }
 }
 
 /// Waits while the command is paused. Returns false if the client has disconnected in the meantime.
 async fn wait_for_pause(
     spec: &Spec,
     worker: &WorkerState,
-    reply: &mut oneshot::Sender<Vec<u8>>,
+    reply: &mut oneshot::Sender<CommandReply>,
 ) -> bool {
     while worker.pauses.applies_to(spec, None) {
         worker.pauses.count_paused(true);

@@ -7,7 +7,6 @@ use crate::actors::messages::metrics::{Refresh, ResetStats};
 use crate::actors::worker::{MONITOR_QUEUE, WorkerState};
 use crate::metrics::CommandClass;
 use quorate_base::ids::TableIndex;
-use quorate_batch::admission::MemoryPressure;
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, Replies};
 use quorate_commands::Redis;
@@ -377,7 +376,8 @@ impl Session {
             let (taken, pressure) = (self.output.taken(), self.worker.setup.memory.pressure());
             let is_stalled = self.stalled == Some(taken);
             self.reply_share.take_if(|_| !pressure.keeps_reply_share(is_stalled));
-            let may_continue = is_stalled && pressure != MemoryPressure::Critical;
+            let may_continue =
+                is_stalled && !pressure.is_hoarding(self.output.unsent(), &self.allowance);
             let waited = timeout(STALL, self.drain_to(self.allowance.unsent, may_continue)).await;
             if let Ok(result) = waited {
                 return result;

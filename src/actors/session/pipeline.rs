@@ -131,6 +131,8 @@ pub(super) struct RunningTxn {
     number: u32,
     txn: TxnReplyInfo,
     at: Instant,
+    /// Whether the transaction runs again, under the Session's reply share.
+    is_resumed: bool,
     ended: oneshot::Receiver<TxnResult>,
 }
 
@@ -179,7 +181,7 @@ impl Session {
                 break;
             }
             if let Some(needed) = self.gathered.in_flight.needed() {
-                Box::pin(self.admit_replies(needed)).await?;
+                Box::pin(self.resume(needed)).await?;
             }
             // Collecting replies may have unblocked further requests.
             self.start();
@@ -190,7 +192,10 @@ impl Session {
             let is_incomplete = match self.out.is_empty() {
                 true => {
                     // A share must not outlast its reply while another partition is slow.
-                    self.reply_share.take_if(|_| !self.gathered.in_flight.has_resumed_batch());
+                    self.reply_share.take_if(|_| {
+                        !self.gathered.in_flight.has_resumed_batch()
+                            && !self.transactions.iter().any(|txn| txn.is_resumed)
+                    });
                     poll_fn(|context| self.poll(context)).await?
                 }
                 false => {
@@ -228,7 +233,7 @@ impl Session {
     fn start(&mut self) {
         let begun = self.gathered.in_flight.start();
         if !begun.is_empty() {
-            self.begin(begun);
+            self.begin(begun, 0);
         }
         for destination in 0..self.in_flight.len() {
             let Some((batch, replies)) = self.gathered.in_flight.send(destination) else {
@@ -246,17 +251,20 @@ impl Session {
         }
     }
 
-    fn begin(&mut self, numbers: Vec<u32>) {
-        let at = Instant::now();
+    /// Begins transactions. `share` is the size in bytes of the reply share with which they are
+    /// resumed, or 0.
+    pub(super) fn begin(&mut self, numbers: Vec<u32>, share: u32) {
+        let (at, is_resumed) = (Instant::now(), share > 0);
         let mut starts = Vec::with_capacity(numbers.len());
         for number in numbers {
             let Some(txn) = self.gathered.transactions[number as usize].take() else { continue };
-            let PendingTxn { work, finish, spec, slowlog_args, resp3 } = txn;
+            let PendingTxn { mut work, finish, spec, slowlog_args, resp3 } = txn;
+            work.allowance = share.max(self.allowance.reply);
             self.worker.hot_keys.sample_transaction(&work);
             let txn = TxnReplyInfo { finish, spec, slowlog_args, resp3 };
             let (sender, ended) = oneshot::channel();
             starts.push(Start { work, ended: sender });
-            self.transactions.push(RunningTxn { number, txn, at, ended });
+            self.transactions.push(RunningTxn { number, txn, at, is_resumed, ended });
         }
         self.worker.statistics.counters.borrow_mut().transactions += starts.len() as u64;
         self.worker.router.coordinator.do_send(Begin(starts));
@@ -396,6 +404,11 @@ impl Session {
         let RunningTxn {
             number, txn: TxnReplyInfo { finish, spec, slowlog_args, resp3 }, at, ..
         } = begun;
+        if let TxnResult::Deferred(work, needed) = ended {
+            let txn = PendingTxn { work: *work, finish, spec, slowlog_args, resp3 };
+            self.gathered.transactions[number as usize] = Some(txn);
+            return self.gathered.in_flight.defer(number, needed);
+        }
         let mut reply = Vec::with_capacity(SHORT_REPLY_BYTES);
         finish.reply(ended, &mut Reply::new(&mut reply, resp3));
         self.worker.statistics.note_reply(Some(spec), &reply);

@@ -22,13 +22,22 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 impl Session {
-    /// Runs a transaction on the Coordinator.
-    pub(super) async fn coordinate(&mut self, work: TxnRequest) -> io::Result<TxnResult> {
+    /// Runs a transaction on the Coordinator. A read with large replies waits for a share.
+    pub(super) async fn coordinate(&mut self, mut work: TxnRequest) -> io::Result<TxnResult> {
         self.worker.statistics.counters.borrow_mut().transactions += 1;
         self.worker.hot_keys.sample_transaction(&work);
-        let (response, ended) = oneshot::channel();
-        self.worker.router.coordinator.do_send(Begin(vec![Start { work, ended: response }]));
-        ended.await.map_err(|_| stopping())
+        work.allowance = self.allowance.reply;
+        loop {
+            let (response, ended) = oneshot::channel();
+            self.worker.router.coordinator.do_send(Begin(vec![Start { work, ended: response }]));
+            match ended.await.map_err(|_| stopping())? {
+                TxnResult::Deferred(again, needed) => {
+                    let allowance = Box::pin(self.admit_reply(needed)).await?;
+                    work = TxnRequest { allowance, ..*again };
+                }
+                ended => return Ok(ended),
+            }
+        }
     }
 
     /// Runs a multi-partition command and writes its reply.
@@ -281,6 +290,8 @@ pub(super) fn write_result(
     match ended {
         TxnResult::Done(replies) => done(replies, reply),
         TxnResult::Changed => reply.nil_array(),
+        // A caller that sets an allowance handles this result itself.
+        TxnResult::Deferred(..) => reply.error(&refusal_text(&Refusal::ReplyBudgetExceeded)),
         TxnResult::Refused(refusal) => {
             let mut out = Vec::new();
             Redis::refuse(&refusal, &mut out);

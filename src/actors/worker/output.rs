@@ -6,10 +6,11 @@
 //! operation that the Session is awaiting.
 //!
 //! Other tasks push pub/sub messages into the buffer. The messages of one turn are sent in one
-//! write.
+//! write. A large message is not copied: the buffers of all its receivers refer to one allocation.
 
 use super::clients::ClientEntry;
 use super::setup::WorkerSetup;
+use bytes::{Buf, Bytes};
 use quorate_base::ids::Millis;
 use quorate_commands::reply::Reply;
 use quorate_commands::settings::Settings;
@@ -22,12 +23,13 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-/// The minimum capacity of a buffer chunk, in bytes, so that small replies share a chunk.
+/// The size in bytes up to which small replies are collected in one piece.
 const PIECE_BYTES: usize = 16 << 10;
 
 /// The maximum number of spare message buffers. The next constant is the maximum capacity of each.
 const SPARES_MAX: usize = 1 << 10;
 const SPARE_BYTES_MAX: usize = 64 << 10;
+
 /// The state that a thread's output buffers share. It must not own a buffer, because that cycle
 /// would keep the buffer's socket open after the thread has stopped.
 #[derive(Debug)]
@@ -39,15 +41,17 @@ pub struct Outputs {
     pushed: Cell<u64>,
 }
 
+/// The size in bytes above which a client's messages are sent before the end of the turn, and above
+/// which a message is shared by its receivers.
+pub(super) const LARGE_MESSAGE_BYTES: usize = 32 << 10;
+
 /// The write half of a connection, with its unsent replies and messages.
 #[derive(Debug)]
 pub struct OutputBuffer {
     stream: Writer,
     entry: Rc<ClientEntry>,
     shared: Rc<Outputs>,
-    pieces: RefCell<VecDeque<Vec<u8>>>,
-    /// The number of bytes of the first chunk that have been written.
-    begun: Cell<usize>,
+    pieces: RefCell<Pieces>,
     /// The number of buffered bytes that have not been written.
     unsent: Cell<usize>,
     /// The total number of bytes written from the buffer. Its growth shows that the client is still
@@ -57,6 +61,54 @@ pub struct OutputBuffer {
     sent: Cell<u64>,
     failed: Cell<Option<io::ErrorKind>>,
     messages: PushMessages,
+}
+
+/// The unsent bytes, in order.
+#[derive(Debug, Default)]
+struct Pieces {
+    /// The complete pieces, each with the bytes of it that count towards other clients.
+    full: VecDeque<(Bytes, usize)>,
+    /// The small replies after the complete pieces.
+    tail: Vec<u8>,
+    /// The total of the bytes that count towards other clients.
+    shared: usize,
+}
+
+impl Pieces {
+    fn copy(&mut self, bytes: &[u8]) {
+        if self.tail.len() + bytes.len() > PIECE_BYTES {
+            self.seal();
+        }
+        self.tail.extend_from_slice(bytes);
+    }
+
+    fn share(&mut self, bytes: Bytes, receivers: usize) {
+        let others = bytes.len() - bytes.len() / receivers.max(1);
+        self.seal();
+        self.shared += others;
+        self.full.push_back((bytes, others));
+    }
+
+    fn seal(&mut self) {
+        if !self.tail.is_empty() {
+            self.full.push_back((std::mem::take(&mut self.tail).into(), 0));
+        }
+    }
+
+    /// Passes the first piece to `write`, and removes as many bytes as it returns.
+    fn take(&mut self, write: impl FnOnce(&[u8]) -> io::Result<usize>) -> io::Result<usize> {
+        if self.full.is_empty() {
+            self.seal();
+        }
+        let Some((first, others)) = self.full.front_mut() else { return Ok(0) };
+        let written = write(first)?;
+        first.advance(written);
+        if first.is_empty() {
+            self.shared -= *others;
+            self.full.pop_front();
+        }
+        Ok(written)
+    }
 }
 
 /// The push messages for the client.
@@ -152,7 +204,6 @@ impl OutputBuffer {
             entry,
             shared,
             pieces: RefCell::default(),
-            begun: Cell::default(),
             unsent: Cell::default(),
             taken: Cell::default(),
             sent: Cell::default(),
@@ -188,7 +239,21 @@ impl OutputBuffer {
     ///
     /// # Errors
     /// Any socket error, including one from flushing earlier output.
-    pub fn send(&self, mut bytes: &[u8]) -> io::Result<()> {
+    pub fn send(&self, bytes: &[u8]) -> io::Result<()> {
+        let rest = self.write(bytes)?;
+        if !rest.is_empty() {
+            self.buffer(rest.len(), |pieces| pieces.copy(rest));
+        }
+        if self.messages.hold.get() == Hold::NextReply {
+            self.messages.hold.set(Hold::None);
+            self.send_messages();
+        }
+        Ok(())
+    }
+
+    /// Writes as much as the socket accepts now. Returns the rest, which the caller must buffer.
+    #[inline(always)]
+    fn write<'a>(&self, mut bytes: &'a [u8]) -> io::Result<&'a [u8]> {
         if let Some(kind) = self.failed.get() {
             return Err(kind.into());
         }
@@ -201,14 +266,7 @@ impl OutputBuffer {
                 Err(error) => return Err(error),
             }
         }
-        if !bytes.is_empty() {
-            self.buffer(bytes);
-        }
-        if self.messages.hold.get() == Hold::NextReply {
-            self.messages.hold.set(Hold::None);
-            self.send_messages();
-        }
-        Ok(())
+        Ok(bytes)
     }
 
     /// Sets the protocol version for later push messages.
@@ -303,7 +361,29 @@ impl OutputBuffer {
         let mut waiting = self.messages.waiting.borrow_mut();
         let is_first = waiting.is_empty();
         waiting.extend_from_slice(message);
-        let bytes = waiting.len() + self.unsent.get();
+        let collected = waiting.len();
+        drop(waiting);
+        self.check_limit(collected + self.unsent.get());
+        if collected > LARGE_MESSAGE_BYTES {
+            self.send_messages();
+        }
+        is_first
+    }
+
+    /// Sends a large message that has this many `receivers`. Returns true if the caller must
+    /// schedule a flush, like [`OutputBuffer::push`].
+    pub(super) fn push_shared(&self, message: &Bytes, receivers: usize) -> bool {
+        if self.messages.hold.get() != Hold::None {
+            return self.push(message);
+        }
+        self.send_messages();
+        self.check_limit(message.len() + self.unsent.get());
+        self.deliver(message, |pieces, rest| pieces.share(message.slice_ref(rest), receivers));
+        false
+    }
+
+    #[inline]
+    fn check_limit(&self, bytes: usize) {
         let limit = match self.messages.is_subscriber.get() {
             true => self.shared.subscriber_limit.get(),
             // The client receives only invalidations besides its replies, so the normal limit
@@ -313,10 +393,8 @@ impl OutputBuffer {
             }
         };
         if bytes > limit.least() {
-            drop(waiting);
             self.enforce_limit(bytes, limit);
         }
-        is_first
     }
 
     /// Closes the client if its pending output exceeds the limits.
@@ -328,9 +406,15 @@ impl OutputBuffer {
         let is_many = limit.soft > 0 && bytes > limit.soft;
         self.messages.over_soft_since.set(is_many.then_some(since));
         let exceeds_hard_limit = limit.hard > 0 && bytes > limit.hard;
-        if (exceeds_hard_limit || is_many && for_ms > limit.soft_ms)
-            && !self.entry.signal.is_killed()
-        {
+        if exceeds_hard_limit || is_many && for_ms > limit.soft_ms {
+            self.close_behind(bytes);
+        }
+    }
+
+    /// Closes a client that has fallen this many `bytes` behind its messages.
+    #[cold]
+    fn close_behind(&self, bytes: usize) {
+        if !self.entry.signal.is_killed() {
             let info = self.entry.info.borrow();
             log::warn!(
                 target: "session",
@@ -339,9 +423,7 @@ impl OutputBuffer {
             );
             self.entry.signal.kill();
         }
-        if self.entry.signal.is_killed() {
-            self.messages.waiting.take();
-        }
+        self.messages.waiting.take();
     }
 
     /// Sends the queued push messages unless they are held, and recycles their buffer.
@@ -350,11 +432,32 @@ impl OutputBuffer {
             return;
         }
         let messages = self.messages.waiting.take();
+        self.deliver(&messages, Pieces::copy);
+        self.shared.recycle(messages);
+    }
+
+    /// Writes messages, and passes the part that the socket does not accept to `keep`.
+    fn deliver(&self, messages: &[u8], keep: impl FnOnce(&mut Pieces, &[u8])) {
+        // A publisher does not wait for subscribers, so only closing them bounds their buffers.
+        if self.unsent.get() > 0 && self.messages.is_subscriber.get() {
+            let own = self.unsent.get().saturating_sub(self.pieces.borrow().shared);
+            let setup = &self.shared.setup;
+            if setup.memory.pressure().is_hoarding(own, &setup.allowance()) {
+                self.close_behind(self.unsent.get());
+            }
+        }
+        if self.entry.signal.is_killed() {
+            return;
+        }
         self.shared.pushed.set(self.shared.pushed.get() + messages.len() as u64);
-        // Report the socket error to the Session.
-        if let Err(error) = self.send(&messages) {
-            self.failed.set(Some(error.kind()));
-            self.entry.signal.kill();
+        match self.write(messages) {
+            Ok([]) => {}
+            Ok(rest) => self.buffer(rest.len(), |pieces| keep(pieces, rest)),
+            // Report the socket error to the Session.
+            Err(error) => {
+                self.failed.set(Some(error.kind()));
+                self.entry.signal.kill();
+            }
         }
         if self.unsent.get() > 0 {
             // The Session's task flushes the rest.
@@ -362,24 +465,16 @@ impl OutputBuffer {
         } else {
             self.messages.over_soft_since.set(None);
         }
-        self.shared.recycle(messages);
     }
 
+    /// Buffers this many `bytes`, which `add` appends.
     #[cold]
-    fn buffer(&self, bytes: &[u8]) {
+    fn buffer(&self, bytes: usize, add: impl FnOnce(&mut Pieces)) {
         if self.unsent.get() == 0 {
             self.entry.unread_since.set(Some(self.shared.setup.steady()));
         }
-        self.unsent.set(self.unsent.get() + bytes.len());
-        let mut pieces = self.pieces.borrow_mut();
-        match pieces.back_mut().filter(|last| last.len() + bytes.len() <= PIECE_BYTES) {
-            Some(last) => last.extend_from_slice(bytes),
-            None => {
-                let mut piece = Vec::with_capacity(bytes.len().max(PIECE_BYTES));
-                piece.extend_from_slice(bytes);
-                pieces.push_back(piece);
-            }
-        }
+        self.unsent.set(self.unsent.get() + bytes);
+        add(&mut self.pieces.borrow_mut());
     }
 
     /// Flushes buffered output, and returns `Pending` while some remains. A socket error is
@@ -401,7 +496,7 @@ impl OutputBuffer {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => {
                     self.failed.set(Some(error.kind()));
-                    self.pieces.borrow_mut().clear();
+                    self.pieces.take();
                     self.unsent.set(0);
                 }
             }
@@ -410,23 +505,14 @@ impl OutputBuffer {
         Poll::Ready(())
     }
 
-    /// Writes as much of the first chunk as the socket accepts.
+    /// Writes as much of the first piece as the socket accepts.
     fn write_some(&self) -> io::Result<()> {
-        let mut pieces = self.pieces.borrow_mut();
-        let Some(first) = pieces.front() else { return Ok(()) };
-        let begun = self.begun.get();
-        let written = self.stream.try_write(&first[begun..])?;
+        let written = self.pieces.borrow_mut().take(|first| self.stream.try_write(first))?;
         if written == 0 {
             return Err(io::ErrorKind::WriteZero.into());
         }
         self.unsent.set(self.unsent.get() - written);
         self.taken.set(self.taken.get() + written as u64);
-        if begun + written < first.len() {
-            self.begun.set(begun + written);
-        } else {
-            self.begun.set(0);
-            pieces.pop_front();
-        }
         Ok(())
     }
 
@@ -444,5 +530,25 @@ impl OutputBuffer {
             polled
         })
         .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pieces_keep_their_order_and_count_a_shared_message_in_part() {
+        let (mut pieces, mut written) = (Pieces::default(), Vec::new());
+        pieces.copy(b"ab");
+        pieces.share(Bytes::from_static(b"cdefghij"), 4);
+        pieces.copy(b"k");
+        assert_eq!(pieces.shared, 6);
+        let mut write = |piece: &[u8]| {
+            written.extend(piece.iter().take(3));
+            Ok(piece.len().min(3))
+        };
+        while pieces.take(&mut write).unwrap() > 0 {}
+        assert_eq!((&written[..], pieces.shared), (&b"abcdefghijk"[..], 0));
     }
 }

@@ -9,7 +9,7 @@
 //! Nodes acknowledge each batch. The unacknowledged bytes per node are bounded: above the limit,
 //! this thread's clients wait. Batches in flight when a link breaks are counted as lost.
 
-use super::output::{OutputBuffer, Outputs};
+use super::output::{LARGE_MESSAGE_BYTES, OutputBuffer, Outputs};
 use super::setup::WorkerSetup;
 use crate::actors::messages::bucket::{BucketAddress, FlushPubSub, PubSubAck};
 use crate::actors::messages::peer::SendPacket;
@@ -149,16 +149,23 @@ impl PubSub {
         to: &BTreeMap<u64, Rc<OutputBuffer>>,
     ) {
         // The RESP2 and RESP3 encodings, each built on first use.
-        let mut forms = [Vec::new(), Vec::new()];
+        let (mut forms, mut shared) = ([Vec::new(), Vec::new()], [None, None]);
         for output in to.values() {
             let resp3 = output.reads_resp3();
-            let form = &mut forms[usize::from(resp3)];
-            if form.is_empty() {
+            let (form, shared) = (&mut forms[usize::from(resp3)], &mut shared[usize::from(resp3)]);
+            if form.is_empty() && shared.is_none() {
                 *form = self.outputs.spare();
                 let PublishedMessage { kind, channel, payload, .. } = *message;
                 self::message(kind, pattern, channel, payload, &mut Reply::new(form, resp3));
+                if form.len() > LARGE_MESSAGE_BYTES {
+                    *shared = Some(Bytes::from(std::mem::take(form)));
+                }
             }
-            if output.push(form) {
+            let is_first = match shared {
+                Some(shared) => output.push_shared(shared, to.len()),
+                None => output.push(form),
+            };
+            if is_first {
                 self.pending_outputs.borrow_mut().push(output.clone());
             }
         }

@@ -1,13 +1,17 @@
 //! The memory budget for HTTP request and response bodies.
 //!
-//! Each Redis protocol connection has its own limit. HTTP connections are few, so they all share
-//! one.
+//! A body can stay in memory for as long as its client is slow. All HTTP connections share one limit
+//! on such bodies, above which requests are rejected.
 
 use super::response::HttpError;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use tokio::sync::oneshot;
+
+/// The size in bytes up to which a body is never rejected. The number of connections bounds these.
+const SMALL_BODY_BYTES: usize = 16 << 10;
 
 /// The byte budget shared by all HTTP connections.
 #[derive(Clone, Debug)]
@@ -21,6 +25,7 @@ pub(super) struct BodyBudget {
 pub(super) struct BodyReservation {
     all: BodyBudget,
     bytes: usize,
+    _share: Option<oneshot::Sender<()>>,
 }
 
 impl BodyBudget {
@@ -30,24 +35,30 @@ impl BodyBudget {
 
     /// Returns an empty reservation for a new request.
     pub(super) fn begin(&self) -> BodyReservation {
-        BodyReservation { all: self.clone(), bytes: 0 }
-    }
-
-    /// Charges a response body to the budget until it has been sent. Fails if the budget is
-    /// exhausted.
-    pub(super) fn charge(&self, answer: Vec<u8>) -> Result<Bytes, HttpError> {
-        let mut held = self.begin();
-        held.grow(answer.len())?;
-        Ok(Bytes::from_owner(ReservedBody { answer, _held: held }))
+        BodyReservation { all: self.clone(), bytes: 0, _share: None }
     }
 }
 
 impl BodyReservation {
-    /// Reserves `bytes` more bytes. Fails if that exceeds the budget.
+    /// Keeps a reply's share for as long as this reservation exists.
+    pub(super) fn holding(mut self, share: Option<oneshot::Sender<()>>) -> BodyReservation {
+        self._share = share;
+        self
+    }
+
+    /// Charges a response body to the budget until it has been sent. Fails like `grow`.
+    pub(super) fn charge(mut self, answer: Vec<u8>) -> Result<Bytes, HttpError> {
+        self.grow(answer.len())?;
+        Ok(Bytes::from_owner(ReservedBody { answer, _held: self }))
+    }
+
+    /// Reserves `bytes` more bytes. Fails if that exceeds the budget, unless the body is small or
+    /// the only one.
     pub(super) fn grow(&mut self, bytes: usize) -> Result<(), HttpError> {
         let before = self.all.total.fetch_add(bytes, Ordering::Relaxed);
         self.bytes += bytes;
-        if before.saturating_add(bytes) <= self.all.max {
+        let total = before.saturating_add(bytes);
+        if total <= self.all.max || total == self.bytes || self.bytes <= SMALL_BODY_BYTES {
             return Ok(());
         }
         let text = "TRYAGAIN too much HTTP data is in flight: the request was not executed";
@@ -78,16 +89,18 @@ mod tests {
 
     #[test]
     fn budget_is_released_when_response_is_sent() {
-        let all = BodyBudget::new(10);
-        let answer = all.charge(vec![0; 6]).expect("room");
+        let all = BodyBudget::new(10 << 20);
+        let charge = |mib: usize| all.begin().charge(vec![0; mib << 20]);
+        let answer = charge(6).expect("room");
         let part = answer.slice(2..3);
-        assert!(all.charge(vec![0; 5]).is_err());
+        assert!(charge(5).is_err());
         let mut request = all.begin();
-        request.grow(4).expect("a rejected charge uses no budget");
+        request.grow(4 << 20).expect("a rejected charge uses no budget");
         assert!(request.grow(1).is_err());
+        all.begin().grow(SMALL_BODY_BYTES).expect("a small body needs no room");
         drop((answer, request));
-        assert!(all.charge(vec![0; 5]).is_err(), "part of the response remains");
+        assert!(charge(5).is_err(), "part of the response remains");
         drop(part);
-        all.charge(vec![0; 10]).expect("the whole budget is free");
+        charge(11).expect("the only body may exceed the budget");
     }
 }

@@ -40,8 +40,17 @@ pub struct Command {
     pub table: TableIndex,
     /// The command name and arguments.
     pub args: Vec<Vec<u8>>,
-    /// The channel for the RESP2-encoded reply.
-    pub reply: oneshot::Sender<Vec<u8>>,
+    /// The channel for the reply.
+    pub reply: oneshot::Sender<CommandReply>,
+}
+
+/// The reply to a [`Command`].
+#[derive(Debug)]
+pub struct CommandReply {
+    /// The reply in RESP2.
+    pub bytes: Vec<u8>,
+    /// A large reply's share of the node's reply budget. Dropping it admits the next large reply.
+    pub share: Option<oneshot::Sender<()>>,
 }
 
 /// The table metadata and limits that the HTTP API needs.
@@ -63,7 +72,7 @@ pub struct Catalog {
     /// The maximum size of a value, in bytes.
     pub value_bytes_max: usize,
     /// The maximum total size of buffered request and response bodies across all HTTP connections,
-    /// in bytes. A request that would exceed it gets a 503.
+    /// in bytes. A request that would exceed it gets a 503, unless it is the only one.
     pub held_bytes_max: usize,
 }
 
@@ -116,13 +125,14 @@ pub(super) async fn get(
     let [read] = read_query(&uri, ["read"])?;
     if site.catalog.has_siblings(table) {
         let args = with_quorum(vec![b"V.GET".to_vec(), key], b"READ", read);
-        return response::siblings(run(&site, client, table, args).await?, &headers, &site.held);
+        let (reply, held) = run(&site, client, table, args).await?;
+        return response::siblings(reply, &headers, held);
     }
     if read.is_some() {
         return Err(siblings_unsupported(table, "read"));
     }
-    let reply = run(&site, client, table, vec![b"GET".to_vec(), key]).await?;
-    response::value(reply, "application/octet-stream", &site.held)
+    let (reply, held) = run(&site, client, table, vec![b"GET".to_vec(), key]).await?;
+    response::value(reply, "application/octet-stream", held)
 }
 
 /// Handles `PUT /tables/{table}/keys/{key}`.
@@ -180,8 +190,9 @@ pub(super) async fn get_default(
 ) -> Result<Response, HttpError> {
     let [key] = read_query(&uri, ["key"])?;
     let key = key.ok_or_else(|| HttpError::bad_request("missing key: use /get?key=K"))?;
-    let reply = run(&site, client, site.catalog.default_table, vec![b"GET".to_vec(), key]).await?;
-    response::value(reply, "text/plain; charset=utf-8", &site.held)
+    let (reply, held) =
+        run(&site, client, site.catalog.default_table, vec![b"GET".to_vec(), key]).await?;
+    response::value(reply, "text/plain; charset=utf-8", held)
 }
 
 /// Handles `/put?key=K&value=V`. The parameters may also be sent as a form.
@@ -316,20 +327,21 @@ pub(super) async fn read(
     }
 }
 
-/// Executes a command and returns its reply. A RESP error becomes an HTTP error.
+/// Executes a command. Returns its reply, and the reservation for a response body. A RESP error
+/// becomes an HTTP error.
 async fn run(
     site: &HttpState,
     Extension(client): Client,
     table: TableIndex,
     args: Vec<Vec<u8>>,
-) -> Result<response::Value, HttpError> {
+) -> Result<(response::Value, BodyReservation), HttpError> {
     let silent = || HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "the node is not responding");
     let is_read = args.first().is_some_and(|name| name.ends_with(b"GET"));
     let (reply, replied) = oneshot::channel();
     let command = Command { client, table, args, reply };
     site.node_requests.send(NodeRequest::Command(command)).await.map_err(|_| silent())?;
     match replied.await {
-        Ok(reply) => response::parse(&reply),
+        Ok(reply) => Ok((response::parse(&reply.bytes)?, site.held.begin().holding(reply.share))),
         Err(_) if is_read => Err(silent()),
         Err(_) => Err(HttpError::from_command_error(
             "UNKNOWN the node stopped during the write: it may have been applied".to_owned(),

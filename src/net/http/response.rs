@@ -1,6 +1,6 @@
 //! Converts command replies to HTTP responses.
 
-use super::budget::BodyBudget;
+use super::budget::BodyReservation;
 use super::keys::CONTEXT;
 use axum::Json;
 use axum::body::Body;
@@ -84,7 +84,7 @@ fn no_such_key() -> HttpError {
 pub(super) fn value(
     reply: Value,
     kind: &'static str,
-    held: &BodyBudget,
+    held: BodyReservation,
 ) -> Result<Response, HttpError> {
     match reply {
         Value::Bulk(value) => plain(value, kind, held),
@@ -94,7 +94,7 @@ pub(super) fn value(
 }
 
 /// Returns the raw value as the body.
-fn plain(value: Vec<u8>, kind: &'static str, held: &BodyBudget) -> Result<Response, HttpError> {
+fn plain(value: Vec<u8>, kind: &'static str, held: BodyReservation) -> Result<Response, HttpError> {
     let head = [(header::CONTENT_TYPE, kind)];
     Ok((head, Body::from(held.charge(value)?)).into_response())
 }
@@ -104,7 +104,7 @@ fn plain(value: Vec<u8>, kind: &'static str, held: &BodyBudget) -> Result<Respon
 pub(super) fn siblings(
     reply: Value,
     headers: &HeaderMap,
-    held: &BodyBudget,
+    held: BodyReservation,
 ) -> Result<Response, HttpError> {
     let Value::Array(parts) = reply else { return Err(HttpError::invalid_reply()) };
     let Ok([Value::Bulk(context), Value::Array(values)]) = <[Value; 2]>::try_from(parts) else {

@@ -402,3 +402,21 @@ fn full_buffer_resends_only_blocking_operations() {
     assert_eq!(left, [0, 1, 2, 3]);
     assert_eq!(in_flight.send(1).unwrap().0.len(), 1);
 }
+
+#[test]
+fn deferred_transactions_resume_in_order_as_far_as_they_fit() {
+    let mut sent: Vec<Sent> = (0..4).map(|key| Sent::Transaction(vec![key])).collect();
+    sent.push(Sent::Op(1));
+    let in_flight = &mut InFlightHarness::new(sent, &[]).in_flight;
+    assert_eq!(in_flight.start(), [0, 1, 2, 3]);
+    (1..4).for_each(|number| in_flight.defer(number, 100));
+    assert_eq!(in_flight.needed(), None, "an earlier reply is missing");
+    in_flight.end(0, vec![]);
+    in_flight.collect(|_, _, _| {});
+    assert_eq!((in_flight.needed(), in_flight.resume(250)), (Some(100), vec![1, 2]));
+    assert!(in_flight.start().is_empty() && in_flight.send(1).is_none(), "its key is still in use");
+    (1..3).for_each(|number| in_flight.end(number, vec![]));
+    in_flight.collect(|_, _, _| {});
+    assert_eq!((in_flight.needed(), in_flight.resume(1)), (Some(100), vec![3]));
+    assert_eq!(in_flight.needed(), None);
+}

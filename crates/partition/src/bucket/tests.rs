@@ -265,8 +265,15 @@ impl SingleNodeBucket {
         let lock_request = LockRequest { key: LockKey::Key(TableIndex::default(), key), access };
         let part = TxnPart { batch: Batch::new(), locks: vec![lock_request], watched: Vec::new() };
         let age = Age { time: 0, node: NodeId(2), tie: sequence };
-        let lock =
-            Lock { txn, age, mode: Mode::ReadModifyWrite, part, done_below: 0, pinned: None };
+        let lock = Lock {
+            txn,
+            age,
+            mode: Mode::ReadModifyWrite,
+            part,
+            done_below: 0,
+            pinned: None,
+            allowance: 0,
+        };
         self.deliver(ToPartition::Lock(Box::new(lock)));
         txn
     }
@@ -527,6 +534,7 @@ fn late_replies_have_the_same_limit_as_immediate_replies() {
                 part: share,
                 done_below: 0,
                 pinned: None,
+                allowance: 0,
             };
             harness.deliver(ToPartition::Lock(Box::new(lock)));
         }

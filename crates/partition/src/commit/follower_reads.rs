@@ -63,6 +63,7 @@ impl FollowerReads {
                     timestamp,
                     expiries,
                     replies,
+                    dropped: 0,
                     images,
                 };
                 effects.push(PartitionEffect::Coordinator(txn.node, granted));

@@ -106,7 +106,7 @@ impl Leader {
             }
             Mode::ReadModifyWrite | Mode::Write => Ok(Replies::default()),
         };
-        let Ok(replies) = replies else { return cx.report_cost_limit(lock.txn) };
+        let Ok(mut replies) = replies else { return cx.report_cost_limit(lock.txn) };
         if let Some(mut expired) = cx.local.replica.expired() {
             // A key that another transaction's intent reads cannot be removed until that
             // transaction finishes. Skip keys that the log already shows as expired.
@@ -140,6 +140,13 @@ impl Leader {
         if let Some(index) = referred {
             return delegate(*lock, index, timestamp, cx);
         }
+        let mut dropped = 0;
+        if lock.mode == Mode::Read
+            && (1..replies.bytes.len()).contains(&(lock.allowance as usize))
+            && !lock.part.batch.heads().any(|head| M::is_random(head.code))
+        {
+            dropped = std::mem::take(&mut replies).bytes.len() as u32;
+        }
         let granted = ToCoordinator::Granted {
             txn: lock.txn,
             partition: cx.local.id,
@@ -148,6 +155,7 @@ impl Leader {
             timestamp,
             expiries,
             replies,
+            dropped,
             images,
         };
         cx.reply(lock.txn, granted);

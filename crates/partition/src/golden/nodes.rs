@@ -328,7 +328,8 @@ impl Script {
                     Some(Millis(args.key("pinned", 0)?)).filter(|timestamp| timestamp.0 > 0);
                 let part = part_from(args, to, hasher, versions)?;
                 let age = age(txn, time);
-                let lock = Box::new(Lock { txn, age, mode, part, done_below, pinned });
+                let lock =
+                    Box::new(Lock { txn, age, mode, part, done_below, pinned, allowance: 0 });
                 match pinned {
                     Some(_) => ToPartition::Extend(lock, Term(1)),
                     None => ToPartition::Lock(lock),

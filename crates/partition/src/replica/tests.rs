@@ -498,6 +498,7 @@ fn unknown_operation_from_a_peer_is_detected_before_logging() {
             part: TxnPart { batch, ..TxnPart::default() },
             done_below: 0,
             pinned: None,
+            allowance: 0,
         };
         for message in [
             ToPartition::Prepare(Box::new(prepare)),

@@ -243,6 +243,7 @@ fn join(members: &[ClientTxn]) -> Option<TxnRequest> {
         parts: merged.collect(),
         coordinator_ops: Batch::new(),
         is_all_or_nothing: false,
+        allowance: 0,
     })
 }
 

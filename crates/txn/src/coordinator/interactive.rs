@@ -151,8 +151,15 @@ impl<M: StateMachine> Transactions<M> {
         let Phase::Locking { waiting, grants } = &mut txn.phase else { return };
         for (partition, part) in parts {
             let mode = Mode::Interactive { allows_follower_reads: true };
-            let lock =
-                Box::new(Lock { txn: id, age: txn.age, mode, part, done_below, pinned: None });
+            let lock = Box::new(Lock {
+                txn: id,
+                age: txn.age,
+                mode,
+                part,
+                done_below,
+                pinned: None,
+                allowance: 0,
+            });
             let message = match grants.get(&partition) {
                 Some(grant) => ToPartition::Extend(lock, grant.term),
                 None => ToPartition::Lock(lock),

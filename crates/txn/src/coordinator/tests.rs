@@ -54,6 +54,7 @@ fn work(mode: Mode, partitions: &[PartitionId]) -> TxnRequest {
         parts: partitions.iter().map(part).collect(),
         coordinator_ops,
         is_all_or_nothing: false,
+        allowance: 0,
     }
 }
 
@@ -187,6 +188,7 @@ impl goldenscript::Runner for CoordinatorRunner {
                         timestamp,
                         expiries,
                         replies,
+                        dropped: 0,
                         images: vec![image],
                     };
                     handle(&mut self.0, granted, &mut effects);
@@ -305,6 +307,7 @@ fn size_limit_applies_to_sum_of_all_responses() {
                         timestamp: Millis(0),
                         expiries: Expiries::default(),
                         replies,
+                        dropped: 0,
                         images,
                     },
                 };
@@ -359,6 +362,7 @@ fn evaluation_retries_with_missed_keys() {
                 timestamp: Millis(0),
                 expiries: Expiries::default(),
                 replies: Replies::default(),
+                dropped: 0,
                 images: images.collect(),
             };
             locked.extend(keys.into_iter().map(|key| (partition, key)));

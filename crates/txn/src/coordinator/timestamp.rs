@@ -208,7 +208,8 @@ impl<M: StateMachine> Transactions<M> {
         (txn.answers, txn.gathered) = Default::default();
         for ((partition, part), grant) in txn.request.parts.iter().zip(grants.values()) {
             let (age, mode, part) = (txn.age, txn.request.mode, part.clone());
-            let lock = Box::new(Lock { txn: id, age, mode, part, done_below, pinned });
+            let lock =
+                Box::new(Lock { txn: id, age, mode, part, done_below, pinned, allowance: 0 });
             waiting.push(*partition);
             effects.push(TxnEffect::Partition(*partition, ToPartition::Extend(lock, grant.term)));
         }
