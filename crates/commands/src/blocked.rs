@@ -615,10 +615,6 @@ impl BlockedCall {
             }
             self.push(&mut leaves, index, QueueStep::Leave);
         }
-        if self.kind == BlockingKind::Read {
-            // Only the last read of a batch can be deferred after it has waited for the log.
-            std::mem::take(&mut leaves).iter().for_each(|op| batch.push_op(&op));
-        }
         let at = batch.len();
         batch.push(head, argv.from(1));
         leaves.iter().for_each(|op| batch.push_op(&op));

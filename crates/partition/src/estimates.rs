@@ -4,7 +4,7 @@ use crate::op::ExecuteStatus;
 use crate::pending::PendingValue;
 use crate::proposals::ProposalPipeline;
 use crate::replica::Replica;
-use quorate_base::ids::{TableIndex, TxnId};
+use quorate_base::ids::{Millis, TableIndex, TxnId};
 use quorate_batch::machine::{
     Scope, StateMachine, TXN_REPLY_BYTES_MAX, check_estimated_cost, constant_replies,
 };
@@ -78,18 +78,20 @@ pub(crate) fn is_repeatable<M: StateMachine>(head: OpHead) -> bool {
 /// them.
 #[inline(never)]
 pub(crate) fn oversized<M: StateMachine>(
-    tables: &Tables,
+    replica: &mut Replica<M>,
     op: &Op<'_>,
+    timestamp: Millis,
     allowance: usize,
 ) -> Option<ExecuteStatus> {
-    let bytes = M::reply_bytes(op, &mut || value_bytes::<M>(tables, op)).min(ONE_REPLY_BYTES_MAX);
-    if bytes <= allowance || !is_repeatable::<M>(op.head) {
+    let bound = M::reply_bytes(op, &mut || value_bytes::<M>(replica.tables(), op));
+    if bound.min(ONE_REPLY_BYTES_MAX) <= allowance || !is_repeatable::<M>(op.head) {
         return None;
     }
-    // Further arguments may select a small part of a value, so the estimate may be far too high.
-    let mut keys = 0;
-    M::keys(op, &mut |_, _| keys += 1);
-    (keys == op.args.len()).then_some(ExecuteStatus::Oversized(bytes))
+    // The read may select a small part of a large value, so only a trial shows its size.
+    let mut reply = Vec::new();
+    replica.read(op, timestamp, &mut reply);
+    replica.clear_expired();
+    (reply.len() > allowance).then_some(ExecuteStatus::Oversized(reply.len()))
 }
 
 /// Returns the total size in bytes of the values of an operation's keys.

@@ -122,7 +122,7 @@ impl<M: StateMachine> LocalReplica<M> {
             // before any client observes it.
             reply.truncate(start);
         }
-        if reads && let Some(status) = oversized::<M>(self.replica.tables(), op, allowance) {
+        if reads && let Some(status) = oversized(&mut self.replica, op, timestamp, allowance) {
             return status;
         }
         pipeline.propose(Mutation::Run(*op), Completion::Reply(waiter));
