@@ -19,7 +19,7 @@
 //!
 //! # Requests
 //!
-//! A single operation on unlocked keys runs immediately. Other requests arrive as a [`ToPartition`]
+//! A single operation on unlocked keys runs immediately. Other requests arrive as a `ToPartition`
 //! and produce [`PartitionEffect`]s:
 //!
 //! ```text
