@@ -8,7 +8,6 @@ use axum::http::StatusCode;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tokio::sync::oneshot;
 
 /// The size in bytes up to which a body is never rejected. The number of connections bounds these.
 const SMALL_BODY_BYTES: usize = 16 << 10;
@@ -25,7 +24,6 @@ pub(super) struct BodyBudget {
 pub(super) struct BodyReservation {
     all: BodyBudget,
     bytes: usize,
-    _share: Option<oneshot::Sender<()>>,
 }
 
 impl BodyBudget {
@@ -35,17 +33,11 @@ impl BodyBudget {
 
     /// Returns an empty reservation for a new request.
     pub(super) fn begin(&self) -> BodyReservation {
-        BodyReservation { all: self.clone(), bytes: 0, _share: None }
+        BodyReservation { all: self.clone(), bytes: 0 }
     }
 }
 
 impl BodyReservation {
-    /// Keeps a reply's share for as long as this reservation exists.
-    pub(super) fn holding(mut self, share: Option<oneshot::Sender<()>>) -> BodyReservation {
-        self._share = share;
-        self
-    }
-
     /// Charges a response body to the budget until it has been sent. Fails like `grow`.
     pub(super) fn charge(mut self, answer: Vec<u8>) -> Result<Bytes, HttpError> {
         self.grow(answer.len())?;

@@ -49,7 +49,7 @@ pub struct Command {
 pub struct CommandReply {
     /// The reply in RESP2.
     pub bytes: Vec<u8>,
-    /// A large reply's share of the node's reply budget. Dropping it admits the next large reply.
+    /// A large reply's share of the node's reply budget, which covers it until it becomes a body.
     pub share: Option<oneshot::Sender<()>>,
 }
 
@@ -341,7 +341,7 @@ async fn run(
     let command = Command { client, table, args, reply };
     site.node_requests.send(NodeRequest::Command(command)).await.map_err(|_| silent())?;
     match replied.await {
-        Ok(reply) => Ok((response::parse(&reply.bytes)?, site.held.begin().holding(reply.share))),
+        Ok(reply) => Ok((response::parse(&reply.bytes)?, site.held.begin())),
         Err(_) if is_read => Err(silent()),
         Err(_) => Err(HttpError::from_command_error(
             "UNKNOWN the node stopped during the write: it may have been applied".to_owned(),
