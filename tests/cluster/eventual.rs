@@ -424,7 +424,7 @@ fn status_reports_replication_lag() {
 fn commands_across_strong_and_eventual_tables_are_rejected() {
     const BESIDE: &str = "{ mode: strong, replicas: 3, durability: interval }
 tables: [ { index: 2, mode: eventual } ]";
-    let cluster = Cluster::start_networked_of(3, BESIDE);
+    let mut cluster = Cluster::start_networked_of(3, BESIDE);
     let mut client = cluster.connect(1);
     assert_eq!(client.call("SET key 1"), "OK");
     for line in ["COPY key other DB 2", "MOVE key 2"] {
@@ -464,6 +464,9 @@ tables: [ { index: 2, mode: eventual } ]";
         assert!(client.call(line).contains("64 MiB in total"), "{line}");
     }
     assert_eq!(client.call("EXISTS long"), "0");
+    for id in cluster.ids() {
+        assert!(cluster.process(id).peak_memory() < 512 << 20, "node {id} built the value");
+    }
 }
 
 /// Waits until every replica has completed anti-entropy with its peers since this call, and has

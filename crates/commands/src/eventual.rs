@@ -8,13 +8,13 @@
 //! seen. `V.SET` and `V.DEL` take a context and replace only the siblings that it covers.
 
 use super::call::Call;
-use super::codes;
 use super::command::{
     ADMIN, CommandGroup, DENYOOM, Data, Doc, FAST, KEY, NO_KEYS, READONLY, SCRIPTING, Spec, Split,
     WRITE, data,
 };
 use super::error::{CommandError, CommandResult, SYNTAX};
 use super::reply::Reply;
+use super::{bits, codes, strings};
 use quorate_base::ids::{Millis, TableIndex};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::Quorum;
@@ -222,6 +222,15 @@ pub(super) fn run(
             "ERR {name} is not supported on eventual tables without `conflict: merge`"
         )
         .into());
+    }
+    // An offset can ask for 512 MiB, which must not be allocated just to be rejected.
+    let padded_len = match spec.name {
+        "setrange" if !call.args.get(2).is_empty() => strings::required_len(call.args),
+        "setbit" | "bitfield" => bits::required_len(call.args),
+        _ => 0,
+    };
+    if padded_len > RECORD_BYTES_MAX {
+        return Err(TOO_LONG);
     }
     let Some(mut copy) = call.tables.eventual.take() else { return Ok(()) };
     let done = match rule {
