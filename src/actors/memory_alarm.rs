@@ -7,6 +7,7 @@
 //! | Share of the available memory | Action |
 //! | --- | --- |
 //! | 75% | Returns cached free memory to the kernel, once a second, and makes caches shrink. |
+//! | 80% | Closes the clients that have left the most push messages unread. |
 //! | 85% | Raises the alarm, which rejects writes that need memory, and closes stalled readers. |
 //! | 92% | Extends the alarm to all tables. Below this, it covers only caches if they hold keys. |
 //!
@@ -29,6 +30,9 @@ use quorate_wire::Packet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
+
+/// The share of the available memory up to which unread push messages may fill the node.
+const PUSH_PERCENT: u64 = 80;
 
 const RELEASE_INTERVAL_MS: u64 = 1_000;
 
@@ -90,11 +94,13 @@ pub(super) async fn monitor(
             memory.set_ceiling(bytes.and_then(|bytes| bytes.try_into().ok()));
         }
         let scope = alarm_scope(resident, config.process_memory, usage.evictable());
-        memory.set_pressure(match scope {
+        let pressure = match scope {
             Some(_) => MemoryPressure::Critical,
             None if resident >= share(PRESSURE_PERCENT) => MemoryPressure::High,
             None => MemoryPressure::Low,
-        });
+        };
+        let signed = |bytes: u64| isize::try_from(bytes).unwrap_or(isize::MAX);
+        memory.set_pressure(pressure, signed(share(PUSH_PERCENT)) - signed(resident));
         if let Some(scope) = scope {
             if alarm.raise(scope, mono) {
                 log::warn!(

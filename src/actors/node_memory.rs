@@ -9,7 +9,7 @@ use quorate_base::ids::TABLES;
 use quorate_batch::admission::MemoryPressure;
 use quorate_partition::bucket::memory::MemoryUsage;
 use quorate_store::tables::TableUsage;
-use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicIsize, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 
 /// The number of counters: the evictable and the other bytes of each table, then the garbage, then
 /// all bytes that are neither garbage nor evictable.
@@ -28,6 +28,8 @@ pub struct NodeMemory {
     ceiling: AtomicUsize,
     /// The [`MemoryPressure`] at the last sample of the resident memory.
     pressure: AtomicU8,
+    /// The bytes by which unread push messages could grow at that sample. It may be negative.
+    headroom: AtomicIsize,
 }
 
 impl Default for NodeMemory {
@@ -37,6 +39,7 @@ impl Default for NodeMemory {
             version: AtomicU64::new(0),
             ceiling: AtomicUsize::new(usize::MAX),
             pressure: AtomicU8::new(MemoryPressure::Low as u8),
+            headroom: AtomicIsize::new(isize::MAX),
         }
     }
 }
@@ -66,9 +69,15 @@ impl NodeMemory {
         Some(self.ceiling.load(Ordering::Relaxed)).filter(|bytes| *bytes < usize::MAX)
     }
 
-    /// Publishes the state of the resident memory.
-    pub fn set_pressure(&self, pressure: MemoryPressure) {
+    /// Publishes a sample of the resident memory.
+    pub fn set_pressure(&self, pressure: MemoryPressure, headroom: isize) {
         self.pressure.store(pressure as u8, Ordering::Relaxed);
+        self.headroom.store(headroom, Ordering::Relaxed);
+    }
+
+    /// Returns the bytes by which unread push messages could grow at the last sample.
+    pub fn headroom(&self) -> isize {
+        self.headroom.load(Ordering::Relaxed)
     }
 
     /// Returns the last published state of the resident memory.

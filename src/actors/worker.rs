@@ -9,6 +9,7 @@
 //! A command about all clients of a node queries every Bucket, and each answers for its own thread
 //! ([`WorkerState::query`]).
 
+mod backlog;
 mod blocked;
 mod clients;
 mod clock;
@@ -136,7 +137,7 @@ impl WorkerState {
         let (bucket, wall) = (router.buckets[own].clone(), (setup.clock)().wall);
         let id = WorkerId { node: router.node, worker: own as u16 };
         let (shared_setup, clients) = (Rc::new(setup.clone()), Rc::new(Clients::default()));
-        let outputs = Rc::new(Outputs::new(shared_setup.clone()));
+        let outputs = Rc::new(Outputs::new(shared_setup.clone(), &clients, router.buckets.len()));
         Rc::new(WorkerState {
             serve: bucket.recipient(),
             submissions: SubmissionQueue::default(),

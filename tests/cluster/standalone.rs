@@ -274,6 +274,53 @@ fn bursts_of_large_replies_fit_in_a_small_node_and_keep_their_order() {
 }
 
 #[test]
+fn replies_that_combine_many_parts_fit_in_a_small_node() {
+    let tables = "tables: [{ index: 1, name: carts, mode: eventual }]";
+    let mut cluster = Cluster::start_in_memory_with(&format!("process_memory: 256mb\n{tables}\n"));
+    let (keys, mut clients) = (cluster.keys_everywhere("part", 4), Vec::new());
+    clients.resize_with(250, || dial(cluster.ports(1).client));
+    // In the strong table each part fits in the allowance. In both, all replies need 400 MB or more.
+    for (table, bytes, pipeline) in [(0, 2_000, 80), (1, 150_000, 1)] {
+        let (value, mut writer) = ("x".repeat(bytes), cluster.connect(1));
+        assert_eq!(writer.call(&format!("SELECT {table}")), "OK");
+        writer.mset_all(&keys, &value).unwrap();
+        let reads = format!("MGET {}\r\n", keys.join(" ")).repeat(pipeline);
+        for mut client in &clients {
+            write!(client, "SELECT {table}\r\n").unwrap();
+        }
+        expect_all(&clients, "+OK\r\n");
+        clients.iter().for_each(|mut client| client.write_all(reads.as_bytes()).unwrap());
+        let values = format!("${bytes}\r\n{value}\r\n").repeat(keys.len());
+        expect_all(&clients, &format!("*{}\r\n{values}", keys.len()).repeat(pipeline));
+        let peak = cluster.process(1).peak_memory() >> 20;
+        assert!(peak < 200, "the node used {peak} MiB for table {table}");
+    }
+}
+
+#[test]
+fn large_message_is_stored_once_for_all_patterns() {
+    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let variables = [("QUORATE_PROCESS_MEMORY", "192mb"), ("QUORATE_THREADS", "1")];
+    let _server = serve(dir.path(), "log", &format!("--port {port} --durability none"), &variables);
+    let (payload, patterns) = ("x".repeat(7_000_000), (1..=40).map(|stars| "*".repeat(stars)));
+    let subscribe = |pattern: String| {
+        let mut subscriber = connect(port);
+        subscriber.call(&format!("PSUBSCRIBE {pattern}"));
+        (subscriber, pattern)
+    };
+    let subscribers: Vec<_> = patterns.map(subscribe).collect();
+    for _ in 0..2 {
+        assert_eq!(connect(port).call(&format!("PUBLISH c {payload}")), "40");
+    }
+    for (mut subscriber, pattern) in subscribers {
+        for _ in 0..2 {
+            let message = subscriber.next(TIMEOUT).expect("the subscriber is still connected");
+            assert!(message.contains(&format!("\"{pattern}\"")) && message.contains(&payload));
+        }
+    }
+}
+
+#[test]
 fn client_that_does_not_read_is_closed_when_memory_is_short() {
     let (dir, port) = (TempDir::new().unwrap(), free_port());
     let variables = [("QUORATE_PROCESS_MEMORY", "192mb"), ("QUORATE_THREADS", "1")];
@@ -299,11 +346,21 @@ fn subscribers_that_fall_behind_are_closed_when_memory_is_short() {
         subscriber
     };
     // The limits of the individual subscribers allow 640 MiB.
-    let (_stalled, mut client) = ((0..20).map(subscribe).collect::<Vec<_>>(), connect(port));
-    let publish = format!("PUBLISH c {}", "x".repeat(10_000));
-    while client.call(&publish) != "0" {}
+    let (_stalled, mut reader) = ((0..20).map(subscribe).collect::<Vec<_>>(), subscribe(0));
+    let (mut client, publish) = (connect(port), format!("PUBLISH c {}", "x".repeat(30_000)));
+    let burst = vec![publish; 50];
+    loop {
+        let receivers = client.pipeline(&burst);
+        for _ in &burst {
+            reader.next(TIMEOUT).expect("a subscriber that keeps up stays connected");
+        }
+        if receivers[0] == "1" {
+            break;
+        }
+    }
+    wait_for(&dir.path().join("log"), "the node is short of memory");
     let peak = server.peak_memory() >> 20;
-    assert!(peak < 320, "the server used {peak} MiB");
+    assert!(peak < 192, "the server used {peak} MiB");
 }
 
 #[test]

@@ -37,6 +37,10 @@ const PIPELINE_REPLY_BYTES: usize = 512 << 10;
 /// The smallest allowance in bytes. Requests and replies up to this size never wait.
 const ALLOWANCE_BYTES_MIN: usize = 4 << 10;
 
+/// The smallest allowance in bytes of one part of a transaction. The part's request and locks already
+/// need about as much memory.
+const PART_BYTES_MIN: u32 = 256;
+
 /// The most unsent reply bytes at which a client's next commands still run.
 const UNSENT_BYTES_MAX: usize = 8 << 20;
 
@@ -173,6 +177,11 @@ impl ClientAllowance {
         Some(ShareSize { preferred: required.max(pipelined), required })
     }
 
+    /// Returns the reply allowance in bytes of each of this many `parts` of concurrent transactions.
+    pub fn reply_per_part(&self, parts: usize) -> u32 {
+        ((self.reply as usize / parts.max(1)) as u32).max(PART_BYTES_MIN)
+    }
+
     /// Returns the share for the rest of a batch that stopped at its allowance, if one would help.
     /// `needed` is the batch's [`Replies::needed`](crate::Replies::needed).
     pub fn reply_share(&self, needed: u32) -> Option<ShareSize> {
@@ -180,6 +189,41 @@ impl ClientAllowance {
         let required = if needed > self.reply { needed as usize + needed as usize / 8 } else { 0 };
         let preferred = required.max(PIPELINE_REPLY_BYTES);
         (preferred > self.reply as usize).then_some(ShareSize { preferred, required })
+    }
+}
+
+/// A worker thread's limit on the push messages that its clients have not read.
+///
+/// A publisher does not wait for subscribers, so only closing them bounds their buffers. Resident
+/// memory is sampled too rarely to stop a burst. The thread therefore counts its buffered bytes,
+/// and each sample lets that count grow by the thread's part of the node's free memory.
+#[derive(Clone, Copy, Debug)]
+pub struct PushLimit {
+    threads: usize,
+    /// The limit in bytes that applies even if the node has no free memory.
+    least: usize,
+    /// The last sample of the headroom.
+    headroom: Option<isize>,
+    bytes: usize,
+}
+
+impl PushLimit {
+    /// Creates the limit for one of a node's worker `threads`.
+    pub fn new(budgets: BufferBudgets, threads: usize) -> PushLimit {
+        let threads = threads.max(1);
+        let least = budgets.allowance(1).unread / threads;
+        PushLimit { threads, least, headroom: None, bytes: least }
+    }
+
+    /// Returns the size in bytes to which the thread must reduce its `held` bytes, if they exceed
+    /// the limit. `headroom` is the latest sample of the bytes by which the node may still grow.
+    pub fn target(&mut self, held: usize, headroom: isize) -> Option<usize> {
+        if self.headroom.replace(headroom) != Some(headroom) {
+            let part = headroom / self.threads as isize;
+            self.bytes = held.saturating_add_signed(part).max(self.least);
+        }
+        // The margin spreads the search for the largest buffers over many messages.
+        (held > self.bytes).then_some(self.bytes - self.bytes / 8)
     }
 }
 
@@ -209,7 +253,7 @@ impl MemoryPressure {
     }
 
     /// Returns whether a client has too many `unsent` bytes to be given more. Its commands then
-    /// wait, and a subscriber is closed instead of receiving another message.
+    /// wait.
     pub fn is_hoarding(self, unsent: usize, allowance: &ClientAllowance) -> bool {
         match self {
             MemoryPressure::Low => false,
@@ -305,6 +349,25 @@ mod tests {
         assert_eq!(share(256, 16 << 10), Some((512, 18)));
         assert_eq!(share(256, 800 << 10), Some((900, 900)));
         assert_eq!(share(1, 800 << 10), None);
+    }
+
+    #[test]
+    fn concurrent_parts_divide_the_reply_allowance() {
+        let allowance = SMALL.allowance(256);
+        let bytes = [0, 1, 8, 5_000].map(|parts| allowance.reply_per_part(parts));
+        assert_eq!(bytes, [8 << 10, 8 << 10, 1 << 10, 256]);
+    }
+
+    #[test]
+    fn unread_messages_may_fill_a_part_of_the_headroom_per_sample() {
+        let mut limit = PushLimit::new(SMALL, 2);
+        let mut target = |held: usize, headroom: isize| {
+            limit.target(held << 20, headroom << 20).map(|bytes| bytes >> 10)
+        };
+        assert_eq!([0, 32, 33].map(|held| target(held, 64)), [None, None, Some(28 << 10)]);
+        assert_eq!([30, 40, 41].map(|held| target(held, 20)), [None, None, Some(35 << 10)]);
+        assert_eq!(target(40, -16), Some(28 << 10));
+        assert_eq!([4, 5].map(|held| target(held, -50)), [None, Some(3584)]);
     }
 
     #[test]

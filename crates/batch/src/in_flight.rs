@@ -542,6 +542,11 @@ impl InFlight {
         true
     }
 
+    /// Returns the number of replies that have not been collected.
+    pub fn missing(&self) -> usize {
+        self.order.len() - self.next_reply
+    }
+
     /// Returns whether every reply has been collected.
     #[inline]
     pub fn is_done(&self) -> bool {

@@ -131,6 +131,17 @@ pub fn message(
     payload: &[u8],
     reply: &mut Reply<'_>,
 ) {
+    message_head(kind, pattern, channel, reply);
+    reply.bulk(payload);
+}
+
+/// Writes a [`message`] up to its payload, which is the same bulk string for every subscriber.
+pub fn message_head(
+    kind: TopicKind,
+    pattern: Option<&[u8]>,
+    channel: &[u8],
+    reply: &mut Reply<'_>,
+) {
     match pattern {
         Some(pattern) => {
             reply.push(4);
@@ -143,7 +154,6 @@ pub fn message(
         }
     }
     reply.bulk(channel);
-    reply.bulk(payload);
 }
 
 /// Returns whether a RESP2 client may run the command while it has subscriptions. The replies of

@@ -778,7 +778,9 @@ impl<M: StateMachine> Transactions<M> {
             let sizes = parts().map(|part| part.needed.max(part.bytes.len() as u32));
             let needed = sizes.fold(0, u32::saturating_add);
             let deferred = TxnResult::Deferred(Box::new(txn.request.clone()), needed);
-            self.end(id.sequence, deferred, effects);
+            // This releases the locks like an abort, but is no sign of contention or failure.
+            txn.broadcast_decision(Decision::Abort, effects);
+            self.finish(id.sequence, deferred, effects);
         } else if !self.needs_round(id, now, effects) {
             self.on_all_granted(id, now, effects);
         }

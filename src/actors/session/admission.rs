@@ -103,6 +103,21 @@ impl Session {
         Ok(())
     }
 
+    /// Resumes the batch whose reply is due next, for a command that already has `kept` bytes of
+    /// replies and merges them with the rest.
+    pub(super) async fn resume_merged(&mut self, needed: u32, kept: usize) -> io::Result<()> {
+        let clamp = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
+        let mut free = clamp(self.reply_share.as_ref().map_or(0, |s| s.bytes.saturating_sub(kept)));
+        if free < needed {
+            // The kept replies would be uncovered during a second wait. Avoid it by assuming that
+            // every missing reply is as large as this one.
+            let missing = self.gathered.in_flight.missing().saturating_mul(needed as usize);
+            free = self.admit_reply(clamp(missing.saturating_add(kept))).await?;
+        }
+        self.gathered.in_flight.resume(free);
+        Ok(())
+    }
+
     /// Waits for room for a reply of `needed` bytes. Returns the allowance for the next attempt.
     pub(super) async fn admit_reply(&mut self, needed: u32) -> io::Result<u32> {
         self.reply_share = None;

@@ -44,7 +44,7 @@ impl Session {
         }
         let mut replies: Vec<Replies> = batches.iter().map(|_| Replies::default()).collect();
         let mut keep = |place: usize, reply: &[u8]| replies[owners[place]].push(reply);
-        self.execute_gathered(Sink::Callback(&mut keep)).await?;
+        self.execute_gathered(Sink::Merge(&mut keep)).await?;
         layout.merge(&replies, &mut Reply::new(out, self.state.client.resp3));
         Ok(())
     }

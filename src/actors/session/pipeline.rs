@@ -109,6 +109,9 @@ pub(super) enum Sink<'a> {
     /// A callback that receives each reply with its index, for commands that combine the replies
     /// before writing them.
     Callback(&'a mut dyn FnMut(usize, &[u8])),
+    /// Like `Callback`, for a command that keeps all replies until the last has arrived. If they
+    /// are large, one reply share covers them, and the Session still holds it afterwards.
+    Merge(&'a mut dyn FnMut(usize, &[u8])),
 }
 
 /// The location of a destination's in-flight batch.
@@ -164,24 +167,31 @@ impl Session {
             return Ok(());
         }
         self.gathered.seal(self.worker.setup.hasher);
-        self.runs_parts = matches!(sink, Sink::Callback(_));
-        self.gathered.in_flight.set_allowance(if self.runs_parts {
-            0
-        } else {
-            self.allowance.reply
+        self.runs_parts = !matches!(sink, Sink::Client);
+        self.gathered.in_flight.set_allowance(match sink {
+            Sink::Callback(_) => 0,
+            Sink::Client | Sink::Merge(_) => self.allowance.reply,
         });
+        let is_merged = matches!(sink, Sink::Merge(_));
+        let mut kept = 0;
         loop {
             match &mut sink {
                 Sink::Client => self.gathered.in_flight.collect_into(&mut self.out),
-                Sink::Callback(keep) => {
-                    self.gathered.in_flight.collect(|place, reply, _| keep(place, reply));
+                Sink::Callback(keep) | Sink::Merge(keep) => {
+                    self.gathered.in_flight.collect(|place, reply, _| {
+                        kept += reply.len();
+                        keep(place, reply);
+                    });
                 }
             }
             if self.gathered.in_flight.is_done() {
                 break;
             }
             if let Some(needed) = self.gathered.in_flight.needed() {
-                Box::pin(self.resume(needed)).await?;
+                match is_merged {
+                    true => Box::pin(self.resume_merged(needed, kept)).await?,
+                    false => Box::pin(self.resume(needed)).await?,
+                }
             }
             // Collecting replies may have unblocked further requests.
             self.start();
@@ -193,7 +203,8 @@ impl Session {
                 true => {
                     // A share must not outlast its reply while another partition is slow.
                     self.reply_share.take_if(|_| {
-                        !self.gathered.in_flight.has_resumed_batch()
+                        !is_merged
+                            && !self.gathered.in_flight.has_resumed_batch()
                             && !self.transactions.iter().any(|txn| txn.is_resumed)
                     });
                     poll_fn(|context| self.poll(context)).await?
@@ -224,7 +235,11 @@ impl Session {
                 self.wait_for_reader().await?;
             }
         }
-        self.recycle();
+        if is_merged {
+            self.gathered.in_flight.clear(self.allowance.retained);
+        } else {
+            self.recycle();
+        }
         Ok(())
     }
 
@@ -255,11 +270,16 @@ impl Session {
     /// resumed, or 0.
     pub(super) fn begin(&mut self, numbers: Vec<u32>, share: u32) {
         let (at, is_resumed) = (Instant::now(), share > 0);
+        let transactions = self.gathered.in_flight.transactions();
         let mut starts = Vec::with_capacity(numbers.len());
         for number in numbers {
             let Some(txn) = self.gathered.transactions[number as usize].take() else { continue };
             let PendingTxn { mut work, finish, spec, slowlog_args, resp3 } = txn;
-            work.allowance = share.max(self.allowance.reply);
+            // A share was sized for the whole reply, of which any part may be the largest.
+            work.allowance = match is_resumed {
+                true => share,
+                false => self.allowance.reply_per_part(transactions * work.parts.len()),
+            };
             self.worker.hot_keys.sample_transaction(&work);
             let txn = TxnReplyInfo { finish, spec, slowlog_args, resp3 };
             let (sender, ended) = oneshot::channel();

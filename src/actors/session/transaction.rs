@@ -26,7 +26,7 @@ impl Session {
     pub(super) async fn coordinate(&mut self, mut work: TxnRequest) -> io::Result<TxnResult> {
         self.worker.statistics.counters.borrow_mut().transactions += 1;
         self.worker.hot_keys.sample_transaction(&work);
-        work.allowance = self.allowance.reply;
+        work.allowance = self.allowance.reply_per_part(work.parts.len());
         loop {
             let (response, ended) = oneshot::channel();
             self.worker.router.coordinator.do_send(Begin(vec![Start { work, ended: response }]));

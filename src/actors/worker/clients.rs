@@ -74,6 +74,11 @@ impl ClientEntry {
 }
 
 impl Clients {
+    /// Returns the output buffers of all clients.
+    pub(super) fn outputs(&self) -> Vec<Rc<OutputBuffer>> {
+        self.entries.borrow().values().filter_map(|entry| entry.output.borrow().upgrade()).collect()
+    }
+
     /// Returns the number of clients.
     pub(super) fn count(&self) -> usize {
         self.entries.borrow().len()

@@ -7,24 +7,22 @@
 //!
 //! Other tasks push pub/sub messages into the buffer. The messages of one turn are sent in one
 //! write. A large message is not copied: the buffers of all its receivers refer to one allocation.
+//! If the unread messages exceed the thread's [`PushLimit`], the clients with the most are closed.
 
-use super::clients::ClientEntry;
+use super::backlog::{Backlog, Chunk, PushTotal};
+use super::clients::{ClientEntry, Clients};
 use super::setup::WorkerSetup;
-use bytes::{Buf, Bytes};
 use quorate_base::ids::Millis;
+use quorate_batch::admission::PushLimit;
 use quorate_commands::reply::Reply;
 use quorate_commands::settings::Settings;
 use quorate_transport::stream::Writer;
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
-
-/// The size in bytes up to which small replies are collected in one piece.
-const PIECE_BYTES: usize = 16 << 10;
 
 /// The maximum number of spare message buffers. The next constant is the maximum capacity of each.
 const SPARES_MAX: usize = 1 << 10;
@@ -39,11 +37,17 @@ pub struct Outputs {
     spares: RefCell<Vec<Vec<u8>>>,
     /// The total bytes of push messages that were sent.
     pushed: Cell<u64>,
+    unread: PushTotal,
+    unread_limit: RefCell<PushLimit>,
+    clients: Weak<Clients>,
 }
 
 /// The size in bytes above which a client's messages are sent before the end of the turn, and above
 /// which a message is shared by its receivers.
 pub(super) const LARGE_MESSAGE_BYTES: usize = 32 << 10;
+
+/// The most bytes that a bulk string's length line and terminator add to its payload.
+const BULK_FRAME_BYTES: usize = 32;
 
 /// The write half of a connection, with its unsent replies and messages.
 #[derive(Debug)]
@@ -51,7 +55,7 @@ pub struct OutputBuffer {
     stream: Writer,
     entry: Rc<ClientEntry>,
     shared: Rc<Outputs>,
-    pieces: RefCell<Pieces>,
+    backlog: RefCell<Backlog>,
     /// The number of buffered bytes that have not been written.
     unsent: Cell<usize>,
     /// The total number of bytes written from the buffer. Its growth shows that the client is still
@@ -61,54 +65,6 @@ pub struct OutputBuffer {
     sent: Cell<u64>,
     failed: Cell<Option<io::ErrorKind>>,
     messages: PushMessages,
-}
-
-/// The unsent bytes, in order.
-#[derive(Debug, Default)]
-struct Pieces {
-    /// The complete pieces, each with the bytes of it that count towards other clients.
-    full: VecDeque<(Bytes, usize)>,
-    /// The small replies after the complete pieces.
-    tail: Vec<u8>,
-    /// The total of the bytes that count towards other clients.
-    shared: usize,
-}
-
-impl Pieces {
-    fn copy(&mut self, bytes: &[u8]) {
-        if self.tail.len() + bytes.len() > PIECE_BYTES {
-            self.seal();
-        }
-        self.tail.extend_from_slice(bytes);
-    }
-
-    fn share(&mut self, bytes: Bytes, receivers: usize) {
-        let others = bytes.len() - bytes.len() / receivers.max(1);
-        self.seal();
-        self.shared += others;
-        self.full.push_back((bytes, others));
-    }
-
-    fn seal(&mut self) {
-        if !self.tail.is_empty() {
-            self.full.push_back((std::mem::take(&mut self.tail).into(), 0));
-        }
-    }
-
-    /// Passes the first piece to `write`, and removes as many bytes as it returns.
-    fn take(&mut self, write: impl FnOnce(&[u8]) -> io::Result<usize>) -> io::Result<usize> {
-        if self.full.is_empty() {
-            self.seal();
-        }
-        let Some((first, others)) = self.full.front_mut() else { return Ok(0) };
-        let written = write(first)?;
-        first.advance(written);
-        if first.is_empty() {
-            self.shared -= *others;
-            self.full.pop_front();
-        }
-        Ok(written)
-    }
 }
 
 /// The push messages for the client.
@@ -166,9 +122,12 @@ impl OutputLimit {
 }
 
 impl Outputs {
-    pub(super) fn new(setup: Rc<WorkerSetup>) -> Outputs {
-        let (subscriber_limit, spares, pushed) = Default::default();
-        Outputs { setup, subscriber_limit, spares, pushed }
+    /// Creates the state for one of the node's worker `threads`.
+    pub(super) fn new(setup: Rc<WorkerSetup>, clients: &Rc<Clients>, threads: usize) -> Outputs {
+        let (subscriber_limit, spares, pushed, unread) = Default::default();
+        let clients = Rc::downgrade(clients);
+        let unread_limit = RefCell::new(PushLimit::new(setup.budgets.sizes, threads));
+        Outputs { setup, subscriber_limit, spares, pushed, unread, unread_limit, clients }
     }
 
     pub(super) fn configure(&self, settings: &Settings) {
@@ -194,6 +153,34 @@ impl Outputs {
             spares.push(buffer);
         }
     }
+
+    /// Encodes a large payload for [`OutputBuffer::push_shared`].
+    pub(super) fn share(&self, payload: &[u8]) -> Rc<Chunk> {
+        let mut bytes = Vec::with_capacity(payload.len() + BULK_FRAME_BYTES);
+        Reply::new(&mut bytes, false).bulk(payload);
+        Chunk::new(bytes, Some(&self.unread))
+    }
+
+    /// Closes the clients with the most unread push messages, if the thread holds too many.
+    fn limit_unread(&self) {
+        let headroom = self.setup.memory.headroom();
+        let Some(target) = self.unread_limit.borrow_mut().target(self.unread.get(), headroom)
+        else {
+            return;
+        };
+        let held = |buffer: &Rc<OutputBuffer>| buffer.backlog.borrow().push_bytes();
+        let mut buffers = self.clients.upgrade().map_or(Vec::new(), |clients| clients.outputs());
+        buffers.sort_by_key(held);
+        // The total also includes the message that is being delivered. Clients that together hold
+        // less than the target are not to blame for it.
+        let mut rest: usize = buffers.iter().map(held).sum();
+        while rest.min(self.unread.get()) > target
+            && let Some(largest) = buffers.pop()
+        {
+            rest -= held(&largest);
+            largest.close_behind(largest.unsent(), "the node is short of memory");
+        }
+    }
 }
 
 impl OutputBuffer {
@@ -203,7 +190,7 @@ impl OutputBuffer {
             stream,
             entry,
             shared,
-            pieces: RefCell::default(),
+            backlog: RefCell::default(),
             unsent: Cell::default(),
             taken: Cell::default(),
             sent: Cell::default(),
@@ -242,7 +229,7 @@ impl OutputBuffer {
     pub fn send(&self, bytes: &[u8]) -> io::Result<()> {
         let rest = self.write(bytes)?;
         if !rest.is_empty() {
-            self.buffer(rest.len(), |pieces| pieces.copy(rest));
+            self.buffer(rest.len(), |backlog| backlog.copy(rest, None));
         }
         if self.messages.hold.get() == Hold::NextReply {
             self.messages.hold.set(Hold::None);
@@ -370,15 +357,20 @@ impl OutputBuffer {
         is_first
     }
 
-    /// Sends a large message that has this many `receivers`. Returns true if the caller must
-    /// schedule a flush, like [`OutputBuffer::push`].
-    pub(super) fn push_shared(&self, message: &Bytes, receivers: usize) -> bool {
+    /// Sends a message whose large `payload` other clients receive too. Returns true if the caller
+    /// must schedule a flush, like [`OutputBuffer::push`].
+    pub(super) fn push_shared(&self, head: &[u8], payload: &Rc<Chunk>) -> bool {
+        let (is_first, bytes) = (self.push(head), payload.bytes());
         if self.messages.hold.get() != Hold::None {
-            return self.push(message);
+            self.push(bytes);
+            return is_first;
         }
+        self.check_limit(bytes.len() + self.waiting() + self.unsent.get());
         self.send_messages();
-        self.check_limit(message.len() + self.unsent.get());
-        self.deliver(message, |pieces, rest| pieces.share(message.slice_ref(rest), receivers));
+        let keep = |backlog: &mut Backlog, rest: &[u8]| {
+            backlog.share(payload.clone(), bytes.len() - rest.len());
+        };
+        self.deliver(bytes, keep);
         false
     }
 
@@ -407,23 +399,32 @@ impl OutputBuffer {
         self.messages.over_soft_since.set(is_many.then_some(since));
         let exceeds_hard_limit = limit.hard > 0 && bytes > limit.hard;
         if exceeds_hard_limit || is_many && for_ms > limit.soft_ms {
-            self.close_behind(bytes);
+            self.close_behind(bytes, "that exceeds its output buffer limit");
         }
     }
 
-    /// Closes a client that has fallen this many `bytes` behind its messages.
+    /// Closes a client that has fallen this many `bytes` behind its messages, and frees them.
     #[cold]
-    fn close_behind(&self, bytes: usize) {
+    fn close_behind(&self, bytes: usize, reason: &str) {
         if !self.entry.signal.is_killed() {
             let info = self.entry.info.borrow();
             log::warn!(
                 target: "session",
-                "closing client {} at {}: it has left {bytes} bytes of push messages unread",
+                "closing client {} at {}: it has left {bytes} bytes of push messages unread, and \
+                 {reason}",
                 info.id, info.address
             );
             self.entry.signal.kill();
         }
         self.messages.waiting.take();
+        self.fail(io::ErrorKind::ConnectionAborted);
+    }
+
+    /// Discards the backlog, and makes all later writes fail.
+    fn fail(&self, kind: io::ErrorKind) {
+        self.failed.set(Some(kind));
+        self.backlog.take();
+        self.unsent.set(0);
     }
 
     /// Sends the queued push messages unless they are held, and recycles their buffer.
@@ -432,30 +433,25 @@ impl OutputBuffer {
             return;
         }
         let messages = self.messages.waiting.take();
-        self.deliver(&messages, Pieces::copy);
+        self.deliver(&messages, |backlog, rest| backlog.copy(rest, Some(&self.shared.unread)));
         self.shared.recycle(messages);
     }
 
     /// Writes messages, and passes the part that the socket does not accept to `keep`.
-    fn deliver(&self, messages: &[u8], keep: impl FnOnce(&mut Pieces, &[u8])) {
-        // A publisher does not wait for subscribers, so only closing them bounds their buffers.
-        if self.unsent.get() > 0 && self.messages.is_subscriber.get() {
-            let own = self.unsent.get().saturating_sub(self.pieces.borrow().shared);
-            let setup = &self.shared.setup;
-            if setup.memory.pressure().is_hoarding(own, &setup.allowance()) {
-                self.close_behind(self.unsent.get());
-            }
-        }
+    fn deliver(&self, messages: &[u8], keep: impl FnOnce(&mut Backlog, &[u8])) {
         if self.entry.signal.is_killed() {
             return;
         }
         self.shared.pushed.set(self.shared.pushed.get() + messages.len() as u64);
         match self.write(messages) {
             Ok([]) => {}
-            Ok(rest) => self.buffer(rest.len(), |pieces| keep(pieces, rest)),
+            Ok(rest) => {
+                self.buffer(rest.len(), |backlog| keep(backlog, rest));
+                self.shared.limit_unread();
+            }
             // Report the socket error to the Session.
             Err(error) => {
-                self.failed.set(Some(error.kind()));
+                self.fail(error.kind());
                 self.entry.signal.kill();
             }
         }
@@ -469,12 +465,12 @@ impl OutputBuffer {
 
     /// Buffers this many `bytes`, which `add` appends.
     #[cold]
-    fn buffer(&self, bytes: usize, add: impl FnOnce(&mut Pieces)) {
+    fn buffer(&self, bytes: usize, add: impl FnOnce(&mut Backlog)) {
         if self.unsent.get() == 0 {
             self.entry.unread_since.set(Some(self.shared.setup.steady()));
         }
         self.unsent.set(self.unsent.get() + bytes);
-        add(&mut self.pieces.borrow_mut());
+        add(&mut self.backlog.borrow_mut());
     }
 
     /// Flushes buffered output, and returns `Pending` while some remains. A socket error is
@@ -494,20 +490,16 @@ impl OutputBuffer {
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(error) => {
-                    self.failed.set(Some(error.kind()));
-                    self.pieces.take();
-                    self.unsent.set(0);
-                }
+                Err(error) => self.fail(error.kind()),
             }
         }
         self.entry.unread_since.set(None);
         Poll::Ready(())
     }
 
-    /// Writes as much of the first piece as the socket accepts.
+    /// Writes as much of the first chunk as the socket accepts.
     fn write_some(&self) -> io::Result<()> {
-        let written = self.pieces.borrow_mut().take(|first| self.stream.try_write(first))?;
+        let written = self.backlog.borrow_mut().take(|first| self.stream.try_write(first))?;
         if written == 0 {
             return Err(io::ErrorKind::WriteZero.into());
         }
@@ -530,25 +522,5 @@ impl OutputBuffer {
             polled
         })
         .await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pieces_keep_their_order_and_count_a_shared_message_in_part() {
-        let (mut pieces, mut written) = (Pieces::default(), Vec::new());
-        pieces.copy(b"ab");
-        pieces.share(Bytes::from_static(b"cdefghij"), 4);
-        pieces.copy(b"k");
-        assert_eq!(pieces.shared, 6);
-        let mut write = |piece: &[u8]| {
-            written.extend(piece.iter().take(3));
-            Ok(piece.len().min(3))
-        };
-        while pieces.take(&mut write).unwrap() > 0 {}
-        assert_eq!((&written[..], pieces.shared), (&b"abcdefghijk"[..], 0));
     }
 }

@@ -9,6 +9,7 @@
 //! Nodes acknowledge each batch. The unacknowledged bytes per node are bounded: above the limit,
 //! this thread's clients wait. Batches in flight when a link breaks are counted as lost.
 
+use super::backlog::Chunk;
 use super::output::{LARGE_MESSAGE_BYTES, OutputBuffer, Outputs};
 use super::setup::WorkerSetup;
 use crate::actors::messages::bucket::{BucketAddress, FlushPubSub, PubSubAck};
@@ -16,7 +17,7 @@ use crate::actors::messages::peer::SendPacket;
 use crate::actors::router::Router;
 use bytes::Bytes;
 use quorate_base::ids::{Incarnation, NodeId, Now};
-use quorate_commands::pubsub::message;
+use quorate_commands::pubsub::{message, message_head};
 use quorate_commands::reply::Reply;
 use quorate_commands::settings::Settings;
 use quorate_pubsub::updates::{SubscriberCount, SubscriptionUpdate, UpdateAcks, UpdateRecipient};
@@ -27,7 +28,7 @@ use quorate_pubsub::{
 use quorate_store::events::{EventClasses, KeyEvent};
 use quorate_wire::Packet;
 use std::borrow::Cow;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -141,28 +142,33 @@ impl PubSub {
         self.waiting.take().into_iter().for_each(Waker::wake);
     }
 
-    /// Delivers a message to this thread's subscribers of one topic.
+    /// Delivers a message to this thread's subscribers of one topic. A large payload is encoded
+    /// into `shared` once, for all of the message's topics.
     fn deliver(
         &self,
         message: &PublishedMessage<'_>,
         pattern: Option<&[u8]>,
         to: &BTreeMap<u64, Rc<OutputBuffer>>,
+        shared: &OnceCell<Rc<Chunk>>,
     ) {
+        let PublishedMessage { kind, channel, payload, .. } = *message;
+        let shared = (payload.len() > LARGE_MESSAGE_BYTES)
+            .then(|| shared.get_or_init(|| self.outputs.share(payload)));
         // The RESP2 and RESP3 encodings, each built on first use.
-        let (mut forms, mut shared) = ([Vec::new(), Vec::new()], [None, None]);
+        let mut forms = [Vec::new(), Vec::new()];
         for output in to.values() {
             let resp3 = output.reads_resp3();
-            let (form, shared) = (&mut forms[usize::from(resp3)], &mut shared[usize::from(resp3)]);
-            if form.is_empty() && shared.is_none() {
+            let form = &mut forms[usize::from(resp3)];
+            if form.is_empty() {
                 *form = self.outputs.spare();
-                let PublishedMessage { kind, channel, payload, .. } = *message;
-                self::message(kind, pattern, channel, payload, &mut Reply::new(form, resp3));
-                if form.len() > LARGE_MESSAGE_BYTES {
-                    *shared = Some(Bytes::from(std::mem::take(form)));
+                let reply = &mut Reply::new(form, resp3);
+                match shared {
+                    Some(_) => message_head(kind, pattern, channel, reply),
+                    None => self::message(kind, pattern, channel, payload, reply),
                 }
             }
             let is_first = match shared {
-                Some(shared) => output.push_shared(shared, to.len()),
+                Some(payload) => output.push_shared(form, payload),
                 None => output.push(form),
             };
             if is_first {
@@ -190,10 +196,10 @@ impl PubSub {
     /// to other threads.
     pub fn publish(&self, kind: TopicKind, channel: &[u8], payload: &[u8]) -> u64 {
         let mut message = PublishedMessage { workers: 0, kind, channel, payload };
-        let subscriptions = self.subscriptions.borrow();
+        let (subscriptions, shared) = (self.subscriptions.borrow(), OnceCell::new());
         let reached = subscriptions.publish(kind, channel, |pattern, to| match kind {
             TopicKind::Change => {}
-            _ => self.deliver(&message, pattern, to),
+            _ => self.deliver(&message, pattern, to, &shared),
         });
         drop(subscriptions);
         let Recipients { clients, nodes, missed } = reached;
@@ -511,7 +517,7 @@ impl PubSub {
             if message.kind == TopicKind::Change {
                 on_changes(message.payload);
             } else {
-                let subscriptions = self.subscriptions.borrow();
+                let (subscriptions, shared) = (self.subscriptions.borrow(), OnceCell::new());
                 let PublishedMessage { kind, channel, .. } = message;
                 let is_remote_event = is_remote
                     && (channel.starts_with(b"__keyspace@") || channel.starts_with(b"__keyevent@"))
@@ -522,7 +528,7 @@ impl PubSub {
                     if is_remote_event && to.values().any(|output| output.is_cluster_mode()) {
                         to.to_mut().retain(|_, output| !output.is_cluster_mode());
                     }
-                    self.deliver(&message, pattern, &to);
+                    self.deliver(&message, pattern, &to, &shared);
                 });
             }
         }
