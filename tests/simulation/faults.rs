@@ -6,9 +6,11 @@ use clap::ValueEnum;
 use fastrand::Rng;
 use quorate_transport::socket::network::{self, EndId};
 use std::fmt;
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep_until};
+use tokio::task::spawn_local;
+use tokio::time::{Instant, sleep, sleep_until};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum FaultKind {
@@ -30,9 +32,9 @@ pub enum FaultKind {
     FullDisk,
     /// One sync fails, and its data never becomes durable
     SyncError,
-    /// Some paths between nodes are cut, in one direction or both
+    /// Some paths between nodes are cut, in one direction or both, silently or with resets
     Partition,
-    /// One peer connection delivers nothing until the fault ends
+    /// One peer connection delivers nothing until the fault ends, possibly during a failover
     Stall,
     /// One end of a peer connection is reset
     Reset,
@@ -84,6 +86,8 @@ pub fn schedule(rng: &mut Rng, shape: &Shape, kinds: &[FaultKind]) -> (Vec<Fault
         }
         let longest_ms = match is_long && rng.u8(..4) == 0 {
             true => 150_000,
+            // Leadership needs several seconds to move away and to return.
+            false if kind == FaultKind::Stall => pick(rng, &[100, 1_000, 2_500, 11_000, 11_000]),
             false => pick(rng, &[100, 1_000, 2_500, 2_500, 8_000]),
         };
         faults.push(Fault {
@@ -165,6 +169,11 @@ impl Fault {
             FaultKind::Stall => {
                 let Some(end) = choose_connection(machine, rng) else { return Vec::new() };
                 let ends = if rng.bool() { vec![end] } else { vec![end, end.other()] };
+                if rng.bool() {
+                    let delay = Duration::from_millis(rng.u64(..1_000)).min(self.length / 2);
+                    let length = Duration::from_millis(1_000).min(self.length / 2);
+                    spawn_local(pause_later(machine.clone(), delay, length));
+                }
                 ends.into_iter().map(stall).collect()
             }
             FaultKind::Reset => {
@@ -187,6 +196,15 @@ fn stall(end: EndId) -> Repair {
     Box::new(move || network::with(|network| network.set_stalled(end, false)))
 }
 
+/// Pauses a machine after `delay`, so that requests in a stalled connection outlive its leadership.
+async fn pause_later(machine: Rc<Machine>, delay: Duration, length: Duration) {
+    sleep(delay).await;
+    trace!("fault", "node {} is paused for {length:?}", machine.id);
+    let resume = hold(&machine, Condition::Paused);
+    sleep(length).await;
+    resume();
+}
+
 /// Cuts the paths between a group around `machine` and either all other machines or one of them.
 fn partition(machine: &Machine, machines: &[Rc<Machine>], rng: &mut Rng) -> Vec<Repair> {
     let (mut inside, mut outside): (Vec<&Rc<Machine>>, Vec<_>) =
@@ -205,13 +223,32 @@ fn partition(machine: &Machine, machines: &[Rc<Machine>], rng: &mut Rng) -> Vec<
         paths.extend(outbound.then_some((one, other)));
         paths.extend(inbound.then_some((other, one)));
     }
+    // A firewall that rejects packets resets connections, although both processes keep running.
+    let is_rejecting = rng.u8(..3) == 0;
     let cut = |(from, to): (&&Rc<Machine>, &&Rc<Machine>)| -> Repair {
-        trace!("fault", "the path from node {} to node {} is cut", from.id, to.id);
+        let verb = if is_rejecting { "rejects packets" } else { "is cut" };
+        trace!("fault", "the path from node {} to node {} {verb}", from.id, to.id);
         let (from, to) = (from.address, to.address);
+        if is_rejecting {
+            reset_connections(from, to);
+        }
         network::with(|network| network.set_cut(from, to, true));
         Box::new(move || network::with(|network| network.set_cut(from, to, false)))
     };
     paths.into_iter().map(cut).collect()
+}
+
+/// Resets the ends at `host` of its peer connections with `other`.
+fn reset_connections(host: IpAddr, other: IpAddr) {
+    network::with(|network| {
+        for (accepted, dialler, listener) in network.connections_to(PEER_PORT) {
+            if (listener.ip(), dialler.ip()) == (host, other) {
+                network.reset(accepted);
+            } else if (dialler.ip(), listener.ip()) == (host, other) {
+                network.reset(accepted.other());
+            }
+        }
+    });
 }
 
 /// Returns a random end of one of a machine's peer connections.
