@@ -274,7 +274,12 @@ impl<M: StateMachine> Partition<M> {
     ) {
         match message {
             ToPartition::FollowerRead(read) => return self.follower_reads.push(*read, now.mono),
-            ToPartition::Prepare(_) if self.is_led_here() => self.operations += 1,
+            // The leader rejects the prepares of a suspected node.
+            ToPartition::Prepare(ref prepare)
+                if !liveness.suspected.contains(&prepare.txn.node) =>
+            {
+                self.operations += u64::from(self.is_led_here());
+            }
             _ => {}
         }
         match self.split(now, effects) {
