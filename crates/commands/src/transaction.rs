@@ -44,7 +44,8 @@ use quorate_batch::machine::{Scope, StateMachine};
 use quorate_batch::{Batch, OpHead, Replies};
 use quorate_cluster::slots::SlotMap;
 use quorate_store::tables::{Access, KeyHasher};
-use quorate_txn::protocol::{LockKey, LockRequest, Mode, TxnPart, TxnRequest, Watched};
+use quorate_txn::lock_requests::merge;
+use quorate_txn::protocol::{Fetch, LockKey, LockRequest, Mode, TxnPart, TxnRequest, Watched};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The limits on the number and total bytes of one client's watched keys. The byte limit admits any
@@ -476,8 +477,7 @@ impl ExecBuilder {
             // An all-or-nothing command also runs on the coordinator, so that its failure does not
             // abort the other commands.
             Plan::MultiPartition { work, .. }
-                if matches!(work.mode, Mode::ReadModifyWrite | Mode::Conditional)
-                    || work.is_all_or_nothing =>
+                if matches!(work.mode, Mode::Interactive(_)) || work.is_all_or_nothing =>
             {
                 self.gathers = true;
                 DraftStep::Data(Merge::Status, Vec::new())
@@ -549,7 +549,11 @@ impl ExecBuilder {
 
     /// Returns each partition's lock requests and whole-partition operations for a
     /// read-modify-write transaction.
-    fn gathered(&mut self, slot_map: &SlotMap) -> BTreeMap<PartitionId, TxnPart> {
+    fn gathered(
+        &mut self,
+        watching: &WatchedKeys,
+        slot_map: &SlotMap,
+    ) -> BTreeMap<PartitionId, TxnPart> {
         let mut parts: BTreeMap<PartitionId, TxnPart> = BTreeMap::new();
         for (id, mut locks) in std::mem::take(&mut self.locks) {
             if self.touched.swapped {
@@ -560,9 +564,14 @@ impl ExecBuilder {
                     .flat_map(|lock_request| in_all_tables(lock_request, slot_map))
                     .collect();
             }
-            locks.sort_unstable();
-            locks.dedup();
             parts.insert(id, TxnPart { locks, ..TxnPart::default() });
+        }
+        for (id, watched) in watching.watched() {
+            let key = LockKey::Key(watched.table, watched.key);
+            parts.entry(id).or_default().locks.push(LockRequest { key, access: Access::Read });
+        }
+        for part in parts.values_mut() {
+            part.locks = merge(std::mem::take(&mut part.locks));
         }
         for (id, batch) in std::mem::take(&mut self.whole) {
             parts.entry(id).or_default().batch = batch;
@@ -594,7 +603,7 @@ impl ExecBuilder {
         let counts = self.steps.iter().any(|step| matches!(step, DraftStep::KeyCount { .. }));
         let mut before = BTreeMap::new();
         if self.gathers {
-            self.parts = self.gathered(slot_map);
+            self.parts = self.gathered(watching, slot_map);
         } else if counts {
             for (id, mut batch) in std::mem::take(&mut self.touched.before) {
                 let txn_part = self.parts.entry(id).or_default();
@@ -643,7 +652,7 @@ impl ExecBuilder {
         };
         let steps = std::mem::take(&mut self.steps).into_iter().map(step).collect();
         let mode = match (self.gathers, self.writes) {
-            (true, _) => Mode::ReadModifyWrite,
+            (true, _) => Mode::Interactive(Fetch::Copies),
             (false, true) => Mode::Write,
             (false, false) => Mode::Read,
         };

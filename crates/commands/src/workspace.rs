@@ -1,8 +1,8 @@
 //! The workspace in which a script's commands run, on private copies of keys from any partition.
 //!
-//! A key is copied no later than its first write. The copy of a large collection shares its blocks
-//! with the original. Writes are recorded as [`effects`], each addressed to one partition. Nothing
-//! outside the workspace changes, so an aborted run has no side effects.
+//! A key is copied into the [`Overlay`] no later than its first write. Writes are recorded as
+//! [`effects`], each addressed to one partition. Nothing outside the workspace changes, so an
+//! aborted run has no side effects.
 
 mod replay;
 mod several;
@@ -18,7 +18,6 @@ use super::routing::RoutingContext;
 use super::spec::{Redis, effects};
 use super::ttl::ScriptTtls;
 use super::{codes, with_block_size};
-use hashbrown::HashTable;
 use quorate_base::ids::{Millis, PartitionId, TABLES, TableIndex};
 use quorate_batch::machine::{Scope, StateMachine, TxnCost};
 use quorate_batch::refusal::Refusal;
@@ -26,16 +25,13 @@ use quorate_batch::source::KeySource;
 use quorate_batch::{Batch, Op, OpCode};
 use quorate_store::collection::Thresholds;
 use quorate_store::key_state::HeldValue;
-use quorate_store::tables::{Access, KeyHasher, KeyRef, Tables};
-use std::ops::Range;
+use quorate_store::tables::{Access, KeyHasher, KeyRef, Overlay};
 
 /// The maximum number of keys that a script, or a group of scripts that commit together, may
 /// access.
 pub const SCRIPT_KEYS_MAX: usize = 1 << 18;
 
-/// The capacity limits for reusing a workspace. A larger workspace is reallocated when it is
-/// cleared.
-const RETAINED_KEYS_MAX: usize = 256;
+/// The capacity of the buffers, in bytes, above which a workspace is reallocated when it is cleared.
 const RETAINED_BYTES_MAX: usize = 1 << 20;
 
 const EVENTUAL: CommandError = CommandError::new(
@@ -56,11 +52,7 @@ pub enum AbortReason {
 /// buffers.
 #[derive(Debug)]
 pub struct Workspace {
-    scratch: Tables,
-    copies: Vec<KeyCopy>,
-    /// Indexes into `copies`, by key hash.
-    index: HashTable<usize>,
-    names: Vec<u8>,
+    overlay: Overlay,
     /// A buffer for the current command.
     command: Batch,
     effects: Batch,
@@ -86,30 +78,11 @@ pub struct Workspace {
     rng_state: u64,
 }
 
-#[derive(Debug)]
-struct KeyCopy {
-    table: TableIndex,
-    hash: u64,
-    name: Range<usize>,
-    /// The timestamp at which commands on this key run.
-    timestamp: Millis,
-    is_written: bool,
-}
-
-impl KeyCopy {
-    fn key<'n>(&self, names: &'n [u8]) -> KeyRef<'n> {
-        KeyRef { table: self.table, hash: self.hash, name: &names[self.name.clone()] }
-    }
-}
-
 impl Workspace {
     /// Creates an empty workspace in which a script may write up to `bytes_max` bytes.
     pub fn new(hasher: KeyHasher, bytes_max: usize) -> Workspace {
         Workspace {
-            scratch: Tables::new(hasher),
-            copies: Vec::new(),
-            index: HashTable::new(),
-            names: Vec::new(),
+            overlay: Overlay::new(hasher),
             command: Batch::new(),
             effects: Batch::new(),
             replaced: Batch::new(),
@@ -127,13 +100,13 @@ impl Workspace {
 
     /// Sets the size limits for the compact encodings of collections.
     pub fn set_thresholds(&mut self, thresholds: Thresholds) {
-        self.scratch.thresholds = thresholds;
+        self.overlay.tables.thresholds = thresholds;
     }
 
     /// Starts a run in an empty workspace. `seed` determines the run's random choices, and
     /// `ignores_memory` exempts it from the memory limit.
     pub fn begin(&mut self, seed: u64, ignores_memory: bool) {
-        self.scratch.seed(seed);
+        self.overlay.tables.seed(seed);
         self.rng_state = seed;
         self.kind = ignores_memory.then_some(codes::EFFECT);
     }
@@ -191,7 +164,8 @@ impl Workspace {
         let mut command = std::mem::take(&mut self.command);
         let head = one.unwrap_or_else(|| place.head_of(spec, &data, argv));
         if spec.flags & STREAM_BLOCKS != 0
-            && let Some(sized) = with_block_size(argv, self.scratch.thresholds.stream_block())
+            && let Some(sized) =
+                with_block_size(argv, self.overlay.tables.thresholds.stream_block())
         {
             command.push(head, sized.argv().from(1));
         } else {
@@ -218,13 +192,14 @@ impl Workspace {
         let name = op.args.get((spec.keys.first as usize).saturating_sub(1));
         let key = KeyRef { table: op.head.table, hash: op.head.hash, name };
         let access = spec.access();
-        if access == Access::Read && self.find(key).is_none() {
+        if access == Access::Read && self.overlay.find(key).is_none() {
             source.open(op.head.partition, key).ok_or(AbortReason::MissingKey)?;
             if source.read(op, key, reply) {
                 return Ok(());
             }
         }
-        let timestamp = self.copy(op.head.partition, key, access, source)?;
+        let at = self.copy(op.head.partition, key, access, source)?;
+        let timestamp = self.overlay.timestamp(at);
         if self.run(spec, op, timestamp, source.memory_budget(op.head.table), reply)? {
             self.record_effect(op, timestamp)?;
         }
@@ -242,8 +217,11 @@ impl Workspace {
     ) -> Result<bool, AbortReason> {
         let (access, begun) = (spec.access(), reply.len());
         if access == Access::Write && spec.flags & GROWS_VALUES != 0 {
-            let held =
-                self.scratch.keyspace.value_bytes(op.head.table, op.head.hash, op.args.get(0));
+            let held = self.overlay.tables.keyspace.value_bytes(
+                op.head.table,
+                op.head.hash,
+                op.args.get(0),
+            );
             let growth = Redis::growth(op, &mut || held);
             if growth > budget.saturating_sub(self.grown)
                 && self.kind == Some(codes::GROWING_EFFECT)
@@ -254,18 +232,24 @@ impl Workspace {
             self.cost.add(growth).map_err(|_| AbortReason::LimitExceeded)?;
             self.grown = self.grown.saturating_add(growth);
         }
-        self.scratch.begin(timestamp, access);
+        self.overlay.tables.begin(timestamp, access);
         match &mut self.changed {
             Some(changed)
-                if access == Access::Write && !self.scratch.observers.is_recording_events() =>
+                if access == Access::Write
+                    && !self.overlay.tables.observers.is_recording_events() =>
             {
-                self.scratch.observers.record_events(true);
-                Redis::run(op, &mut self.scratch, timestamp, reply);
+                self.overlay.tables.observers.record_events(true);
+                Redis::run(op, &mut self.overlay.tables, timestamp, reply);
                 changed.extend(
-                    self.scratch.observers.take_changed_keys().into_keys().map(|(_, key)| key),
+                    self.overlay
+                        .tables
+                        .observers
+                        .take_changed_keys()
+                        .into_keys()
+                        .map(|(_, key)| key),
                 );
             }
-            _ => Redis::run(op, &mut self.scratch, timestamp, reply),
+            _ => Redis::run(op, &mut self.overlay.tables, timestamp, reply),
         }
         // An `UNKNOWN` error means that the write was applied but its reply was too long.
         let written = &reply[begun..];
@@ -285,55 +269,36 @@ impl Workspace {
         }
     }
 
-    fn find(&self, key: KeyRef<'_>) -> Option<usize> {
-        let is_it = |at: &usize| {
-            let other = self.copies[*at].key(&self.names);
-            other.table == key.table && other.name == key.name
-        };
-        self.index.find(key.hash, is_it).copied()
-    }
-
-    /// Copies the key into the workspace unless it is already there. Returns the timestamp at which
-    /// commands on the key run. Fails if the source lacks the key, or the run has accessed too many
-    /// keys.
+    /// Copies the key into the overlay unless it is already there, and returns the number of its
+    /// copy. Fails if the source lacks the key, or the run has accessed too many keys.
     fn copy(
         &mut self,
         partition: PartitionId,
         key: KeyRef<'_>,
         access: Access,
         source: &mut dyn KeySource,
-    ) -> Result<Millis, AbortReason> {
-        let is_written = access == Access::Write;
-        if let Some(at) = self.find(key) {
-            self.copies[at].is_written |= is_written;
-            return Ok(self.copies[at].timestamp);
+    ) -> Result<usize, AbortReason> {
+        let count = self.overlay.copies().len();
+        let at = match self.overlay.find(key) {
+            Some(at) => at,
+            None if count >= SCRIPT_KEYS_MAX || self.overlay.name_bytes() > self.bytes_max => {
+                return Err(AbortReason::LimitExceeded);
+            }
+            None => {
+                let timestamp = source.open(partition, key).ok_or(AbortReason::MissingKey)?;
+                if count == 0 {
+                    self.overlay.tables.expiry.set_held(source.is_held(partition));
+                }
+                let is_emptied = self.emptied[key.table.index()];
+                let held = if is_emptied { None } else { source.snapshot(partition, key) };
+                self.copied_bytes += held.as_ref().map_or(0, |held| held.value.bytes());
+                self.overlay.insert(key, timestamp, held)
+            }
+        };
+        if access == Access::Write {
+            self.overlay.mark_written(at);
         }
-        if self.copies.len() >= SCRIPT_KEYS_MAX || self.names.len() > self.bytes_max {
-            return Err(AbortReason::LimitExceeded);
-        }
-        let timestamp = source.open(partition, key).ok_or(AbortReason::MissingKey)?;
-        if self.copies.is_empty() {
-            self.scratch.expiry.set_held(source.is_held(partition));
-        }
-        let KeyRef { table, hash, name } = key;
-        if !self.emptied[table.index()]
-            && let Some(held) = source.snapshot(partition, key)
-        {
-            self.copied_bytes += held.value.bytes();
-            self.scratch.begin(timestamp, Access::Write);
-            self.scratch.adopt(key, held);
-        }
-        let start = self.names.len();
-        self.names.extend_from_slice(name);
-        self.index.insert_unique(hash, self.copies.len(), |at| self.copies[*at].hash);
-        self.copies.push(KeyCopy {
-            table,
-            hash,
-            name: start..self.names.len(),
-            timestamp,
-            is_written,
-        });
-        Ok(timestamp)
+        Ok(at)
     }
 
     /// Returns the run's effects, in order.
@@ -362,29 +327,22 @@ impl Workspace {
 
     /// Moves the value of each key that the run may have written out of the workspace and passes it
     /// to `take`. The caller keeps the values so that later scripts see these uncommitted writes.
-    pub fn take_written(&mut self, mut take: impl FnMut(KeyRef<'_>, Option<HeldValue>)) {
-        for copy in self.copies.iter().filter(|copy| copy.is_written) {
-            let key = copy.key(&self.names);
-            take(key, self.scratch.take(key));
-        }
+    pub fn take_written(&mut self, take: impl FnMut(KeyRef<'_>, Option<HeldValue>)) {
+        self.overlay.take_written(take);
     }
 
     /// Drops the key copies, but keeps the effects. The copies share blocks with the stored values,
     /// so applying the effects first would have to duplicate each block that they touch.
     pub fn drop_copies(&mut self) {
-        self.scratch.drop_copies(self.copies.iter().map(|copy| copy.key(&self.names)));
-        self.copies.clear();
-        self.index.clear();
-        self.names.clear();
+        self.overlay.clear();
     }
 
     /// Resets the workspace for the next run.
     pub fn clear(&mut self) {
-        let buffers = self.names.capacity() + self.effects.capacity() + self.command.capacity();
-        let is_large = self.copies.capacity() > RETAINED_KEYS_MAX || buffers > RETAINED_BYTES_MAX;
-        if is_large || !self.replaced.is_empty() {
-            let thresholds = self.scratch.thresholds;
-            *self = Workspace::new(self.scratch.hasher(), self.bytes_max);
+        let buffers = self.effects.capacity() + self.command.capacity();
+        if buffers > RETAINED_BYTES_MAX || !self.replaced.is_empty() {
+            let thresholds = self.overlay.tables.thresholds;
+            *self = Workspace::new(self.overlay.tables.hasher(), self.bytes_max);
             return self.set_thresholds(thresholds);
         }
         self.drop_copies();

@@ -54,7 +54,7 @@ use quorate_store::collection::Thresholds;
 use quorate_store::events::KeyEvent;
 use quorate_store::tables::Access;
 use quorate_store::tables::{KeyHasher, Tables};
-use quorate_txn::protocol::{LockRequest, Ticket, ToCoordinator, ToPartition};
+use quorate_txn::protocol::{LockRequest, Ticket, ToPartition};
 use quorate_txn::timeout_clock::TimeoutClock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -541,8 +541,7 @@ impl<M: StateMachine> Bucket<M> {
             if let Some(locks) = partition.locks() {
                 let tables = partition.replica().tables();
                 if let Some(txn) = estimates::exceeds_cost_limit::<M>(tables, &message) {
-                    let too_costly = ToCoordinator::CostLimit { txn };
-                    return out.effects.push(PartitionEffect::Coordinator(txn.node, too_costly));
+                    return out.effects.push(PartitionEffect::rejection(txn, Refusal::CostLimit));
                 }
                 if let Some(answer) = locks.fail_fast_reply::<M>(&message) {
                     return out.effects.push(answer);
@@ -550,10 +549,8 @@ impl<M: StateMachine> Bucket<M> {
                 match needs_memory(&mut partition.local, &message, &self.budget, now) {
                     Ok(bytes) => self.budget.reserve(bytes),
                     Err((txn, table)) => {
-                        let is_alarm = self.budget.refusal(table) == Refusal::MemoryAlarm;
-                        let full = ToCoordinator::OutOfMemory { txn, is_alarm };
-                        out.effects.push(PartitionEffect::Coordinator(txn.node, full));
-                        return;
+                        let refusal = self.budget.refusal(table);
+                        return out.effects.push(PartitionEffect::rejection(txn, refusal));
                     }
                 }
             }

@@ -176,13 +176,11 @@ impl Leader {
                 self.on_status_query(txn, requester, liveness, cx);
             }
             ToPartition::Status { txn, from, status } => {
-                self.on_status(txn, Some(from), status, liveness, cx);
-            }
-            ToPartition::CoordinatorStatus { txn, status } => {
-                if self.locks.unlogged_in(txn).is_some() && status != TxnStatus::Undecided {
+                let has_finished = from.is_none() && status != TxnStatus::Undecided;
+                if has_finished && self.locks.unlogged_in(txn).is_some() {
                     self.release(txn, cx);
                 }
-                self.on_status(txn, None, status, liveness, cx);
+                self.on_status(txn, from, status, liveness, cx);
             }
             ToPartition::Applied { watermarks, txns, from } => {
                 self.on_applied(watermarks, txns, from, cx)

@@ -1,6 +1,7 @@
 //! The messages that a partition sends.
 
 use quorate_base::ids::{NodeId, PartitionId, TxnId};
+use quorate_batch::refusal::Refusal;
 use quorate_store::waiters::Waiter;
 use quorate_txn::protocol::{ToCoordinator, ToLocks, ToPartition};
 
@@ -25,5 +26,10 @@ impl PartitionEffect {
     /// was not accepted, even on a leader.
     pub(crate) fn refusal(txn: TxnId, partition: PartitionId) -> PartitionEffect {
         PartitionEffect::Coordinator(txn.node, ToCoordinator::NotLeader { txn, partition })
+    }
+
+    /// Returns the message that ends a transaction with an error for its client.
+    pub(crate) fn rejection(txn: TxnId, refusal: Refusal) -> PartitionEffect {
+        PartitionEffect::Coordinator(txn.node, ToCoordinator::Rejected { txn, refusal })
     }
 }

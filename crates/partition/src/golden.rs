@@ -20,6 +20,7 @@ use super::replica::tests::code;
 use quorate_base::ids::Term;
 use quorate_base::ids::{Age, Incarnation, NodeId, PartitionId, TableIndex, TxnId};
 use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Op, OpHead, OpResult, Replies};
 use quorate_commands::Redis;
 use quorate_store::key_state::{HeldValue, KeyState};
@@ -445,12 +446,12 @@ fn to_coordinator(message: &ToCoordinator) -> String {
         }
         ToCoordinator::Voted { txn, vote: None, .. } => format!("{} votes no", name(*txn)),
         ToCoordinator::Changed { txn } => format!("{} failed: watched key changed", name(*txn)),
-        ToCoordinator::OutOfMemory { txn, .. } => {
-            format!("{} failed: out of memory", name(*txn))
-        }
-        ToCoordinator::CostLimit { txn } => format!("{} failed: cost limit exceeded", name(*txn)),
-        ToCoordinator::Busy { txn } => format!("{} is blocked by a busy script", name(*txn)),
-        ToCoordinator::Stuck { txn } => format!("{} is blocked by an intent in doubt", name(*txn)),
+        ToCoordinator::Rejected { txn, refusal } => match refusal {
+            Refusal::OutOfMemory => format!("{} failed: out of memory", name(*txn)),
+            Refusal::CostLimit => format!("{} failed: cost limit exceeded", name(*txn)),
+            Refusal::Locked => format!("{} is blocked by an intent in doubt", name(*txn)),
+            other => format!("{} failed: {other:?}", name(*txn)),
+        },
         ToCoordinator::LargeReplies { txn } => format!("{} may have long replies", name(*txn)),
         ToCoordinator::Expiring { txn } => format!("{} needs a timestamp", name(*txn)),
         ToCoordinator::Pending { txn, .. } => format!("the poll of {} has arrived", name(*txn)),
@@ -493,7 +494,7 @@ fn to_partition(message: &ToPartition) -> String {
         ToPartition::QueryStatus { txn, requester } => {
             format!("p{requester} queries a participant for the status of {}", name(*txn))
         }
-        ToPartition::Status { txn, from, status } => {
+        ToPartition::Status { txn, from: Some(from), status } => {
             format!("status from p{from} for {}: {}", name(*txn), known(*status))
         }
         ToPartition::Applied { watermarks, txns, from } => {
@@ -513,7 +514,7 @@ fn to_partition(message: &ToPartition) -> String {
         ToPartition::Busy { txn } => format!("{} is busy", name(*txn)),
         ToPartition::Prepare(prepare) => format!("prepare {}", name(prepare.txn)),
         ToPartition::Confirm { txn, .. } => format!("confirm {}", name(*txn)),
-        ToPartition::CoordinatorStatus { txn, status } => {
+        ToPartition::Status { txn, from: None, status } => {
             format!("status from the Coordinator for {}: {}", name(*txn), known(*status))
         }
     }

@@ -15,8 +15,7 @@ use quorate_txn::lock_requests::locks_for_part;
 use quorate_txn::lock_table::{LockTable, Released};
 use quorate_txn::maps::TxnMap;
 use quorate_txn::protocol::{
-    Acquire, Lock, LockKey, LockRequest, Prepare, Prepared, Ticket, ToCoordinator, ToLocks,
-    ToPartition,
+    Acquire, Lock, LockKey, LockRequest, Prepare, Prepared, Ticket, ToLocks, ToPartition,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -220,12 +219,12 @@ impl Locks {
         message: &ToPartition,
     ) -> Option<PartitionEffect> {
         let (txn, part) = message.part().filter(|_| self.is_stuck || !self.busy.is_empty())?;
-        let answer = match self.fail_fast_reason(&locks_for_part::<M>(part))? {
-            Refusal::Busy if !self.busy.contains(&txn) => ToCoordinator::Busy { txn },
-            Refusal::Locked if !self.held.contains_key(&txn) => ToCoordinator::Stuck { txn },
-            _ => return None,
+        let refusal = self.fail_fast_reason(&locks_for_part::<M>(part))?;
+        let is_exempt = match refusal {
+            Refusal::Busy => self.busy.contains(&txn),
+            _ => self.held.contains_key(&txn),
         };
-        Some(PartitionEffect::Coordinator(txn.node, answer))
+        (!is_exempt).then(|| PartitionEffect::rejection(txn, refusal))
     }
 
     /// Marks a transaction's script as long-running. Requests for its keys then fail instead of

@@ -42,7 +42,7 @@ use quorate_store::eventual::progress::ReplicationProgress;
 use quorate_store::key_state::KeyState;
 use quorate_store::pages::Damaged;
 use quorate_store::tables::Access;
-use quorate_store::tables::{Dialect, Expiries, KeyHasher, Tables};
+use quorate_store::tables::{Dialect, Expiries, KeyHasher, Overlay, Tables};
 use quorate_store::waiters::{Waiter, Waiters};
 use quorate_store::watches::Watches;
 use quorate_txn::maps::TxnMap;
@@ -146,8 +146,8 @@ pub(crate) const REPLY_BYTES_RETAINED: usize = 1 << 20;
 pub struct Replica<M> {
     id: PartitionId,
     tables: Tables,
-    /// Scratch tables for dry runs of transaction parts. Empty between uses.
-    scratch: Tables,
+    /// The overlay for dry runs of transaction parts. Empty between uses.
+    overlay: Overlay,
     intents: TxnMap<Intent>,
     /// The hashes of the keys that intents lock.
     locked: LockedHashes,
@@ -176,7 +176,7 @@ impl<M: StateMachine> Replica<M> {
         Replica {
             id,
             tables: Tables::new(hasher),
-            scratch: Tables::new(hasher),
+            overlay: Overlay::new(hasher),
             intents: TxnMap::default(),
             locked: LockedHashes::default(),
             outcomes: Outcomes::default(),
@@ -205,7 +205,7 @@ impl<M: StateMachine> Replica<M> {
     /// limits.
     pub fn set_thresholds(&mut self, thresholds: Thresholds) {
         self.tables.thresholds = thresholds;
-        self.scratch.thresholds = thresholds;
+        self.overlay.tables.thresholds = thresholds;
     }
 
     /// Returns the intents, which are the prepared transaction parts whose outcome is not logged
@@ -332,7 +332,7 @@ impl<M: StateMachine> Replica<M> {
         let each = lock_requests.iter().map(|lock_request| match &lock_request.key {
             LockKey::Key(table, key) => self.tables.expiries(*table, key, timestamp),
             // A script may go on to read any key of the partition, and any of them may expire next.
-            LockKey::Whole if matches!(mode, Mode::Interactive { .. }) => Expiries {
+            LockKey::Whole if matches!(mode, Mode::Interactive(_)) => Expiries {
                 next: Some(Millis(timestamp.0.saturating_add(1))),
                 ..Expiries::default()
             },
@@ -450,7 +450,7 @@ impl<M: StateMachine> Replica<M> {
 
     fn set_dialect(&mut self, dialect: Dialect) {
         self.tables.dialect = dialect;
-        self.scratch.dialect = dialect;
+        self.overlay.tables.dialect = dialect;
     }
 
     fn apply_sections(

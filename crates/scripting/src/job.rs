@@ -165,7 +165,7 @@ impl Job {
         // Drop the copies now. While they share blocks with the originals, every write to an
         // original has to copy the blocks that it touches.
         self.locked.clear();
-        NextStep::Commit(writes)
+        NextStep::commit(writes, Replies::default())
     }
 
     /// Returns whether the job has several calls that need not commit together.

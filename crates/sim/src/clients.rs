@@ -14,7 +14,9 @@ use quorate_testkit::lists::{
 };
 use quorate_txn::coordinator::ClientId;
 use quorate_txn::coordinator::{LockedRead, NextStep};
-use quorate_txn::protocol::{LockKey, LockRequest, Mode, TxnPart, TxnRequest, TxnResult, Watched};
+use quorate_txn::protocol::{
+    Fetch, LockKey, LockRequest, Mode, TxnPart, TxnRequest, TxnResult, Watched,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The outcome of a request, as reported to its client.
@@ -92,7 +94,8 @@ impl Request {
             return NextStep::Extend([part_for_key(*key)].into());
         }
         let parts = txn_request(&self.keys, APPEND, self.tag, &[]).parts;
-        NextStep::Commit(parts.into_iter().map(|(id, part)| (id, part.batch)).collect())
+        let batches = parts.into_iter().map(|(id, part)| (id, part.batch));
+        NextStep::commit(batches.collect(), Replies::default())
     }
 }
 
@@ -111,8 +114,7 @@ pub(super) fn txn_request(
 ) -> TxnRequest {
     let mode = match code {
         APPEND_STEPWISE => {
-            let (mode, parts) =
-                (Mode::Interactive { allows_follower_reads: true }, vec![part_for_key(keys[0])]);
+            let (mode, parts) = (Mode::Interactive(Fetch::Shared), vec![part_for_key(keys[0])]);
             return TxnRequest {
                 mode,
                 parts,
@@ -123,13 +125,13 @@ pub(super) fn txn_request(
         }
         READ => Mode::Read,
         APPEND | APPEND_EXCLUSIVE | APPEND_IN_TXN | APPEND_AS_ONE | READ_AND_APPEND => Mode::Write,
-        CONDITIONAL_IF_EVEN => Mode::Conditional,
-        _ => Mode::ReadModifyWrite,
+        CONDITIONAL_IF_EVEN => Mode::Interactive(Fetch::Replies),
+        _ => Mode::Interactive(Fetch::Copies),
     };
     let partitions: BTreeSet<PartitionId> = keys.iter().map(|key| partition_of(*key)).collect();
     let parts = partitions.into_iter().map(|id| {
         let own: Vec<usize> = keys.iter().copied().filter(|key| partition_of(*key) == id).collect();
-        if matches!(mode, Mode::ReadModifyWrite | Mode::Conditional) {
+        if matches!(mode, Mode::Interactive(_)) {
             let locks = own.iter().map(|key| LockRequest {
                 key: LockKey::Key(TableIndex::default(), key_name(*key)),
                 access: match code == APPEND_REST_IF_EVEN && *key == keys[0] {
@@ -139,7 +141,7 @@ pub(super) fn txn_request(
             });
             let locks = locks.collect();
             let questions = match mode {
-                Mode::Conditional => batch(READ, id, &own, tag),
+                Mode::Interactive(Fetch::Replies) => batch(READ, id, &own, tag),
                 _ => Batch::new(),
             };
             return (id, TxnPart { locks, ..TxnPart::from(questions) });
@@ -161,7 +163,7 @@ pub(super) fn txn_request(
     });
     let parts = parts.collect();
     let coordinator_ops = match mode {
-        Mode::ReadModifyWrite | Mode::Conditional => batch(code, PartitionId(0), keys, tag),
+        Mode::Interactive(_) => batch(code, PartitionId(0), keys, tag),
         _ => Batch::new(),
     };
     TxnRequest {

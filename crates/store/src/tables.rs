@@ -24,8 +24,8 @@ mod garbage;
 mod holds;
 mod keyspace;
 mod observers;
+mod overlay;
 mod restore;
-mod scratch;
 mod verification;
 
 use crate::access_stats::AccessStats;
@@ -48,6 +48,7 @@ pub use expiry::{EXPIRED_NOTED_MAX, Expiries, ExpiryTracker};
 use garbage::Garbage;
 pub use keyspace::Keyspace;
 pub use observers::Observers;
+pub use overlay::Overlay;
 use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::{Millis, TableIndex, TableSet};
 use serde::{Deserialize, Serialize};
@@ -217,6 +218,11 @@ impl Tables {
     /// Hashes `name` and returns it as a [`KeyRef`].
     pub fn key<'k>(&self, table: TableIndex, name: &'k [u8]) -> KeyRef<'k> {
         KeyRef { table, hash: self.keyspace.hasher.hash(name), name }
+    }
+
+    /// Seeds the sequence that [`Tables::random`] returns.
+    pub fn seed(&mut self, seed: u64) {
+        self.random_counter = seed >> 1;
     }
 
     /// Returns 64 random bits for a read-only operation. The sequence differs between replicas.

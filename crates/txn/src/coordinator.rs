@@ -2,10 +2,9 @@
 //! and emits effects.
 //!
 //! ```text
-//!  Read             Lock ─ all Granted ─▶ Confirm ─ all held ─▶ reply
-//!  Write            Prepare ─ all Voted ─▶ reply, and send Decide unless votes are direct
-//!  ReadModifyWrite  Lock ─ all Granted ─▶ evaluate the operations here ─▶ Prepare, as Write
-//!  Conditional      Lock ─ all Granted ─▶ derive writes from the answers ─▶ Prepare, as Write
+//!  Read         Lock ─ all Granted ─▶ Confirm ─ all held ─▶ reply
+//!  Write        Prepare ─ all Voted ─▶ reply, and send Decide unless votes are direct
+//!  Interactive  Lock ─ all Granted ─▶ compute the writes on this node ─▶ Prepare, as Write
 //! ```
 //!
 //! Timeouts use this node's monotonic clock. Key expiry uses the clock of each partition's leader,
@@ -21,10 +20,10 @@
 //!
 //! Small writes that arrive together share one group commit ([`group_commit`]).
 
+mod evaluation;
 mod group_commit;
 mod interactive;
 mod liveness;
-mod read_modify_write;
 mod timestamp;
 mod voting;
 
@@ -33,11 +32,12 @@ pub use self::interactive::{LockedRead, NextStep};
 pub use self::timestamp::SKEW_MAX_MS;
 
 use crate::protocol::{
-    Decide, Decision, Lock, Mode, Participants, Prepare, Prepared, ToCoordinator, ToPartition,
-    TxnPart, TxnRequest, TxnResult, TxnStatus,
+    Decide, Decision, Fetch, Lock, Mode, Participants, Prepare, Prepared, ToCoordinator,
+    ToPartition, TxnPart, TxnRequest, TxnResult, TxnStatus,
 };
 use crate::timeout_clock::TimeoutClock;
 use group_commit::GroupCommit;
+use interactive::Writes;
 use quorate_base::ids::Term;
 use quorate_base::ids::{Age, Incarnation, Millis, NodeId, Now, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled};
@@ -232,7 +232,7 @@ enum Phase {
     },
     Locking {
         waiting: Awaiting,
-        grants: BTreeMap<PartitionId, Grant>,
+        grants: Grants,
     },
     Confirming {
         waiting: Awaiting,
@@ -289,12 +289,8 @@ struct Grant {
     snapshots: Vec<KeyState>,
 }
 
-/// The term and the timestamp of an earlier grant, if the part is prepared under its locks.
-type PriorGrant = Option<(Term, Millis)>;
-
-fn granted(grants: &BTreeMap<PartitionId, Grant>, partition: PartitionId) -> PriorGrant {
-    grants.get(&partition).map(|grant| (grant.term, grant.timestamp))
-}
+/// The latest grant of each participant.
+type Grants = BTreeMap<PartitionId, Grant>;
 
 impl<M: StateMachine> Transactions<M> {
     /// Creates a Coordinator without transactions. Initially only this node is reachable.
@@ -489,24 +485,18 @@ impl<M: StateMachine> Transactions<M> {
                 self.on_voted(txn, partition, vote, now, effects);
             }
             ToCoordinator::Changed { txn } => self.on_rejected(txn, TxnResult::Changed, effects),
-            ToCoordinator::OutOfMemory { txn, is_alarm } => {
-                let refusal = if is_alarm { Refusal::MemoryAlarm } else { Refusal::OutOfMemory };
+            ToCoordinator::Rejected { txn, refusal } => {
                 self.on_rejected(txn, TxnResult::Refused(refusal), effects);
-            }
-            ToCoordinator::Stuck { txn } => {
-                self.on_rejected(txn, TxnResult::Refused(Refusal::Locked), effects);
-            }
-            ToCoordinator::Busy { txn } => {
-                self.on_rejected(txn, TxnResult::Refused(Refusal::Busy), effects);
-            }
-            ToCoordinator::CostLimit { txn } => {
-                self.on_rejected(txn, TxnResult::Refused(Refusal::CostLimit), effects);
             }
             ToCoordinator::Decided { txn, decision } => {
                 self.on_decided(txn, decision, now, effects)
             }
-            ToCoordinator::LargeReplies { txn } => self.retry_with_decision(txn, now, effects),
-            ToCoordinator::Expiring { txn } => self.retry_with_timestamp(txn, now, effects),
+            ToCoordinator::LargeReplies { txn } => {
+                self.retry_with(txn, |txn| txn.may_abort = true, now, effects)
+            }
+            ToCoordinator::Expiring { txn } => {
+                self.retry_with(txn, |txn| txn.uses_clock = true, now, effects)
+            }
             ToCoordinator::Pending { txn, partition } => self.on_pending(txn, partition),
             ToCoordinator::NotLeader { txn, partition } => match self.current(txn) {
                 // This is the response to the prepare itself, so it counts as a vote against.
@@ -522,7 +512,7 @@ impl<M: StateMachine> Transactions<M> {
             ToCoordinator::Wound { txn } => self.on_wound(txn, now, effects),
             ToCoordinator::QueryStatus { txn, requester } => {
                 let status = self.status(txn);
-                let answer = ToPartition::CoordinatorStatus { txn, status };
+                let answer = ToPartition::Status { txn, from: None, status };
                 effects.push(TxnEffect::Partition(requester, answer));
             }
         }
@@ -627,11 +617,8 @@ impl<M: StateMachine> Transactions<M> {
     }
 
     fn attempt(&mut self, sequence: u64, now: Now, effects: &mut Vec<TxnEffect>) {
-        let done_below = self.done_below();
         let Some(txn) = self.active.get(&sequence) else { return };
-        let leaderless = self
-            .first_unreachable(&txn.request, true)
-            .or_else(|| self.first_suspected(&txn.request));
+        let leaderless = self.first_leaderless(&txn.request);
         if txn.is_group_commit() && (txn.id.attempt > 0 || leaderless.is_some()) {
             return self.split_group(sequence, now, effects);
         }
@@ -641,54 +628,63 @@ impl<M: StateMachine> Transactions<M> {
         }
         let Some(txn) = self.active.get_mut(&sequence) else { return };
         txn.id.attempt += 1;
-        (txn.answers, txn.gathered) = (TxnReplyBytes::default(), TxnCost::default());
-        txn.round = Round::new(now);
         if txn.request.mode == Mode::Write && !txn.uses_clock {
-            let parts = txn.request.parts.iter();
-            let work = parts.map(|(id, part)| (*id, None, Prepared::Part(part.clone()))).collect();
-            return self.prepare(sequence, work, None, effects);
+            (txn.answers, txn.round) = (TxnReplyBytes::default(), Round::new(now));
+            return self.prepare(sequence, &Grants::new(), None, effects);
         }
-        let waiting: Awaiting = txn.request.parts.iter().map(|(id, _)| *id).collect();
-        for (id, part) in &txn.request.parts {
-            let lock = Lock {
+        txn.phase = Phase::Locking { waiting: Awaiting::new(), grants: Grants::new() };
+        self.request_locks(sequence, Round::new(now), None, effects);
+    }
+
+    /// Starts a round of lock requests for `more` keys, or else for all keys of the transaction. A
+    /// partition reads the keys again if they are locked already.
+    fn request_locks(
+        &mut self,
+        sequence: u64,
+        round: Round,
+        more: Option<&[(PartitionId, TxnPart)]>,
+        effects: &mut Vec<TxnEffect>,
+    ) {
+        let done_below = self.done_below();
+        let Some(txn) = self.active.get_mut(&sequence) else { return };
+        let Phase::Locking { waiting, grants } = &mut txn.phase else { return };
+        txn.round = round;
+        txn.round.is_extension = more.is_some();
+        if more.is_none() {
+            (txn.answers, txn.gathered) = Default::default();
+        }
+        for (partition, part) in more.unwrap_or(&txn.request.parts) {
+            let held_in = grants.get(partition).map(|grant| grant.term);
+            let lock = Box::new(Lock {
                 txn: txn.id,
                 age: txn.age,
                 mode: txn.request.mode,
                 part: part.clone(),
                 done_below,
-                pinned: None,
-                allowance: txn.request.allowance,
+                pinned: round.pinned,
+                allowance: if held_in.is_none() { txn.request.allowance } else { 0 },
+            });
+            let message = match held_in {
+                Some(term) => ToPartition::Extend(lock, term),
+                None => ToPartition::Lock(lock),
             };
-            effects.push(TxnEffect::Partition(*id, ToPartition::Lock(Box::new(lock))));
+            waiting.push(*partition);
+            effects.push(TxnEffect::Partition(*partition, message));
         }
-        txn.phase = Phase::Locking { waiting, grants: BTreeMap::new() };
     }
 
-    /// Prepares the writes that an attempt computed under its locks. `work` has one element per
-    /// part, with its grant. The client receives `replies` after the commit.
-    fn prepare_granted(
-        &mut self,
-        id: TxnId,
-        work: Vec<(PartitionId, PriorGrant, Prepared)>,
-        replies: Replies,
-        effects: &mut Vec<TxnEffect>,
-    ) {
-        // With all locks held, the commit waits only for disks, so it does not fail fast.
-        if let Some(txn) = self.active.get_mut(&id.sequence) {
-            txn.deadline = txn.deadline.saturating_add(self.wait_ms - txn.wait_ms);
-        }
-        self.prepare(id.sequence, work, Some(replies), effects);
-    }
-
-    /// Starts preparing all parts. The primary and the voters are chosen again, because the attempt
-    /// may have gained parts.
+    /// Starts preparing all parts, under the locks of `grants` if there was a lock round. An
+    /// interactive transaction passes the writes and the replies that it has `computed`.
+    ///
+    /// The primary and the voters are chosen again, because the attempt may have gained parts.
     fn prepare(
         &mut self,
         sequence: u64,
-        work: Vec<(PartitionId, PriorGrant, Prepared)>,
-        replies: Option<Replies>,
+        grants: &Grants,
+        computed: Option<(Writes, Replies)>,
         effects: &mut Vec<TxnEffect>,
     ) {
+        let (mut writes, replies) = computed.unzip();
         let Some(txn) = self.active.get(&sequence) else { return };
         let primary = self.primary(&txn.request).unwrap_or(txn.primary);
         let primary_incarnation = match self.is_replicated(primary) {
@@ -710,7 +706,14 @@ impl<M: StateMachine> Transactions<M> {
         participants.extend_from_slice(&waiting);
         let (synced, done_below) = (self.is_synced(&txn.request), self.done_below());
         let mut later = VoterPrepares::new();
-        for (id, granted, work) in work {
+        for (id, part) in &txn.request.parts {
+            let work = match &mut writes {
+                Some(writes) => {
+                    writes.remove(id).unwrap_or_else(|| Prepared::Part(TxnPart::default()))
+                }
+                None => Prepared::Part(part.clone()),
+            };
+            let (id, grant) = (*id, grants.get(id));
             let prepare = Box::new(Prepare {
                 txn: txn.id,
                 age: txn.age,
@@ -718,9 +721,9 @@ impl<M: StateMachine> Transactions<M> {
                 primary_incarnation,
                 participants: participants.clone(),
                 voters,
-                checked: granted.map(|(_, timestamp)| timestamp),
+                checked: grant.map(|grant| grant.timestamp),
                 synced,
-                term: granted.filter(|_| replies.is_some()).map(|(term, _)| term),
+                term: grant.filter(|_| replies.is_some()).map(|grant| grant.term),
                 work,
                 done_below,
                 is_direct,
@@ -760,7 +763,7 @@ impl<M: StateMachine> Transactions<M> {
         }
         // A Lua script shares the blocks of local collections instead of copying them, so they do
         // not count.
-        let shares_blocks = matches!(txn.request.mode, Mode::Interactive { .. });
+        let shares_blocks = txn.request.mode == Mode::Interactive(Fetch::Shared);
         let values = grant.snapshots.iter().filter_map(|image| Some(&image.held.as_ref()?.value));
         let mut copied =
             values.filter(|value| !shares_blocks || matches!(value, ValueBuf::Encoded(..)));
@@ -791,50 +794,29 @@ impl<M: StateMachine> Transactions<M> {
         let Phase::Locking { grants, .. } = &mut txn.phase else { return };
         let is_consistent = txn.round.unify(grants, now);
         match txn.request.mode {
-            Mode::Interactive { .. } => txn.send_reads(is_consistent, effects),
-            Mode::Read => {
-                let grants = std::mem::take(grants);
-                self.confirm(id, grants, None, effects);
-            }
+            Mode::Read => self.confirm(id, None, effects),
             Mode::Write => {
-                let parts = txn.request.parts.iter();
-                let work = parts
-                    .map(|(to, part)| (*to, granted(grants, *to), Prepared::Part(part.clone())))
-                    .collect();
-                self.prepare(id.sequence, work, None, effects);
-            }
-            Mode::ReadModifyWrite => {
                 let grants = std::mem::take(grants);
-                self.evaluate(id, grants, now, effects);
+                self.prepare(id.sequence, &grants, None, effects);
             }
-            Mode::Conditional => {
-                let grants = std::mem::take(grants);
-                self.conclude(id, grants, effects);
-            }
+            Mode::Interactive(fetch) => self.on_read(id, fetch, is_consistent, now, effects),
         }
     }
 
     /// Starts confirming that every partition held its locks until the last grant. If `result` is
     /// given, it replaces the partitions' replies.
-    fn confirm(
-        &mut self,
-        id: TxnId,
-        grants: BTreeMap<PartitionId, Grant>,
-        result: Option<Replies>,
-        effects: &mut Vec<TxnEffect>,
-    ) {
+    fn confirm(&mut self, id: TxnId, result: Option<Replies>, effects: &mut Vec<TxnEffect>) {
+        let Some(txn) = self.current(id) else { return };
+        let Phase::Locking { grants, .. } = &mut txn.phase else { return };
         let waiting: Awaiting = grants.keys().copied().collect();
-        let terms: Vec<(PartitionId, Term)> =
-            grants.iter().map(|(partition, grant)| (*partition, grant.term)).collect();
-        for (partition, term) in terms {
-            let confirm = ToPartition::Confirm { txn: id, term };
-            effects.push(TxnEffect::Partition(partition, confirm));
+        for (partition, grant) in &*grants {
+            let confirm = ToPartition::Confirm { txn: id, term: grant.term };
+            effects.push(TxnEffect::Partition(*partition, confirm));
         }
         let replies = match result {
             Some(result) => vec![result],
-            None => grants.into_values().map(|grant| grant.replies).collect(),
+            None => std::mem::take(grants).into_values().map(|grant| grant.replies).collect(),
         };
-        let Some(txn) = self.current(id) else { return };
         if enabled(Rule::ReadsAreConfirmed) {
             txn.phase = Phase::Confirming { waiting, held: true, replies };
         } else {
@@ -877,7 +859,7 @@ impl<M: StateMachine> Transactions<M> {
         let is_one_round = txn.request.mode == Mode::Write && !txn.uses_clock;
         let is_late = now.mono > txn.round.sent.saturating_add(PREPARING_MAX_MS);
         if is_one_round && is_late && txn.request.parts.len() > 1 {
-            return self.retry_with_timestamp(id, now, effects);
+            return self.retry_with(id, |txn| txn.uses_clock = true, now, effects);
         }
         if !later.is_empty() {
             let votes = VoteState::open(std::mem::take(later), std::mem::take(replies), effects);
@@ -959,6 +941,22 @@ impl<M: StateMachine> Transactions<M> {
         let Some(txn) = self.current(id) else { return };
         if matches!(txn.phase, Phase::Locking { .. } | Phase::Preparing { .. } | Phase::Voting(_)) {
             self.end(id.sequence, ended, effects);
+        }
+    }
+
+    /// Retries a write on a slower path, which `select` chooses. This is safe during voting, because
+    /// the participant that requested the retry has not logged its prepare.
+    fn retry_with(
+        &mut self,
+        id: TxnId,
+        select: fn(&mut Txn),
+        now: Now,
+        effects: &mut Vec<TxnEffect>,
+    ) {
+        let Some(txn) = self.current(id) else { return };
+        if matches!(txn.phase, Phase::Preparing { .. } | Phase::Voting(_)) {
+            select(txn);
+            self.fail(id, now, effects);
         }
     }
 

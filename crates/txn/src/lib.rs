@@ -32,28 +32,21 @@
 //!
 //! # Commit paths
 //!
-//! The first matching row applies. The rows that name a [`Mode`](protocol::Mode) normally span
-//! several partitions.
-//!
 //! | Kind of command | Examples | Path |
 //! | --- | --- | --- |
-//! | Keys of an eventual table | `SET`, `MSET` | No transaction: each key is independent. |
-//! | Keys of one partition | `SET`, `MSET {u}a 1 {u}b 2` | No Coordinator: a write is one log entry. |
-//! | Scan or count | `SCAN`, `KEYS`, `DBSIZE` | No transaction: each partition is read separately. |
-//! | `MULTI` that writes on one partition | `MULTI` with `INCR` | One prepare, which commits when applied. |
-//! | Lua script on one partition's unlocked keys | `EVAL`, `FCALL` | No Coordinator: its writes are one log entry. |
-//! | Any other Lua script | `EVAL`, `FCALL` | `Interactive`: lock and read on demand, then prepare. |
-//! | Depends on a small part of another value | `LMOVE`, `SMOVE` | `Conditional`: lock, query, prepare the derived writes. |
-//! | Depends on other whole values | `RENAME`, `MSETNX`, `SUNION`; `MULTI` with these or `LMOVE` | `ReadModifyWrite`: lock, fetch, evaluate, prepare any changed keys. |
+//! | Keys of one partition | `SET`, `MSET {u}a 1 {u}b 2`, most scripts | One log entry. Only `MULTI` needs the Coordinator. |
 //! | Independent reads | `MGET`, `EXISTS` | `Read`: lock and read, then confirm the locks. Nothing is logged. |
+//! | Independent writes | `MSET`, `DEL`, `FLUSHDB` | `Write`: one round of votes, as above. |
 //! | Write whose replies can prevent the commit | `XREADGROUP` | `Write` without voters: prepare, then the primary logs a decision. |
-//! | Write that involves a TTL | `MULTI` with `EXPIRE` | `Write`, after a lock round that fixes one timestamp. |
-//! | Independent writes | `MSET`, `DEL`, `FLUSHDB` | `Write`: one round, as above. Small writes may share a group commit. |
+//! | Write or reply that depends on another partition | `LMOVE`, `RENAME`, `SUNION`, `EVAL` | `Interactive`: lock and read, compute the writes, then prepare them. |
+//!
+//! `Read`, `Write` and `Interactive` are the values of [`Mode`](protocol::Mode). Scans, and commands
+//! on eventual tables, are not transactions.
 //!
 //! The voters are the logged participants with the most replicas, and any others prepare first.
 //! Without voters, the primary decides. Up to four voters exchange votes directly. With more
 //! voters, with non-voters or in a group commit, the Coordinator announces the outcome.
-//! `docs/internals/commit.md` describes the failure cases.
+//! `docs/internals/commit.md` gives the cost of each path, and describes the failure cases.
 //!
 //! # Modules
 //!

@@ -35,7 +35,8 @@ pub fn locks_for_ops<'a, M: StateMachine>(ops: impl Iterator<Item = Op<'a>>) -> 
     merge(lock_requests)
 }
 
-fn merge(mut lock_requests: Vec<LockRequest>) -> Vec<LockRequest> {
+/// Sorts lock requests by key, and keeps the strongest request for each key.
+pub fn merge(mut lock_requests: Vec<LockRequest>) -> Vec<LockRequest> {
     // Sort writes before reads, so that deduplication keeps the write lock.
     lock_requests
         .sort_unstable_by(|one, other| one.key.cmp(&other.key).then(other.access.cmp(&one.access)));

@@ -46,12 +46,12 @@ pub enum LockKey {
 /// The part of a transaction that runs on one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnPart {
-    /// Operations whose keys are all in this partition. In [`Mode::ReadModifyWrite`], only
-    /// operations on the whole partition are listed. The Coordinator also evaluates these, to see
-    /// their effect on the named keys.
+    /// Operations whose keys are all in this partition. With [`Fetch::Copies`], only operations on
+    /// the whole partition are listed. The Coordinator also evaluates these, to see their effect on
+    /// the named keys.
     pub batch: Batch,
-    /// Locks to take in addition to the keys of the operations. In [`Mode::ReadModifyWrite`], all
-    /// keys are listed here.
+    /// Locks to take in addition to the keys of the operations. In [`Mode::Interactive`], all keys
+    /// are listed here, including the watched ones.
     pub locks: Vec<LockRequest>,
     /// Keys under `WATCH`. The transaction runs only if they still have these versions.
     pub watched: Vec<Watched>,
@@ -76,20 +76,23 @@ pub enum Mode {
     Read,
     /// Each partition evaluates its own operations when it prepares.
     Write,
-    /// Read-modify-write, for results that depend on keys of another partition. The Coordinator
-    /// locks and fetches all keys, evaluates the operations on scratch tables, and prepares the
-    /// changed keys.
-    ReadModifyWrite,
-    /// Conditional write, for results that depend on a small part of each value. The Coordinator
-    /// locks the keys, runs small queries on them, derives each partition's writes from the
-    /// answers, and prepares these writes. Whole values are not transferred.
-    Conditional,
-    /// The client reads the locked keys, may lock more, and then supplies the writes. Lua scripts
-    /// use this mode.
-    Interactive {
-        /// Whether the leader may delegate the read to the replica on the Coordinator's node.
-        allows_follower_reads: bool,
-    },
+    /// For writes that depend on keys of other partitions. The Coordinator locks and reads the
+    /// keys, its node computes the writes and the replies, and the writes are then prepared.
+    Interactive(Fetch),
+}
+
+/// The data that an interactive transaction reads under its locks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Fetch {
+    /// The replies to the part's operations, which are small queries. `LMOVE` thus transfers one
+    /// element instead of two lists.
+    Replies,
+    /// Snapshots of the keys, which the leader sends. They count fully towards the size limits,
+    /// because a command such as `RENAME` logs them again.
+    Copies,
+    /// Both, for a Lua script. A replica on the Coordinator's node may serve the snapshots, and
+    /// shares the blocks of large collections instead of copying them.
+    Shared,
 }
 
 /// A transaction as a Session submits it to the Coordinator.
@@ -99,8 +102,8 @@ pub struct TxnRequest {
     pub mode: Mode,
     /// The part of each participant, sorted by partition, without duplicates.
     pub parts: Vec<(PartitionId, TxnPart)>,
-    /// The operations that the Coordinator itself evaluates in [`Mode::ReadModifyWrite`] and
-    /// [`Mode::Conditional`]. Empty in other modes.
+    /// The operations that the Coordinator itself evaluates with [`Fetch::Replies`] or
+    /// [`Fetch::Copies`]. Otherwise empty.
     pub coordinator_ops: Batch,
     /// Whether no operation takes effect if any of them fails, as for the pieces of one command.
     pub is_all_or_nothing: bool,
@@ -204,20 +207,13 @@ pub enum ToPartition {
         /// The requesting participant.
         requester: PartitionId,
     },
-    /// A participant's response to [`ToPartition::QueryStatus`].
+    /// The response to [`ToPartition::QueryStatus`] or [`ToCoordinator::QueryStatus`].
     Status {
         /// The transaction that the query was about.
         txn: TxnId,
-        /// The responding partition.
-        from: PartitionId,
-        /// The transaction's status at the responding partition.
-        status: TxnStatus,
-    },
-    /// The Coordinator's response to [`ToCoordinator::QueryStatus`].
-    CoordinatorStatus {
-        /// The transaction that the query was about.
-        txn: TxnId,
-        /// The transaction's status at the Coordinator.
+        /// The responding partition, or `None` for the Coordinator.
+        from: Option<PartitionId>,
+        /// The transaction's status at the responder.
         status: TxnStatus,
     },
     /// Reports commits that are in the sender's log, so the sender will never query their outcome.
@@ -297,8 +293,7 @@ impl ToPartition {
                 | ToPartition::Confirm { .. }
                 | ToPartition::Lost { .. }
                 | ToPartition::QueryStatus { .. }
-                | ToPartition::Status { .. }
-                | ToPartition::CoordinatorStatus { .. } => false,
+                | ToPartition::Status { .. } => false,
             }
     }
 }
@@ -345,9 +340,8 @@ pub struct Lock {
     pub txn: TxnId,
     /// The transaction's age, which is its priority in wound-wait.
     pub age: Age,
-    /// Selects the response. [`Mode::Read`] and [`Mode::Conditional`] evaluate the operations.
-    /// [`Mode::ReadModifyWrite`] and `Mode::Interactive` return snapshots of the keys.
-    /// `Mode::Write` locks only to fix the transaction's timestamp.
+    /// Selects the response. [`Mode::Read`] evaluates the operations, and [`Mode::Write`] locks only
+    /// to fix the transaction's timestamp.
     pub mode: Mode,
     /// The part to lock.
     pub part: TxnPart,
@@ -528,22 +522,13 @@ pub enum ToCoordinator {
         /// The transaction that watched the key.
         txn: TxnId,
     },
-    /// A long-running script holds one of the keys. The transaction must not be executed.
-    Busy {
+    /// The transaction must not be executed or retried. For example, the partition has no memory for
+    /// its writes, or a long-running script holds one of its keys.
+    Rejected {
         /// The rejected transaction.
         txn: TxnId,
-    },
-    /// The partition has no memory for the writes. The transaction must not be executed.
-    OutOfMemory {
-        /// The rejected transaction.
-        txn: TxnId,
-        /// Whether the cause is a memory alarm rather than a limit.
-        is_alarm: bool,
-    },
-    /// The transaction exceeds the limit on its cost or its reply size, and must not be executed.
-    CostLimit {
-        /// The rejected transaction.
-        txn: TxnId,
+        /// The error for the client.
+        refusal: Refusal,
     },
     /// The part's replies might exceed the size limit, and a voter cannot retract its vote. Nothing
     /// was logged, and the next attempt must commit by a decision.
@@ -599,18 +584,12 @@ pub enum ToCoordinator {
         txn: TxnId,
     },
     /// A status query from a participant whose primary is lost, or that has held the transaction's
-    /// unlogged locks for a long time. The response is [`ToPartition::CoordinatorStatus`].
+    /// unlogged locks for a long time. The response is [`ToPartition::Status`].
     QueryStatus {
         /// The transaction whose status is requested.
         txn: TxnId,
         /// The requesting participant.
         requester: PartitionId,
-    },
-    /// The transaction needs a whole partition in which an intent has been in doubt for a long
-    /// time. It is rejected instead of queued.
-    Stuck {
-        /// The rejected transaction.
-        txn: TxnId,
     },
 }
 

@@ -331,11 +331,12 @@ impl PacketBounds<'_> {
                 self.partition(*requester)?;
                 *txn
             }
-            ToPartition::Poll { txn, requester } => {
-                self.partitions(requester)?;
+            ToPartition::Poll { txn, requester: sender }
+            | ToPartition::Status { txn, from: sender, .. } => {
+                self.partitions(sender)?;
                 *txn
             }
-            ToPartition::Status { txn, from, .. } | ToPartition::Polled { txn, from, .. } => {
+            ToPartition::Polled { txn, from, .. } => {
                 self.partition(*from)?;
                 *txn
             }
@@ -347,9 +348,7 @@ impl PacketBounds<'_> {
                 self.partition(*from)?;
                 return txns.iter().try_for_each(|txn| self.node(txn.node));
             }
-            ToPartition::Confirm { txn, .. }
-            | ToPartition::Lost { txn }
-            | ToPartition::CoordinatorStatus { txn, .. } => *txn,
+            ToPartition::Confirm { txn, .. } | ToPartition::Lost { txn } => *txn,
         };
         self.node(txn.node)
     }
@@ -366,13 +365,10 @@ impl PacketBounds<'_> {
             | ToCoordinator::Confirmed { partition, .. }
             | ToCoordinator::QueryStatus { requester: partition, .. } => self.partition(*partition),
             ToCoordinator::Changed { .. }
-            | ToCoordinator::Stuck { .. }
-            | ToCoordinator::Busy { .. }
-            | ToCoordinator::OutOfMemory { .. }
+            | ToCoordinator::Rejected { .. }
             | ToCoordinator::LargeReplies { .. }
             | ToCoordinator::Expiring { .. }
             | ToCoordinator::Decided { .. }
-            | ToCoordinator::CostLimit { .. }
             | ToCoordinator::Wound { .. } => Ok(()),
         }
     }
@@ -549,8 +545,11 @@ mod tests {
 
     #[test]
     fn valid_packets_are_accepted() {
-        let knows =
-            ToPartition::Status { txn: txn(3), from: PartitionId(1), status: TxnStatus::Committed };
+        let knows = ToPartition::Status {
+            txn: txn(3),
+            from: Some(PartitionId(1)),
+            status: TxnStatus::Committed,
+        };
         for packet in [
             Packet::Leads(PartitionId(0), NodeId(2), Term(7)),
             Packet::Partition(PartitionId(1), decide(1, 0), None),

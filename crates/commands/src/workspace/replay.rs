@@ -67,25 +67,29 @@ impl Workspace {
         if took <= REPLAY_SHORT {
             return true;
         }
-        let written = || self.copies.iter().filter(|copy| copy.is_written);
+        let written = self.overlay.written();
         let size = |key: KeyRef<'_>| {
-            key.name.len() + self.scratch.keyspace.value_bytes(key.table, key.hash, key.name)
+            key.name.len() + self.overlay.tables.keyspace.value_bytes(key.table, key.hash, key.name)
         };
-        let bytes: usize = written().map(|copy| size(copy.key(&self.names))).sum();
+        let bytes: usize = written.iter().map(|at| size(self.overlay.key(*at))).sum();
         let states_cost_more = bytes as u128 * STATE_NANOS_PER_BYTE > took.as_nanos();
         if states_cost_more || bytes > self.bytes_max / 2 || self.emptied.contains(&true) {
             return took <= REPLAY_MAX;
         }
         self.replaced = std::mem::take(&mut self.effects);
         self.changed = None;
-        for copy in written() {
-            let (KeyRef { table, hash, name }, kind) =
-                (copy.key(&self.names), self.kind.unwrap_or(codes::EFFECT));
+        let kind = self.kind.unwrap_or(codes::EFFECT);
+        for at in written {
+            let KeyRef { table, hash, name } = self.overlay.key(at);
             let partition = place.slot_map.partition_of_key(table, name);
             let head = OpHead { table, hash, ..OpHead::without_keys(kind, partition) };
-            self.scratch.begin(copy.timestamp, Access::Read);
-            let state = self.scratch.key_state(table, name);
-            effects::push_state(&mut self.effects, kind, (head, copy.timestamp), &state);
+            let state = self.overlay.state(at, Access::Read);
+            effects::push_state(
+                &mut self.effects,
+                kind,
+                (head, self.overlay.timestamp(at)),
+                &state,
+            );
         }
         self.replay = ReplayTime::default();
         true

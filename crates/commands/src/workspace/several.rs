@@ -15,16 +15,16 @@ use crate::codes;
 use crate::command::{Data, Spec, Split};
 use crate::routing::RoutingContext;
 use crate::spec::{self, Redis, effects};
-use quorate_base::ids::{Millis, TableIndex};
+use quorate_base::ids::TableIndex;
 use quorate_batch::machine::{Answered, StateMachine};
 use quorate_batch::source::KeySource;
 use quorate_batch::{Batch, Op, OpHead, Replies};
 use quorate_store::key_state::KeyState;
-use quorate_store::tables::Access;
-use std::collections::BTreeMap;
+use quorate_store::tables::{Access, KeyRef};
+use std::collections::{BTreeMap, BTreeSet};
 
-/// The keys of a command, each with its timestamp.
-type TimestampsByKey = BTreeMap<(TableIndex, Vec<u8>), Millis>;
+/// The keys of a command, as the numbers of their copies in the overlay.
+type Copies = BTreeSet<usize>;
 
 impl Workspace {
     pub(super) fn execute_several(
@@ -36,16 +36,17 @@ impl Workspace {
         reply: &mut Vec<u8>,
     ) -> Result<(), AbortReason> {
         let Some(data) = spec.data() else { return Ok(()) };
-        let (mut named, mut keys) = (Vec::new(), TimestampsByKey::new());
+        let (mut named, mut keys) = (Vec::new(), Copies::new());
         Redis::keys(op, &mut |table, key| named.push((table, key.to_vec())));
         self.copy_all(named, spec.access(), place, source, &mut keys)?;
         if Redis::has_dynamic_keys(op) {
             self.copy_dynamic_keys(spec, op, place, source, &mut keys)?;
         }
-        let latest = keys.values().copied().max().unwrap_or_default();
-        let are_together = keys.iter().all(|((table, key), timestamp)| {
-            *timestamp == latest
-                && place.slot_map.partition_of_key(*table, key) == op.head.partition
+        let latest = keys.iter().map(|at| self.overlay.timestamp(*at)).max().unwrap_or_default();
+        let are_together = keys.iter().all(|at| {
+            let KeyRef { table, name, .. } = self.overlay.key(*at);
+            self.overlay.timestamp(*at) == latest
+                && place.slot_map.partition_of_key(table, name) == op.head.partition
         });
         let budget = source.memory_budget(op.head.table);
         if spec.access() == Access::Read || are_together && !Redis::has_dynamic_keys(op) {
@@ -62,17 +63,18 @@ impl Workspace {
                     place.head(&data, args.get(0)),
                     args.iter().take(spec.keys.step as usize),
                 );
-                let timestamp = keys.get(&(place.table, args.get(0).to_vec()));
-                self.record_effect(&piece.op(0), timestamp.copied().unwrap_or(latest))?;
+                let at = self.overlay.find(self.overlay.tables.key(place.table, args.get(0)));
+                let timestamp = at.map_or(latest, |at| self.overlay.timestamp(at));
+                self.record_effect(&piece.op(0), timestamp)?;
             }
         } else if !self.execute_in_steps(&data, op, place, source, reply)? {
-            self.scratch.observers.record_events(true);
+            self.overlay.tables.observers.record_events(true);
             let ran = self.run_across(spec, op, &keys, budget, reply);
-            let events = self.scratch.observers.take_changed_keys();
+            let events = self.overlay.tables.observers.take_changed_keys();
             ran?;
-            self.record_states(op.head, events, &keys, place)?;
+            self.record_states(op.head, events, place)?;
         }
-        let made = self.scratch.bytes().saturating_sub(self.copied_bytes);
+        let made = self.overlay.tables.bytes().saturating_sub(self.copied_bytes);
         if made > self.bytes_max { Err(AbortReason::LimitExceeded) } else { Ok(()) }
     }
 
@@ -82,12 +84,16 @@ impl Workspace {
         access: Access,
         place: &RoutingContext<'_>,
         source: &mut dyn KeySource,
-        keys: &mut TimestampsByKey,
+        keys: &mut Copies,
     ) -> Result<(), AbortReason> {
         for (table, name) in names {
             let partition = place.slot_map.partition_of_key(table, &name);
-            let timestamp = self.copy(partition, self.scratch.key(table, &name), access, source)?;
-            keys.insert((table, name), timestamp);
+            keys.insert(self.copy(
+                partition,
+                self.overlay.tables.key(table, &name),
+                access,
+                source,
+            )?);
         }
         Ok(())
     }
@@ -100,19 +106,19 @@ impl Workspace {
         op: &Op<'_>,
         place: &RoutingContext<'_>,
         source: &mut dyn KeySource,
-        keys: &mut TimestampsByKey,
+        keys: &mut Copies,
     ) -> Result<(), AbortReason> {
         loop {
             let mut trial = Workspace::new(place.hasher, self.bytes_max);
-            trial.scratch.expiry.set_held(self.scratch.expiry.is_held());
-            for ((table, key), timestamp) in &*keys {
-                self.scratch.begin(*timestamp, Access::Read);
-                trial.scratch.install(self.scratch.key_state(*table, key));
+            trial.overlay.tables.expiry.set_held(self.overlay.tables.expiry.is_held());
+            for &at in &*keys {
+                let held = self.overlay.state(at, Access::Read).held;
+                trial.overlay.insert(self.overlay.key(at), self.overlay.timestamp(at), held);
             }
-            trial.scratch.observers.take_missed();
-            trial.run_across(spec, op, keys, usize::MAX, &mut Vec::new())?;
-            let mut missed = trial.scratch.observers.take_missed();
-            missed.retain(|key| !keys.contains_key(key));
+            trial.overlay.take_missed();
+            let all = trial.overlay.copies().collect();
+            trial.run_across(spec, op, &all, usize::MAX, &mut Vec::new())?;
+            let missed = trial.overlay.take_missed();
             if missed.is_empty() {
                 return Ok(());
             }
@@ -120,21 +126,18 @@ impl Workspace {
         }
     }
 
-    /// Runs an operation at the latest timestamp among its keys. Expiries are shifted so that each
-    /// key keeps its remaining TTL.
+    /// Runs an operation at the latest timestamp among its keys.
     fn run_across(
         &mut self,
         spec: &Spec,
         op: &Op<'_>,
-        keys: &TimestampsByKey,
+        keys: &Copies,
         budget: usize,
         reply: &mut Vec<u8>,
     ) -> Result<bool, AbortReason> {
-        let latest = keys.values().copied().max().unwrap_or_default();
-        let behind = || keys.iter().filter(|(_, timestamp)| **timestamp != latest);
-        behind().for_each(|((table, key), own)| self.scratch.rebase(*table, key, *own, latest));
+        let latest = self.overlay.align(keys).unwrap_or_default();
         let ran = self.run(spec, op, latest, budget, reply);
-        behind().for_each(|((table, key), own)| self.scratch.rebase(*table, key, latest, *own));
+        self.overlay.unalign(keys, latest);
         ran
     }
 
@@ -186,20 +189,20 @@ impl Workspace {
         &mut self,
         head: OpHead,
         changed: BTreeMap<(TableIndex, Vec<u8>), Vec<u8>>,
-        keys: &TimestampsByKey,
         place: &RoutingContext<'_>,
     ) -> Result<(), AbortReason> {
-        for (named, events) in changed {
-            let (Some(&timestamp), (table, key)) = (keys.get(&named), &named) else { continue };
-            let (table, hash) = (*table, place.hasher.hash(key));
-            let bytes = self.scratch.keyspace.value_bytes(table, hash, key);
+        for ((table, name), events) in changed {
+            let hash = place.hasher.hash(&name);
+            let Some(copy) = self.overlay.find(KeyRef { table, hash, name: &name }) else {
+                continue;
+            };
+            let bytes = self.overlay.tables.keyspace.value_bytes(table, hash, &name);
             if self.effects.encoded_len() + bytes > self.bytes_max {
                 return Err(AbortReason::LimitExceeded);
             }
-            self.scratch.begin(timestamp, Access::Read);
-            let state = KeyState { events, ..self.scratch.key_state(table, key) };
-            let partition = place.slot_map.partition_of_key(table, key);
-            let at = (OpHead { partition, table, hash, ..head }, timestamp);
+            let state = KeyState { events, ..self.overlay.state(copy, Access::Read) };
+            let partition = place.slot_map.partition_of_key(table, &name);
+            let at = (OpHead { partition, table, hash, ..head }, self.overlay.timestamp(copy));
             effects::push_state(&mut self.effects, self.kind.unwrap_or(codes::EFFECT), at, &state);
         }
         Ok(())

@@ -101,10 +101,10 @@ impl Workspace {
             let mut flush = Batch::new();
             flush.push(OpHead { table: place.table, ..OpHead::without_keys(code, partition) }, []);
             self.record_effect(&flush.op(0), timestamp)?;
-            self.scratch.begin(timestamp, Access::Write);
+            self.overlay.tables.begin(timestamp, Access::Write);
         }
         for table in TableIndex::all().filter(|table| is_of_all || *table == place.table) {
-            self.scratch.clear(table);
+            self.overlay.tables.clear(table);
             self.emptied[table.index()] = true;
         }
         Ok(())
@@ -163,13 +163,13 @@ impl Workspace {
         if self.emptied[table.index()] {
             changes = TableChanges { is_emptied: true, ..TableChanges::default() };
         }
-        for copy in self.copies.iter().filter(|copy| copy.table == table) {
-            let name = copy.key(&self.names).name;
-            self.scratch.begin(copy.timestamp, Access::Read);
-            let item = self.scratch.peek(table, copy.hash, name);
-            let holds = item.map(|item| item.encoding().value_type());
-            let unknown = KeyChange { was_there: false, holds };
-            changes.keys.entry(name.to_vec()).or_insert(unknown).holds = holds;
+        for at in self.overlay.copies() {
+            if self.overlay.key(at).table == table {
+                let holds = self.overlay.peek(at).map(|item| item.encoding().value_type());
+                let unknown = KeyChange { was_there: false, holds };
+                let name = self.overlay.key(at).name.to_vec();
+                changes.keys.entry(name).or_insert(unknown).holds = holds;
+            }
         }
         changes
     }

@@ -7,7 +7,8 @@ use quorate_commands::Redis;
 use quorate_consensus::{Group, GroupConfig, Recovered};
 use quorate_txn::lock_queue::{self, LockQueue};
 use quorate_txn::protocol::{
-    Decide, Decision, Lock, LockKey, Mode, Prepare, Prepared, ToCoordinator, TxnPart, Watched,
+    Decide, Decision, Fetch, Lock, LockKey, Mode, Prepare, Prepared, ToCoordinator, TxnPart,
+    Watched,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng, SeedableRng};
@@ -268,7 +269,7 @@ impl SingleNodeBucket {
         let lock = Lock {
             txn,
             age,
-            mode: Mode::ReadModifyWrite,
+            mode: Mode::Interactive(Fetch::Copies),
             part,
             done_below: 0,
             pinned: None,
@@ -317,6 +318,36 @@ fn batch_order_is_preserved_across_lock_waits() {
     }
 }
 
+#[test]
+fn rejected_prepare_of_a_suspected_node_is_not_counted_as_an_operation() {
+    let mut harness = SingleNodeBucket::new(1, false);
+    harness.bucket.node_suspected(NodeId(2), at(0), &mut Outbox::default());
+    for (node, operations) in [(NodeId(2), 0), (NodeId(3), 1)] {
+        let txn = TxnId { node, incarnation: Incarnation(1), sequence: 1, attempt: 0 };
+        harness.deliver(prepare(txn, TxnPart::default()));
+        assert_eq!(harness.bucket.partition(PARTITION).unwrap().operations(), operations);
+    }
+}
+
+/// Returns a prepare for a transaction with two voters.
+fn prepare(txn: TxnId, part: TxnPart) -> ToPartition {
+    ToPartition::Prepare(Box::new(Prepare {
+        txn,
+        age: Age { time: 0, node: txn.node, tie: 1 },
+        primary: PartitionId(1),
+        primary_incarnation: Incarnation(1),
+        participants: [PARTITION, PartitionId(1)].into_iter().collect(),
+        voters: 2,
+        checked: None,
+        synced: false,
+        term: None,
+        work: Prepared::Part(part),
+        done_below: 0,
+        is_direct: false,
+        is_group: false,
+    }))
+}
+
 /// Watched keys are checked before the prepare is logged, and the operations run at the timestamp
 /// of that check, because a logged vote cannot be revoked.
 #[test]
@@ -342,21 +373,7 @@ fn a_watched_key_that_expires_while_its_transaction_is_logged_is_still_seen() {
         let mut batch = Batch::new();
         harness.op(&mut batch, SET, &["a", "x", "GET"]);
         let txn = TxnId { node: NodeId(2), incarnation: Incarnation(1), sequence: 1, attempt: 0 };
-        harness.deliver(ToPartition::Prepare(Box::new(Prepare {
-            txn,
-            age: Age { time: 0, node: NodeId(2), tie: 1 },
-            primary: PartitionId(1),
-            primary_incarnation: Incarnation(1),
-            participants: [PARTITION, PartitionId(1)].into_iter().collect(),
-            voters: 2,
-            checked: None,
-            synced: false,
-            term: None,
-            work: Prepared::Part(TxnPart { batch, locks: Vec::new(), watched }),
-            done_below: 0,
-            is_direct: false,
-            is_group: false,
-        })));
+        harness.deliver(prepare(txn, TxnPart { batch, locks: Vec::new(), watched }));
         harness.mono += late;
         for _ in 0..4 {
             harness.flush();
@@ -530,7 +547,7 @@ fn late_replies_have_the_same_limit_as_immediate_replies() {
             let lock = Lock {
                 txn,
                 age,
-                mode: Mode::ReadModifyWrite,
+                mode: Mode::Interactive(Fetch::Copies),
                 part: share,
                 done_below: 0,
                 pinned: None,

@@ -13,6 +13,7 @@ use quorate_base::ids::{Now, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
 use quorate_batch::machine::StateMachine;
+use quorate_batch::refusal::Refusal;
 use quorate_txn::protocol::{Decide, Decision, ToCoordinator, ToPartition, TxnStatus};
 
 /// A partition without its leader's state, borrowed for one message, tick or ready cycle.
@@ -113,7 +114,7 @@ impl<M: StateMachine> CommitContext<'_, M> {
     /// Notifies the Coordinator that the transaction exceeds a cost limit. The Coordinator then
     /// aborts it.
     pub(super) fn report_cost_limit(&mut self, txn: TxnId) {
-        self.reply(txn, ToCoordinator::CostLimit { txn });
+        self.reply(txn, ToCoordinator::Rejected { txn, refusal: Refusal::CostLimit });
     }
 
     pub(super) fn send_pending(&mut self, txn: TxnId) {
@@ -160,7 +161,7 @@ impl<M: StateMachine> CommitContext<'_, M> {
     }
 
     pub(super) fn send_status(&mut self, txn: TxnId, requester: PartitionId, status: TxnStatus) {
-        let answer = ToPartition::Status { txn, from: self.local.id, status };
+        let answer = ToPartition::Status { txn, from: Some(self.local.id), status };
         self.send(requester, answer);
     }
 

@@ -7,13 +7,12 @@ use quorate_batch::machine::{
     CostLimit, Scope, StateMachine, TxnReplyBytes, constant_replies, may_exceed_reply_limit,
 };
 use quorate_batch::{BatchRef, Op, Replies};
-use quorate_store::tables::Access;
+use quorate_store::tables::{Access, KeyRef};
 use quorate_store::watches::Watches;
-use std::collections::BTreeSet;
 
 impl<M: StateMachine> Replica<M> {
     /// Computes the replies of a transaction part without changing the tables. Unless the replies
-    /// are constant, the keys are copied to the scratch tables and the operations run there.
+    /// are constant, the keys are copied to the overlay and the operations run there.
     pub(super) fn evaluate(
         &mut self,
         ops: BatchRef<'_>,
@@ -42,68 +41,52 @@ impl<M: StateMachine> Replica<M> {
         store_replies: bool,
         replies: &mut Replies,
     ) -> Result<(), CostLimit> {
-        self.scratch.expiry.set_held(self.tables.expiry.is_held());
-        let mut copied = BTreeSet::new();
+        self.overlay.tables.expiry.set_held(self.tables.expiry.is_held());
         let whole = ops.heads(0, ops.len()).any(|head| M::scope(head.code) == Scope::Partition);
         if whole {
             // Copy all keys first: a key copied later would miss the effect of a whole-partition
             // operation.
-            ops.iter().for_each(|op| self.copy_keys(&op, timestamp, whole, &mut copied));
+            ops.iter().for_each(|op| self.copy_keys(&op, timestamp, whole));
         }
         let mut answered = TxnReplyBytes::default();
-        let mut fits = Ok(());
-        for op in ops.iter() {
-            self.copy_keys(&op, timestamp, whole, &mut copied);
-            // A whole-partition read must use the real tables, because the scratch tables lack the
-            // other keys.
+        let fits = ops.iter().try_for_each(|op| {
+            self.copy_keys(&op, timestamp, whole);
+            // A whole-partition read must use the real tables, because the overlay lacks the other
+            // keys.
             let is_partition_read = M::scope(op.head.code) == Scope::PartitionRead;
-            let tables = if is_partition_read { &mut self.tables } else { &mut self.scratch };
+            let tables =
+                if is_partition_read { &mut self.tables } else { &mut self.overlay.tables };
             tables.begin(timestamp, M::access(op.head.code));
             M::run(&op, tables, timestamp, &mut replies.bytes);
-            fits = match store_replies {
-                true => answered.end(replies),
-                false => answered.add(replies.bytes.len()),
-            };
-            if !store_replies {
-                replies.bytes.clear();
+            if store_replies {
+                return answered.end(replies);
             }
-            if fits.is_err() {
-                break;
-            }
-        }
-        self.scratch.begin(timestamp, Access::Write);
-        for (table, key) in copied {
-            let hash = self.scratch.hasher().hash(&key);
-            self.scratch.remove(table, hash, &key);
-        }
+            let bytes = replies.bytes.len();
+            replies.bytes.clear();
+            answered.add(bytes)
+        });
         if whole {
             // A whole-partition operation may have moved keys between tables.
-            TableIndex::all().for_each(|table| self.scratch.clear(table));
+            self.overlay.tables.begin(timestamp, Access::Write);
+            TableIndex::all().for_each(|table| self.overlay.tables.clear(table));
         }
-        self.scratch.expiry.take_expired();
-        self.scratch.observers.watches = Watches::default();
+        self.overlay.tables.observers.watches = Watches::default();
+        self.overlay.clear();
         fits
     }
 
-    /// Copies an operation's keys to the scratch tables, skipping those already in `copied`.
-    fn copy_keys(
-        &mut self,
-        op: &Op<'_>,
-        timestamp: Millis,
-        whole: bool,
-        copied: &mut BTreeSet<(TableIndex, Vec<u8>)>,
-    ) {
-        M::keys(op, &mut |table, key| {
-            if !copied.insert((table, key.to_vec())) {
-                return;
-            }
-            self.tables.begin(timestamp, Access::Read);
-            self.scratch.begin(timestamp, Access::Write);
+    /// Copies those keys of an operation that are not in the overlay yet.
+    fn copy_keys(&mut self, op: &Op<'_>, timestamp: Millis, whole: bool) {
+        self.tables.begin(timestamp, Access::Read);
+        M::keys(op, &mut |own, name| {
+            let hash = self.tables.hasher().hash(name);
             // If tables may be swapped, the same key of any other table may end up in this one.
-            for from in TableIndex::stored()
-                .filter(|from| *from == table || whole && *from != TableIndex::CATALOG)
-            {
-                self.scratch.install(self.tables.key_state(from, key));
+            let is_needed = |table: &_| *table == own || whole && *table != TableIndex::CATALOG;
+            for table in TableIndex::stored().filter(is_needed) {
+                let key = KeyRef { table, hash, name };
+                if self.overlay.find(key).is_none() {
+                    self.overlay.insert(key, timestamp, self.tables.copy(key));
+                }
             }
         });
     }

@@ -336,6 +336,18 @@ fn replies_of_a_txn_part_are_bounded() {
     assert_eq!(value, b"$-1\r\n");
 }
 
+/// Nothing frees the overlay's garbage in the background, so a dry run must leave none.
+#[test]
+fn dry_run_frees_its_copy_of_a_large_collection() {
+    let mut replica = replica();
+    let push = single("rpush", &["list", &"v".repeat(1_000)]);
+    (0..200).for_each(|_| replica.run(&push.op(0), Millis(5), &mut Vec::new()));
+    for name in ["llen", "del"] {
+        replica.evaluate(single(name, &["list"]).as_batch_ref(), Millis(5)).unwrap();
+        assert_eq!(replica.overlay.tables.garbage_bytes(), 0, "{name}");
+    }
+}
+
 #[test]
 fn every_operation_gets_a_reply_even_if_rejected() {
     let mut replica = replica();

@@ -50,7 +50,7 @@ impl ExpiryTracker {
         self.mask == 0
     }
 
-    /// Sets the result of `is_held` in scratch tables, to match the keys' partition.
+    /// Sets the result of `is_held` in an overlay, to match the keys' partition.
     #[inline]
     pub fn set_held(&mut self, is_held: bool) {
         self.mask = if is_held { 0 } else { u64::MAX };

@@ -79,8 +79,7 @@ impl Observers {
     }
 
     /// Takes the keys that lookups did not find since the last call. The first call enables
-    /// recording. Scratch tables use this to detect that a command needed a key that was not copied
-    /// into them.
+    /// recording. An overlay uses this to detect that a command needed a key that has no copy.
     pub fn take_missed(&mut self) -> BTreeSet<(TableIndex, Vec<u8>)> {
         self.missed.replace(BTreeSet::new()).unwrap_or_default()
     }

@@ -357,14 +357,16 @@ fn a_small_item_takes_little_memory() {
 }
 
 #[test]
-fn rebased_expiry_is_capped_at_the_latest_time() {
-    let mut tables = Tables::new(KeyHasher::new(1));
-    let (table, hash) = (index(0), tables.hasher().hash(b"k"));
-    tables.begin(Millis(1), Access::Write);
+fn aligned_copy_keeps_its_remaining_ttl() {
     for (expires, moved) in [(Millis(50), Millis(57)), (Millis::LATEST, Millis::LATEST)] {
-        tables.put(table, hash, b"k", b"v", Expires::At(expires));
-        tables.rebase(table, b"k", Millis(3), Millis(10));
-        assert_eq!(tables.get(table, hash, b"k").unwrap().expires(), Some(moved));
+        let mut overlay = Overlay::new(KeyHasher::new(1));
+        let held = HeldValue { value: ValueBuf::string(b"v".to_vec()), expires: Some(expires) };
+        let behind = overlay.insert(overlay.tables.key(index(0), b"a"), Millis(3), Some(held));
+        let ahead = overlay.insert(overlay.tables.key(index(0), b"b"), Millis(10), None);
+        assert_eq!(overlay.align(&[behind, ahead].into()), Some(Millis(10)));
+        assert_eq!(overlay.peek(behind).unwrap().expires(), Some(moved));
+        overlay.unalign(&[behind, ahead].into(), Millis(10));
+        assert_eq!(overlay.peek(behind).unwrap().expires(), Some(Millis(moved.0 - 7)));
     }
 }
 

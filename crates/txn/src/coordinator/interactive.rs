@@ -1,23 +1,29 @@
-//! Interactive transactions: the client reads the locked keys and then chooses the next step. Lua
-//! scripts run this way.
+//! Interactive transactions: this node reads the locked keys and then chooses the next step.
 //!
 //! ```text
-//!  Lock ─ all Granted ─▶ client ─▶ Extend ─ all Granted ─▶ client ─ .. ─▶ Commit ─▶ Prepare or Confirm
+//!  Lock ─ all Granted ─▶ choose ─▶ Extend ─ all Granted ─▶ choose ─ .. ─▶ Commit ─▶ Prepare or Confirm
 //! ```
+//!
+//! For a Lua script, the client chooses. For a command such as `RENAME`, the Coordinator does
+//! ([`evaluation`]).
 //!
 //! The transaction holds its locks while it acquires more, all with the same age, so wound-wait
 //! prevents deadlock. An aborted attempt restarts with all keys requested so far. The client
 //! detects the restart by the new attempt id.
 
 use super::timestamp::Round;
-use super::{Phase, Transactions, Txn, TxnEffect};
-use crate::protocol::{Lock, LockKey, Mode, Prepared, ToPartition, TxnPart};
+use super::{Phase, Transactions, Txn, TxnEffect, evaluation};
+use crate::protocol::{Fetch, LockKey, Mode, Prepared, ToPartition, TxnPart};
 use quorate_base::ids::{Millis, Now, PartitionId, TxnId};
+use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
 use quorate_store::key_state::KeyState;
 use std::collections::BTreeMap;
+
+/// The writes of an interactive transaction. A partition that it only reads has no entry.
+pub(super) type Writes = BTreeMap<PartitionId, Prepared>;
 
 /// One partition's response to the latest lock request of an interactive transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +47,7 @@ pub struct LockedRead {
     pub replies: Replies,
 }
 
-/// The client's next step in an interactive transaction, after it has received the locked keys.
+/// The next step of an interactive transaction, after it has read the locked keys.
 #[derive(Debug)]
 pub enum NextStep {
     /// Lock and read these keys too. A part may contain operations only if its whole partition is
@@ -49,35 +55,27 @@ pub enum NextStep {
     Extend(BTreeMap<PartitionId, TxnPart>),
     /// Read all locked keys again, at the current time.
     Refresh,
-    /// Commit these operations on locked keys. The map is empty for a read-only transaction.
-    Commit(BTreeMap<PartitionId, Batch>),
+    /// Commit these writes to locked keys, and then return these replies. The map is empty for a
+    /// read-only transaction.
+    Commit(Writes, Replies),
     /// The script is running long: reject other requests for its keys instead of queueing them.
     Busy,
     /// Abort for this reason, without any effect.
     Abort(Refusal),
 }
 
+impl NextStep {
+    /// Returns the step that commits these operations, and then returns `replies`.
+    pub fn commit(batches: BTreeMap<PartitionId, Batch>, replies: Replies) -> NextStep {
+        let writes = batches.into_iter().map(|(id, batch)| (id, Prepared::Part(batch.into())));
+        NextStep::Commit(writes.collect(), replies)
+    }
+}
+
 impl Txn {
     /// Returns whether the transaction holds all requested locks and is waiting for its client.
     pub(super) fn is_waiting_for_client(&self) -> bool {
         matches!(&self.phase, Phase::Locking { waiting, .. } if waiting.is_empty())
-    }
-
-    /// Sends the grants of a complete round to the client.
-    pub(super) fn send_reads(&mut self, is_consistent: bool, effects: &mut Vec<TxnEffect>) {
-        let Phase::Locking { grants, .. } = &mut self.phase else { return };
-        let shown = self.request.parts.iter().zip(grants.values_mut());
-        let shown = shown.map(|((partition, part), grant)| LockedRead {
-            partition: *partition,
-            is_whole: is_whole(part),
-            timestamp: grant.timestamp,
-            received_at: grant.received,
-            is_consistent,
-            is_held: grant.expiries.is_held,
-            snapshots: std::mem::take(&mut grant.snapshots),
-            replies: std::mem::take(&mut grant.replies),
-        });
-        effects.push(TxnEffect::KeysLocked(self.client, self.id, shown.collect()));
     }
 }
 
@@ -92,15 +90,57 @@ impl<M: StateMachine> Transactions<M> {
         let Some(txn) = self.current(id).filter(|txn| txn.is_waiting_for_client()) else { return };
         // Each step starts a new wait.
         (txn.deadline, txn.leaderless_since) = (waited.saturating_add(txn.wait_ms), None);
+        self.perform(id, step, now, effects);
+    }
+
+    /// Passes the grants of a complete round to the code that chooses the next step.
+    pub(super) fn on_read(
+        &mut self,
+        id: TxnId,
+        fetch: Fetch,
+        is_consistent: bool,
+        now: Now,
+        effects: &mut Vec<TxnEffect>,
+    ) {
+        let Some(txn) = self.active.get_mut(&id.sequence) else { return };
+        let Phase::Locking { grants, .. } = &mut txn.phase else { return };
+        let reads = txn.request.parts.iter().zip(grants.values_mut());
+        let reads = reads.map(|((partition, part), grant)| LockedRead {
+            partition: *partition,
+            is_whole: is_whole(part),
+            timestamp: if enabled(Rule::LeadersDecideExpiry) { grant.timestamp } else { now.wall },
+            received_at: grant.received,
+            is_consistent,
+            is_held: grant.expiries.is_held,
+            snapshots: std::mem::take(&mut grant.snapshots),
+            replies: std::mem::take(&mut grant.replies),
+        });
+        let reads: Vec<LockedRead> = reads.collect();
+        let step = match fetch {
+            Fetch::Shared => return effects.push(TxnEffect::KeysLocked(txn.client, id, reads)),
+            Fetch::Replies => evaluation::conclude::<M>(&txn.request, &reads),
+            Fetch::Copies => {
+                evaluation::evaluate::<M>(&txn.request, &reads, self.hasher, self.slot_map.as_ref())
+            }
+        };
+        self.perform(id, step, now, effects);
+    }
+
+    fn perform(&mut self, id: TxnId, step: NextStep, now: Now, effects: &mut Vec<TxnEffect>) {
+        let Some(txn) = self.active.get_mut(&id.sequence) else { return };
+        let Phase::Locking { grants, .. } = &mut txn.phase else { return };
         match step {
             NextStep::Extend(more) => self.extend(id, more, now, effects),
-            NextStep::Refresh => {
-                (txn.answers, txn.gathered) = Default::default();
-                txn.round = Round::new(now);
-                let all = txn.request.parts.iter().cloned().collect();
-                self.request_reads(id, all, effects);
+            NextStep::Refresh => self.request_locks(id.sequence, Round::new(now), None, effects),
+            NextStep::Commit(writes, replies) if writes.is_empty() => {
+                self.confirm(id, Some(replies), effects);
             }
-            NextStep::Commit(writes) => self.commit_writes(id, writes, effects),
+            NextStep::Commit(writes, replies) => {
+                // With all locks held, the commit waits only for disks, so it does not fail fast.
+                txn.deadline = txn.deadline.saturating_add(self.wait_ms - txn.wait_ms);
+                let grants = std::mem::take(grants);
+                self.prepare(id.sequence, &grants, Some((writes, replies)), effects);
+            }
             NextStep::Busy => effects.extend(txn.request.parts.iter().map(|(partition, _)| {
                 TxnEffect::Partition(*partition, ToPartition::Busy { txn: id })
             })),
@@ -116,8 +156,6 @@ impl<M: StateMachine> Transactions<M> {
         effects: &mut Vec<TxnEffect>,
     ) {
         let Some(txn) = self.current(id) else { return };
-        txn.round = Round::new(now);
-        txn.round.is_extension = true;
         for (partition, part) in &more {
             let parts = &mut txn.request.parts;
             let at = parts.partition_point(|(other, _)| other < partition);
@@ -130,61 +168,15 @@ impl<M: StateMachine> Transactions<M> {
         if let Some(refusal) = self.fail_fast_reason(work) {
             return self.refuse(id.sequence, refusal, effects);
         }
-        let is_out_of_reach =
-            self.first_unreachable(work, true).or_else(|| self.first_suspected(work)).is_some();
-        // Key locks cannot be upgraded to a partition lock, so restart and take all locks again.
-        if is_out_of_reach || more.values().any(is_whole) {
+        // Key locks cannot be upgraded to a partition lock, and only a client retains the values of
+        // earlier rounds. In these cases, restart and take all locks again.
+        if more.values().any(is_whole)
+            || work.mode != Mode::Interactive(Fetch::Shared)
+            || self.first_leaderless(work).is_some()
+        {
             self.abort(id.sequence, effects);
             return self.attempt(id.sequence, now, effects);
         }
-        self.request_reads(id, more, effects);
-    }
-
-    fn request_reads(
-        &mut self,
-        id: TxnId,
-        parts: BTreeMap<PartitionId, TxnPart>,
-        effects: &mut Vec<TxnEffect>,
-    ) {
-        let done_below = self.done_below();
-        let Some(txn) = self.current(id) else { return };
-        let Phase::Locking { waiting, grants } = &mut txn.phase else { return };
-        for (partition, part) in parts {
-            let mode = Mode::Interactive { allows_follower_reads: true };
-            let lock = Box::new(Lock {
-                txn: id,
-                age: txn.age,
-                mode,
-                part,
-                done_below,
-                pinned: None,
-                allowance: 0,
-            });
-            let message = match grants.get(&partition) {
-                Some(grant) => ToPartition::Extend(lock, grant.term),
-                None => ToPartition::Lock(lock),
-            };
-            waiting.push(partition);
-            effects.push(TxnEffect::Partition(partition, message));
-        }
-    }
-
-    fn commit_writes(
-        &mut self,
-        id: TxnId,
-        mut writes: BTreeMap<PartitionId, Batch>,
-        effects: &mut Vec<TxnEffect>,
-    ) {
-        let Some(txn) = self.current(id) else { return };
-        let Phase::Locking { grants, .. } = &mut txn.phase else { return };
-        let grants = std::mem::take(grants);
-        if writes.is_empty() {
-            return self.confirm(id, grants, Some(Replies::default()), effects);
-        }
-        let work = grants.iter().map(|(partition, grant)| {
-            let part = TxnPart::from(writes.remove(partition).unwrap_or_default());
-            (*partition, Some((grant.term, grant.timestamp)), Prepared::Part(part))
-        });
-        self.prepare_granted(id, work.collect(), Replies::default(), effects);
+        self.request_locks(id.sequence, Round::new(now), Some(&Vec::from_iter(more)), effects);
     }
 }

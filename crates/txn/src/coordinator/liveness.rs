@@ -2,7 +2,7 @@
 //! starts another attempt.
 
 use super::{GATHERED_KEYS_MAX, Phase, PollReason, Transactions, Txn, TxnEffect};
-use crate::protocol::{Mode, TxnRequest, TxnResult};
+use crate::protocol::{Fetch, Mode, TxnRequest, TxnResult};
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, Term};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
@@ -21,12 +21,17 @@ impl<M: StateMachine> Transactions<M> {
         if !self.topology.learn(id, node, term) {
             return;
         }
-        let touches = |txn: &&Txn| txn.request.parts.iter().any(|(part, _)| *part == id);
-        let active = self.active.values().map(Box::as_ref);
-        let hit: Vec<u64> = active.filter(touches).map(|txn| txn.id.sequence).collect();
-        for sequence in hit {
+        for (sequence, _) in self.using(|partition| partition == id) {
             self.on_leader_lost(sequence, id, now, effects);
         }
+    }
+
+    /// Returns the sequence number of each transaction that has an `affected` participant, with the
+    /// first such participant.
+    fn using(&self, affected: impl Fn(PartitionId) -> bool) -> Vec<(u64, PartitionId)> {
+        let first =
+            |txn: &Txn| txn.request.parts.iter().map(|(id, _)| *id).find(|id| affected(*id));
+        self.active.iter().filter_map(|(sequence, txn)| Some((*sequence, first(txn)?))).collect()
     }
 
     /// Updates one transaction after a partition lost its leader, whose unlogged locks are gone and
@@ -84,13 +89,7 @@ impl<M: StateMachine> Transactions<M> {
             return;
         }
         self.suspected.insert(node);
-        let led_there = |txn: &Txn| {
-            let mut ids = txn.request.parts.iter().map(|(id, _)| *id);
-            Some((txn.id.sequence, ids.find(|id| self.leader(*id) == Some(node))?))
-        };
-        let active = self.active.values().map(AsRef::as_ref);
-        let hit: Vec<(u64, PartitionId)> = active.filter_map(led_there).collect();
-        for (sequence, partition) in hit {
+        for (sequence, partition) in self.using(|id| self.leader(id) == Some(node)) {
             self.on_leader_lost(sequence, partition, now, effects);
         }
     }
@@ -108,16 +107,7 @@ impl<M: StateMachine> Transactions<M> {
         }
         self.reachable.remove(&node);
         self.suspected.remove(&node);
-        let hit: Vec<(u64, PartitionId)> = self
-            .active
-            .values()
-            .filter_map(|txn| {
-                let mut ids = txn.request.parts.iter().map(|(id, _)| *id);
-                let led = ids.find(|id| self.leader(*id) == Some(node))?;
-                Some((txn.id.sequence, led))
-            })
-            .collect();
-        for (sequence, partition) in hit {
+        for (sequence, partition) in self.using(|id| self.leader(id) == Some(node)) {
             let Some(txn) = self.active.get(&sequence) else { continue };
             let deciding = matches!(txn.phase, Phase::Deciding { .. });
             let primary_lost = self.leader(txn.primary) == Some(node);
@@ -145,11 +135,7 @@ impl<M: StateMachine> Transactions<M> {
 
     /// Returns the first participant whose leader is unreachable. Considers only partitions with a
     /// log if `replicated` is true, and only partitions without one otherwise.
-    pub(super) fn first_unreachable(
-        &self,
-        work: &TxnRequest,
-        replicated: bool,
-    ) -> Option<PartitionId> {
+    fn first_unreachable(&self, work: &TxnRequest, replicated: bool) -> Option<PartitionId> {
         let mut ids = work.parts.iter().map(|(id, _)| *id);
         ids.find(|id| {
             let leader = self.leader(*id);
@@ -158,17 +144,20 @@ impl<M: StateMachine> Transactions<M> {
         })
     }
 
-    /// Returns the first participant whose leader is suspected.
-    pub(super) fn first_suspected(&self, work: &TxnRequest) -> Option<PartitionId> {
+    /// Returns the first participant for whose leader an attempt must wait: the leader is
+    /// unreachable and will have a successor, or it is suspected.
+    pub(super) fn first_leaderless(&self, work: &TxnRequest) -> Option<PartitionId> {
         let mut ids = work.parts.iter().map(|(id, _)| *id);
-        ids.find(|id| self.leader(*id).is_some_and(|leader| self.suspected.contains(&leader)))
+        let is_suspected = |leader| self.suspected.contains(&leader);
+        self.first_unreachable(work, true)
+            .or_else(|| ids.find(|id| self.leader(*id).is_some_and(is_suspected)))
     }
 
     /// Returns the reason to reject a request without waiting, if any: the Coordinator would have
     /// to fetch too many keys, or a partition without a log is unreachable.
     pub(super) fn fail_fast_reason(&self, work: &TxnRequest) -> Option<Refusal> {
         let gathered: usize = work.parts.iter().map(|(_, part)| part.locks.len()).sum();
-        if work.mode == Mode::ReadModifyWrite && gathered > GATHERED_KEYS_MAX {
+        if work.mode == Mode::Interactive(Fetch::Copies) && gathered > GATHERED_KEYS_MAX {
             return Some(Refusal::TooManyKeys(gathered.try_into().unwrap_or(u32::MAX)));
         }
         let first_unreachable = self.first_unreachable(work, false)?;

@@ -15,11 +15,10 @@
 //! other. A transaction that finds one key missing and another about to expire therefore waits for
 //! that expiry, like a read within its uncertainty interval in CockroachDB.
 
-use super::{Grant, Phase, Transactions, TxnEffect};
-use crate::protocol::{Lock, Mode, ToPartition, TxnRequest};
+use super::{Grant, Grants, Phase, Transactions, TxnEffect};
+use crate::protocol::{Fetch, Mode, TxnRequest};
 use quorate_base::ids::{Millis, Now, PartitionId, TxnId};
 use quorate_batch::machine::StateMachine;
-use std::collections::BTreeMap;
 
 /// Partitions whose clocks differ by at most this many milliseconds share a timestamp.
 pub const SKEW_MAX_MS: u64 = 50;
@@ -42,7 +41,8 @@ pub(super) struct Round {
     /// Whether the round adds keys to an interactive transaction and does not read the others
     /// again.
     pub(super) is_extension: bool,
-    is_pinned: bool,
+    /// The timestamp as of which the keys are read again, instead of the partitions' current times.
+    pub(super) pinned: Option<Millis>,
     repeats: u8,
     /// When to repeat the round, while the transaction waits for a key to expire.
     repeat_at: Option<u64>,
@@ -63,8 +63,6 @@ enum Next {
     RepeatAfter(u64),
 }
 
-type Grants = BTreeMap<PartitionId, Grant>;
-
 impl Round {
     pub(super) fn new(now: Now) -> Round {
         Round { sent: now.mono, ..Round::default() }
@@ -82,7 +80,7 @@ impl Round {
         grant.offset = ClockOffset { min: offset(grant.received), max: offset(self.sent) };
         match grants.get(&partition) {
             // A pinned timestamp is not a clock reading.
-            Some(earlier) if self.is_pinned => grant.offset = earlier.offset,
+            Some(earlier) if self.pinned.is_some() => grant.offset = earlier.offset,
             Some(earlier) if self.is_extension => {
                 grant.expiries = grant.expiries.merge(earlier.expiries);
             }
@@ -92,7 +90,7 @@ impl Round {
     }
 
     fn next(&self, grants: &Grants, mode: Mode, uses_clock: bool, now: Now) -> Next {
-        if self.is_pinned || self.is_extension || grants.len() < 2 {
+        if self.pinned.is_some() || self.is_extension || grants.len() < 2 {
             return Next::Proceed;
         }
         let (skew, latest) = (skew(grants), latest(grants));
@@ -100,7 +98,7 @@ impl Round {
         if self.repeats < REPEATS_MAX {
             let is_slow = now.mono.saturating_sub(self.sent) > ROUND_MAX_MS;
             // Fetched values may be large, so they are fetched again at most once.
-            let may_repeat = mode != Mode::ReadModifyWrite || self.repeats == 0;
+            let may_repeat = mode != Mode::Interactive(Fetch::Copies) || self.repeats == 0;
             if is_slow && may_repeat && (uses_clock || near.is_some()) {
                 return Next::RepeatAfter(0);
             }
@@ -200,32 +198,13 @@ impl<M: StateMachine> Transactions<M> {
         now: Now,
         effects: &mut Vec<TxnEffect>,
     ) {
-        let done_below = self.done_below();
         let Some(txn) = self.current(id) else { return };
-        let Phase::Locking { waiting, grants } = &mut txn.phase else { return };
         let repeats = txn.round.repeats.saturating_add(1);
-        txn.round = Round { is_pinned: pinned.is_some(), repeats, ..Round::new(now) };
-        (txn.answers, txn.gathered) = Default::default();
-        for ((partition, part), grant) in txn.request.parts.iter().zip(grants.values()) {
-            let (age, mode, part) = (txn.age, txn.request.mode, part.clone());
-            let lock =
-                Box::new(Lock { txn: id, age, mode, part, done_below, pinned, allowance: 0 });
-            waiting.push(*partition);
-            effects.push(TxnEffect::Partition(*partition, ToPartition::Extend(lock, grant.term)));
-        }
-    }
-
-    /// Retries a write with a round of locks before its prepares, which gives it one timestamp.
-    pub(super) fn retry_with_timestamp(
-        &mut self,
-        id: TxnId,
-        now: Now,
-        effects: &mut Vec<TxnEffect>,
-    ) {
-        let Some(txn) = self.current(id) else { return };
-        if matches!(txn.phase, Phase::Preparing { .. } | Phase::Voting(_)) {
-            txn.uses_clock = true;
-            self.fail(id, now, effects);
-        }
+        self.request_locks(
+            id.sequence,
+            Round { pinned, repeats, ..Round::new(now) },
+            None,
+            effects,
+        );
     }
 }

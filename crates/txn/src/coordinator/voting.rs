@@ -170,21 +170,6 @@ impl<M: StateMachine> Transactions<M> {
         }
     }
 
-    /// Retries with a commit by decision, because a participant must measure its replies before the
-    /// commit and did not prepare.
-    pub(super) fn retry_with_decision(
-        &mut self,
-        id: TxnId,
-        now: Now,
-        effects: &mut Vec<TxnEffect>,
-    ) {
-        let Some(txn) = self.current(id) else { return };
-        if matches!(txn.phase, Phase::Preparing { .. } | Phase::Voting(_)) {
-            txn.may_abort = true;
-            self.fail(id, now, effects);
-        }
-    }
-
     /// Handles a polled voter's report that the attempt has committed. The missing votes are now
     /// needed only for their replies.
     pub(super) fn on_committed(&mut self, id: TxnId, now: Now, effects: &mut Vec<TxnEffect>) {

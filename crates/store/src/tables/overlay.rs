@@ -1,0 +1,216 @@
+//! The overlay, which holds uncommitted writes. Commands run on copies of a few keys, and leave the
+//! originals unchanged.
+//!
+//! It has three users: a script's run, a command that the Coordinator evaluates, and the dry run
+//! that computes the replies of a prepare. The copy of a large collection shares its blocks with
+//! the original.
+//!
+//! Copies from different partitions may have different timestamps, because of clock skew. Each key
+//! expires by its own timestamp.
+
+use super::{Access, ItemRef, KeyHasher, KeyRef, Tables};
+use crate::item::Item;
+use crate::key_state::{HeldValue, KeyState};
+use crate::value::ValueBuf;
+use hashbrown::HashTable;
+use quorate_base::ids::{Millis, TableIndex};
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// The number of keys, and the total size of their names in bytes, above which [`Overlay::clear`]
+/// frees the buffers.
+const RETAINED_KEYS_MAX: usize = 256;
+const RETAINED_BYTES_MAX: usize = 64 << 10;
+
+/// Copies of keys, numbered from 0 in the order of insertion. A copy of an absent key counts too.
+#[derive(Debug)]
+pub struct Overlay {
+    /// The values of the copies. A command that runs here must write only keys that have a copy.
+    pub tables: Tables,
+    copies: Vec<KeyCopy>,
+    /// The numbers of the copies, by key hash.
+    index: HashTable<usize>,
+    names: Vec<u8>,
+}
+
+#[derive(Debug)]
+struct KeyCopy {
+    table: TableIndex,
+    hash: u64,
+    name: Range<usize>,
+    timestamp: Millis,
+    is_written: bool,
+}
+
+impl KeyCopy {
+    #[inline]
+    fn key<'n>(&self, names: &'n [u8]) -> KeyRef<'n> {
+        KeyRef { table: self.table, hash: self.hash, name: &names[self.name.clone()] }
+    }
+}
+
+impl Overlay {
+    /// Creates an empty overlay.
+    pub fn new(hasher: KeyHasher) -> Overlay {
+        let (copies, index, names) = Default::default();
+        Overlay { tables: Tables::new(hasher), copies, index, names }
+    }
+
+    /// Returns the numbers of all copies.
+    #[inline]
+    pub fn copies(&self) -> Range<usize> {
+        0..self.copies.len()
+    }
+
+    /// Returns the total size of the keys' names, in bytes.
+    #[inline]
+    pub fn name_bytes(&self) -> usize {
+        self.names.len()
+    }
+
+    /// Returns the number of a key's copy.
+    #[inline]
+    pub fn find(&self, key: KeyRef<'_>) -> Option<usize> {
+        let is_it = |at: &usize| {
+            let other = self.key(*at);
+            other.table == key.table && other.name == key.name
+        };
+        self.index.find(key.hash, is_it).copied()
+    }
+
+    /// Adds the copy of a key that was read at `timestamp`, and returns its number. The key must
+    /// have no copy yet. Does not notify watchers or record events.
+    #[inline]
+    pub fn insert(&mut self, key: KeyRef<'_>, timestamp: Millis, held: Option<HeldValue>) -> usize {
+        let KeyRef { table, hash, name } = key;
+        if let Some(held) = held {
+            let item = Item::of(name, held.value.unpacked(self.tables.hasher()), held.expires);
+            self.tables.begin(timestamp, Access::Write);
+            self.tables.insert(table, hash, item);
+        }
+        let (at, start) = (self.copies.len(), self.names.len());
+        self.names.extend_from_slice(name);
+        self.index.insert_unique(hash, at, |at| self.copies[*at].hash);
+        let name = start..self.names.len();
+        self.copies.push(KeyCopy { table, hash, name, timestamp, is_written: false });
+        at
+    }
+
+    /// Returns the key of a copy.
+    #[inline]
+    pub fn key(&self, at: usize) -> KeyRef<'_> {
+        self.copies[at].key(&self.names)
+    }
+
+    /// Returns the timestamp at which commands on a copy run.
+    #[inline]
+    pub fn timestamp(&self, at: usize) -> Millis {
+        self.copies[at].timestamp
+    }
+
+    /// Returns the item of a copy, unless it is absent or has expired by the copy's timestamp.
+    pub fn peek(&mut self, at: usize) -> Option<ItemRef<'_>> {
+        let KeyRef { table, hash, name } = self.copies[at].key(&self.names);
+        self.tables.begin(self.timestamp(at), Access::Read);
+        self.tables.peek(table, hash, name)
+    }
+
+    /// Returns the state of a copy at its timestamp. [`Access::Write`] first removes expired hash
+    /// fields.
+    pub fn state(&mut self, at: usize, access: Access) -> KeyState {
+        let KeyRef { table, name, .. } = self.copies[at].key(&self.names);
+        self.tables.begin(self.timestamp(at), access);
+        self.tables.key_state(table, name)
+    }
+
+    /// Records that a command may write a copy.
+    #[inline]
+    pub fn mark_written(&mut self, at: usize) {
+        self.copies[at].is_written = true;
+    }
+
+    /// Returns the numbers of the copies that are marked as written.
+    pub fn written(&self) -> Vec<usize> {
+        self.copies().filter(|at| self.copies[*at].is_written).collect()
+    }
+
+    /// Moves out the value of each copy that is marked as written, even if it has expired.
+    #[inline]
+    pub fn take_written(&mut self, mut take: impl FnMut(KeyRef<'_>, Option<HeldValue>)) {
+        for copy in self.copies.iter().filter(|copy| copy.is_written) {
+            let key = copy.key(&self.names);
+            take(key, self.tables.keyspace.take(key).map(into_value));
+        }
+    }
+
+    /// Takes the keys without a copy that commands have looked up since the last call, as `SORT`
+    /// with a pattern does. The first call enables the recording.
+    pub fn take_missed(&mut self) -> BTreeSet<(TableIndex, Vec<u8>)> {
+        let mut missed = self.tables.observers.take_missed();
+        missed.retain(|(table, name)| self.find(self.tables.key(*table, name)).is_none());
+        missed
+    }
+
+    /// Prepares copies for a command that uses them together, and returns the latest of their
+    /// timestamps, at which it must run. [`Overlay::unalign`] must follow the command.
+    ///
+    /// Each expiry is shifted to that timestamp, so a value that moves between partitions keeps its
+    /// remaining TTL.
+    pub fn align(&mut self, copies: &BTreeSet<usize>) -> Option<Millis> {
+        let latest = copies.iter().map(|at| self.timestamp(*at)).max()?;
+        copies.iter().for_each(|at| self.shift_expiry(*at, self.timestamp(*at), latest));
+        Some(latest)
+    }
+
+    /// Shifts the expiries back from the timestamp that [`Overlay::align`] returned.
+    pub fn unalign(&mut self, copies: &BTreeSet<usize>, latest: Millis) {
+        copies.iter().for_each(|at| self.shift_expiry(*at, latest, self.timestamp(*at)));
+    }
+
+    /// Drops all copies and all deleted data at once. This is fast, because the originals still own
+    /// the shared blocks.
+    #[inline]
+    pub fn clear(&mut self) {
+        if self.copies.capacity() > RETAINED_KEYS_MAX || self.names.capacity() > RETAINED_BYTES_MAX
+        {
+            return self.reallocate();
+        }
+        for copy in self.copies.drain(..) {
+            drop(self.tables.keyspace.take(copy.key(&self.names)));
+        }
+        self.tables.garbage.free_all();
+        self.tables.keyspace.free_all();
+        self.tables.expiry.forget_expired();
+        self.index.clear();
+        self.names.clear();
+    }
+
+    #[cold]
+    fn reallocate(&mut self) {
+        let Tables { thresholds, dialect, .. } = self.tables;
+        *self = Overlay::new(self.tables.hasher());
+        (self.tables.thresholds, self.tables.dialect) = (thresholds, dialect);
+    }
+
+    /// Shifts the expiry of a copy by `to - from`. This does not count as a change of the key.
+    ///
+    /// During a hold, expiry times refer to another server's clock, and stay as they are.
+    fn shift_expiry(&mut self, at: usize, from: Millis, to: Millis) {
+        if from == to || self.tables.expiry.is_held() {
+            return;
+        }
+        let KeyRef { table, hash, name } = self.copies[at].key(&self.names);
+        let Some((items, place)) = self.tables.keyspace.find_mut(table, hash, name) else { return };
+        if let Some(expires) = items.at(place).expires() {
+            let moved = expires.0.saturating_add(to.0).saturating_sub(from.0);
+            let moved = Millis(moved).min(Millis::LATEST);
+            items.edit(place, |item| item.set_expires(Some(moved)));
+        }
+    }
+}
+
+fn into_value(mut item: Item) -> HeldValue {
+    let expires = item.as_ref().expires();
+    let value = item.take_large().map_or_else(|| item.as_ref().value().into(), ValueBuf::Large);
+    HeldValue { value, expires }
+}
