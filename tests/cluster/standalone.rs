@@ -275,23 +275,28 @@ fn bursts_of_large_replies_fit_in_a_small_node_and_keep_their_order() {
 
 #[test]
 fn replies_that_combine_many_parts_fit_in_a_small_node() {
+    const KEYS: usize = 12;
     let tables = "tables: [{ index: 1, name: carts, mode: eventual }]";
     let mut cluster = Cluster::start_in_memory_with(&format!("process_memory: 256mb\n{tables}\n"));
-    let (keys, mut clients) = (cluster.keys_everywhere("part", 4), Vec::new());
+    let mut clients = Vec::new();
     clients.resize_with(250, || dial(cluster.ports(1).client));
     // In the strong table each part fits in the allowance. In both, all replies need 400 MB or more.
     for (table, bytes, pipeline) in [(0, 2_000, 80), (1, 150_000, 1)] {
         let (value, mut writer) = ("x".repeat(bytes), cluster.connect(1));
         assert_eq!(writer.call(&format!("SELECT {table}")), "OK");
+        // Reads of different keys run concurrently.
+        let keys: Vec<String> = (0..pipeline * KEYS).map(|key| key.to_string()).collect();
         writer.mset_all(&keys, &value).unwrap();
-        let reads = format!("MGET {}\r\n", keys.join(" ")).repeat(pipeline);
+        let reads: Vec<_> =
+            keys.chunks(KEYS).map(|keys| format!("MGET {}", keys.join(" "))).collect();
+        let reads = reads.join("\r\n") + "\r\n";
         for mut client in &clients {
             write!(client, "SELECT {table}\r\n").unwrap();
         }
         expect_all(&clients, "+OK\r\n");
         clients.iter().for_each(|mut client| client.write_all(reads.as_bytes()).unwrap());
-        let values = format!("${bytes}\r\n{value}\r\n").repeat(keys.len());
-        expect_all(&clients, &format!("*{}\r\n{values}", keys.len()).repeat(pipeline));
+        let values = format!("${bytes}\r\n{value}\r\n").repeat(KEYS);
+        expect_all(&clients, &format!("*{KEYS}\r\n{values}").repeat(pipeline));
         let peak = cluster.process(1).peak_memory() >> 20;
         assert!(peak < 200, "the node used {peak} MiB for table {table}");
     }
