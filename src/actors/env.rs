@@ -17,6 +17,8 @@ pub struct NodeEnv {
     pub disk_usage: fn(&Path) -> Option<DiskUsage>,
     /// The wall-clock time at which the node started.
     pub started: Millis,
+    /// The id of the process, for `INFO`.
+    pub process_id: u32,
     /// Returns the machine's boot id, which changes with each reboot. Recovery uses it to
     /// distinguish a process crash from a machine crash, which may lose unsynced writes.
     pub boot: fn() -> String,

@@ -280,7 +280,7 @@ impl Metrics {
             node: self.own.id.0,
             nodes: self.config.nodes().len(),
             os: std::env::consts::OS.to_owned() + " " + std::env::consts::ARCH,
-            process_id: std::process::id(),
+            process_id: self.env.process_id,
             port: self.own.client,
             config_file: self
                 .config

@@ -296,6 +296,7 @@ async fn launch(
         usage,
         disk_usage,
         started,
+        process_id: std::process::id(),
         boot: boot_id,
         stop: exit_fatally,
         failpoint: failpoint::armed()?,

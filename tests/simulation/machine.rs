@@ -351,6 +351,7 @@ async fn serve(
         usage: || None,
         disk_usage: |_| None,
         started: clock().wall,
+        process_id: id.0.into(),
         boot: || with_running(|machine| format!("boot-{}", machine.clock.booted_ms.get())),
         stop: exit_fatally,
         failpoint: Default::default(),
