@@ -460,12 +460,12 @@ tables: [ { index: 2, mode: eventual } ]";
     }
     assert_eq!(client.call("GET key"), "\"x\"");
     // Together with its metadata, the value would exceed the maximum item size.
-    for line in ["SETRANGE long 536870911 x", "SETBIT long 4294967295 1"] {
+    for line in ["SETRANGE long 70000000 x", "SETBIT long 560000000 1"] {
         assert!(client.call(line).contains("64 MiB in total"), "{line}");
     }
     assert_eq!(client.call("EXISTS long"), "0");
     for id in cluster.ids() {
-        assert!(cluster.process(id).peak_memory() < 512 << 20, "node {id} built the value");
+        assert!(cluster.process(id).peak_memory() < 128 << 20, "node {id} built the value");
     }
 }
 

@@ -276,12 +276,16 @@ fn bursts_of_large_replies_fit_in_a_small_node_and_keep_their_order() {
 #[test]
 fn replies_that_combine_many_parts_fit_in_a_small_node() {
     const KEYS: usize = 12;
-    let tables = "tables: [{ index: 1, name: carts, mode: eventual }]";
-    let mut cluster = Cluster::start_in_memory_with(&format!("process_memory: 256mb\n{tables}\n"));
+    let mut cluster = Cluster::start_in_memory_with(
+        "process_memory: 256mb
+tables:
+  - { index: 1, mode: eventual }
+  - { index: 2, mode: eventual, replicas: 3, durability: interval, read: 2 }",
+    );
     let mut clients = Vec::new();
     clients.resize_with(250, || dial(cluster.ports(1).client));
-    // In the strong table each part fits in the allowance. In both, all replies need 400 MB or more.
-    for (table, bytes, pipeline) in [(0, 2_000, 80), (1, 150_000, 1)] {
+    // In the strong table, each part fits in the allowance. All replies need 250 MB or more.
+    for (table, bytes, pipeline) in [(0, 2_000, 80), (1, 100_000, 1), (2, 100_000, 1)] {
         let (value, mut writer) = ("x".repeat(bytes), cluster.connect(1));
         assert_eq!(writer.call(&format!("SELECT {table}")), "OK");
         // Reads of different keys run concurrently.
@@ -323,6 +327,56 @@ fn large_message_is_stored_once_for_all_patterns() {
             assert!(message.contains(&format!("\"{pattern}\"")) && message.contains(&payload));
         }
     }
+}
+
+#[test]
+fn messages_that_were_read_leave_no_memory_behind() {
+    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let variables = [("QUORATE_THREADS", "1")];
+    let server = serve(dir.path(), "log", &format!("--port {port} --durability none"), &variables);
+    let mut subscribers = [(); 4].map(|()| connect(port));
+    subscribers.iter_mut().for_each(|subscriber| drop(subscriber.call("SUBSCRIBE c")));
+    let (mut client, publish) = (connect(port), format!("PUBLISH c {}", "x".repeat(32_000)));
+    let mut publish = |messages| {
+        for _ in 0..messages {
+            assert_eq!(client.call(&publish), "4");
+            subscribers.iter_mut().for_each(|one| drop(one.next(TIMEOUT).unwrap()));
+        }
+        server.peak_memory() >> 20
+    };
+    let (before, after) = (publish(10), publish(400));
+    assert!(after < before + 16, "the server grew from {before} to {after} MiB");
+}
+
+#[test]
+fn messages_that_wait_for_a_confirmation_are_shared_and_keep_their_order() {
+    let mut cluster = Cluster::start_in_memory_with("process_memory: 256mb\n");
+    let (mut publisher, mut clients) = (cluster.connect(1), Vec::new());
+    clients.resize_with(200, || dial(cluster.ports(1).client));
+    clients.iter().for_each(|mut client| client.write_all(b"SUBSCRIBE c\r\n").unwrap());
+    expect_all(&clients, "*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n");
+    // The next confirmation waits until the paused node is suspected.
+    cluster.process(3).signal("STOP");
+    clients.iter().for_each(|mut client| client.write_all(b"SUBSCRIBE d\r\n").unwrap());
+    let (large, mut messages) = ("x".repeat(1_000_000), String::new());
+    let has_subscribed = || publisher.call("PUBLISH d early").eq("200").then_some(());
+    eventually("all clients have subscribed", TIMEOUT, has_subscribed);
+    for payload in ["a", &large, "b", &large, "c"] {
+        assert_eq!(publisher.call(&format!("PUBLISH c {payload}")), "200");
+        let bytes = payload.len();
+        messages += &format!("*3\r\n$7\r\nmessage\r\n$1\r\nc\r\n${bytes}\r\n{payload}\r\n");
+    }
+    for mut client in &clients {
+        let (mut received, mut buffer) = (Vec::new(), vec![0; 1 << 20]);
+        while !received.ends_with(messages.as_bytes()) {
+            let bytes = client.read(&mut buffer).unwrap();
+            assert!(bytes > 0, "the subscriber was disconnected");
+            received.extend_from_slice(&buffer[..bytes]);
+        }
+        assert!(received.starts_with(b"*3\r\n$9\r\nsubscribe\r\n$1\r\nd\r\n:2\r\n"));
+    }
+    let peak = cluster.process(1).peak_memory() >> 20;
+    assert!(peak < 200, "the node used {peak} MiB");
 }
 
 #[test]

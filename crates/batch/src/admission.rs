@@ -41,6 +41,9 @@ const ALLOWANCE_BYTES_MIN: usize = 4 << 10;
 /// need about as much memory.
 const PART_BYTES_MIN: u32 = 256;
 
+/// The factor by which one part's reply may exceed the average, because parts differ in size.
+const PART_SKEW: usize = 4;
+
 /// The most unsent reply bytes at which a client's next commands still run.
 const UNSENT_BYTES_MAX: usize = 8 << 20;
 
@@ -179,7 +182,8 @@ impl ClientAllowance {
 
     /// Returns the reply allowance in bytes of each of this many `parts` of concurrent transactions.
     pub fn reply_per_part(&self, parts: usize) -> u32 {
-        ((self.reply as usize / parts.max(1)) as u32).max(PART_BYTES_MIN)
+        let part = (self.reply as usize).saturating_mul(PART_SKEW) / parts.max(1);
+        (part.min(self.reply as usize) as u32).max(PART_BYTES_MIN)
     }
 
     /// Returns the share for the rest of a batch that stopped at its allowance, if one would help.
@@ -354,7 +358,7 @@ mod tests {
     #[test]
     fn concurrent_parts_divide_the_reply_allowance() {
         let allowance = SMALL.allowance(256);
-        let bytes = [0, 1, 8, 5_000].map(|parts| allowance.reply_per_part(parts));
+        let bytes = [0, 4, 32, 5_000].map(|parts| allowance.reply_per_part(parts));
         assert_eq!(bytes, [8 << 10, 8 << 10, 1 << 10, 256]);
     }
 

@@ -417,6 +417,11 @@ impl InFlight {
         self.queues[queue].is_in_flight
     }
 
+    /// Returns whether any lane has a batch in flight.
+    pub fn has_batch_in_flight(&self) -> bool {
+        self.queues.iter().any(|queue| queue.is_in_flight)
+    }
+
     /// Returns the lane whose response is required for progress, or `None` if any response may
     /// allow progress.
     #[inline]

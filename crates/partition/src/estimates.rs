@@ -122,12 +122,16 @@ fn growth<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
     M::growth(op, &mut || value_bytes::<M>(tables, op))
 }
 
+/// The number of copies of a value that exist while an eventual table rewrites and replicates it.
+const EVENTUAL_COPIES: usize = 8;
+
 /// Returns the table in which an operation needs memory, and the most bytes that it may add
 /// there beyond its own arguments.
 #[inline(never)]
 pub(crate) fn memory_demand<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> (TableIndex, usize) {
     let Some(destination) = M::destination(op) else {
-        return (op.head.table, growth::<M>(tables, op));
+        let copies = if tables.rule(op.head.table).is_some() { EVENTUAL_COPIES } else { 1 };
+        return (op.head.table, growth::<M>(tables, op).saturating_mul(copies));
     };
     let mut bytes = None;
     M::keys(op, &mut |table, key| {

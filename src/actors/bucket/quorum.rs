@@ -88,12 +88,12 @@ impl PartialBatch {
 
 impl Bucket {
     /// Starts the quorum reads that a batch needs and returns `None`; the batch runs when they
-    /// finish, or is rejected at once if too many batches are waiting. Returns the batch to the
-    /// caller if it needs no quorum read.
+    /// finish, or is rejected at once if too many batches are waiting. A batch whose records exceed
+    /// its allowance is deferred. Returns the batch to the caller if it needs no quorum read.
     pub(super) fn start_quorum_reads(
         &mut self,
         batch: Batch,
-        replies: Replies,
+        mut replies: Replies,
         requester: Requester,
     ) -> Option<(Batch, Replies, Requester)> {
         let (Some(own), Some(worker)) = (&self.own, &self.worker) else {
@@ -102,6 +102,13 @@ impl Bucket {
         let requests = self.core.quorum_requests(&batch, &replies, QuorumPhase::Before);
         if requests.is_empty() {
             return Some((batch, replies, requester));
+        }
+        // The other replicas send whole records, which are probably as large as the local ones.
+        let bytes = requests.iter().map(|one| one.held.record.len()).sum();
+        if bytes > replies.bytes_max() {
+            replies.set_needed(bytes);
+            requester.reply(batch, replies);
+            return None;
         }
         if self.quorum_reads.batches.len() >= WAITING_MAX {
             let refusal = "-TRYAGAIN too many commands are waiting for other replicas\r\n";

@@ -22,6 +22,9 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
+/// The most commands that may merge replies above their allowances at once.
+const MERGED_READS_MAX: u32 = 8;
+
 /// An admitted request.
 pub(super) struct Admission {
     terms: RequestShare,
@@ -103,18 +106,17 @@ impl Session {
         Ok(())
     }
 
-    /// Resumes the batch whose reply is due next, for a command that already has `kept` bytes of
-    /// replies and merges them with the rest.
-    pub(super) async fn resume_merged(&mut self, needed: u32, kept: usize) -> io::Result<()> {
-        let clamp = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
-        let mut free = clamp(self.reply_share.as_ref().map_or(0, |s| s.bytes.saturating_sub(kept)));
-        if free < needed {
-            // The kept replies would be uncovered during a second wait. Avoid it by assuming that
-            // every missing reply is as large as this one.
-            let missing = self.gathered.in_flight.missing().saturating_mul(needed as usize);
-            free = self.admit_reply(clamp(missing.saturating_add(kept))).await?;
+    /// Resumes the batch whose reply is due next, for a command that merges all of its replies.
+    ///
+    /// The command waits for only one share, because the replies that it has would be uncovered
+    /// during a second wait. The share is therefore an estimate, and does not limit the replies.
+    pub(super) async fn resume_merged(&mut self, needed: u32) -> io::Result<()> {
+        if self.reply_share.is_none() {
+            let missing = u32::try_from(self.gathered.in_flight.missing()).unwrap_or(u32::MAX);
+            let least = self.worker.setup.budgets.sizes.replies / MERGED_READS_MAX;
+            self.admit_reply(needed.saturating_mul(missing).max(least)).await?;
         }
-        self.gathered.in_flight.resume(free);
+        self.gathered.in_flight.resume(u32::MAX);
         Ok(())
     }
 

@@ -7,10 +7,13 @@ use super::{Session, cluster_mode, redirect};
 use crate::actors::messages::execute::{Execute, Outcome, ReplyTo};
 use crate::actors::worker::WorkerState;
 use quorate_base::ids::PartitionId;
+use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, OpHead, Replies};
+use quorate_commands::Redis;
 use quorate_commands::plan::ReplyLayout;
 use quorate_commands::reply::Reply;
 use quorate_commands::scan::ClusterScan;
+use quorate_store::tables::Access;
 use std::io;
 use std::rc::Rc;
 use tokio::sync::oneshot;
@@ -44,7 +47,12 @@ impl Session {
         }
         let mut replies: Vec<Replies> = batches.iter().map(|_| Replies::default()).collect();
         let mut keep = |place: usize, reply: &[u8]| replies[owners[place]].push(reply);
-        self.execute_gathered(Sink::Merge(&mut keep)).await?;
+        let mut heads = batches.iter().flat_map(|(_, batch)| batch.heads());
+        let sink = match heads.all(|head| Redis::access(head.code) == Access::Read) {
+            true => Sink::Merge(&mut keep),
+            false => Sink::Callback(&mut keep),
+        };
+        self.execute_gathered(sink).await?;
         layout.merge(&replies, &mut Reply::new(out, self.state.client.resp3));
         Ok(())
     }

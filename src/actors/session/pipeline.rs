@@ -173,15 +173,11 @@ impl Session {
             Sink::Client | Sink::Merge(_) => self.allowance.reply,
         });
         let is_merged = matches!(sink, Sink::Merge(_));
-        let mut kept = 0;
         loop {
             match &mut sink {
                 Sink::Client => self.gathered.in_flight.collect_into(&mut self.out),
                 Sink::Callback(keep) | Sink::Merge(keep) => {
-                    self.gathered.in_flight.collect(|place, reply, _| {
-                        kept += reply.len();
-                        keep(place, reply);
-                    });
+                    self.gathered.in_flight.collect(|place, reply, _| keep(place, reply));
                 }
             }
             if self.gathered.in_flight.is_done() {
@@ -189,7 +185,12 @@ impl Session {
             }
             if let Some(needed) = self.gathered.in_flight.needed() {
                 match is_merged {
-                    true => Box::pin(self.resume_merged(needed, kept)).await?,
+                    // A slow partition must respond before the command takes a share.
+                    true if self.gathered.in_flight.has_batch_in_flight() => {
+                        poll_fn(|context| self.poll_all(context)).await?;
+                        continue;
+                    }
+                    true => Box::pin(self.resume_merged(needed)).await?,
                     false => Box::pin(self.resume(needed)).await?,
                 }
             }

@@ -74,6 +74,11 @@ impl Backlog {
         self.chunks.push_back((chunk, start));
     }
 
+    /// Returns the chunks of a backlog of which nothing was sent.
+    pub(super) fn into_chunks(self) -> impl Iterator<Item = Rc<Chunk>> {
+        self.chunks.into_iter().map(|(chunk, _)| chunk)
+    }
+
     /// Passes the first chunk to `write`, and removes as many bytes as it returns.
     pub(super) fn take(
         &mut self,

@@ -7,7 +7,7 @@
 //!
 //! Other tasks push pub/sub messages into the buffer. The messages of one turn are sent in one
 //! write. A large message is not copied: the buffers of all its receivers refer to one allocation.
-//! If the unread messages exceed the thread's [`PushLimit`], the clients with the most are closed.
+//! If the unread messages exceed the thread's [`PushLimit`], the slowest clients are closed.
 
 use super::backlog::{Backlog, Chunk, PushTotal};
 use super::clients::{ClientEntry, Clients};
@@ -24,17 +24,12 @@ use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 
-/// The maximum number of spare message buffers. The next constant is the maximum capacity of each.
-const SPARES_MAX: usize = 1 << 10;
-const SPARE_BYTES_MAX: usize = 64 << 10;
-
 /// The state that a thread's output buffers share. It must not own a buffer, because that cycle
 /// would keep the buffer's socket open after the thread has stopped.
 #[derive(Debug)]
 pub struct Outputs {
     setup: Rc<WorkerSetup>,
     subscriber_limit: Cell<OutputLimit>,
-    spares: RefCell<Vec<Vec<u8>>>,
     /// The total bytes of push messages that were sent.
     pushed: Cell<u64>,
     unread: PushTotal,
@@ -58,6 +53,8 @@ pub struct OutputBuffer {
     backlog: RefCell<Backlog>,
     /// The number of buffered bytes that have not been written.
     unsent: Cell<usize>,
+    /// The last time at which the client had no buffered or held output.
+    behind_since: Cell<Millis>,
     /// The total number of bytes written from the buffer. Its growth shows that the client is still
     /// reading.
     taken: Cell<u64>,
@@ -74,6 +71,8 @@ struct PushMessages {
     waiting: RefCell<Vec<u8>>,
     /// Holds messages back until a reply, such as a subscription confirmation, has been sent.
     hold: Cell<Hold>,
+    /// The messages that were held back. They precede the waiting ones.
+    held: RefCell<Backlog>,
     /// Whether the client uses RESP3.
     resp3: Cell<bool>,
     /// The time since which the pending output has exceeded the soft limit.
@@ -124,10 +123,10 @@ impl OutputLimit {
 impl Outputs {
     /// Creates the state for one of the node's worker `threads`.
     pub(super) fn new(setup: Rc<WorkerSetup>, clients: &Rc<Clients>, threads: usize) -> Outputs {
-        let (subscriber_limit, spares, pushed, unread) = Default::default();
+        let (subscriber_limit, pushed, unread) = Default::default();
         let clients = Rc::downgrade(clients);
         let unread_limit = RefCell::new(PushLimit::new(setup.budgets.sizes, threads));
-        Outputs { setup, subscriber_limit, spares, pushed, unread, unread_limit, clients }
+        Outputs { setup, subscriber_limit, pushed, unread, unread_limit, clients }
     }
 
     pub(super) fn configure(&self, settings: &Settings) {
@@ -140,20 +139,6 @@ impl Outputs {
         self.pushed.get()
     }
 
-    /// Returns an empty message buffer.
-    pub(super) fn spare(&self) -> Vec<u8> {
-        self.spares.borrow_mut().pop().unwrap_or_default()
-    }
-
-    /// Takes back a message buffer for reuse.
-    pub(super) fn recycle(&self, mut buffer: Vec<u8>) {
-        let mut spares = self.spares.borrow_mut();
-        if (1..=SPARE_BYTES_MAX).contains(&buffer.capacity()) && spares.len() < SPARES_MAX {
-            buffer.clear();
-            spares.push(buffer);
-        }
-    }
-
     /// Encodes a large payload for [`OutputBuffer::push_shared`].
     pub(super) fn share(&self, payload: &[u8]) -> Rc<Chunk> {
         let mut bytes = Vec::with_capacity(payload.len() + BULK_FRAME_BYTES);
@@ -161,24 +146,29 @@ impl Outputs {
         Chunk::new(bytes, Some(&self.unread))
     }
 
-    /// Closes the clients with the most unread push messages, if the thread holds too many.
+    /// Closes clients if the thread holds too many unread push messages.
     fn limit_unread(&self) {
         let headroom = self.setup.memory.headroom();
         let Some(target) = self.unread_limit.borrow_mut().target(self.unread.get(), headroom)
         else {
             return;
         };
-        let held = |buffer: &Rc<OutputBuffer>| buffer.backlog.borrow().push_bytes();
         let mut buffers = self.clients.upgrade().map_or(Vec::new(), |clients| clients.outputs());
-        buffers.sort_by_key(held);
+        // Size alone would blame a fast reader that has just been sent a large message.
+        let now = self.setup.steady();
+        buffers.sort_by_cached_key(|buffer| {
+            let behind_ms = now.0.saturating_sub(buffer.behind_since.get().0);
+            (buffer.unread() as u64).saturating_mul(behind_ms + 1)
+        });
         // The total also includes the message that is being delivered. Clients that together hold
         // less than the target are not to blame for it.
-        let mut rest: usize = buffers.iter().map(held).sum();
+        let mut rest: usize = buffers.iter().map(|buffer| buffer.unread()).sum();
         while rest.min(self.unread.get()) > target
-            && let Some(largest) = buffers.pop()
+            && let Some(worst) = buffers.pop()
         {
-            rest -= held(&largest);
-            largest.close_behind(largest.unsent(), "the node is short of memory");
+            let bytes = worst.unread();
+            rest -= bytes;
+            worst.close_behind(bytes, "the node is short of memory; read faster or add memory");
         }
     }
 }
@@ -192,6 +182,7 @@ impl OutputBuffer {
             shared,
             backlog: RefCell::default(),
             unsent: Cell::default(),
+            behind_since: Cell::default(),
             taken: Cell::default(),
             sent: Cell::default(),
             failed: Cell::default(),
@@ -205,9 +196,14 @@ impl OutputBuffer {
         self.unsent.get()
     }
 
-    /// Returns the bytes of push messages that are waiting for the end of the turn.
+    /// Returns the bytes of push messages that are waiting for the end of the turn or for a reply.
     pub fn waiting(&self) -> usize {
-        self.messages.waiting.borrow().len()
+        self.messages.waiting.borrow().len() + self.messages.held.borrow().push_bytes()
+    }
+
+    /// Returns the bytes of the buffered and held push messages.
+    fn unread(&self) -> usize {
+        self.backlog.borrow().push_bytes() + self.messages.held.borrow().push_bytes()
     }
 
     /// Returns the total number of bytes that were buffered and later written. The Session uses its
@@ -350,28 +346,22 @@ impl OutputBuffer {
         waiting.extend_from_slice(message);
         let collected = waiting.len();
         drop(waiting);
-        self.check_limit(collected + self.unsent.get());
+        self.check_limit(self.waiting() + self.unsent.get());
         if collected > LARGE_MESSAGE_BYTES {
             self.send_messages();
         }
         is_first
     }
 
-    /// Sends a message whose large `payload` other clients receive too. Returns true if the caller
-    /// must schedule a flush, like [`OutputBuffer::push`].
-    pub(super) fn push_shared(&self, head: &[u8], payload: &Rc<Chunk>) -> bool {
-        let (is_first, bytes) = (self.push(head), payload.bytes());
-        if self.messages.hold.get() != Hold::None {
-            self.push(bytes);
-            return is_first;
-        }
-        self.check_limit(bytes.len() + self.waiting() + self.unsent.get());
+    /// Sends a message whose large `payload` other clients receive too. It needs no flush.
+    pub(super) fn push_shared(&self, head: &[u8], payload: &Rc<Chunk>) {
+        self.push(head);
+        self.check_limit(payload.bytes().len() + self.waiting() + self.unsent.get());
         self.send_messages();
-        let keep = |backlog: &mut Backlog, rest: &[u8]| {
-            backlog.share(payload.clone(), bytes.len() - rest.len());
-        };
-        self.deliver(bytes, keep);
-        false
+        match self.messages.hold.get() {
+            Hold::None => self.deliver_shared(payload),
+            _ => self.hold_back(|held| held.share(payload.clone(), 0)),
+        }
     }
 
     #[inline]
@@ -399,7 +389,7 @@ impl OutputBuffer {
         self.messages.over_soft_since.set(is_many.then_some(since));
         let exceeds_hard_limit = limit.hard > 0 && bytes > limit.hard;
         if exceeds_hard_limit || is_many && for_ms > limit.soft_ms {
-            self.close_behind(bytes, "that exceeds its output buffer limit");
+            self.close_behind(bytes, "that exceeds its limit; read faster or raise the limit");
         }
     }
 
@@ -417,6 +407,7 @@ impl OutputBuffer {
             self.entry.signal.kill();
         }
         self.messages.waiting.take();
+        self.messages.held.take();
         self.fail(io::ErrorKind::ConnectionAborted);
     }
 
@@ -427,14 +418,35 @@ impl OutputBuffer {
         self.unsent.set(0);
     }
 
-    /// Sends the queued push messages unless they are held, and recycles their buffer.
+    /// Sends the queued push messages, or holds them back.
     pub fn send_messages(&self) {
-        if self.messages.hold.get() != Hold::None || self.messages.waiting.borrow().is_empty() {
+        let is_held = self.messages.hold.get() != Hold::None;
+        if !is_held && self.messages.held.borrow().push_bytes() > 0 {
+            self.messages.held.take().into_chunks().for_each(|chunk| self.deliver_shared(&chunk));
+        }
+        let (messages, total) = (self.messages.waiting.take(), Some(&self.shared.unread));
+        match is_held {
+            _ if messages.is_empty() => {}
+            true => self.hold_back(|held| held.copy(&messages, total)),
+            false => self.deliver(&messages, |backlog, rest| backlog.copy(rest, total)),
+        }
+    }
+
+    /// Holds back the messages that `add` appends.
+    fn hold_back(&self, add: impl FnOnce(&mut Backlog)) {
+        if self.entry.signal.is_killed() {
             return;
         }
-        let messages = self.messages.waiting.take();
-        self.deliver(&messages, |backlog, rest| backlog.copy(rest, Some(&self.shared.unread)));
-        self.shared.recycle(messages);
+        if self.unread() == 0 && self.unsent.get() == 0 {
+            self.behind_since.set(self.shared.setup.steady());
+        }
+        add(&mut self.messages.held.borrow_mut());
+        self.shared.limit_unread();
+    }
+
+    fn deliver_shared(&self, chunk: &Rc<Chunk>) {
+        let bytes = chunk.bytes();
+        self.deliver(bytes, |backlog, rest| backlog.share(chunk.clone(), bytes.len() - rest.len()));
     }
 
     /// Writes messages, and passes the part that the socket does not accept to `keep`.
@@ -467,7 +479,8 @@ impl OutputBuffer {
     #[cold]
     fn buffer(&self, bytes: usize, add: impl FnOnce(&mut Backlog)) {
         if self.unsent.get() == 0 {
-            self.entry.unread_since.set(Some(self.shared.setup.steady()));
+            self.behind_since.set(self.shared.setup.steady());
+            self.entry.unread_since.set(Some(self.behind_since.get()));
         }
         self.unsent.set(self.unsent.get() + bytes);
         add(&mut self.backlog.borrow_mut());

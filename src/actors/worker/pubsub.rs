@@ -37,6 +37,9 @@ use std::task::{Context, Poll, Waker};
 /// The payload of a change message that invalidates all keys.
 const ALL_KEYS: &[u8] = &[0, 0];
 
+/// The bytes that a message needs besides its channel and payload, unless its pattern is long.
+const MESSAGE_FRAME_BYTES: usize = 96;
+
 /// The size in bytes at which a new publish batch is started.
 const PUBLISH_BATCH_BYTES: usize = 1 << 20;
 
@@ -160,22 +163,20 @@ impl PubSub {
             let resp3 = output.reads_resp3();
             let form = &mut forms[usize::from(resp3)];
             if form.is_empty() {
-                *form = self.outputs.spare();
+                let copied = if shared.is_some() { 0 } else { payload.len() };
+                form.reserve(MESSAGE_FRAME_BYTES + channel.len() + copied);
                 let reply = &mut Reply::new(form, resp3);
                 match shared {
                     Some(_) => message_head(kind, pattern, channel, reply),
                     None => self::message(kind, pattern, channel, payload, reply),
                 }
             }
-            let is_first = match shared {
-                Some(payload) => output.push_shared(form, payload),
-                None => output.push(form),
-            };
-            if is_first {
+            if let Some(payload) = shared {
+                output.push_shared(form, payload);
+            } else if output.push(form) {
                 self.pending_outputs.borrow_mut().push(output.clone());
             }
         }
-        forms.into_iter().for_each(|form| self.outputs.recycle(form));
         self.count(|counts| counts.delivered += to.len() as u64);
     }
 
