@@ -17,7 +17,8 @@
 //!                                       per partition  in each   merge
 //! ```
 //!
-//! 1. [`resolve()`] finds the command in the command table and checks its arity.
+//! 1. [`resolve()`] finds the command in the command table and checks its arity. [`gate`] then
+//!    decides whether the state of the connection and the node lets the command run.
 //! 2. [`plan`] turns the command into operations for the partitions that hold its keys.
 //! 3. Each partition runs its operations through [`Redis`], which implements `StateMachine`.
 //! 4. The plan's layout merges the partitions' replies into one.
@@ -44,7 +45,7 @@
 //!
 //! | Layer | Area | Modules |
 //! | --- | --- | --- |
-//! | Planning | One command | `resolve`, [`plan`], `routing`, [`scan`], [`cluster_mode`], [`session`], [`sentinel`] |
+//! | Planning | One command | `resolve`, [`gate`], [`plan`], `routing`, [`scan`], [`cluster_mode`], [`session`], [`sentinel`] |
 //! | | Transactions and scripts | [`transaction`], [`workspace`], [`ttl`], [`tracking`] |
 //! | | Blocked clients | [`blocked`], `blocking_plan` |
 //! | Dispatch | The command table and the state machine | [`spec`], [`effects`] |
@@ -85,6 +86,7 @@ mod events;
 pub mod eventual;
 pub mod fence;
 mod float;
+pub mod gate;
 mod geo;
 mod hashes;
 pub mod histogram;

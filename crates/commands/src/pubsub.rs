@@ -158,7 +158,7 @@ pub fn message_head(
 
 /// Returns whether a RESP2 client may run the command while it has subscriptions. The replies of
 /// other commands would be indistinguishable from messages.
-pub fn is_allowed_while_subscribed(spec: &Spec) -> bool {
+pub(super) fn is_allowed_while_subscribed(spec: &Spec) -> bool {
     let control = PubSubCall::Subscribe(Channel);
     let subscribes = |call: PubSubCall| {
         std::mem::discriminant(&call) == std::mem::discriminant(&control)

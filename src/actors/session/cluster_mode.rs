@@ -1,10 +1,13 @@
 //! A Session on the cluster port: redirects, and commands that cover only the node's share of the
 //! keys. [`quorate_commands::cluster_mode`] has the rules.
 
-use super::{Next, State, place};
+use super::executor::Barrier;
+use super::request::Next;
+use super::{State, place};
 use crate::actors::worker::WorkerState;
-use quorate_commands::argv::Argv;
+use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::cluster_mode::{NodeShare, moved, redirectable_slot};
+use quorate_commands::plan::Plan;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{READONLY, Spec};
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -31,7 +34,8 @@ pub(super) fn intercept(
         && let Some((batches, layout)) = share(worker).count_keys(spec, &place)
     {
         worker.statistics.count_call(spec);
-        return Break(Some(Next::FanOut(batches, layout)));
+        let plan = Plan::FanOut { batches, layout };
+        return Break(Some(Next::Run(Barrier::Plan(plan, ArgvBuf::default()))));
     }
     if !state.watching.is_empty() || state.client.is_readonly && spec.flags & READONLY != 0 {
         return Continue(());

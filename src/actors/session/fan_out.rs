@@ -19,21 +19,8 @@ use std::rc::Rc;
 use tokio::sync::oneshot;
 
 impl Session {
-    /// Runs a command on every partition independently, and writes the reply.
-    pub(super) async fn fan_out(
-        &mut self,
-        batches: Vec<(PartitionId, Batch)>,
-        layout: ReplyLayout,
-    ) -> io::Result<()> {
-        self.worker.statistics.counters.borrow_mut().transactions += 1;
-        let mut out = std::mem::take(&mut self.out);
-        self.fan_out_into(batches, layout, &mut out).await?;
-        self.out = out;
-        self.write_out().await
-    }
-
     /// Executes each partition's batch and appends the merged reply.
-    pub(super) async fn fan_out_into(
+    pub(super) async fn fan_out(
         &mut self,
         batches: Vec<(PartitionId, Batch)>,
         layout: ReplyLayout,
@@ -70,41 +57,26 @@ impl Session {
         self.execute_gathered(Sink::Callback(&mut |_, reply| out.extend_from_slice(reply))).await
     }
 
-    /// Runs a command that visits partitions in sequence, and writes the reply.
-    pub(super) async fn scan(&mut self, mut scan: ClusterScan) -> io::Result<()> {
+    /// Runs a command that visits partitions in sequence. Appends the start of its reply, and
+    /// returns the pages that must be written after it.
+    pub(super) async fn scan_in_pages(
+        &mut self,
+        mut scan: ClusterScan,
+        out: &mut Vec<u8>,
+    ) -> io::Result<Vec<Vec<u8>>> {
         self.worker.statistics.counters.borrow_mut().transactions += 1;
         if self.state.client.is_cluster_mode {
             scan.restrict(cluster_mode::share(&self.worker));
         }
         self.run_scan(&mut scan).await?;
         let pages = scan.take_pages();
-        let mut out = std::mem::take(&mut self.out);
-        scan.finish(&mut Reply::new(&mut out, self.state.client.resp3));
-        self.check_output_limit(out.len() + pages.iter().map(Vec::len).sum::<usize>())?;
-        self.out = out;
-        self.write_out().await?;
-        let mute = self.mute;
-        for page in pages.into_iter().filter(|_| !mute) {
-            self.write(&page).await?;
-            // Yield, so that a fast reader does not monopolise the thread.
-            tokio::task::yield_now().await;
-        }
-        Ok(())
-    }
-
-    /// Runs a command that visits partitions in sequence inside an `EXEC`, and appends the reply.
-    pub(super) async fn scan_into(
-        &mut self,
-        mut scan: ClusterScan,
-        out: &mut Vec<u8>,
-    ) -> io::Result<()> {
-        self.run_scan(&mut scan).await?;
         scan.finish(&mut Reply::new(out, self.state.client.resp3));
-        Ok(())
+        self.check_output_limit(out.len() + pages.iter().map(Vec::len).sum::<usize>())?;
+        Ok(if self.mute { Vec::new() } else { pages })
     }
 
     /// Runs the steps of a cluster scan. Other clients are served between steps.
-    async fn run_scan(&mut self, scan: &mut ClusterScan) -> io::Result<()> {
+    pub(super) async fn run_scan(&mut self, scan: &mut ClusterScan) -> io::Result<()> {
         self.scans += 1;
         let seed = [self.worker.node.stats().now.0, self.state.client.id, self.scans]
             .map(u64::to_le_bytes);

@@ -1,5 +1,5 @@
-//! Access control for a connection: the TLS handshake, the login, and the permission check of each
-//! request.
+//! Access control for a connection: the TLS handshake, the login, and the authorisation of each
+//! request ([`authorise`]).
 
 use super::transaction::forget_watched;
 use super::{Session, State, killed, node_query};
@@ -11,6 +11,7 @@ use quorate_batch::machine::Scope;
 use quorate_commands::acl::AclCommand;
 use quorate_commands::argv::Argv;
 use quorate_commands::client::Client;
+use quorate_commands::gate;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{ADMIN, NO_AUTH, Run, Spec};
 use quorate_commands::transaction::Queue;
@@ -62,15 +63,25 @@ pub(super) struct Guard {
 pub(super) enum Denied {
     /// The request was rejected, and the error reply has been written.
     Answered,
-    /// The request must wait until the users are confirmed.
-    Unconfirmed,
+    /// The request must wait, and is then authorised again.
+    Deferred(Deferral),
+}
+
+/// The event that a deferred request waits for.
+pub(super) enum Deferral {
+    /// This node confirms that its copy of the ACL users is current.
+    UsersConfirmed,
+    /// A `CLIENT PAUSE` ends.
+    PauseEnded,
+    /// The client's subscriptions have been removed, which must precede a `RESET`.
+    Unsubscribed,
 }
 
 impl Guard {
     /// Returns whether a quick test shows that a request is allowed. False means that the full
-    /// [`check`] is needed, not that the request is denied.
+    /// [`check_rules`] is needed, not that the request is denied.
     #[inline]
-    pub(super) fn surely_allows(&self, spec: &Spec, argv: Argv<'_>) -> bool {
+    fn surely_allows(&self, spec: &Spec, argv: Argv<'_>) -> bool {
         self.is_unrestricted
             || !self.users_unconfirmed
                 && self.user.as_ref().is_some_and(|user| user.rights().fast_path_allows(spec, argv))
@@ -200,12 +211,78 @@ impl Session {
         self.limits = guard.limits(&self.worker);
         Ok(())
     }
+
+    /// Waits until a deferred request can be authorised again.
+    pub(super) async fn await_resumption(&mut self, deferral: Deferral) -> io::Result<()> {
+        match deferral {
+            Deferral::UsersConfirmed => {
+                self.state.guard.has_waited = !self.worker.logins.await_confirmed_users().await;
+            }
+            Deferral::PauseEnded => self.wait_for_pause().await?,
+            Deferral::Unsubscribed => self.leave_topics().await,
+        }
+        Ok(())
+    }
 }
 
-/// Checks that the client may run a request. On a denial, writes the error reply and aborts any
-/// open `MULTI`. Returns `Denied::Unconfirmed`, without a reply, if the request must wait until the
-/// users are confirmed.
-pub(super) fn check(
+/// Checks that the client may run a request now. On a rejection, writes the error reply and aborts
+/// any open `MULTI`.
+#[inline(always)]
+pub(super) fn authorise(
+    spec: &'static Spec,
+    argv: Argv<'_>,
+    state: &mut State,
+    worker: &WorkerState,
+    reply: &mut Reply<'_>,
+) -> Result<(), Denied> {
+    if !state.guard.surely_allows(spec, argv) {
+        check_rules(spec, argv, state, worker, reply)?;
+    }
+    if worker.pauses.applies_to(spec, state.queue.as_ref())
+        && !std::mem::take(&mut state.passes_pause)
+    {
+        return Err(Denied::Deferred(Deferral::PauseEnded));
+    }
+    let is_subscribed = state.client.topics.any();
+    if is_subscribed && spec.name == "reset" {
+        return Err(Denied::Deferred(Deferral::Unsubscribed));
+    }
+    state.client.last = Some(spec);
+    // Outside these states, the check passes every command and has no effect.
+    if (is_subscribed || worker.monitors.any() || !worker.node.serves())
+        && let Err(error) = check_state(spec, argv, &state.client, worker)
+    {
+        reply.error(&error);
+        state.queue.iter_mut().for_each(Queue::mark_aborted);
+        return Err(Denied::Answered);
+    }
+    Ok(())
+}
+
+/// Checks a command against the state of its client and of the node, and shows it to the monitors.
+///
+/// # Errors
+/// The error text for the client.
+#[cold]
+pub(super) fn check_state(
+    spec: &'static Spec,
+    argv: Argv<'_>,
+    client: &Client,
+    worker: &WorkerState,
+) -> Result<(), String> {
+    let checked = gate::check(spec, client, worker.node.readiness());
+    if worker.monitors.any() && gate::is_monitored(spec, &checked) {
+        worker.monitors.feed(client, argv);
+    }
+    checked.map_err(|rejection| {
+        worker.statistics.reject(spec);
+        rejection.error(spec)
+    })
+}
+
+/// Checks a request against the rules of the client's user. A request that may need a majority is
+/// deferred while the users are unconfirmed.
+fn check_rules(
     spec: &'static Spec,
     argv: Argv<'_>,
     state: &mut State,
@@ -224,7 +301,7 @@ pub(super) fn check(
         {
             match guard.has_waited {
                 true => UNCONFIRMED.to_owned(),
-                false => return Err(Denied::Unconfirmed),
+                false => return Err(Denied::Deferred(Deferral::UsersConfirmed)),
             }
         }
         Some(user) => {

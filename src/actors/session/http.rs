@@ -5,8 +5,9 @@
 
 use super::admission::{reply_share, request_share};
 use super::fan_out::execute_within;
-use super::guard::{NO_LOGIN, UNCONFIRMED, needs_majority};
-use super::{loading_error, place, slowlog_args};
+use super::guard::{NO_LOGIN, UNCONFIRMED, check_state, needs_majority};
+use super::request::count_operation;
+use super::{place, slowlog_args};
 use crate::actors::budgets::Share;
 use crate::actors::worker::WorkerState;
 use crate::metrics::CommandClass;
@@ -140,7 +141,7 @@ pub async fn run(command: Command, worker: Rc<WorkerState>) {
 async fn execute(command: Command, worker: Rc<WorkerState>) {
     let Command { client, table, args, mut reply } = command;
     let now = worker.setup.steady();
-    let client = Client {
+    let mut client = Client {
         table,
         user: client.user,
         ..Client::new(0, client.address.to_string(), String::new(), now)
@@ -160,7 +161,7 @@ async fn execute(command: Command, worker: Rc<WorkerState>) {
             true => Err(UNCONFIRMED.to_owned()),
             false => check(args.argv(), &client, &worker),
         };
-        match allowed.and_then(|()| begin(spec, args.argv(), &client, &worker)) {
+        match allowed.and_then(|()| begin(spec, args.argv(), &mut client, &worker)) {
             Ok((partition, batch)) => {
                 let logged_args = slowlog_args(args.argv());
                 // The arguments may be large, and the batch has its own copy.
@@ -235,19 +236,13 @@ async fn wait_for_pause(
 fn begin(
     spec: &'static Spec,
     argv: Argv<'_>,
-    client: &Client,
+    client: &mut Client,
     worker: &WorkerState,
 ) -> Result<(PartitionId, Batch), String> {
     if worker.clients.is_draining() {
         return Err(STOPPING.to_owned());
     }
-    if !worker.node.serves() {
-        worker.statistics.reject(spec);
-        return Err(loading_error(worker));
-    }
-    if worker.monitors.any() {
-        worker.monitors.feed(client, argv);
-    }
+    check_state(spec, argv, client, worker)?;
     worker.statistics.count_call(spec);
     worker.hot_keys.sample_request(client.table, spec, argv);
     let head = match plan::plan(spec, argv, &place(client, worker)) {
@@ -255,11 +250,7 @@ fn begin(
         Plan::Rejected(reason) => return Err(reason.into()),
         _ => return Err("ERR only single-key commands are supported over HTTP".to_owned()),
     };
-    let mut counters = worker.statistics.counters.borrow_mut();
-    match spec.flags & WRITE != 0 {
-        true => counters.writes += 1,
-        false => counters.reads += 1,
-    }
+    count_operation(spec, head, client, worker);
     let mut batch = Batch::new();
     batch.push(head, argv.from(1));
     Ok((head.partition, batch))

@@ -1,7 +1,6 @@
-//! The Session's work besides key commands: node-wide commands, pauses, monitors, and backpressure
-//! for slow readers.
+//! The Session's work besides key commands: node-wide commands, pauses and monitors.
 
-use super::{OUTPUT_FULL_TIMEOUT, STALL, Session, catalog};
+use super::{Session, catalog};
 use crate::actors::messages::bucket::{AddMonitor, BucketQuery};
 use crate::actors::messages::metrics::{Refresh, ResetStats};
 use crate::actors::worker::{MONITOR_QUEUE, WorkerState};
@@ -27,7 +26,7 @@ use std::io;
 use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 /// Returns the request size limits under the current settings.
 pub(super) fn limits(worker: &WorkerState) -> Limits {
@@ -141,6 +140,14 @@ impl Session {
         }
     }
 
+    /// Records the duration of the barrier command that has just finished.
+    pub(super) fn note_last(&mut self, begun: Instant) {
+        let slowlog_args = std::mem::take(&mut self.slowlog_args);
+        if let Some(spec) = self.state.client.last {
+            self.record_duration(spec, slowlog_args, begun);
+        }
+    }
+
     /// Records the duration of a command that no Bucket has timed.
     pub(super) fn record_duration(
         &mut self,
@@ -155,24 +162,6 @@ impl Session {
         };
         self.worker.statistics.record_time(spec, class, took);
         self.worker.slow.record(took, Some(spec), &self.state.client, || slowlog_args);
-    }
-
-    /// Serves a node-wide command and writes its reply.
-    pub(super) async fn answer_query(&mut self, query: NodeQuery) -> io::Result<()> {
-        let mut out = std::mem::take(&mut self.out);
-        match query {
-            NodeQuery::Monitor => self.monitor(&mut out).await?,
-            query => self.execute_query(query, &mut out).await?,
-        }
-        self.worker.statistics.note_reply(self.state.client.last, &out);
-        if !self.mute {
-            self.write(&out).await?;
-        }
-        out.clear();
-        self.out = out;
-        self.recycle();
-        self.update_info();
-        Ok(())
     }
 
     /// Executes a node-wide command and appends its reply.
@@ -236,7 +225,8 @@ impl Session {
         Err(stopping(()))
     }
 
-    async fn monitor(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
+    /// Makes the client a monitor, and appends the reply.
+    pub(super) async fn monitor(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
         let (feed, lines) = mpsc::channel(MONITOR_QUEUE);
         for bucket in &self.worker.router.buckets {
             let watch = AddMonitor { client: self.state.client.id, feed: feed.clone() };
@@ -365,61 +355,6 @@ impl Session {
             self.write(&lines.concat()).await?;
         }
         Ok(())
-    }
-
-    /// Waits until the client has read most of its replies. Returns early if it is not reading but
-    /// has sent more requests, unless the node is short of memory.
-    pub(super) async fn wait_for_reader(&mut self) -> io::Result<()> {
-        self.free_large_buffers();
-        loop {
-            self.update_info();
-            let (taken, pressure) = (self.output.taken(), self.worker.setup.memory.pressure());
-            let is_stalled = self.stalled == Some(taken);
-            self.reply_share.take_if(|_| !pressure.keeps_reply_share(is_stalled));
-            let may_continue =
-                is_stalled && !pressure.is_hoarding(self.output.unsent(), &self.allowance);
-            let waited = timeout(STALL, self.drain_to(self.allowance.unsent, may_continue)).await;
-            if let Ok(result) = waited {
-                return result;
-            }
-            self.stalled = Some(taken).filter(|taken| *taken == self.output.taken());
-        }
-    }
-
-    /// Waits until at most `left` bytes are unsent, for at most `OUTPUT_FULL_TIMEOUT`. A timeout
-    /// also returns `Ok`, so the caller must check the output limit.
-    pub(super) async fn wait_for_room(&mut self, left: usize) -> io::Result<()> {
-        self.update_info();
-        // After a timeout, the caller's check of the output limit closes the client.
-        timeout(OUTPUT_FULL_TIMEOUT, self.drain_to(left, false)).await.unwrap_or(Ok(()))
-    }
-
-    /// Waits until all replies have been written.
-    pub(super) async fn finish(&mut self) -> io::Result<()> {
-        self.update_info();
-        self.drain_to(0, false).await
-    }
-
-    /// Waits until at most `left` bytes are unsent or, if `or_has_input` is set, until the client
-    /// has sent more input.
-    async fn drain_to(&mut self, left: usize, or_has_input: bool) -> io::Result<()> {
-        poll_fn(|context| {
-            if self.entry.signal.poll_kill(context) {
-                return Poll::Ready(Err(killed()));
-            }
-            let _ = self.output.poll(context);
-            if self.output.unsent() <= left {
-                return Poll::Ready(Ok(()));
-            }
-            // End of stream does not count as input, because no more requests will follow.
-            let response =
-                or_has_input && matches!(self.stream.poll_input(context), Poll::Ready(Ok(true)));
-            match response {
-                true => Poll::Ready(Ok(())),
-                false => Poll::Pending,
-            }
-        })
-        .await
     }
 }
 

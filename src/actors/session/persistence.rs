@@ -5,7 +5,6 @@
 //! fails, and the node logs the reason.
 
 use super::outcome::stopping;
-use super::transaction::write_result;
 use super::{Session, catalog};
 use crate::actors::exporter::{Advance, Exporter};
 use crate::actors::messages::bucket::BucketQuery;
@@ -15,7 +14,7 @@ use quorate_batch::retry::RetryBudget;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::dump::export::{ExportSource, ExportStep};
 use quorate_commands::node_query::WorkerRequest;
-use quorate_commands::plan::{self, Plan};
+use quorate_commands::plan;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec;
 use quorate_resp::{Value, backup_images};
@@ -146,19 +145,8 @@ impl Session {
     async fn call_cluster(&mut self, request: ArgvBuf) -> io::Result<Value> {
         let (argv, mut out) = (request.argv(), Vec::new());
         let place = self.worker.setup.routing_context(self.state.client.table, false);
-        let plan = spec::find(argv).map(|spec| plan::plan(spec, argv, &place));
-        match plan {
-            Some(Plan::One(head)) => self.execute_one(head, argv.from(1), &mut out).await?,
-            Some(Plan::FanOut { batches, layout }) => {
-                self.fan_out_into(batches, layout, &mut out).await?;
-            }
-            Some(Plan::MultiPartition { work, layout }) => {
-                let ended = self.coordinate(work).await?;
-                write_result(ended, &mut Reply::new(&mut out, false), |replies, reply| {
-                    layout.merge(&replies, reply);
-                });
-            }
-            _ => {}
+        if let Some(plan) = spec::find(argv).map(|spec| plan::plan(spec, argv, &place)) {
+            self.execute(plan, argv, &mut out).await?;
         }
         Ok(parse_reply(&out))
     }

@@ -1,14 +1,16 @@
 //! The pub/sub and `CLIENT TRACKING` commands of a Session.
 
-use super::{Next, Reads, Session, State, killed};
+use super::request::Next;
+use super::{Session, State, killed};
 use crate::actors::messages::bucket::FlushRedirected;
 use crate::actors::worker::WorkerState;
 use futures::future::join_all;
-use quorate_commands::argv::Argv;
+use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::pubsub::{self, PubSubCall};
 use quorate_commands::reply::Reply;
-use quorate_commands::spec::Spec;
-use quorate_commands::tracking::read_mode;
+use quorate_commands::spec::{self, Spec};
+use quorate_commands::tracking::{read_mode, visit_keys_read, writes_one_key};
+use quorate_commands::transaction::Queue;
 use quorate_pubsub::{CHANNEL_BYTES_MAX, TopicKind, TrackingMode};
 use std::future::poll_fn;
 use std::io;
@@ -24,6 +26,55 @@ const TOPICS_AT_ONCE: usize = 1_000;
 /// How long a Session waits for other threads and nodes to acknowledge a subscription update.
 /// Recipients that miss the timeout are assumed to be busy, and the command proceeds.
 const ACK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The keys that a client with `CLIENT TRACKING` is about to read or write in the gathered
+/// requests. They are registered before the requests run, so that no invalidation is missed.
+#[derive(Default)]
+pub(super) struct Reads {
+    /// Whether the client accesses any key.
+    any: bool,
+    /// The keys to track.
+    keys: ArgvBuf,
+    /// The keys that a `NOLOOP` client is about to write. `writing` is set while these writes are
+    /// in flight.
+    writes: ArgvBuf,
+    pub writing: bool,
+    /// Whether any gathered request may write.
+    pub may_write: bool,
+}
+
+/// Records the keys that a tracking client's command accesses.
+pub(super) fn note_reads(spec: &Spec, argv: Argv<'_>, state: &mut State) {
+    let State { client, queue, reads, .. } = state;
+    reads.may_write |= spec.may_write() || spec.is_exec();
+    // A `CLIENT CACHING` inside a transaction applies to the whole transaction.
+    let sets_caching = spec.is_exec() && queue.as_ref().is_some_and(Queue::has_client_caching);
+    let notes = client.tracking.tracks_reads() || sets_caching && !client.tracking.is_broadcast;
+    let mut note = |key: &[u8]| {
+        reads.any = true;
+        if notes {
+            reads.keys.push(key);
+        }
+    };
+    match queue {
+        Some(queue) if spec.is_exec() => queue.visit_keys_read(client.table, &mut note),
+        Some(_) => return,
+        None if client.tracking.no_loop && writes_one_key(spec, argv) => {
+            reads.any = true;
+            reads.writes.push(argv.get(1));
+        }
+        None if client.tracking.no_loop && spec.callee().is_some() => {
+            visit_keys_read(spec, argv, client.table, &mut |key| {
+                note(key);
+                reads.writes.push(key);
+            });
+        }
+        None => visit_keys_read(spec, argv, client.table, &mut note),
+    }
+    if !spec::is_client_subcommand(spec) && !spec.begins_transaction() {
+        client.tracking.caching = None;
+    }
+}
 
 /// Publishes a client's message.
 pub(super) fn publish(
@@ -212,7 +263,7 @@ impl Session {
 
     /// Sends the invalidations for all writes that have been acknowledged anywhere in the cluster.
     /// Invalidates all keys instead if a node or thread does not respond.
-    async fn sync_invalidations(&mut self) -> io::Result<()> {
+    pub(super) async fn sync_invalidations(&mut self) -> io::Result<()> {
         let client = self.state.client.id;
         let is_acknowledged = self.await_ack(self.worker.pubsub.request_sync()).await?;
         let is_complete = is_acknowledged && !self.worker.tracking().may_miss_changes();
@@ -253,20 +304,6 @@ impl Session {
             found.into_iter().any(|has_sources| has_sources.unwrap_or(true))
         };
         timeout(ACK_TIMEOUT, flush).await.ok()
-    }
-
-    /// Replies to a `PING` that was pipelined behind the client's own writes, after the
-    /// invalidations of those writes.
-    pub(super) async fn ping_after_writes(
-        &mut self,
-        spec: &'static Spec,
-        argv: Argv<'_>,
-    ) -> io::Result<()> {
-        self.sync_invalidations().await?;
-        let mut out = std::mem::take(&mut self.out);
-        self.serve_later(spec, argv, &mut out).await?;
-        self.out = out;
-        self.write_out().await
     }
 
     /// Prepares the gathered requests of a client that expects invalidations: sends those of all

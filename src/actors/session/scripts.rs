@@ -394,7 +394,11 @@ impl Session {
     }
 
     /// Executes a transaction that calls scripts. All of its key commands run under the same locks.
-    pub(super) async fn exec_scripted(&mut self, queue: Queue) -> io::Result<()> {
+    pub(super) async fn exec_scripted(
+        &mut self,
+        queue: Queue,
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
         /// The source of a command's reply.
         enum From {
             Known(Vec<u8>),
@@ -441,8 +445,8 @@ impl Session {
                 && !(error.starts_with(b"ERR") || error.starts_with(b"NOSCRIPT"))
             {
                 forget_watched(&mut self.state, &worker);
-                self.out.extend(known);
-                return self.write_out().await;
+                out.extend(known);
+                return Ok(());
             }
             steps.push(if known.is_empty() { From::Call(next) } else { From::Known(known) });
         }
@@ -450,8 +454,7 @@ impl Session {
         let watched = Some(self.state.watching.watched().collect());
         let result = script_batch::run(&worker, list, watched, true, budget).await;
         forget_watched(&mut self.state, &worker);
-        let mut out = std::mem::take(&mut self.out);
-        let mut reply = Reply::new(&mut out, self.state.client.resp3);
+        let mut reply = Reply::new(out, self.state.client.resp3);
         match result {
             Err(ended) => write_exec_result(ended, &mut reply, |_, _| {}),
             Ok(results) => {
@@ -462,15 +465,12 @@ impl Session {
                     match step {
                         From::Known(known) => out.extend(known),
                         From::Call(index) => out.extend(reply_of(answers.get(index))),
-                        From::Later(spec, args) => {
-                            self.serve_later(spec, args.argv(), &mut out).await?
-                        }
+                        From::Later(spec, args) => self.serve_later(spec, args.argv(), out).await?,
                     }
                     self.check_output_limit(out.len())?;
                 }
             }
         }
-        self.out = out;
-        self.write_out().await
+        Ok(())
     }
 }

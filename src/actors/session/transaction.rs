@@ -1,7 +1,8 @@
 //! `MULTI`, `EXEC` and `WATCH`, and the conversion of transaction results to replies.
 
+use super::executor::Barrier;
 use super::outcome::{stopping, unknown};
-use super::{Next, Session, State, catalog, node_query, place};
+use super::{Session, State, node_query, place};
 use crate::actors::messages::coordinator::{Begin, Start};
 use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::worker::WorkerState;
@@ -9,13 +10,11 @@ use quorate_batch::Replies;
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_commands::argv::{Argv, ArgvBuf};
-use quorate_commands::plan::{self, Plan, ReplyLayout};
-use quorate_commands::pubsub::PubSubCall;
+use quorate_commands::plan::{self, Plan};
 use quorate_commands::reply::Reply;
-use quorate_commands::spec::{Control, NO_MULTI, Run, Spec};
+use quorate_commands::spec::{Control, NO_MULTI, Spec};
 use quorate_commands::transaction::{Counts, Exec, ExecReplyPlan, Queue, Step, read_versions};
-use quorate_commands::{Redis, refusal_text, session};
-use quorate_pubsub::TopicKind;
+use quorate_commands::{Redis, refusal_text};
 use quorate_txn::protocol::{TxnRequest, TxnResult};
 use std::io;
 use tokio::sync::oneshot;
@@ -40,115 +39,48 @@ impl Session {
         }
     }
 
-    /// Runs a multi-partition command and writes its reply.
-    pub(super) async fn run_multi_partition(
+    /// Runs an `EXEC` and appends its reply.
+    pub(super) async fn exec(
         &mut self,
         work: TxnRequest,
-        layout: ReplyLayout,
+        script: ExecReplyPlan,
+        out: &mut Vec<u8>,
     ) -> io::Result<()> {
-        let ended = self.coordinate(work).await?;
-        let resp3 = self.state.client.resp3;
-        write_result(ended, &mut Reply::new(&mut self.out, resp3), |replies, reply| {
-            layout.merge(&replies, reply);
-        });
-        self.write_out().await
-    }
-
-    /// Runs an `EXEC` and writes its reply.
-    pub(super) async fn exec(&mut self, work: TxnRequest, script: ExecReplyPlan) -> io::Result<()> {
         self.state.info_changed = true;
         let ended = match work.parts.is_empty() {
             true => TxnResult::Done(Vec::new()),
             false => self.coordinate(work).await?,
         };
         forget_watched(&mut self.state, &self.worker);
-        let mut out = std::mem::take(&mut self.out);
         if let TxnResult::Done(replies) = ended {
-            Reply::new(&mut out, self.state.client.resp3).array(script.steps.len());
+            Reply::new(out, self.state.client.resp3).array(script.steps.len());
             let mut counts = Counts::default();
             for step in &script.steps {
                 let resp3 = self.state.client.resp3;
-                step.merge(&replies, &mut counts, &mut Reply::new(&mut out, resp3));
+                step.merge(&replies, &mut counts, &mut Reply::new(out, resp3));
                 if let Step::Deferred(spec, argv_buf) = step {
-                    self.serve_later(spec, argv_buf.argv(), &mut out).await?;
+                    self.serve_later(spec, argv_buf.argv(), out).await?;
                     // Check after each step, because a single reply may list every key.
                     self.check_output_limit(out.len())?;
                 }
             }
         } else {
-            write_exec_result(ended, &mut Reply::new(&mut out, self.state.client.resp3), |_, _| {});
-        }
-        self.out = out;
-        self.write_out().await
-    }
-
-    /// Runs a command queued in `MULTI` that is not part of the atomic work, such as a connection
-    /// or pub/sub command, after the transaction has committed. Rechecks the user's permissions
-    /// first.
-    pub(super) async fn serve_later(
-        &mut self,
-        spec: &'static Spec,
-        argv: Argv<'_>,
-        out: &mut Vec<u8>,
-    ) -> io::Result<()> {
-        let worker = self.worker.clone();
-        // An earlier step may have taken long, or have changed the user.
-        self.state.reload_user();
-        let user = self.entry.login.user().ok_or_else(super::killed)?;
-        if let Err(denial) = user.rights().check(spec, argv) {
-            Reply::new(out, false).error(&denial.error(user.name()));
-            worker.logins.deny(denial, "multi", &self.state.client);
-            return Ok(());
-        }
-        let client = &mut self.state.client;
-        let place = place(client, &worker);
-        let mut reply = Reply::new(out, client.resp3);
-        match plan::plan(spec, argv, &place) {
-            Plan::Session(run) => {
-                session::run(run, client, &worker.node.stats(), argv, &mut reply);
-                self.output.set_resp3(client.resp3);
-            }
-            Plan::PubSub(PubSubCall::Subscribe(TopicKind::Shard)) => {
-                reply.error("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client");
-            }
-            Plan::PubSub(call) => return Box::pin(self.serve_call(call, argv, out)).await,
-            Plan::Script(command) => {
-                Box::pin(catalog::serve(&worker, command, argv, false, &mut reply)).await
-            }
-            Plan::Acl(command) => Box::pin(self.serve_acl(command, argv, out)).await,
-            Plan::Node(run) => {
-                let order = session::query(run, client, &worker.node.stats(), argv, &mut reply);
-                if let Some(order) = order {
-                    return self.execute_query(order, out).await;
-                }
-            }
-            Plan::One(head) => self.execute_one(head, argv.from(1), out).await?,
-            Plan::FanOut { batches, layout } => {
-                return self.fan_out_into(batches, layout, out).await;
-            }
-            Plan::Scan(scan) => return self.scan_into(scan, out).await,
-            Plan::Rejected(error) => reply.error(&error),
-            // Unreachable in practice: commands that need locks are part of the transaction's work.
-            Plan::MultiPartition { .. } => reply.error("ERR syntax error"),
+            write_exec_result(ended, &mut Reply::new(out, self.state.client.resp3), |_, _| {});
         }
         Ok(())
     }
 
     /// Executes `WATCH`: reads the versions of the keys, stores them for the next `EXEC` to
-    /// compare, and writes the reply.
-    pub(super) async fn watch(&mut self, argv_buf: ArgvBuf, plan: Plan) -> io::Result<()> {
+    /// compare, and appends the reply.
+    pub(super) async fn watch(
+        &mut self,
+        argv_buf: ArgvBuf,
+        plan: Plan,
+        out: &mut Vec<u8>,
+    ) -> io::Result<()> {
         let keys = || argv_buf.argv().from(1);
         let mut response = Vec::new();
-        match plan {
-            Plan::One(head) => self.execute_one(head, keys(), &mut response).await?,
-            Plan::MultiPartition { work, layout } => {
-                let ended = self.coordinate(work).await?;
-                write_result(ended, &mut Reply::new(&mut response, false), |replies, reply| {
-                    layout.merge(&replies, reply);
-                });
-            }
-            _ => {}
-        }
+        self.execute(plan, argv_buf.argv(), &mut response).await?;
         match read_versions(&response).filter(|versions| versions.len() == keys().count()) {
             Some(versions) => {
                 let table = self.state.client.table;
@@ -158,11 +90,11 @@ impl Session {
                     self.state.watching.watch(table, key, partition, version);
                 }
                 self.state.client.usage.watched = self.state.watching.len();
-                Reply::new(&mut self.out, false).ok();
+                Reply::new(out, false).ok();
             }
-            None => self.out.append(&mut response),
+            None => out.append(&mut response),
         }
-        self.write_out().await
+        Ok(())
     }
 }
 
@@ -178,12 +110,6 @@ pub(super) fn forget_watched(state: &mut State, worker: &WorkerState) {
         let (replies, answer) = (Replies::default(), ReplyTo::Session(answer));
         worker.router.execute(worker.router.route(partition), Execute { batch, replies, answer });
     }
-}
-
-/// Returns whether a command is queued after `MULTI`, rather than executed at once.
-pub(super) fn waits_for_exec(spec: &Spec) -> bool {
-    let now = matches!(spec.run, Run::Control(_)) && !spec.is_unwatch();
-    !now && !spec.is_quit_or_reset()
 }
 
 /// Queues a command, or replies with an error and marks the transaction as aborted.
@@ -219,7 +145,7 @@ pub(super) fn enqueue(
     }
 }
 
-/// Handles `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`. Returns an action if the command must
+/// Handles `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`. Returns a barrier if the command must
 /// wait for earlier replies, and otherwise writes its reply.
 pub(super) fn control_transaction(
     control: Control,
@@ -228,7 +154,7 @@ pub(super) fn control_transaction(
     state: &mut State,
     worker: &WorkerState,
     reply: &mut Reply<'_>,
-) -> Option<Next> {
+) -> Option<Barrier> {
     let place = place(&state.client, worker);
     match control {
         Control::Multi if state.queue.is_some() => reply.error("ERR MULTI calls can not be nested"),
@@ -255,7 +181,7 @@ pub(super) fn control_transaction(
             Ok(argv_buf) if argv_buf.argv().len() == 1 => reply.ok(),
             Ok(argv_buf) => match plan::plan(spec, argv_buf.argv(), &place) {
                 Plan::Rejected(error) => reply.error(&error),
-                plan => return Some(Next::Watch(argv_buf, plan)),
+                plan => return Some(Barrier::Watch(argv_buf, plan)),
             },
         },
         Control::Exec => {
@@ -266,11 +192,11 @@ pub(super) fn control_transaction(
             state.client.micros = worker.clock.micros(Instant::now());
             queue.record_writes(&mut state.client);
             if queue.calls_scripts() {
-                return Some(Next::ScriptedExec(queue));
+                return Some(Barrier::ScriptedExec(queue));
             }
             match queue.plan(&state.client, &worker.node.stats(), &state.watching, &place) {
                 // The watched keys are cleared after execution.
-                Exec::Run(work, script) => return Some(Next::Exec(work, script)),
+                Exec::Run(work, script) => return Some(Barrier::Exec(work, script)),
                 Exec::Rejected(error) => {
                     forget_watched(state, worker);
                     reply.error(&error);

@@ -1,0 +1,152 @@
+//! Decides whether the state of a connection and of its node lets a command run.
+//!
+//! The check follows the ACL check and precedes planning. The first matching row applies:
+//!
+//! | State | Commands | Result |
+//! | --- | --- | --- |
+//! | The client is a monitor | Those that access keys | [`Rejection::Monitoring`] |
+//! | The client has subscriptions and uses RESP2 | All but `PING`, `QUIT`, `RESET` and those that change subscriptions | [`Rejection::Subscribed`] |
+//! | The node has not joined its cluster | Those that access keys or lack the `LOADING` flag | [`Rejection::Loading`] |
+
+use super::command::client::Client;
+use super::command::{ADMIN, LOADING, NO_AUTH, Run, Spec};
+use super::pubsub::is_allowed_while_subscribed;
+use super::spec::full_name;
+use quorate_base::ids::NodeId;
+use quorate_cluster::barrier::Readiness;
+
+/// The reason why a command may not run in the current state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Rejection {
+    /// The client is a monitor, which Redis treats as a replica.
+    Monitoring,
+    /// The client could not distinguish the reply from a published message.
+    Subscribed,
+    /// The node is starting, and waits for these nodes.
+    Loading(Vec<NodeId>),
+}
+
+impl Rejection {
+    /// Returns the error text for the client.
+    pub fn error(&self, spec: &Spec) -> String {
+        match self {
+            Rejection::Monitoring => "ERR Replica can't interact with the keyspace".into(),
+            Rejection::Subscribed => format!(
+                "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
+                 RESET are allowed in this context",
+                full_name(spec)
+            ),
+            Rejection::Loading(missing) => {
+                let missing: Vec<String> = missing.iter().map(NodeId::to_string).collect();
+                format!("LOADING waiting for nodes {}", missing.join(", "))
+            }
+        }
+    }
+}
+
+/// Checks that a client may run a command now. Once the cluster has formed, a client that is
+/// neither a monitor nor a subscriber may run every command.
+///
+/// # Errors
+/// The first matching row of the module's table.
+pub fn check(spec: &Spec, client: &Client, readiness: Readiness) -> Result<(), Rejection> {
+    let has_keys = spec.data().is_some();
+    if client.monitor && has_keys {
+        return Err(Rejection::Monitoring);
+    }
+    if client.topics.any() && !client.resp3 && !is_allowed_while_subscribed(spec) {
+        return Err(Rejection::Subscribed);
+    }
+    match readiness {
+        Readiness::Waiting(missing) if has_keys || spec.flags & LOADING == 0 => {
+            Err(Rejection::Loading(missing))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns whether monitors see a command, given the result of [`check`].
+pub fn is_monitored(spec: &Spec, checked: &Result<(), Rejection>) -> bool {
+    spec.flags & (ADMIN | NO_AUTH) == 0 && *checked != Err(Rejection::Monitoring)
+}
+
+/// Returns whether a command is queued after `MULTI`, rather than executed at once.
+pub fn waits_for_exec(spec: &Spec) -> bool {
+    let is_control = matches!(spec.run, Run::Control(_)) && !spec.is_unwatch();
+    !is_control && !spec.is_quit_or_reset()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::spec;
+    use quorate_base::ids::Millis;
+
+    fn client() -> Client {
+        Client::new(1, String::new(), String::new(), Millis(0))
+    }
+
+    fn named(name: &str) -> &'static Spec {
+        spec::lookup(name.as_bytes()).unwrap()
+    }
+
+    fn starting() -> Readiness {
+        Readiness::Waiting(vec![NodeId(2), NodeId(3)])
+    }
+
+    /// Returns the sorted names of the commands that satisfy `is_wanted`.
+    fn names(is_wanted: impl Fn(&Spec) -> bool) -> String {
+        let mut names: Vec<_> =
+            spec::all().filter(|spec| is_wanted(spec)).map(|spec| spec.name).collect();
+        names.sort_unstable();
+        names.join(" ")
+    }
+
+    /// A Session relies on this to skip the check.
+    #[test]
+    fn ordinary_client_may_run_every_command() {
+        assert_eq!(names(|spec| check(spec, &client(), Readiness::Formed).is_err()), "");
+    }
+
+    #[test]
+    fn subscriber_is_restricted_only_in_resp2() {
+        let mut client = client();
+        client.topics.patterns = 1;
+        assert_eq!(
+            names(|spec| check(spec, &client, Readiness::Formed).is_ok()),
+            "ping psubscribe punsubscribe quit reset ssubscribe subscribe sunsubscribe unsubscribe"
+        );
+        assert_eq!(check(named("get"), &client, starting()), Err(Rejection::Subscribed));
+        client.resp3 = true;
+        assert_eq!(names(|spec| check(spec, &client, Readiness::Formed).is_err()), "");
+    }
+
+    #[test]
+    fn monitor_may_not_access_keys() {
+        let client = Client { monitor: true, ..client() };
+        assert_eq!(check(named("get"), &client, starting()), Err(Rejection::Monitoring));
+        assert_eq!(check(named("ping"), &client, Readiness::Formed), Ok(()));
+    }
+
+    #[test]
+    fn starting_node_names_the_missing_nodes() {
+        assert_eq!(check(named("info"), &client(), starting()), Ok(()));
+        // `WATCH` has the `LOADING` flag, but reads its keys' versions.
+        for spec in ["get", "eval", "watch"].map(named) {
+            let rejection = check(spec, &client(), starting()).unwrap_err();
+            assert_eq!(rejection.error(spec), "LOADING waiting for nodes 2, 3");
+        }
+    }
+
+    #[test]
+    fn monitors_see_no_logins_or_administration() {
+        assert!(!is_monitored(named("auth"), &Ok(())) && !is_monitored(named("save"), &Ok(())));
+        assert!(!is_monitored(named("get"), &Err(Rejection::Monitoring)));
+        assert!(is_monitored(named("get"), &Err(Rejection::Subscribed)));
+    }
+
+    #[test]
+    fn multi_queues_all_but_its_own_control_commands() {
+        assert_eq!(names(|spec| !waits_for_exec(spec)), "discard exec multi quit reset watch");
+    }
+}

@@ -1,0 +1,131 @@
+//! The last step of a command: writing its reply, with backpressure for slow readers.
+
+use super::{Session, killed};
+use std::future::poll_fn;
+use std::io;
+use std::task::Poll;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// A client that has read none of its pending replies for this long counts as not reading. Its
+/// further requests are then executed despite the backlog, to avoid a deadlock.
+const STALL: Duration = Duration::from_millis(50);
+
+/// How long a client has to read enough replies after its output has reached
+/// `limits.output_buffer`. It is disconnected otherwise.
+const OUTPUT_FULL_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Session {
+    /// Writes the reply of a command that ran alone, and frees its buffers.
+    pub(super) async fn write_out(&mut self) -> io::Result<()> {
+        let out = std::mem::take(&mut self.out);
+        self.worker.statistics.note_reply(self.state.client.last, &out);
+        // Write even if the reply is suppressed, to release the push messages held behind it.
+        self.write(if self.mute { &[] } else { &out }).await?;
+        self.out = out;
+        self.out.clear();
+        self.recycle();
+        Ok(())
+    }
+
+    /// Returns an error if a reply of `bytes` would take the unsent output over
+    /// `limits.output_buffer`.
+    pub(super) fn check_output_limit(&self, bytes: usize) -> io::Result<()> {
+        let max = self.worker.setup.limits.output_buffer;
+        let bytes = bytes + self.output.unsent();
+        if bytes > max {
+            let (id, address) = (self.state.client.id, &self.state.client.address);
+            log::warn!(
+                target: "session",
+                "closing client {id} at {address}: its replies take {bytes} bytes, over the \
+                 limit of {max}"
+            );
+            return Err(io::Error::other("replies exceed the output limit"));
+        }
+        Ok(())
+    }
+
+    /// Sends replies, and waits if the client is behind with reading.
+    pub(super) async fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.send(bytes).await?;
+        match self.has_backlog() {
+            true => self.wait_for_reader().await,
+            false => Ok(()),
+        }
+    }
+
+    /// Returns whether the client's next commands must wait until it has read more replies.
+    #[inline]
+    pub(super) fn has_backlog(&self) -> bool {
+        self.output.unsent() > self.allowance.unsent
+    }
+
+    /// Passes replies to the output buffer.
+    pub(super) async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let max = self.worker.setup.limits.output_buffer;
+        if bytes.len() <= max && bytes.len() + self.output.unsent() > max {
+            // Give a slow reader time to make space. Only a client that does not is closed.
+            self.wait_for_room(max - bytes.len()).await?;
+        }
+        self.check_output_limit(bytes.len())?;
+        self.worker.statistics.counters.borrow_mut().bytes_out += bytes.len() as u64;
+        let usage = &mut self.state.client.usage;
+        usage.reply_peak = usage.reply_peak.max(bytes.len());
+        self.output.send(bytes)
+    }
+
+    /// Waits until the client has read most of its replies. Returns early if it is not reading but
+    /// has sent more requests, unless the node is short of memory.
+    pub(super) async fn wait_for_reader(&mut self) -> io::Result<()> {
+        self.free_large_buffers();
+        loop {
+            self.update_info();
+            let (taken, pressure) = (self.output.taken(), self.worker.setup.memory.pressure());
+            let is_stalled = self.stalled == Some(taken);
+            self.reply_share.take_if(|_| !pressure.keeps_reply_share(is_stalled));
+            let may_continue =
+                is_stalled && !pressure.is_hoarding(self.output.unsent(), &self.allowance);
+            let waited = timeout(STALL, self.drain_to(self.allowance.unsent, may_continue)).await;
+            if let Ok(result) = waited {
+                return result;
+            }
+            self.stalled = Some(taken).filter(|taken| *taken == self.output.taken());
+        }
+    }
+
+    /// Waits until at most `left` bytes are unsent, for at most `OUTPUT_FULL_TIMEOUT`. A timeout
+    /// also returns `Ok`, so the caller must check the output limit.
+    async fn wait_for_room(&mut self, left: usize) -> io::Result<()> {
+        self.update_info();
+        // After a timeout, the caller's check of the output limit closes the client.
+        timeout(OUTPUT_FULL_TIMEOUT, self.drain_to(left, false)).await.unwrap_or(Ok(()))
+    }
+
+    /// Waits until all replies have been written.
+    pub(super) async fn finish(&mut self) -> io::Result<()> {
+        self.update_info();
+        self.drain_to(0, false).await
+    }
+
+    /// Waits until at most `left` bytes are unsent or, if `or_has_input` is set, until the client
+    /// has sent more input.
+    async fn drain_to(&mut self, left: usize, or_has_input: bool) -> io::Result<()> {
+        poll_fn(|context| {
+            if self.entry.signal.poll_kill(context) {
+                return Poll::Ready(Err(killed()));
+            }
+            let _ = self.output.poll(context);
+            if self.output.unsent() <= left {
+                return Poll::Ready(Ok(()));
+            }
+            // End of stream does not count as input, because no more requests will follow.
+            let response =
+                or_has_input && matches!(self.stream.poll_input(context), Poll::Ready(Ok(true)));
+            match response {
+                true => Poll::Ready(Ok(())),
+                false => Poll::Pending,
+            }
+        })
+        .await
+    }
+}

@@ -1,0 +1,516 @@
+//! The first steps of a command: parse, authorise and plan. [`request`] shows them in order.
+//!
+//! Nothing here waits. A command is answered at once, joins the round's [`Gathered`] requests, or
+//! ends the round with the [`Next`] action.
+
+use super::executor::Barrier;
+use super::guard::{Deferral, Denied, authorise};
+use super::pipeline::{Finish, PendingTxn, TRANSACTIONS_MAX, can_pipeline_exec};
+use super::pubsub::{forget_topics, note_reads, publish};
+use super::scripts::{Calls, is_call};
+use super::transaction::{control_transaction, enqueue, forget_watched};
+use super::{Session, State, cluster_mode, node_query, place, slowlog_args};
+use crate::actors::worker::WorkerState;
+use crate::metrics::CommandClass;
+use quorate_batch::in_flight::InFlight;
+use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::{Batch, OpHead};
+use quorate_commands::argv::{Argv, ArgvBuf};
+use quorate_commands::blocked::BlockedCall;
+use quorate_commands::client::{Client, SessionAction};
+use quorate_commands::gate::waits_for_exec;
+use quorate_commands::plan::{self, Plan};
+use quorate_commands::pubsub::PubSubCall;
+use quorate_commands::reply::Reply;
+use quorate_commands::scripts::ScriptCommand;
+use quorate_commands::spec::{self, BLOCKING, Control, Run, STREAM_BLOCKS, SessionFn, Spec, WRITE};
+use quorate_commands::transaction::Queue;
+use quorate_commands::{Redis, fence, session};
+use quorate_txn::protocol::TxnRequest;
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The total size of pipelined requests, in bytes, at which a Session stops gathering and executes
+/// them.
+pub(super) const GATHER_BYTES_MAX: usize = 4 << 20;
+
+/// Requests that are executed together.
+pub(super) struct Gathered {
+    pub in_flight: InFlight,
+    /// The gathered transactions. Each is taken out when it starts.
+    pub transactions: Vec<Option<PendingTxn>>,
+    /// The script calls, which run after all other gathered requests.
+    pub calls: Option<Box<Calls>>,
+}
+
+/// The action that follows the execution of the gathered requests.
+pub(super) enum Next {
+    /// Continue with the rest of the input buffer.
+    Flush,
+    /// Read from the socket, because the buffer has no complete request.
+    Read,
+    /// Run a command alone.
+    Run(Barrier),
+    /// Run a blocking command, with its timeout in ms.
+    Block(BlockedCall, u64),
+    /// Wait, and then process the held request again.
+    Defer(Deferral),
+    /// Send this protocol error, and close the connection.
+    Malformed(Vec<u8>),
+    /// Close the connection.
+    Close,
+}
+
+impl Session {
+    /// Parses as many requests from the input as can be executed together.
+    pub(super) fn gather(&mut self) -> Next {
+        let mut next = Next::Read;
+        let (mut bytes, mut calls) = (0, 0);
+        let pipeline = self.state.guard.pipeline(&self.worker);
+        self.state.is_awake = false;
+        // Refresh only once per round, so that all operations on a key go to the same node.
+        self.worker.routes.refresh();
+        let held = std::mem::take(&mut self.held);
+        let mut held = Some(held.argv()).filter(|argv| !argv.is_empty());
+        loop {
+            let argv = match held.take().map_or_else(
+                || self.requests.next(&self.input, &self.limits),
+                |argv| Ok(Some(argv)),
+            ) {
+                Ok(Some(argv)) => argv,
+                Ok(None) => break,
+                Err(error) => {
+                    self.state.client.last = None;
+                    self.state.client.begin_reply();
+                    self.mute = self.state.client.suppresses_reply();
+                    next = Next::Malformed(error.reply_text());
+                    break;
+                }
+            };
+            if calls > 0 && !is_call(argv, &self.state.guard) {
+                // A script may access any key, so the commands after it must wait.
+                self.held = argv.from(0).collect();
+                next = Next::Flush;
+                break;
+            }
+            if bytes == 0 {
+                self.spelling.record(argv.name());
+                self.state.client.usage.rounds += 1;
+            }
+            bytes += argv.bytes();
+            self.state.client.begin_reply();
+            let request = request(argv, &mut self.state, &self.worker, &mut self.gathered);
+            if let Some(waits @ Next::Defer(_)) = request {
+                self.held = argv.from(0).collect();
+                next = waits;
+                break;
+            }
+            self.mute = self.state.client.suppresses_reply();
+            if let Some(waits) = request {
+                if self.mute && matches!(waits, Next::Close) {
+                    // Its reply has already been gathered.
+                    self.gathered.in_flight.mute_last();
+                }
+                self.slowlog_args = slowlog_args(argv);
+                next = waits;
+                break;
+            }
+            calls = self.gathered.calls();
+            let in_flight = &mut self.gathered.in_flight;
+            if calls > 0 {
+                bytes += self.state.guard.restrictions().len();
+            } else if self.mute {
+                in_flight.mute_last();
+            }
+            if in_flight.len() + calls >= pipeline
+                || bytes >= GATHER_BYTES_MAX
+                || in_flight.transactions() >= TRANSACTIONS_MAX
+            {
+                next = Next::Flush;
+                break;
+            }
+        }
+        self.state.passes_pause = false;
+        let done = self.requests.consumed();
+        self.input.drain(..done);
+        self.requests.discard(done);
+        next
+    }
+}
+
+/// Processes one request. Returns `None` if the request has been answered or gathered, and
+/// otherwise the action that ends the round.
+#[inline]
+fn request(
+    argv: Argv<'_>,
+    state: &mut State,
+    worker: &Rc<WorkerState>,
+    gathered: &mut Gathered,
+) -> Option<Next> {
+    let mut reply = Reply::new(gathered.in_flight.immediate(), state.client.resp3);
+    let Some(spec) = quorate_commands::resolve(argv, &mut reply) else {
+        return reject_unresolved(argv, state, worker, gathered);
+    };
+    match authorise(spec, argv, state, worker, &mut reply) {
+        Ok(()) => state.client.usage.commands += 1,
+        Err(Denied::Answered) => return answered(worker, None, gathered),
+        Err(Denied::Deferred(deferral)) => return Some(Next::Defer(deferral)),
+    }
+    if state.has_modes
+        && let Break(next) = apply_modes(spec, argv, state, worker, &mut reply)
+    {
+        return next.or_else(|| answered(worker, None, gathered));
+    }
+    worker.statistics.count_call(spec);
+    if state.queue.is_some() && waits_for_exec(spec) {
+        enqueue(spec, argv, state, worker, &mut reply);
+        return answered(worker, Some(spec), gathered);
+    }
+    if let Run::Control(control) = spec.run {
+        return plan_control(control, spec, argv, state, worker, gathered);
+    }
+    // One test for both flags keeps the path of other commands short.
+    if spec.flags & (BLOCKING | STREAM_BLOCKS) != 0
+        && let Break(next) = plan_blocking(spec, argv, state, worker, gathered)
+    {
+        return next;
+    }
+    let head = match plan::route_one(spec, argv, &place(&state.client, worker)) {
+        Some(head) => head,
+        None => match plan_other(spec, argv, state, worker, gathered) {
+            Continue(head) => head,
+            Break(next) => return next,
+        },
+    };
+    gathered.in_flight.op(worker.routes.of(head.partition), head, argv.from(1));
+    count_operation(spec, head, &mut state.client, worker);
+    None
+}
+
+/// Completes the rejection of a request with an unknown name or a wrong number of arguments.
+#[cold]
+fn reject_unresolved(
+    argv: Argv<'_>,
+    state: &mut State,
+    worker: &WorkerState,
+    gathered: &mut Gathered,
+) -> Option<Next> {
+    if quorate_commands::is_http(argv) {
+        worker.logins.warn_of_http(&state.client);
+        gathered.in_flight.discard_immediate();
+        return Some(Next::Close);
+    }
+    spec::lookup(argv.name()).into_iter().for_each(|spec| worker.statistics.reject(spec));
+    state.queue.as_mut().into_iter().for_each(Queue::mark_aborted);
+    if quorate_commands::is_exec(argv) {
+        state.queue = None;
+        forget_watched(state, worker);
+    }
+    answered(worker, None, gathered)
+}
+
+/// Plans `MULTI`, `EXEC`, `DISCARD`, `WATCH` or `UNWATCH`.
+fn plan_control(
+    control: Control,
+    spec: &'static Spec,
+    argv: Argv<'_>,
+    state: &mut State,
+    worker: &WorkerState,
+    gathered: &mut Gathered,
+) -> Option<Next> {
+    let mut reply = Reply::new(gathered.in_flight.immediate(), state.client.resp3);
+    match control_transaction(control, spec, argv, state, worker, &mut reply) {
+        Some(Barrier::Exec(work, plan)) if can_pipeline_exec(&work, &plan) => {
+            state.info_changed = true;
+            gathered.add_transaction(work, Finish::Exec(plan), spec, argv, state.client.resp3);
+            None
+        }
+        Some(barrier) => Some(Next::Run(barrier)),
+        None => answered_untimed(spec, argv, &state.client, worker, gathered),
+    }
+}
+
+/// Plans a command that may block, or an append to a stream. Continues if the command needs no
+/// special plan.
+#[inline]
+fn plan_blocking(
+    spec: &'static Spec,
+    argv: Argv<'_>,
+    state: &mut State,
+    worker: &WorkerState,
+    gathered: &mut Gathered,
+) -> ControlFlow<Option<Next>> {
+    let client = &mut state.client;
+    let place = place(client, worker);
+    if spec.flags & BLOCKING != 0
+        && let Some((call, ms)) = BlockedCall::new(spec, argv, &place)
+    {
+        // As in Redis, the time spent waiting does not count.
+        note_untimed(spec, argv, client, worker);
+        client.written.record(spec, argv, client.table);
+        worker.hot_keys.sample_request(client.table, spec, argv);
+        state.entry.login.ongoing.replace(argv.from(0).collect());
+        return Break(Some(Next::Block(call, ms)));
+    }
+    if let Some(sized) = worker.node.with_block_size(spec, argv)
+        && let Some(head) = plan::route_one(spec, argv, &place)
+    {
+        gathered.in_flight.op(worker.routes.of(head.partition), head, sized.argv().from(1));
+        client.written.insert(head.table);
+        worker.statistics.counters.borrow_mut().writes += 1;
+        return Break(None);
+    }
+    Continue(())
+}
+
+/// Plans a command that does not have exactly one key. Continues with its operation if one
+/// partition can run it.
+#[inline]
+fn plan_other(
+    spec: &'static Spec,
+    argv: Argv<'_>,
+    state: &mut State,
+    worker: &Rc<WorkerState>,
+    gathered: &mut Gathered,
+) -> ControlFlow<Option<Next>, OpHead> {
+    let client = &mut state.client;
+    client.written.record(spec, argv, client.table);
+    Break(match plan::plan(spec, argv, &place(client, worker)) {
+        Plan::One(_) | Plan::MultiPartition { .. } if is_huge_fence(spec, argv, worker) => {
+            fail(spec, fence::HUGE_EPOCH, worker, gathered)
+        }
+        Plan::MultiPartition { .. }
+            if let Some(error) = node_query::check_transaction_size(argv, worker) =>
+        {
+            fail(spec, &error, worker, gathered)
+        }
+        Plan::Rejected(error) => fail(spec, &error, worker, gathered),
+        Plan::One(head) => return Continue(head),
+        Plan::MultiPartition { work, layout } if spec.scope() == Scope::Keys => {
+            gathered.add_transaction(work, Finish::One(layout), spec, argv, client.resp3);
+            None
+        }
+        Plan::Script(ScriptCommand::Call(callee)) => {
+            worker.statistics.counters.borrow_mut().scripts += 1;
+            let calls = gathered.calls.get_or_insert_default();
+            calls.push(spec, callee, argv, client.suppresses_reply());
+            None
+        }
+        Plan::Scan(scan) => Some(Next::Run(Barrier::Scan(scan))),
+        // These plans contain their arguments.
+        plan @ (Plan::MultiPartition { .. } | Plan::FanOut { .. }) => {
+            Some(Next::Run(Barrier::Plan(plan, ArgvBuf::default())))
+        }
+        plan => plan_local(plan, spec, argv, state, worker, gathered),
+    })
+}
+
+/// Answers a command that accesses no keys, or makes it a barrier if it has to wait.
+fn plan_local(
+    plan: Plan,
+    spec: &'static Spec,
+    argv: Argv<'_>,
+    state: &mut State,
+    worker: &Rc<WorkerState>,
+    gathered: &mut Gathered,
+) -> Option<Next> {
+    worker.statistics.counters.borrow_mut().others += 1;
+    let is_answered = gathered.in_flight.is_answered();
+    let mut reply = Reply::new(gathered.in_flight.immediate(), state.client.resp3);
+    match plan {
+        Plan::Session(run) => return run_on_connection(run, spec, argv, state, worker, gathered),
+        Plan::Node(run) => {
+            state.info_changed = true;
+            // These commands are rare, and `CLIENT PAUSE` needs an exact time to compute its
+            // deadline.
+            state.client.active_at = worker.setup.steady();
+            let stats = worker.node.stats();
+            if let Some(query) = session::query(run, &state.client, &stats, argv, &mut reply) {
+                return Some(Next::Run(Barrier::Query(query)));
+            }
+        }
+        // Earlier commands must take effect before subscribers receive the message.
+        Plan::PubSub(PubSubCall::Publish(kind)) if is_answered && is_awake(state, worker) => {
+            publish(kind, argv, state, worker, &mut reply);
+        }
+        plan => return Some(Next::Run(Barrier::Plan(plan, argv.from(0).collect()))),
+    }
+    answered_untimed(spec, argv, &state.client, worker, gathered)
+}
+
+/// Runs a command that needs only the connection's state, such as `PING` or `SELECT`.
+fn run_on_connection(
+    run: SessionFn,
+    spec: &'static Spec,
+    argv: Argv<'_>,
+    state: &mut State,
+    worker: &Rc<WorkerState>,
+    gathered: &mut Gathered,
+) -> Option<Next> {
+    state.info_changed = true;
+    let (client, begun) = (&mut state.client, Instant::now());
+    client.micros = worker.clock.micros(begun);
+    if client.tracking.redirect.is_some() {
+        client.tracking.is_broken = worker.tracking().is_redirect_broken(client.id);
+    }
+    if client.topics.any() || client.tracking.is_on {
+        // Flush pending push messages first, because they are encoded in the current protocol
+        // version.
+        state.output.send_messages();
+    }
+    let mut reply = Reply::new(gathered.in_flight.immediate(), client.resp3);
+    let then = session::run(run, client, &worker.node.stats(), argv, &mut reply);
+    state.output.set_resp3(client.resp3);
+    let took = begun.elapsed();
+    worker.statistics.record_time(spec, CommandClass::Other, took);
+    worker.slow.record(took, Some(spec), client, || slowlog_args(argv));
+    answered(worker, Some(spec), gathered);
+    if then == SessionAction::Reset {
+        state.queue = None;
+        forget_watched(state, worker);
+        forget_topics(state, worker);
+        state.log_out(worker);
+    }
+    (then == SessionAction::Close).then_some(Next::Close)
+}
+
+/// Counts a single operation as a read or a write, and records a write's table for `WAIT`.
+#[inline(always)]
+pub(super) fn count_operation(
+    spec: &Spec,
+    head: OpHead,
+    client: &mut Client,
+    worker: &WorkerState,
+) {
+    let mut counters = worker.statistics.counters.borrow_mut();
+    match spec.flags & WRITE != 0 {
+        true => {
+            counters.writes += 1;
+            client.written.insert(head.table);
+        }
+        false => counters.reads += 1,
+    }
+}
+
+/// Returns whether a request is a `CLUSTER FENCE` with an epoch that is too high.
+#[inline(never)]
+fn is_huge_fence(spec: &Spec, argv: Argv<'_>, worker: &WorkerState) -> bool {
+    fence::is_huge(spec, argv, || worker.clock.micros(Instant::now()) / 1000)
+}
+
+/// Applies cluster mode and tracking to a request. Breaks with the request's action if it takes
+/// another path, or with `None` if it has been answered.
+#[cold]
+#[inline(never)]
+fn apply_modes(
+    spec: &'static Spec,
+    argv: Argv<'_>,
+    state: &mut State,
+    worker: &WorkerState,
+    reply: &mut Reply<'_>,
+) -> ControlFlow<Option<Next>> {
+    if state.client.is_cluster_mode {
+        cluster_mode::intercept(spec, argv, state, worker, reply)?;
+    }
+    if state.client.tracking.is_on {
+        if spec.name == "ping" && state.reads.may_write && state.queue.is_none() {
+            worker.statistics.count_call(spec);
+            return Break(Some(Next::Run(Barrier::Ping(spec, argv.from(0).collect()))));
+        }
+        note_reads(spec, argv, state);
+    }
+    Continue(())
+}
+
+/// Returns whether this thread has not stalled, so that its subscription table is current and
+/// `PUBLISH` can run at once. Reads the clock only once per round of gathered requests.
+fn is_awake(state: &mut State, worker: &WorkerState) -> bool {
+    state.is_awake = state.is_awake || !worker.pubsub.has_stalled();
+    state.is_awake
+}
+
+/// Records a command that is not timed. It enters the slow log only if the threshold is zero.
+fn note_untimed(spec: &Spec, argv: Argv<'_>, client: &Client, worker: &WorkerState) {
+    worker.slow.record(Duration::ZERO, Some(spec), client, || slowlog_args(argv));
+}
+
+/// Completes a reply that the Session has produced itself. `spec` is given if the command was
+/// executed rather than rejected.
+fn answered(
+    worker: &WorkerState,
+    spec: Option<&'static Spec>,
+    gathered: &mut Gathered,
+) -> Option<Next> {
+    worker.statistics.note_reply(spec, gathered.in_flight.end_immediate());
+    None
+}
+
+/// Completes the reply of a command that is not timed.
+fn answered_untimed(
+    spec: &'static Spec,
+    argv: Argv<'_>,
+    client: &Client,
+    worker: &WorkerState,
+    gathered: &mut Gathered,
+) -> Option<Next> {
+    note_untimed(spec, argv, client, worker);
+    answered(worker, Some(spec), gathered)
+}
+
+/// Answers a command with an error.
+fn fail(
+    spec: &'static Spec,
+    error: &(impl AsRef<[u8]> + ?Sized),
+    worker: &WorkerState,
+    gathered: &mut Gathered,
+) -> Option<Next> {
+    Reply::new(gathered.in_flight.immediate(), false).error(error);
+    answered(worker, Some(spec), gathered)
+}
+
+impl Next {
+    /// Returns whether the action may read tracked keys, so that invalidations must follow its
+    /// reply.
+    pub(super) fn may_read_keys(&self) -> bool {
+        matches!(
+            self,
+            Next::Run(
+                Barrier::Exec(..)
+                    | Barrier::ScriptedExec(_)
+                    | Barrier::Plan(Plan::MultiPartition { .. } | Plan::FanOut { .. }, _)
+            )
+        )
+    }
+}
+
+impl Gathered {
+    /// Returns the number of gathered script calls.
+    #[inline]
+    pub(super) fn calls(&self) -> usize {
+        self.calls.as_ref().map_or(0, |calls| calls.len())
+    }
+
+    /// Adds a multi-partition transaction to the gathered requests. One whose keys are not all
+    /// known in advance runs exclusively.
+    fn add_transaction(
+        &mut self,
+        work: TxnRequest,
+        finish: Finish,
+        spec: &'static Spec,
+        argv: Argv<'_>,
+        resp3: bool,
+    ) {
+        let TxnRequest { parts, coordinator_ops, .. } = &work;
+        let has_dynamic_keys = |batch: &Batch| batch.iter().any(|op| Redis::has_dynamic_keys(&op));
+        match has_dynamic_keys(coordinator_ops)
+            || parts.iter().any(|(_, part)| has_dynamic_keys(&part.batch))
+        {
+            true => self.in_flight.push_exclusive_transaction(),
+            false => self.in_flight.push_transaction(),
+        }
+        let slowlog_args = slowlog_args(argv);
+        self.transactions.push(Some(PendingTxn { work, finish, spec, slowlog_args, resp3 }));
+    }
+}
