@@ -12,7 +12,7 @@ use crate::actors::messages::bucket::{
 };
 use crate::actors::messages::console::ConsoleAddress;
 use crate::actors::messages::coordinator::{self, CoordinatorAddress};
-use crate::actors::messages::execute::Execute;
+use crate::actors::messages::execute::{Execute, Outcome, ReplyTo};
 use crate::actors::messages::lock_manager::{self, LockManagerAddress};
 use crate::actors::messages::peer::PeerAddress;
 use crate::actors::messages::snapshot_store::{self, SnapshotStoreAddress};
@@ -24,6 +24,7 @@ use actix::{Addr, Recipient};
 use bytes::Bytes;
 use quorate_base::ids::Term;
 use quorate_base::ids::{NodeId, PartitionId};
+use quorate_batch::{Batch, Replies};
 use quorate_cluster::availability::AvailabilityEvent;
 use quorate_cluster::topology::Topology;
 use quorate_partition::snapshots::ToSnapshotStore;
@@ -232,11 +233,19 @@ impl Router {
         }
     }
 
-    /// Sends a batch to a destination. The mailbox stays bounded because each Session has at most
-    /// one batch in flight per destination.
+    /// Sends a batch to a destination, with an empty buffer for its replies. The mailbox stays
+    /// bounded because each Session has at most one batch in flight per destination.
     #[inline]
-    pub fn execute(&self, destination: usize, execute: Execute) {
-        self.destinations[destination].do_send(execute);
+    pub fn execute(
+        &self,
+        destination: usize,
+        batch: Batch,
+        replies: Replies,
+    ) -> oneshot::Receiver<Outcome> {
+        let (answer, outcome) = oneshot::channel();
+        let answer = ReplyTo::Session(answer);
+        self.destinations[destination].do_send(Execute { batch, replies, answer });
+        outcome
     }
 
     /// Records a report of a partition's leader, and notifies the Coordinator if the report is new.

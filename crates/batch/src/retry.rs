@@ -94,6 +94,38 @@ impl RetryBudget {
     }
 }
 
+/// The delays between the attempts of a blocking command, such as `BLPOP`.
+///
+/// Each attempt has its own [`RetryBudget`]. The client's timeout ends the command, if it has one.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BlockedBackoff {
+    /// The number of unsuccessful attempts since the last delay.
+    misses: u32,
+}
+
+impl BlockedBackoff {
+    /// The delay after a failure.
+    pub const DELAY: Duration = Duration::from_millis(50);
+
+    /// The delay between two probes of the unavailable destination of a move, such as `BLMOVE`.
+    const PROBE_DELAY: Duration = Duration::from_millis(250);
+
+    /// The number of attempts after which a client waits, because other clients keep taking the
+    /// data first.
+    const MISSES_MAX: u32 = 8;
+
+    /// Records an attempt that found no data or that failed. Returns the delay before the next
+    /// attempt, if any.
+    pub fn on_miss(&mut self, has_failed: bool, awaits_destination: bool) -> Option<Duration> {
+        self.misses += 1;
+        if !has_failed && self.misses < Self::MISSES_MAX {
+            return None;
+        }
+        self.misses = 0;
+        Some(if awaits_destination { Self::PROBE_DELAY } else { Self::DELAY })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -152,6 +184,17 @@ mod tests {
         let mut budget = RetryBudget::default();
         budget.on_refused(&Refusal::Busy, ms(9000));
         assert_eq!(budget.remaining(LIMITS), LIMITS);
+    }
+
+    #[test]
+    fn blocked_client_waits_after_a_failure_or_eight_misses() {
+        let mut backoff = BlockedBackoff::default();
+        assert_eq!(backoff.on_miss(false, false), None);
+        assert_eq!(backoff.on_miss(true, false), Some(ms(50)));
+        let delayed: Vec<_> =
+            (1..=16).filter(|_| backoff.on_miss(false, false).is_some()).collect();
+        assert_eq!(delayed, [8, 16]);
+        assert_eq!(backoff.on_miss(true, true), Some(ms(250)));
     }
 
     #[test]

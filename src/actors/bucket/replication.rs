@@ -2,7 +2,6 @@
 //! operations, by the same path as client requests.
 
 use super::Bucket;
-use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::router::Router;
 use actix::{Addr, AsyncContext, Context, Handler, Message};
 use quorate_base::ids::PartitionId;
@@ -13,7 +12,6 @@ use quorate_partition::bucket::replication::ReplicaMessage;
 use quorate_store::eventual::progress::ReplicationReply;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tokio::sync::oneshot;
 
 /// The result of sending records to another replica of an eventual table.
 #[derive(Message)]
@@ -132,9 +130,7 @@ fn execute(
     destination: usize,
     batch: Batch,
 ) -> impl Future<Output = Option<Replies>> + use<> {
-    let (answer, outcome) = oneshot::channel();
-    let (replies, answer) = (Replies::default(), ReplyTo::Session(answer));
-    router.execute(destination, Execute { batch, replies, answer });
+    let outcome = router.execute(destination, batch, Replies::default());
     async { Some(outcome.await.ok()?.ok()?.1) }
 }
 

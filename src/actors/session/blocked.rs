@@ -5,8 +5,8 @@
 //! Later commands of the client wait. The Session keeps reading the socket, so that it detects a
 //! disconnect.
 
-use super::fan_out::{await_replies, execute_within, send};
 use super::outcome::stopping;
+use super::retry::{execute_admitted, execute_on_leader, send};
 use super::transaction::write_result;
 use super::{Session, node_query, place};
 use crate::actors::messages::coordinator::{BlockingAttempt, Start};
@@ -14,8 +14,9 @@ use crate::actors::worker::{LeaderTenure, WakeReason, WorkerState};
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_base::ids::PartitionId;
+use quorate_batch::Replies;
 use quorate_batch::admission::READ_BYTES;
-use quorate_batch::{OpResult, Replies};
+use quorate_batch::retry::{BlockedBackoff, RetryBudget};
 use quorate_commands::blocked::{BlockedCall, Pop, is_failure, is_nil};
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::WRITE;
@@ -29,17 +30,6 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 use tokio_util::io::poll_read_buf;
-
-/// The delay before a client retries after a failure.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// The pause between two probes of the destination of a blocking move, such as `BLMOVE`, while that
-/// destination is unavailable.
-const PROBE_PAUSE: Duration = Duration::from_millis(250);
-
-/// The number of unsuccessful attempts after which a blocked client waits for `RETRY_DELAY` before
-/// it tries again, because other clients keep taking the data first.
-const MISSES_MAX: u32 = 8;
 
 /// How long after its timeout a client still waits for its turn on a non-empty key. This is longer
 /// than the second for which a leader waits for an unresponsive client.
@@ -91,8 +81,7 @@ struct Wait {
     is_paused: bool,
     /// Whether leaders may have changed, so that the client may have to rejoin their queues.
     leaders_changed: bool,
-    /// The number of unsuccessful attempts since the last retry delay.
-    misses: u32,
+    backoff: BlockedBackoff,
     /// The leader of each partition at the time when the client joined its queues.
     leaders: Vec<(PartitionId, LeaderTenure)>,
 }
@@ -214,7 +203,7 @@ impl Session {
                         return Ok(error);
                     }
                     call.stall();
-                    wait.pause = Some(Box::pin(sleep(RETRY_DELAY)));
+                    wait.pause = Some(Box::pin(sleep(BlockedBackoff::DELAY)));
                 }
                 Event::Woken(wakeups) => {
                     for one in wakeups {
@@ -262,10 +251,8 @@ impl Session {
         if is_failure(&reply) {
             call.stall();
         }
-        wait.misses += 1;
-        if wait.misses >= MISSES_MAX || is_failure(&reply) {
-            let pause = if call.awaits_destination() { PROBE_PAUSE } else { RETRY_DELAY };
-            (wait.misses, wait.pause) = (0, Some(Box::pin(sleep(pause))));
+        if let Some(delay) = wait.backoff.on_miss(is_failure(&reply), call.awaits_destination()) {
+            wait.pause = Some(Box::pin(sleep(delay)));
         }
         Ok(None)
     }
@@ -285,42 +272,30 @@ impl Session {
         }
         let worker = self.worker.clone();
         // One write can wake any number of `XREAD` clients. The other commands are never deferred.
-        let mut allowance = if call.spec().flags & WRITE == 0 { self.allowance.reply } else { 0 };
-        loop {
-            let mut out = Vec::new();
-            let mut reply = Reply::new(&mut out, self.state.client.resp3);
-            let needed = match call.pop(&place(&self.state.client, &worker)) {
-                Pop::One(partition, batch, at) => {
-                    let (batch, replies) =
-                        execute_within(&worker, partition, batch, allowance).await?;
-                    if replies.needed == 0 || replies.result(at) != OpResult::Deferred {
-                        let (out, has_left) = BlockedCall::parse_replies(&replies, at, batch.len());
-                        return Ok((out, has_left.then_some(partition)));
-                    }
-                    replies.needed
-                }
-                Pop::Transaction(work, layout) => {
-                    match self.run_transaction(TxnRequest { allowance, ..work }).await? {
-                        TxnResult::Deferred(_, needed) => needed,
-                        ended => {
-                            write_result(ended, &mut reply, |all, reply| layout.merge(&all, reply));
-                            return Ok((out, None));
-                        }
-                    }
-                }
-                Pop::Rejected(error) => {
-                    reply.error(&error);
-                    return Ok((out, None));
-                }
-            };
-            allowance = self.admit_reply(needed).await?;
+        let allowance = if call.spec().flags & WRITE == 0 { self.allowance.reply } else { 0 };
+        let mut out = Vec::new();
+        let mut reply = Reply::new(&mut out, self.state.client.resp3);
+        match call.pop(&place(&self.state.client, &worker)) {
+            Pop::One(partition, batch, at) => {
+                let (count, admit) = (batch.len(), async |needed| self.admit_reply(needed).await);
+                let replies =
+                    execute_admitted(&worker, partition, (batch, at), allowance, admit).await?;
+                let (out, has_left) = BlockedCall::parse_replies(&replies, at, count);
+                return Ok((out, has_left.then_some(partition)));
+            }
+            Pop::Transaction(work, layout) => {
+                let work = TxnRequest { allowance, ..work };
+                let ended = self.run_admitted(work, Session::run_transaction).await?;
+                write_result(ended, &mut reply, |all, reply| layout.merge(&all, reply));
+            }
+            Pop::Rejected(error) => reply.error(&error),
         }
+        Ok((out, None))
     }
 
     /// Runs an attempt that spans partitions. If the client disconnects meanwhile, the attempt is
     /// cancelled, because the element that it pops would be lost.
     async fn run_transaction(&mut self, work: TxnRequest) -> io::Result<TxnResult> {
-        self.worker.statistics.counters.borrow_mut().transactions += 1;
         let (connection, (ended, mut result)) = (self.state.client.id, oneshot::channel());
         let start = Some(Start { work, ended });
         self.worker.router.coordinator.do_send(BlockingAttempt { connection, start });
@@ -406,10 +381,8 @@ impl Wait {
         for (partition, batch) in call.join_requests() {
             self.leaders.retain(|(known, _)| *known != partition);
             self.leaders.push((partition, worker.blocked.leader_tenure(partition)));
-            let (outcome, worker) = (send(worker, partition, batch), worker.clone());
-            self.joins.push(Box::pin(async move {
-                Ok((partition, await_replies(worker, outcome).await?))
-            }));
+            let joined = execute_on_leader(worker, partition, batch, 0, RetryBudget::default());
+            self.joins.push(Box::pin(async move { Ok((partition, joined.await?.1)) }));
             if call.has_several_keys() {
                 self.stall.get_or_insert_with(|| Box::pin(sleep(STALL)));
             }

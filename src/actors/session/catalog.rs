@@ -1,9 +1,7 @@
 //! The `SCRIPT` and `FUNCTION` commands, and script lookup. All of them query the catalog
 //! partition.
 
-use super::fan_out::send;
-use super::outcome::into_replies;
-use super::redirect::retry_within;
+use super::retry::execute_on_leader;
 use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::worker::WorkerState;
 use futures::future::join_all;
@@ -52,9 +50,8 @@ async fn query_catalog(
         (worker.setup.catalog, b"CLUSTERDOWN the node is stopping".to_vec());
     for _ in 0..TRIES_MAX {
         let ticket = worker.scripts.cache.borrow_mut().begin_request((worker.setup.clock)());
-        let pending = send(worker, partition, query.batch(partition));
-        let Ok((batch, replies)) = into_replies(pending.await) else { break };
-        let Ok((_, replies)) = retry_within(batch, replies, 0, worker, budget).await else { break };
+        let sent = execute_on_leader(worker, partition, query.batch(partition), 0, &mut *budget);
+        let Ok((_, replies)) = sent.await else { break };
         let OpResult::Answered(reply) = replies.result(0) else { continue };
         if let Some(answer) = CatalogReply::read(reply) {
             worker.scripts.cache.borrow_mut().on_response(ticket, &answer);

@@ -1,11 +1,8 @@
 //! Sends the operations of one command to partitions: to all in parallel, to each in sequence, or
 //! to a single one.
 
-use super::outcome::into_replies;
 use super::pipeline::Sink;
-use super::{Session, cluster_mode, redirect};
-use crate::actors::messages::execute::{Execute, Outcome, ReplyTo};
-use crate::actors::worker::WorkerState;
+use super::{Session, cluster_mode};
 use quorate_base::ids::PartitionId;
 use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, OpHead, Replies};
@@ -15,8 +12,6 @@ use quorate_commands::reply::Reply;
 use quorate_commands::scan::ClusterScan;
 use quorate_store::tables::Access;
 use std::io;
-use std::rc::Rc;
-use tokio::sync::oneshot;
 
 impl Session {
     /// Executes each partition's batch and appends the merged reply.
@@ -92,48 +87,5 @@ impl Session {
             tokio::task::yield_now().await;
         }
         Ok(())
-    }
-}
-
-/// Sends a batch to a partition's leader. The caller may drop the receiver to ignore the outcome.
-pub(super) fn send(
-    worker: &WorkerState,
-    partition: PartitionId,
-    batch: Batch,
-) -> oneshot::Receiver<Outcome> {
-    let (answer, outcome) = oneshot::channel();
-    let (replies, answer) = (Replies::default(), ReplyTo::Session(answer));
-    worker.router.execute(worker.router.route(partition), Execute { batch, replies, answer });
-    outcome
-}
-
-/// Executes a batch on a partition's leader like [`await_replies`], within a reply allowance.
-/// Returns the batch too, so that a deferred read can be resent.
-pub(super) async fn execute_within(
-    worker: &Rc<WorkerState>,
-    partition: PartitionId,
-    batch: Batch,
-    allowance: u32,
-) -> io::Result<(Batch, Replies)> {
-    let (answer, outcome) = oneshot::channel();
-    let (replies, answer) = (Replies::within(allowance), ReplyTo::Session(answer));
-    worker.router.execute(worker.router.route(partition), Execute { batch, replies, answer });
-    let (batch, replies) = into_replies(outcome.await)?;
-    match replies.not_leader.is_empty() {
-        true => Ok((batch, replies)),
-        false => redirect::retry_on_leader(batch, replies, allowance, worker.clone()).await,
-    }
-}
-
-/// Waits for the replies to a batch, and retries on the new leader if the recipient was not the
-/// leader. A failed batch yields error replies; `Err` means that the node is stopping.
-pub(super) async fn await_replies(
-    worker: Rc<WorkerState>,
-    outcome: oneshot::Receiver<Outcome>,
-) -> io::Result<Replies> {
-    let (batch, replies) = into_replies(outcome.await)?;
-    match replies.not_leader.is_empty() {
-        true => Ok(replies),
-        false => Ok(redirect::retry_on_leader(batch, replies, 0, worker).await?.1),
     }
 }

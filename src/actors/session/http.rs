@@ -4,9 +4,9 @@
 //! count in the statistics.
 
 use super::admission::{reply_share, request_share};
-use super::fan_out::execute_within;
 use super::guard::{NO_LOGIN, UNCONFIRMED, check_state, needs_majority};
 use super::request::count_operation;
+use super::retry::execute_admitted;
 use super::{place, slowlog_args};
 use crate::actors::budgets::Share;
 use crate::actors::worker::WorkerState;
@@ -14,8 +14,8 @@ use crate::metrics::CommandClass;
 use crate::net::http::{Admit, Caller, ClientCredentials, Command, CommandReply};
 use quorate_acl::user::{DEFAULT, User};
 use quorate_base::ids::PartitionId;
+use quorate_batch::Batch;
 use quorate_batch::admission::ShareSize;
-use quorate_batch::{Batch, OpResult};
 use quorate_commands::argv::{Argv, ArgvBuf};
 use quorate_commands::client::Client;
 use quorate_commands::plan::{self, Plan};
@@ -168,7 +168,7 @@ async fn execute(command: Command, worker: Rc<WorkerState>) {
                 drop(args);
                 let begun = Instant::now();
                 let is_write = spec.flags & WRITE != 0;
-                match execute_admitted(&worker, partition, batch).await {
+                match execute_within_budgets(&worker, partition, batch).await {
                     Some(executed) => (out, share) = executed,
                     None if is_write => Reply::new(&mut out, false).error(UNKNOWN),
                     None => Reply::new(&mut out, false).error(STOPPING),
@@ -188,26 +188,26 @@ async fn execute(command: Command, worker: Rc<WorkerState>) {
 
 /// Executes a single operation within the node's buffer budgets. Returns its reply and the share
 /// that covers that reply, or `None` if the node is stopping.
-async fn execute_admitted(
+async fn execute_within_budgets(
     worker: &Rc<WorkerState>,
     partition: PartitionId,
-    mut batch: Batch,
+    batch: Batch,
 ) -> Option<(Vec<u8>, Option<Share>)> {
     let (allowance, bytes) = (worker.setup.allowance(), batch.op(0).args.bytes().len());
     let _admitted = match bytes > allowance.request {
         true => request_share(worker, ShareSize { preferred: bytes, required: bytes }).await,
         false => None,
     };
-    let (mut reply_bytes, mut share) = (allowance.reply, None);
-    loop {
-        let replies;
-        (batch, replies) = execute_within(worker, partition, batch, reply_bytes).await.ok()?;
-        if replies.result(0) != OpResult::Deferred {
-            return Some((replies.bytes, share));
-        }
-        drop(share);
-        (reply_bytes, share) = reply_share(worker, allowance, replies.needed).await;
-    }
+    let mut share = None;
+    let admit_reply = async |needed| {
+        share = None;
+        let bytes;
+        (bytes, share) = reply_share(worker, allowance, needed).await;
+        Ok(bytes)
+    };
+    let replies =
+        execute_admitted(worker, partition, (batch, 0), allowance.reply, admit_reply).await;
+    Some((replies.ok()?.bytes, share))
 }
 
 /// Waits while the command is paused. Returns false if the client has disconnected in the meantime.

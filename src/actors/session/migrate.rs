@@ -12,15 +12,15 @@
 //! Nothing is ever deleted on the target. A key that has vanished here may have been moved by
 //! another `MIGRATE`, and the target then has the only copy.
 
-use super::fan_out::{await_replies, send};
 use super::persistence::{error_text, parse_reply};
-use super::transaction::write_result;
+use super::retry::{execute_on_leader, send};
+use super::transaction::{begin, write_result};
 use super::{Session, killed};
-use crate::actors::messages::coordinator::{Begin, Start};
 use crate::actors::worker::WorkerState;
 use crate::net::listen::{TcpStream, dial};
 use futures::future::join_all;
 use quorate_batch::Batch;
+use quorate_batch::retry::RetryBudget;
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::client::Client;
 use quorate_commands::dump::{RdbTarget, convert};
@@ -39,7 +39,6 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 /// The number of keys that move concurrently. Their values are in memory together.
@@ -237,8 +236,8 @@ impl Source<'_> {
         };
         let mut batch = Batch::new();
         batch.push(head, [key]);
-        let replies = await_replies(self.worker.clone(), send(self.worker, head.partition, batch));
-        let reply = replies.await.map_err(|_| STOPPING)?.bytes;
+        let sent = execute_on_leader(self.worker, head.partition, batch, 0, RetryBudget::default());
+        let reply = sent.await.map_err(|_| STOPPING)?.1.bytes;
         let version = read_versions(&reply).and_then(|versions| versions.first().copied());
         let version = version.ok_or_else(|| error_text(parse_reply(&reply)))?;
         watched.watch(head.table, key, head.partition, version);
@@ -269,13 +268,12 @@ impl Source<'_> {
                 Exec::Run(work, plan) => (work, plan),
                 Exec::Rejected(error) => return Err(error.into()),
             };
-        let (ended, result) = oneshot::channel();
-        match work.parts.is_empty() {
+        let result = match work.parts.is_empty() {
             // Planning has rejected the commands, for example because the key is too long.
-            true => drop(ended.send(TxnResult::Done(Vec::new()))),
-            false => self.worker.router.coordinator.do_send(Begin(vec![Start { work, ended }])),
-        }
-        let (result, mut out) = (result.await.map_err(|_| STOPPING)?, Vec::new());
+            true => TxnResult::Done(Vec::new()),
+            false => begin(self.worker, work).await.map_err(|_| STOPPING)?,
+        };
+        let mut out = Vec::new();
         write_result(result, &mut Reply::new(&mut out, false), |replies, reply| {
             reply.array(plan.steps.len());
             plan.steps.iter().for_each(|step| step.merge(&replies, &mut Counts::default(), reply));

@@ -6,13 +6,15 @@
 //! single write unless that would delay the client.
 
 use super::outcome::{into_replies, stopping};
+use super::retry::retry_on_leader;
 use super::transaction::{write_exec_result, write_result};
-use super::{Gathered, Session, redirect};
+use super::{Gathered, Session};
 use crate::actors::messages::coordinator::{Begin, Start};
-use crate::actors::messages::execute::{Execute, Outcome, ReplyTo};
+use crate::actors::messages::execute::Outcome;
 use crate::actors::submission::{Served, Submitted};
 use quorate_batch::in_flight::{op_keys, pipeline_key};
 use quorate_batch::machine::{Scope, StateMachine};
+use quorate_batch::retry::RetryBudget;
 use quorate_batch::{Batch, Replies};
 use quorate_commands::Redis;
 use quorate_commands::latency::SlowArgs;
@@ -260,9 +262,7 @@ impl Session {
                 self.worker.submit(Submitted { batch, replies, slot });
                 continue;
             }
-            let (answer, outcome) = oneshot::channel();
-            let answer = ReplyTo::Session(answer);
-            self.worker.router.execute(destination, Execute { batch, replies, answer });
+            let outcome = self.worker.router.execute(destination, batch, replies);
             self.in_flight[destination] = BatchState::Sent(outcome, Instant::now());
         }
     }
@@ -401,7 +401,8 @@ impl Session {
     /// Starts retrying the operations that reached a non-leader.
     fn redirect(&mut self, destination: usize, batch: Batch, replies: Replies, took: Duration) {
         let allowance = self.gathered.in_flight.allowance(destination);
-        let redirected = redirect::retry_on_leader(batch, replies, allowance, self.worker.clone());
+        let (worker, budget) = (self.worker.clone(), RetryBudget::default());
+        let redirected = retry_on_leader(batch, replies, allowance, worker, budget);
         self.in_flight[destination] =
             BatchState::Redirected(Box::pin(redirected), took, Instant::now());
     }

@@ -2,7 +2,7 @@
 //! worker thread's Lua evaluator and a Runner. Calls that need the same keys are batched into one
 //! transaction.
 
-use super::redirect::wait_limits;
+use super::retry::wait_limits;
 use crate::actors::messages::coordinator::{BeginInteractive, Proceed, TxnEvent};
 use crate::actors::runner::{RunLong, RunnerEvent};
 use crate::actors::time_slice::{TimeSlice, answer_script};

@@ -5,7 +5,6 @@ use super::guard::Guard;
 use super::outcome::into_replies;
 use super::transaction::{forget_watched, write_exec_result, write_result};
 use super::{Session, catalog, place, script_batch, slowlog_args};
-use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::submission::Submitted;
 use crate::actors::worker::WorkerState;
 use crate::metrics::CommandClass;
@@ -31,7 +30,6 @@ use std::future::poll_fn;
 use std::io;
 use std::ops::Range;
 use std::rc::Rc;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// Replies are written once they reach this many bytes, and before waiting for a transaction.
@@ -270,11 +268,7 @@ impl Session {
         replies: Replies,
     ) -> io::Result<(Batch, Replies)> {
         if !self.worker.routes.is_own(destination) {
-            let (answer, outcome) = oneshot::channel();
-            self.worker
-                .router
-                .execute(destination, Execute { batch, replies, answer: ReplyTo::Session(answer) });
-            return into_replies(outcome.await);
+            return into_replies(self.worker.router.execute(destination, batch, replies).await);
         }
         self.worker.submit(Submitted { batch, replies, slot: self.entry.slot.clone() });
         let served = poll_fn(|context| self.entry.slot.poll(context)).await;

@@ -2,9 +2,9 @@
 
 use super::executor::Barrier;
 use super::outcome::{stopping, unknown};
+use super::retry::send;
 use super::{Session, State, node_query, place};
 use crate::actors::messages::coordinator::{Begin, Start};
-use crate::actors::messages::execute::{Execute, ReplyTo};
 use crate::actors::worker::WorkerState;
 use quorate_batch::Replies;
 use quorate_batch::machine::StateMachine;
@@ -21,15 +21,23 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 impl Session {
-    /// Runs a transaction on the Coordinator. A read with large replies waits for a share.
+    /// Runs a transaction on the Coordinator.
     pub(super) async fn coordinate(&mut self, mut work: TxnRequest) -> io::Result<TxnResult> {
-        self.worker.statistics.counters.borrow_mut().transactions += 1;
         self.worker.hot_keys.sample_transaction(&work);
         work.allowance = self.allowance.reply_per_part(work.parts.len());
+        self.run_admitted(work, async |session, work| begin(&session.worker, work).await).await
+    }
+
+    /// Runs a transaction with `attempt`. A deferred read waits for room for its replies, and then
+    /// runs again.
+    pub(super) async fn run_admitted(
+        &mut self,
+        mut work: TxnRequest,
+        attempt: impl AsyncFn(&mut Session, TxnRequest) -> io::Result<TxnResult>,
+    ) -> io::Result<TxnResult> {
+        self.worker.statistics.counters.borrow_mut().transactions += 1;
         loop {
-            let (response, ended) = oneshot::channel();
-            self.worker.router.coordinator.do_send(Begin(vec![Start { work, ended: response }]));
-            match ended.await.map_err(|_| stopping())? {
+            match attempt(self, work).await? {
                 TxnResult::Deferred(again, needed) => {
                     let allowance = Box::pin(self.admit_reply(needed)).await?;
                     work = TxnRequest { allowance, ..*again };
@@ -98,6 +106,16 @@ impl Session {
     }
 }
 
+/// Sends a transaction to the Coordinator, and waits for its result.
+///
+/// # Errors
+/// When the node is stopping.
+pub(super) async fn begin(worker: &WorkerState, work: TxnRequest) -> io::Result<TxnResult> {
+    let (ended, result) = oneshot::channel();
+    worker.router.coordinator.do_send(Begin(vec![Start { work, ended }]));
+    result.await.map_err(|_| stopping())
+}
+
 /// Clears a client's watched keys, locally and at their partitions. If a request is lost, the
 /// partition expires the watch later.
 pub(super) fn forget_watched(state: &mut State, worker: &WorkerState) {
@@ -106,9 +124,7 @@ pub(super) fn forget_watched(state: &mut State, worker: &WorkerState) {
     }
     state.client.usage.watched = 0;
     for (partition, batch) in state.watching.clear(worker.setup.hasher) {
-        let (answer, _) = oneshot::channel();
-        let (replies, answer) = (Replies::default(), ReplyTo::Session(answer));
-        worker.router.execute(worker.router.route(partition), Execute { batch, replies, answer });
+        send(worker, partition, batch);
     }
 }
 

@@ -3,7 +3,7 @@
 //! once the change is in force on all nodes.
 
 use super::{UserStore, is_open};
-use crate::actors::messages::execute::{Execute, Failure, ReplyTo};
+use crate::actors::messages::execute::Failure;
 use crate::actors::messages::users::{Change, Outcome, Reload, Save};
 use crate::actors::router::Router;
 use actix::fut::{ActorFutureExt, WrapFuture};
@@ -68,14 +68,11 @@ pub(super) fn query_catalog(
     catalog: PartitionId,
     query: CatalogQuery<'_>,
 ) -> impl Future<Output = Result<Option<Users>, Unanswered>> + use<> {
-    let (answer, outcome) = oneshot::channel();
     // A write waits for its outcome like any other. After a timeout it could still be executed, and
     // undo a later change.
     let limit =
         if matches!(query, CatalogQuery::PutUsers(..)) { Duration::MAX } else { CHANGE_TIMEOUT };
-    let (batch, replies, answer) =
-        (query.batch(catalog), Replies::default(), ReplyTo::Session(answer));
-    router.execute(router.route(catalog), Execute { batch, replies, answer });
+    let outcome = router.execute(router.route(catalog), query.batch(catalog), Replies::default());
     async move {
         let replies = match timeout(limit, outcome).await {
             Ok(Ok(Ok((_, replies)))) => replies,

@@ -1,0 +1,122 @@
+//! Resends operations that were not executed, which is always safe. There are two causes:
+//!
+//! - An operation reached a node that is not its partition's leader. It waits for a leader for as
+//!   long as its [`RetryBudget`] allows. Operations on the same partition are resent together, in
+//!   their original order.
+//! - A read was deferred, because its reply exceeds the client's allowance. It waits for a share of
+//!   the node's reply budget.
+
+use super::outcome::into_replies;
+use crate::actors::messages::execute::Outcome;
+use crate::actors::worker::WorkerState;
+use quorate_base::ids::PartitionId;
+use quorate_batch::machine::StateMachine;
+use quorate_batch::refusal::Refusal;
+use quorate_batch::retry::{RetryBudget, WaitLimits};
+use quorate_batch::round::Redirect;
+use quorate_batch::{Batch, OpResult, Replies};
+use quorate_commands::Redis;
+use std::borrow::BorrowMut;
+use std::io;
+use std::rc::Rc;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+
+/// Returns the configured limits on a command's waits.
+pub(super) fn wait_limits(worker: &WorkerState) -> WaitLimits {
+    WaitLimits { leader: worker.node.limits().failover_wait, locks: worker.setup.limits.lock_wait }
+}
+
+/// Sends a batch to a partition's leader, without retries. The caller may drop the receiver.
+pub(super) fn send(
+    worker: &WorkerState,
+    partition: PartitionId,
+    batch: Batch,
+) -> oneshot::Receiver<Outcome> {
+    worker.router.execute(worker.router.route(partition), batch, Replies::default())
+}
+
+/// Executes a batch on a partition's leader, and follows leader changes. The batch is sent before
+/// the future is first polled. A failed batch yields error replies.
+///
+/// # Errors
+/// When the node is stopping.
+pub(super) fn execute_on_leader<B: BorrowMut<RetryBudget>>(
+    worker: &Rc<WorkerState>,
+    partition: PartitionId,
+    batch: Batch,
+    allowance: u32,
+    budget: B,
+) -> impl Future<Output = io::Result<(Batch, Replies)>> + use<B> {
+    let (router, worker) = (&worker.router, worker.clone());
+    let outcome = router.execute(router.route(partition), batch, Replies::within(allowance));
+    async move {
+        let (batch, replies) = into_replies(outcome.await)?;
+        match replies.not_leader.is_empty() {
+            true => Ok((batch, replies)),
+            false => retry_on_leader(batch, replies, allowance, worker, budget).await,
+        }
+    }
+}
+
+/// Executes a batch like [`execute_on_leader`], and resends it while the read at index `at` is
+/// deferred. `admit_reply` waits for room for the needed bytes, and returns the next allowance.
+pub(super) async fn execute_admitted(
+    worker: &Rc<WorkerState>,
+    partition: PartitionId,
+    (mut batch, at): (Batch, usize),
+    mut allowance: u32,
+    mut admit_reply: impl AsyncFnMut(u32) -> io::Result<u32>,
+) -> io::Result<Replies> {
+    loop {
+        let budget = RetryBudget::default();
+        let replies;
+        (batch, replies) = execute_on_leader(worker, partition, batch, allowance, budget).await?;
+        // A blocked client replans a longer batch that has stopped for a reason other than size.
+        if replies.result(at) != OpResult::Deferred || replies.needed == 0 && batch.len() > 1 {
+            return Ok(replies);
+        }
+        allowance = admit_reply(replies.needed).await?;
+    }
+}
+
+/// Resends the operations that reached a non-leader until a leader answers them or the timeout
+/// expires. Returns the batch and the combined replies. Operations that a leader has deferred stay
+/// unanswered. `allowance` is the batch's [`Replies::allowance`].
+///
+/// # Errors
+/// When the node is stopping.
+pub(super) async fn retry_on_leader(
+    batch: Batch,
+    mut replies: Replies,
+    allowance: u32,
+    worker: Rc<WorkerState>,
+    mut budget: impl BorrowMut<RetryBudget>,
+) -> io::Result<(Batch, Replies)> {
+    let budget: &mut RetryBudget = budget.borrow_mut();
+    let mut redirect = Redirect::of(&mut replies);
+    while !redirect.is_done() {
+        let Some(delay) = budget.resend_delay(wait_limits(&worker)) else {
+            redirect.give_up(&batch, |partition, reply| {
+                Redis::refuse(&Refusal::NoLeader(partition), reply);
+            });
+            break;
+        };
+        let begun = Instant::now();
+        sleep(delay).await;
+        let mut pending = Vec::new();
+        for (destination, (indices, part)) in
+            redirect.take_by_destination(&batch, |partition| worker.router.route(partition))
+        {
+            let outcome = worker.router.execute(destination, part, Replies::within(allowance));
+            pending.push((indices, outcome));
+        }
+        for (indices, outcome) in pending {
+            let (_, replies) = into_replies(outcome.await)?;
+            redirect.take(&indices, &replies);
+        }
+        budget.on_resent(begun.elapsed());
+    }
+    let replies = redirect.finish::<Redis>(&batch, &replies);
+    Ok((batch, replies))
+}
