@@ -34,8 +34,6 @@ mod collections;
 mod contention;
 #[path = "history/cycles.rs"]
 mod cycles;
-#[path = "history/rng.rs"]
-mod rng;
 // Parts of the harness are used only by the cluster tests.
 #[allow(dead_code)]
 #[path = "cluster/harness.rs"]

@@ -11,6 +11,7 @@
 
 use crate::harness::{Cluster, Process, StopOnDrop, TIMEOUT, binary, eventually, free_port, http};
 use crate::http::Api;
+use quorate_testkit::rng::SeededRng;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -248,7 +249,7 @@ fn from_environment(name: &str, otherwise: u64) -> u64 {
 fn chat_loses_no_messages_under_faults() {
     const ROOMS: [&str; 3] = ["general", "日本語", "a room/with?odd#characters"];
     let seconds = from_environment("QUORATE_FAULT_SECONDS", 12);
-    let mut seed = from_environment("QUORATE_FAULT_SEED", 1);
+    let mut rng = SeededRng::new(from_environment("QUORATE_FAULT_SEED", 1));
     let mut cluster = Cluster::start_networked();
     let mut servers = Servers::start(&cluster, 2);
     let ports = servers.ports.clone();
@@ -326,11 +327,9 @@ fn chat_loses_no_messages_under_faults() {
 
         let end = Instant::now() + Duration::from_secs(seconds);
         while Instant::now() < end {
-            // A linear congruential generator, so the same seed injects the same faults.
-            seed = seed.wrapping_mul(48_271).wrapping_add(11) % 0x7fff_ffff;
-            let (id, server) = ((seed / 8 % 3) as u16 + 1, (seed / 32 % 2) as usize);
+            let (id, server) = (rng.pick(&[1, 2, 3]), rng.below(2));
             let rest = || thread::sleep(Duration::from_millis(1_500));
-            match seed % 5 {
+            match rng.below(5) {
                 0 => {
                     cluster.kill(id);
                     rest();

@@ -7,6 +7,7 @@ use crate::harness::{
 };
 use crate::operations::{admin, admin_ok};
 use crate::sources::{EXPIRY, OTHER_DATABASE, REDIS_7, REDIS_8, Source, VALKEY, fill};
+use quorate_testkit::rng::SeededRng;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read, Write};
@@ -358,11 +359,8 @@ fn incomplete_exports_fail_visibly() {
 
     // A client that does not read holds its export back, so the export is still running when the
     // node with some of its snapshots dies. The values are too random to compress.
-    let mut state = 1_u64;
-    let mut digit = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        char::from(b'0' + (state >> 58) as u8)
-    };
+    let mut rng = SeededRng::new(1);
+    let mut digit = || char::from(b'0' + rng.below(64) as u8);
     let value: String = (0..200_000).map(|_| digit()).collect();
     for n in 0..120 {
         client.query(&["SET", &format!("key{n}"), &value]).unwrap();

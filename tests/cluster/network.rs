@@ -11,6 +11,7 @@
 use super::Ports;
 use super::tunnel::Tunnel;
 use quorate::net::frame;
+use quorate_testkit::rng::SeededRng;
 use quorate_wire::Packet;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -255,21 +256,15 @@ impl NetworkState {
 
     /// Returns a random retransmission delay for one packet, which may be lost zero or more times
     /// in a row.
-    fn retransmission_delay(&self, rng: &mut u64) -> Duration {
+    fn retransmission_delay(&self, rng: &mut SeededRng) -> Duration {
         let loss = self.loss.load(Ordering::SeqCst);
         let mut delay = Duration::ZERO;
         let mut next = RETRANSMISSION;
-        loop {
-            // xorshift64 (Marsaglia 2003).
-            *rng ^= *rng << 13;
-            *rng ^= *rng >> 7;
-            *rng ^= *rng << 17;
-            if *rng % 100 >= loss {
-                return delay;
-            }
+        while rng.range(0..100) < loss {
             delay += next;
             next *= 2;
         }
+        delay
     }
 
     fn is_over(&self, epoch: u64) -> bool {
@@ -284,7 +279,7 @@ impl NetworkState {
             false => self.is_shut_down.load(Ordering::SeqCst),
         };
         let mut piece = vec![0; 64 << 10];
-        let mut rng = u64::from(way.from) << 32 | u64::from(way.to) << 16 | 1;
+        let mut rng = SeededRng::new(u64::from(way.from) << 16 | u64::from(way.to));
         while !is_over() {
             if self.is_held(way) {
                 std::thread::sleep(POLL_INTERVAL);

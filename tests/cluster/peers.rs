@@ -9,6 +9,7 @@ use quorate::net::frame;
 use quorate_base::ids::Term;
 use quorate_base::ids::{Incarnation, NodeId, PartitionId};
 use quorate_cluster::barrier::Hello;
+use quorate_testkit::rng::SeededRng;
 use quorate_wire::Packet;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -183,13 +184,9 @@ fn forgeries(known: &Hello, claimed: NodeId) -> Vec<Vec<u8>> {
             all.extend(words.iter().map(|word| [&hello[..], &word[..word.len() - 1]].concat()));
         }
     }
-    let mut noise = 1_u64;
+    let mut rng = SeededRng::new(1);
     for length in [1, 5, 64, 4_000] {
-        let byte = |_| {
-            noise = noise.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (noise >> 56) as u8
-        };
-        all.push((0..length).map(byte).collect());
+        all.push((0..length).map(|_| rng.u32() as u8).collect());
     }
     all
 }

@@ -2,6 +2,7 @@
 //! execution.
 
 use crate::harness::{Client, Cluster, TIMEOUT, dial, eventually, expect};
+use quorate_testkit::rng::SeededRng;
 use std::io::{BufRead, BufReader, Write};
 
 /// The number of pipelines per node. Each has `COMMANDS` commands on `KEYS` shared keys.
@@ -9,18 +10,10 @@ const ROUNDS: u64 = 25;
 const COMMANDS: usize = 40;
 const KEYS: u64 = 5;
 
-/// Returns the next pseudo-random number in `0..below` (xorshift64*).
-fn draw(state: &mut u64, below: u64) -> u64 {
-    *state ^= *state >> 12;
-    *state ^= *state << 25;
-    *state ^= *state >> 27;
-    (state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33) % below
-}
-
 /// Generates a random command or transaction. Keys are placeholders such as `@1`.
-fn random_commands(state: &mut u64) -> Vec<String> {
-    let n = draw(state, 1000);
-    let mut key = || format!("@{}", draw(state, KEYS));
+fn random_commands(rng: &mut SeededRng) -> Vec<String> {
+    let n = rng.range(0..1000);
+    let mut key = || format!("@{}", rng.range(0..KEYS));
     let [a, b, c] = [key(), key(), key()];
     let line = match n % 18 {
         0..3 => format!("MSET {a} {n} {b} {n}"),
@@ -65,8 +58,8 @@ fn pipelined_transactions_match_sequential_execution() {
                 let mut piped = cluster.connect(node);
                 let mut stepwise: Client = cluster.connect(node % 3 + 1);
                 for round in 0..ROUNDS {
-                    let mut state = (u64::from(node) << 32) + round + 1;
-                    let lines: Vec<String> = std::iter::repeat_with(|| random_commands(&mut state))
+                    let mut rng = SeededRng::new((u64::from(node) << 32) + round);
+                    let lines: Vec<String> = std::iter::repeat_with(|| random_commands(&mut rng))
                         .flatten()
                         .take(COMMANDS)
                         .collect();

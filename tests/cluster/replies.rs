@@ -4,6 +4,7 @@
 use crate::harness::{
     Cluster, IN_MEMORY, PARTITIONS, REPLICATED, StopOnDrop, TIMEOUT, dial, eventually, partition_of,
 };
+use quorate_testkit::rng::SeededRng;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -21,14 +22,6 @@ const LARGE: u64 = 3;
 /// The size range of a large value, in bytes. The largest values exceed the reply budget of a whole
 /// batch.
 const LARGE_BYTES: (u64, u64) = (100 << 10, 1200 << 10);
-
-/// Returns the next pseudo-random number in `0..below` (xorshift64*).
-fn draw(state: &mut u64, below: u64) -> u64 {
-    *state ^= *state >> 12;
-    *state ^= *state << 25;
-    *state ^= *state >> 27;
-    (state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33) % below
-}
 
 /// Encodes a command in RESP.
 fn encoded(words: &[&[u8]]) -> Vec<u8> {
@@ -58,41 +51,35 @@ struct Model {
     small: Vec<String>,
     large: Vec<String>,
     values: BTreeMap<String, Vec<u8>>,
-    state: u64,
+    rng: SeededRng,
 }
 
 impl Model {
     fn new(number: u64) -> Model {
-        let mut state = number + 1;
+        let mut rng = SeededRng::new(number);
         let keys = |count: u64, name: &str, partition: &mut dyn FnMut(u64) -> u16| {
             let keys = (0..count).map(|n| key_in(partition(n), &format!("{name}:{number}:{n}")));
             keys.collect()
         };
         let small = keys(2 * u64::from(PARTITIONS), "small", &mut |n| n as u16 % PARTITIONS);
-        let anywhere = &mut |_| draw(&mut state, PARTITIONS.into()) as u16;
+        let anywhere = &mut |_| rng.below(PARTITIONS.into()) as u16;
         let large = keys(LARGE, "large", anywhere);
-        Model { small, large, values: BTreeMap::new(), state }
-    }
-
-    fn draw(&mut self, below: u64) -> u64 {
-        draw(&mut self.state, below)
+        Model { small, large, values: BTreeMap::new(), rng }
     }
 
     fn small(&mut self) -> String {
-        let at = self.draw(self.small.len() as u64);
-        self.small[at as usize].clone()
+        self.rng.pick(&self.small)
     }
 
     fn large(&mut self) -> String {
-        let at = self.draw(LARGE);
-        self.large[at as usize].clone()
+        self.rng.pick(&self.large)
     }
 
     /// Generates a random command, applies it to the model, and returns the encoded command and its
     /// expected reply.
     fn step(&mut self) -> (Vec<u8>, Vec<u8>) {
-        let kind = self.draw(100);
-        let text = self.draw(1000).to_string().into_bytes();
+        let kind = self.rng.range(0..100);
+        let text = self.rng.range(0..1000).to_string().into_bytes();
         let (name, key): (&str, String) = match kind {
             0..40 => ("INCR", self.small()),
             40..50 => ("APPEND", self.small()),
@@ -171,8 +158,8 @@ impl Model {
                 (encoded(&words), reply.into_bytes())
             }
             "SET" => {
-                let bytes = LARGE_BYTES.0 + self.draw(LARGE_BYTES.1 - LARGE_BYTES.0);
-                let value = vec![b'a' + self.draw(26) as u8; bytes as usize];
+                let bytes = self.rng.range(LARGE_BYTES.0..LARGE_BYTES.1);
+                let value = vec![b'a' + self.rng.range(0..26) as u8; bytes as usize];
                 self.values.insert(key.clone(), value.clone());
                 (encoded(&[b"SET", key.as_bytes(), &value]), b"+OK\r\n".to_vec())
             }

@@ -2,11 +2,12 @@
 //! resulting permissions.
 
 use crate::env_number;
-use crate::generator::{Generator, SplitMix64, names};
+use crate::generator::{Generator, names};
 use crate::harness::{Client, Cluster, Process, Protocol, show};
 use crate::sides::{Sides, start_redis};
 use quorate_commands::argv::ArgvBuf;
 use quorate_commands::spec;
+use quorate_testkit::rng::SeededRng;
 use std::collections::BTreeSet;
 
 /// One connection to Quorate and one to Redis.
@@ -78,7 +79,7 @@ const OTHER_RULES: &str = "allkeys resetkeys allchannels resetchannels allcomman
 const OTHER_COMMANDS: &str = "publish a1 b,publish c a1,spublish b a,subscribe b a2 c,psubscribe a*,psubscribe a1*,\
     ssubscribe c,sunsubscribe c,select 1,select 2,config get a,client id,acl whoami,eval a 1 k1,eval_ro a 2 k1 k2,hello";
 
-fn rule(rng: &mut SplitMix64, commands: &[&str], categories: &[&str]) -> String {
+fn rule(rng: &mut SeededRng, commands: &[&str], categories: &[&str]) -> String {
     let sign = rng.pick(&["+", "+", "-"]);
     match rng.below(12) {
         0..3 => format!("{sign}@{}", rng.pick(categories)),
@@ -112,7 +113,7 @@ fn random_acl_rules_match_redis() {
     let [commands, categories] =
         [&known, &categories].map(|names| names.iter().map(String::as_str).collect::<Vec<_>>());
     let generated = names().filter(|name| known.contains(&name.to_lowercase())).collect();
-    let (mut rng, mut generator) = (SplitMix64(seed), Generator::new(seed, &generated));
+    let (mut rng, mut generator) = (SeededRng::new(seed), Generator::new(seed, &generated));
     let (mut allowed, mut denied) = (0, 0);
     for _ in 0..100 {
         admin.assert_same(&[

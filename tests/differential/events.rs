@@ -6,6 +6,7 @@
 
 use crate::harness::{Client, Cluster, Protocol, TIMEOUT, eventually};
 use crate::sides::start_redis;
+use quorate_testkit::rng::SeededRng;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -84,26 +85,14 @@ const COMMANDS: &[&str] = &[
     "LRANGE K 0 -1",
 ];
 
-struct Lcg(u64);
-
-impl Lcg {
-    fn below(&mut self, end: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        (self.0 >> 33) as usize % end
-    }
-
-    fn command(&mut self) -> String {
-        let shape = COMMANDS[self.below(COMMANDS.len())];
-        let args = shape.split(' ').map(|arg| match arg {
-            "K" => KEYS[self.below(KEYS.len())].to_owned(),
-            "M" => ["x", "y", "z"][self.below(3)].to_owned(),
-            arg if arg.ends_with('N') && arg.len() < 4 => {
-                arg.replace('N', &self.below(9).to_string())
-            }
-            arg => arg.to_owned(),
-        });
-        args.collect::<Vec<_>>().join(" ")
-    }
+fn random_command(rng: &mut SeededRng) -> String {
+    let args = rng.pick(COMMANDS).split(' ').map(|arg| match arg {
+        "K" => rng.pick(&KEYS).to_owned(),
+        "M" => rng.pick(&["x", "y", "z"]).to_owned(),
+        arg if arg.ends_with('N') && arg.len() < 4 => arg.replace('N', &rng.below(9).to_string()),
+        arg => arg.to_owned(),
+    });
+    args.collect::<Vec<_>>().join(" ")
 }
 
 /// Collects a subscriber's events by key, until all end-marker keys have been seen and the
@@ -143,9 +132,9 @@ fn keyspace_events_match_redis() {
         assert_eq!(client.call("CONFIG SET notify-keyspace-events KA"), "OK");
         assert!(listener.call("PSUBSCRIBE __keyspace@*").contains("psubscribe"));
     }
-    let mut draw = Lcg(1);
+    let mut rng = SeededRng::new(1);
     for _ in 0..crate::env_number("QUORATE_DIFFERENTIAL_EVENTS", 3_000) {
-        let command = draw.command();
+        let command = random_command(&mut rng);
         clients.iter_mut().for_each(|client| drop(client.call(&command)));
     }
     // A transaction's other participants apply it shortly after the client receives the reply.

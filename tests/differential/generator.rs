@@ -4,6 +4,7 @@
 //! error replies must match too.
 
 use crate::rows::{BLOCKING_PAIRS, FAMILIES, Family};
+use quorate_testkit::rng::SeededRng;
 use std::collections::BTreeSet;
 
 /// The number of connections to each side.
@@ -118,31 +119,6 @@ pub struct Step {
     pub may_block: bool,
 }
 
-/// A SplitMix64 random number generator.
-pub struct SplitMix64(pub u64);
-
-impl SplitMix64 {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub fn below(&mut self, bound: usize) -> usize {
-        (self.next() % bound.max(1) as u64) as usize
-    }
-
-    pub fn once_in(&mut self, times: usize) -> bool {
-        self.below(times) == 0
-    }
-
-    pub fn pick<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.below(of.len())]
-    }
-}
-
 /// A group of keys that hold one data type, identified by the letter in their names. Pools ensure
 /// that most commands find a value of the right type.
 type Pool = char;
@@ -173,7 +149,7 @@ struct Row {
 
 /// A seeded generator of test steps.
 pub struct Generator {
-    rng: SplitMix64,
+    rng: SeededRng,
     rows: Vec<Row>,
     makers: Vec<(usize, &'static str)>,
     blocking_pairs: Vec<(&'static str, &'static str)>,
@@ -222,7 +198,7 @@ impl Generator {
             BLOCKING_PAIRS.iter().filter(|_| is_known("blpop")).filter(both).copied().collect();
         let names = rows.iter().map(|row| row.name).collect();
         Generator {
-            rng: SplitMix64(seed),
+            rng: SeededRng::new(seed),
             rows,
             makers,
             blocking_pairs,
@@ -239,7 +215,7 @@ impl Generator {
     /// Generates a round of steps that total about `commands` commands.
     pub fn round(&mut self, commands: usize) -> Vec<Step> {
         let families = self.rows.last().map_or(0, |row| row.family + 1);
-        self.focus = (!self.rng.once_in(4)).then(|| self.rng.below(families));
+        self.focus = (!self.rng.one_in(4)).then(|| self.rng.below(families));
         self.id = 0;
         let mut steps = Vec::new();
         self.create_keys(&mut steps, 6);
@@ -266,7 +242,7 @@ impl Generator {
                 _ => {
                     let connection = self.rng.below(CONNECTIONS);
                     let request = self.request();
-                    let alone = is_random_removal(&request) || !self.rng.once_in(4);
+                    let alone = is_random_removal(&request) || !self.rng.one_in(4);
                     let mut requests = vec![request];
                     if !alone {
                         (0..self.rng.below(12))
@@ -306,20 +282,20 @@ impl Generator {
         let connection = self.rng.below(CONNECTIONS);
         let bare_command = |arg: &str| vec![arg.as_bytes().to_vec()];
         let mut requests = Vec::new();
-        if self.rng.once_in(2) {
+        if self.rng.one_in(2) {
             let mut watch = bare_command("WATCH");
             (0..1 + self.rng.below(2)).for_each(|_| self.expand("any", &mut watch));
             requests.push(watch);
         }
         requests.push(bare_command("MULTI"));
         (0..self.rng.below(8)).for_each(|_| requests.push(self.deterministic_request()));
-        requests.push(bare_command(if self.rng.once_in(12) { "DISCARD" } else { "EXEC" }));
-        if self.rng.once_in(2) {
+        requests.push(bare_command(if self.rng.one_in(12) { "DISCARD" } else { "EXEC" }));
+        if self.rng.one_in(2) {
             return steps.push(Step { connection, requests, may_block: false });
         }
         for request in requests {
             steps.push(Step { connection, requests: vec![request], may_block: false });
-            if self.rng.once_in(4) {
+            if self.rng.one_in(4) {
                 let (connection, requests) =
                     (self.rng.below(CONNECTIONS), vec![self.deterministic_request()]);
                 steps.push(Step { connection, requests, may_block: false });
@@ -337,7 +313,7 @@ impl Generator {
         // Usually delete the key first, so that the command blocks. Streams are exempt: deletion
         // would drop their groups, and these reads wait for new entries anyway.
         let lasts = |key: &Vec<u8>| key.contains(&(STREAM as u8));
-        if let Some(key) = self.first.take().filter(|key| !lasts(key) && !self.rng.once_in(4)) {
+        if let Some(key) = self.first.take().filter(|key| !lasts(key) && !self.rng.one_in(4)) {
             let requests = vec![vec![b"DEL".to_vec(), key]];
             steps.push(Step { connection: taker, requests, may_block: false });
         }
@@ -375,7 +351,7 @@ impl Generator {
         });
         let row = row.expect("weights add up");
         let (name, mut pattern) = (row.name, self.rng.pick(&row.patterns));
-        while pattern.starts_with('!') && !self.rng.once_in(6) {
+        while pattern.starts_with('!') && !self.rng.one_in(6) {
             pattern = self.rng.pick(&row.patterns);
         }
         let mut args = vec![self.random_case(name)];
@@ -413,7 +389,7 @@ impl Generator {
             0 => arg.to_ascii_uppercase().into_bytes(),
             1 => arg
                 .bytes()
-                .map(|b| if self.rng.once_in(2) { b } else { b.to_ascii_uppercase() })
+                .map(|b| if self.rng.one_in(2) { b } else { b.to_ascii_uppercase() })
                 .collect(),
             _ => arg.to_owned().into_bytes(),
         }
@@ -422,7 +398,7 @@ impl Generator {
     fn expand(&mut self, symbol: &str, args: &mut Vec<Vec<u8>>) {
         let suffixed = |suffix| symbol.strip_suffix(suffix).filter(|symbol| !symbol.is_empty());
         if let Some(symbol) = suffixed('?') {
-            if self.rng.once_in(2) {
+            if self.rng.one_in(2) {
                 self.expand(symbol, args);
             }
             return;
@@ -435,7 +411,7 @@ impl Generator {
         }
         if let Some(symbol) = suffixed('#') {
             // Use the large count rarely, so that some collections stay small.
-            let count = if self.rng.once_in(3) { 129 } else { 3 };
+            let count = if self.rng.one_in(3) { 129 } else { 3 };
             let begin = 129 * self.rng.below(5);
             for nth in begin..begin + count {
                 self.nth = Some(nth);
@@ -464,7 +440,7 @@ impl Generator {
             "geo" => self.key(GEO),
             "hll" => self.key(HYPERLOGLOG),
             "source" => {
-                let pool = if self.rng.once_in(4) { SET } else { SORTED_SET };
+                let pool = if self.rng.one_in(4) { SET } else { SORTED_SET };
                 self.key(pool)
             }
             // Destination keys. Most commands use the same key, because an empty result deletes
@@ -492,18 +468,18 @@ impl Generator {
             "number" => self.number(),
             "field" => match self.nth {
                 Some(nth) => format!("field{nth}").into_bytes(),
-                None if self.rng.once_in(12) => self.element(),
+                None if self.rng.one_in(12) => self.element(),
                 None => format!("f{}", self.rng.below(6)).into_bytes(),
             },
             "counter" => format!("c{}", self.rng.below(2)).into_bytes(),
             "amount" => format!("a{}", self.rng.below(2)).into_bytes(),
             "place" => format!("place{}", self.rng.below(6)).into_bytes(),
             "location" => {
-                let degrees = |rng: &mut SplitMix64, from: usize, to: usize| {
+                let degrees = |rng: &mut SeededRng, from: usize, to: usize| {
                     let part = rng.below(10_000);
                     format!("{}.{part:04}", from + rng.below(to - from)).into_bytes()
                 };
-                if self.rng.once_in(40) {
+                if self.rng.one_in(40) {
                     args.push(self.float());
                 } else {
                     args.push(degrees(&mut self.rng, 0, 30));
@@ -559,7 +535,7 @@ impl Generator {
             "g" => {
                 self.rng.pick(&["*", "k*", "?1", "[a-k]*", "k[^1]", "k\\*", "", "nothing"]).into()
             }
-            "n" if self.rng.once_in(60) => "nonsense".into(),
+            "n" if self.rng.one_in(60) => "nonsense".into(),
             "n" => self.rng.pick(&self.names).into(),
             "c" => {
                 let name = self.rng.pick(SETTINGS);
@@ -580,7 +556,7 @@ impl Generator {
 
     /// Returns a key from `pool`, or occasionally from another pool to cause a type error.
     fn key(&mut self, pool: Pool) -> Vec<u8> {
-        let strange = self.rng.once_in(40);
+        let strange = self.rng.one_in(40);
         // Exclude the lexical pool, because an arbitrary write could give its members different
         // scores.
         let others = &POOLS[..POOLS.len() - 1];
@@ -656,7 +632,7 @@ impl Generator {
     fn value(&mut self) -> Vec<u8> {
         match self.rng.below(8) {
             0 => Vec::new(),
-            1 => (0..self.rng.below(40)).map(|_| self.rng.next() as u8).collect(),
+            1 => (0..self.rng.below(40)).map(|_| self.rng.u64() as u8).collect(),
             2 => vec![b'x'; self.rng.pick(&[43, 44, 45, 100, 5000])],
             3 => self.integer(),
             4 => self.float(),

@@ -1,10 +1,11 @@
 //! Compares Lua scripting with redis-server, using small random scripts built from the generator's
 //! commands and a fixed list of cases for Lua and its libraries.
 
-use crate::generator::{CONNECTIONS, Generator, SplitMix64, Step};
+use crate::generator::{CONNECTIONS, Generator, Step};
 use crate::sides::Sides;
 use crate::{COMMANDS, ROUND, compare_rounds, differences, env_number, format_mismatch};
 use quorate_commands::spec;
+use quorate_testkit::rng::SeededRng;
 
 type Request = Vec<Vec<u8>>;
 
@@ -22,14 +23,14 @@ fn suits_script(request: &Request) -> bool {
 }
 
 /// Builds an `EVAL` request whose script calls `requests`. Only some of the keys are declared.
-fn script_of(requests: &[Request], rng: &mut SplitMix64) -> Request {
+fn script_of(requests: &[Request], rng: &mut SeededRng) -> Request {
     let (mut keys, mut args) = (Vec::new(), Vec::new());
     let mut text =
         String::from(rng.pick(&["", "", "", "redis.setresp(3) "])) + "local results = {}";
     for request in requests {
         let mut arguments = Vec::new();
         for (at, arg) in request.iter().enumerate() {
-            let is_declared = at == 1 && !rng.once_in(3);
+            let is_declared = at == 1 && !rng.one_in(3);
             let (list, name) = if is_declared { (&mut keys, "KEYS") } else { (&mut args, "ARGV") };
             list.push(arg.clone());
             arguments.push(format!("{name}[{}]", list.len()));
@@ -51,13 +52,13 @@ fn script_of(requests: &[Request], rng: &mut SplitMix64) -> Request {
         2 => "\nreturn redis.error_reply('MINE ' .. #results)",
         _ => "\nreturn results",
     };
-    let name = if rng.once_in(16) { "EVAL_RO" } else { "EVAL" };
+    let name = if rng.one_in(16) { "EVAL_RO" } else { "EVAL" };
     let head = [name.into(), text.into_bytes(), keys.len().to_string().into_bytes()];
     head.into_iter().chain(keys).chain(args).collect()
 }
 
 /// Wraps most commands of a round in scripts. The remaining commands observe the scripts' effects.
-fn scripted(mut round: Vec<Step>, rng: &mut SplitMix64) -> Vec<Step> {
+fn scripted(mut round: Vec<Step>, rng: &mut SeededRng) -> Vec<Step> {
     for step in round.iter_mut().filter(|step| !step.may_block) {
         // `SWAPDB` cannot share a transaction with a script.
         step.requests.retain(|request| !request[0].eq_ignore_ascii_case(b"swapdb"));
@@ -103,7 +104,7 @@ pub fn compare_each(sides: &mut Sides, protocol: &str, requests: impl Iterator<I
 #[test]
 fn random_scripts_match_redis() {
     let Some(mut sides) = sides() else { return };
-    let mut rng = SplitMix64(env_number("QUORATE_DIFFERENTIAL_SEED", 1) as u64);
+    let mut rng = SeededRng::new(env_number("QUORATE_DIFFERENTIAL_SEED", 1) as u64);
     let commands = env_number("QUORATE_DIFFERENTIAL", COMMANDS / 2);
     let round = |generator: &mut Generator| scripted(generator.round(ROUND), &mut rng);
     compare_rounds(&mut sides, commands, round);

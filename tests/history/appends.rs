@@ -5,7 +5,7 @@
 use crate::cycles::{List, Step, Txn, check_history};
 use crate::harness::{Client, Cluster, Protocol, StopOnDrop, TIMEOUT, eventually};
 use crate::recorder::{Outcome, outcome};
-use crate::rng::SeededRng;
+use quorate_testkit::rng::SeededRng;
 use redis::Value;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

@@ -5,7 +5,7 @@
 use crate::contention::assert_quiescent;
 use crate::harness::{Client, Cluster, TIMEOUT, eventually};
 use crate::recorder::{Outcome, outcome};
-use crate::rng::SeededRng;
+use quorate_testkit::rng::SeededRng;
 use redis::Value;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

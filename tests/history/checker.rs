@@ -18,7 +18,7 @@
 //! separately. This keeps the number of configurations small.
 
 use super::model::{Key, Op, Ret, Store};
-use super::rng::SeededRng;
+use quorate_testkit::rng::SeededRng;
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
 use std::collections::{BTreeMap, HashMap};
 
@@ -432,8 +432,8 @@ fn corrupt(rng: &mut SeededRng, history: &mut [Call]) {
     if answered.is_empty() {
         return;
     }
-    let at = *rng.pick(&answered);
-    let other = *rng.pick(&answered);
+    let at = rng.pick(&answered);
+    let other = rng.pick(&answered);
     match rng.below(3) {
         // Copy the reply of another call.
         0 => {

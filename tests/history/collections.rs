@@ -7,8 +7,8 @@
 use crate::harness::{Client, Cluster, Protocol, StopOnDrop, TIMEOUT, eventually};
 use crate::nemesis::Nemesis;
 use crate::recorder::{Outcome, outcome};
-use crate::rng::SeededRng;
 use crate::{jobs, members, workers};
+use quorate_testkit::rng::SeededRng;
 use redis::Value;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

@@ -9,7 +9,7 @@
 //! locks rather than disks.
 
 use crate::harness::{Client, Cluster, StopOnDrop, TIMEOUT, eventually};
-use crate::rng::SeededRng;
+use quorate_testkit::rng::SeededRng;
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{Scope, ScopedJoinHandle};

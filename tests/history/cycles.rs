@@ -12,7 +12,7 @@
 //! Strict serialisability forbids any cycle of these edges. The search is linear in the size of the
 //! history, so histories can be long and transactions can span any keys.
 
-use super::rng::SeededRng;
+use quorate_testkit::rng::SeededRng;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The index of a list.
@@ -353,7 +353,7 @@ fn valid_histories_pass_and_most_corrupted_ones_fail() {
                 matches!(&history[*at].steps[*step], Step::Read(_, values) if values.len() > 1)
             })
             .collect();
-        if let Some((at, step)) = (!reads.is_empty()).then(|| *rng.pick(&reads)) {
+        if let Some((at, step)) = (!reads.is_empty()).then(|| rng.pick(&reads)) {
             let Step::Read(_, values) = &mut history[at].steps[step] else { unreachable!() };
             values.truncate(values.len() / 2);
             found += u64::from(check_history(&history).is_err());

@@ -41,7 +41,7 @@ pub fn work(mut worker: Worker<'_>, keys: &[String], mode: QueueMode) -> JobLog 
     while worker.is_running() {
         let some = worker.rng.sample(keys, 2);
         let (key, other) = (&some[0], &some[1]);
-        let end = |worker: &mut Worker<'_>| *worker.rng.pick(&["LEFT", "RIGHT"]);
+        let end = |worker: &mut Worker<'_>| worker.rng.pick(&["LEFT", "RIGHT"]);
         let (from, to) = (end(&mut worker), end(&mut worker));
         let pushes = worker.rng.below(7) < 3;
         let full = matches!(mode, QueueMode::Moved) && notes.pushed.len() >= MOVED_MAX;

@@ -55,7 +55,7 @@ fn run_set_op(worker: &mut Worker<'_>, sets: &[String], notes: &mut MemberLog) {
         notes.places.insert(member, places);
         return;
     }
-    let member = worker.rng.pick(&sure).clone();
+    let member = worker.rng.pick(&sure);
     let is = notes.places[&member][0];
     let (line, expected, then) = match (is, worker.rng.below(6)) {
         (Some(from), 0..3) if from != at => {

@@ -16,7 +16,7 @@ use crate::harness::{
 };
 use crate::recorder::{Outcome, Recording, WorkloadOptions, outcome};
 use crate::registers::{count_unknown, record};
-use crate::rng::SeededRng;
+use quorate_testkit::rng::SeededRng;
 use redis::Value;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};

@@ -5,7 +5,7 @@
 //! later key needs one at which the earlier keys were empty.
 
 use super::model::{Key, Ret};
-use super::rng::SeededRng;
+use quorate_testkit::rng::SeededRng;
 use redis::Value;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -46,14 +46,14 @@ impl QueueOp {
             Kind::Stream => ("XADD", &["XREAD", "XTRIM"]),
             Kind::Group => ("XADD", &["XREADGROUP"]),
         };
-        let command = if rng.below(5) < 2 { push } else { *rng.pick(others) };
+        let command = if rng.below(5) < 2 { push } else { rng.pick(others) };
         let count = match command {
             "BLMOVE" | "BRPOPLPUSH" => 2,
             _ if command.starts_with('B') || command.starts_with("XREAD") => 1 + rng.below(3),
             _ => 1,
         };
         let keys = rng.sample(keys, count);
-        QueueOp { command, keys, value, timeout_ms: *rng.pick(&[1, 1, 5, 30]) }
+        QueueOp { command, keys, value, timeout_ms: rng.pick(&[1, 1, 5, 30]) }
     }
 
     /// Returns the command's arguments. Elements start with `=` to distinguish them from keys,

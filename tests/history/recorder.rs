@@ -4,7 +4,7 @@ use crate::checker::Call;
 use crate::harness::{Client, Cluster, Protocol, TIMEOUT, eventually, show};
 use crate::model::{Key, Op, Ret, read};
 use crate::queues::{Kind, QueueOp};
-use crate::rng::SeededRng;
+use quorate_testkit::rng::SeededRng;
 use redis::{RedisResult, Value};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
@@ -266,7 +266,7 @@ pub fn run_random_ops(client: &mut Recorder<'_>, mut rng: SeededRng, options: Wo
             )));
             continue;
         }
-        let key = *rng.pick(&keys);
+        let key = rng.pick(&keys);
         let count = if options.multi_key { 1 + rng.below(keys.len().min(4)) } else { 1 };
         let some = rng.sample(&keys, count);
         let pairs = || some.iter().map(|key| (*key, recording.value())).collect();

@@ -5,7 +5,7 @@ use crate::checker::{Call, assert_linearizable, stateright_accepts};
 use crate::harness::{Cluster, TIMEOUT, eventually};
 use crate::model::Op;
 use crate::recorder::{Recording, WorkloadOptions, run_random_ops};
-use crate::rng::SeededRng;
+use quorate_testkit::rng::SeededRng;
 use std::time::{Duration, Instant};
 
 /// Runs one client per entry in `nodes` while `fault` runs. Returns the combined history, which

@@ -8,8 +8,8 @@
 use crate::faults::FaultKind;
 use crate::run::{Context, Violation};
 use crate::scenario::{CLIENT_PORT, HTTP_PORT, host};
-use crate::workloads::history::rng::SeededRng;
 use quorate_resp::{Value, encode_request};
+use quorate_testkit::rng::SeededRng;
 use quorate_transport::socket::TcpStream;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

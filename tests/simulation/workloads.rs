@@ -32,7 +32,6 @@ pub mod history {
     pub mod cycles;
     pub mod model;
     pub mod queues;
-    pub mod rng;
 }
 
 pub use cluster::check_cluster;

@@ -12,7 +12,9 @@ use quorate_commands::argv::ArgvBuf;
 use quorate_commands::settings::SettingsChange;
 use quorate_commands::spec;
 use quorate_store::glob;
-use rand_core::{Rng, SeedableRng};
+use quorate_testkit::clock::{Clock, MS};
+use quorate_testkit::network::Network;
+use quorate_testkit::rng::SeededRng;
 use std::sync::Arc;
 
 fn allows(rules: &str, command: &str) -> bool {
@@ -218,39 +220,46 @@ fn wiped_node_and_stale_node_do_not_form_a_quorum() {
 /// while missing an acknowledged change. `speedup` is the factor by which a node overstates how
 /// long a change has waited.
 fn serves_stale_users(seed: u64, speedup: u64) -> bool {
-    let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(seed);
-    let mut below = |bound: u64| rng.next_u64() % bound;
+    let mut rng = SeededRng::new(seed);
     let others = |own: usize| (0..5).filter(move |other| *other != own);
     let id = |node: usize| NodeId(node as u16);
     let mut nodes: Vec<_> =
         (0..5).map(|own| UsersLease::new(others(own).map(id), Revision::default())).collect();
-    let (mut in_flight, mut side): (Vec<(u64, usize, usize, UsersGossip)>, _) = (Vec::new(), 0);
+    let clocks = [0, 1, 2, 3, 4].map(|node: u64| {
+        let mut clock = Clock::starting_at(node * 7_000 * MS);
+        clock.mono_drift = 20 * node.cast_signed() - 40;
+        clock.wall_drift = clock.mono_drift;
+        clock
+    });
+    let (mut network, mut side) = (Network::<(), (usize, usize, UsersGossip)>::default(), 0);
     let (mut acknowledged, mut change) = (Revision::default(), None);
     for ms in (0..120_000).step_by(50) {
-        // Each node's clock has its own offset and rate.
-        let now = |node: usize| {
-            Now::default().plus(node as u64 * 7_000 + ms * (96 + 2 * node as u64) / 100)
-        };
-        if below(80) == 0 {
-            side = below(32);
+        let now = |node: usize| clocks[node].at(ms * MS);
+        if rng.one_in(80) {
+            side = rng.below(32);
         }
         for from in (0..5).filter(|_| ms % 500 == 0) {
             nodes[from].begin_round(now(from));
             let gossip = nodes[from].gossip(nodes[from].durable_revision(), Some(now(from)));
-            in_flight.extend(others(from).map(|to| (ms + below(300), from, to, gossip.clone())));
+            for to in others(from) {
+                network.schedule(ms + rng.range(0..300), (from, to, gossip.clone()));
+            }
         }
-        let arrived: Vec<_> = in_flight.extract_if(.., |(due, ..)| *due <= ms).collect();
-        for (_, from, to, gossip) in
-            arrived.into_iter().filter(|(_, from, to, _)| (side >> from ^ side >> to) & 1 == 0)
-        {
+        while let Some((_, (from, to, gossip))) = network.receive(ms) {
+            // The bits of `side` divide the nodes into two groups that cannot communicate.
+            if (side >> from ^ side >> to) & 1 == 1 {
+                continue;
+            }
             nodes[to].mark_durable(gossip.known);
             let known = nodes[to].durable_revision();
             nodes[to].on_gossip(id(from), &gossip, known, now(to));
             let answer = UsersGossip { response: gossip.request, ..nodes[to].gossip(known, None) };
-            in_flight.extend(gossip.request.map(|_| (ms + below(1_500), to, from, answer)));
+            if gossip.request.is_some() {
+                network.schedule(ms + rng.range(0..1_500), (to, from, answer));
+            }
         }
         let next = Revision { number: acknowledged.number + 1, fingerprint: 0 };
-        let (node, rollout) = change.get_or_insert_with(|| (below(5) as usize, Rollout::new(next)));
+        let (node, rollout) = change.get_or_insert_with(|| (rng.below(5), Rollout::new(next)));
         nodes[*node].mark_durable(next);
         if nodes[*node].is_complete(rollout, Now::default().plus(now(*node).mono * speedup)) {
             (acknowledged, change) = (next, None);

@@ -5,6 +5,7 @@ use super::rules::broken;
 use super::*;
 use protobuf::Message as _;
 use quorate_base::ids::{Millis, NodeId, Now};
+use quorate_testkit::rng::SeededRng;
 use raft::eraftpb::{Entry, MessageType};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -984,6 +985,7 @@ fn removed_voters_do_not_count_after_restart() {
     };
     assert!(serves());
     assert!(!broken(GroupRule::NoopFollowsVoterChange, serves));
+    assert!(!broken(GroupRule::MembersAreRecovered, serves));
 }
 
 /// Two of three disks are lost permanently, and the operator makes the third replica the only
@@ -1320,13 +1322,7 @@ fn messages_that_would_panic_raft_are_rejected() {
 /// Flips a few random bits in the messages of an active group.
 #[test]
 fn corrupt_messages_do_not_panic() {
-    let mut rng_state = 1u64;
-    let mut below = |end: usize| {
-        rng_state = rng_state
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (rng_state >> 33) as usize % end
-    };
+    let mut rng = SeededRng::new(1);
     let mut refused = 0;
     for _ in 0..300 {
         let mut cluster = Cluster::with_leader(3);
@@ -1342,13 +1338,13 @@ fn corrupt_messages_do_not_panic() {
             // Skip responses to a sender whose id was corrupted.
             let Some(to) = cluster.replicas.get_mut(&envelope.to.node().0) else { continue };
             let mut bytes = envelope.bytes.to_vec();
-            for _ in 0..below(3) + 1 {
-                let at = below(bytes.len());
-                bytes[at] ^= 1 << below(8);
+            for _ in 0..rng.below(3) + 1 {
+                let at = rng.below(bytes.len());
+                bytes[at] ^= 1 << rng.below(8);
             }
             let mono = cluster.mono + round;
             refused += usize::from(to.group.step(&bytes.into(), at(mono)).is_err());
-            if below(4) == 0 {
+            if rng.one_in(4) {
                 let _ = to.group.step(&envelope.bytes, at(mono));
             }
         }

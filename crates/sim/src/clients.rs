@@ -230,7 +230,7 @@ impl World {
             self.end(request, Outcome::Refused);
             return;
         }
-        let node = self.rng.roll(DATA);
+        let node = self.rng.below(DATA);
         self.submit_single_partition(request, node);
     }
 

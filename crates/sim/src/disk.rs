@@ -4,97 +4,79 @@
 //! notified by a message, which can be delayed like any other.
 
 use super::network::{Actor, Message};
-use super::schedule::Rng;
 use super::world::{DATA, World};
 use bytes::Bytes;
 use quorate_base::ids::PartitionId;
-use quorate_consensus::Persist;
-use std::collections::{BTreeMap, VecDeque};
+use quorate_consensus::{Persist, Recovered};
+use quorate_testkit::disk::RecordDisk;
+use quorate_testkit::rng::SeededRng;
+use std::collections::BTreeMap;
 
 /// The maximum duration of a disk hang, in ms. It exceeds every election timeout.
-const HANG_MS: usize = 2_500;
+const HANG_MS: u64 = 2_500;
 
 /// A write to a node's disk: the Bucket's index, the partition and the data.
 pub(super) type Write = (usize, PartitionId, Persist);
 
-/// The durable contents of one partition's log.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Stored {
-    pub(super) state: Option<Bytes>,
-    pub(super) entries: BTreeMap<u64, Bytes>,
-}
-
-impl Stored {
-    fn store(&mut self, persist: &Persist) {
-        if let Some(state) = &persist.state {
-            self.state = Some(Bytes::copy_from_slice(state));
-        }
-        for entry in &persist.entries {
-            self.entries.split_off(&entry.index);
-            let payload = [&entry.head[..], &entry.data].concat();
-            self.entries.insert(entry.index, payload.into());
-        }
-    }
-}
-
 /// A data node's disk.
 #[derive(Debug, Default)]
 pub(super) struct Disk {
-    stored: BTreeMap<PartitionId, Stored>,
-    /// The sync in progress: its completion time and the writes that it covers.
-    syncing: Option<(u64, Vec<Write>)>,
-    /// The writes made since the last sync began.
-    pub(super) unsynced: VecDeque<Write>,
+    pub(super) log: RecordDisk<Write>,
+    /// The sync in progress: its completion time, and the length of the log when it began.
+    syncing: Option<(u64, usize)>,
 }
 
 impl Disk {
-    /// Returns the durable contents of a partition's log.
-    pub(super) fn stored(&self, id: PartitionId) -> Stored {
-        self.stored.get(&id).cloned().unwrap_or_default()
+    /// Returns the contents of a partition's log.
+    pub(super) fn recover(&self, id: PartitionId) -> Recovered {
+        let (mut state, mut entries) = (None, BTreeMap::new());
+        for (.., persist) in self.log.records.iter().filter(|(_, of, _)| *of == id) {
+            state = persist.state.or(state);
+            for entry in &persist.entries {
+                entries.split_off(&entry.index);
+                entries.insert(entry.index, [&entry.head[..], &entry.data].concat().into());
+            }
+        }
+        let state = state.map(|state| Bytes::copy_from_slice(&state));
+        Recovered { state, entries: entries.into_iter().collect(), ..Recovered::default() }
     }
 
     pub(super) fn is_quiescent(&self) -> bool {
-        self.syncing.is_none() && self.unsynced.is_empty()
+        self.log.unsynced() == 0
     }
 
     /// Returns whether there are unsynced writes and no sync is in progress.
     pub(super) fn wants_sync(&self) -> bool {
-        self.syncing.is_none() && !self.unsynced.is_empty()
+        self.syncing.is_none() && self.log.unsynced() > 0
     }
 
     /// Starts a sync that completes at time `until`.
     pub(super) fn begin_sync(&mut self, until: u64) {
-        self.syncing = Some((until, self.unsynced.drain(..).collect()));
+        self.syncing = Some((until, self.log.records.len()));
     }
 
-    /// Completes the current sync if it is due, and returns the writes that became durable.
-    fn end_sync(&mut self, now: u64) -> Vec<Write> {
-        let ended = self.syncing.take_if(|(until, _)| *until <= now);
-        let synced = ended.map(|(_, writes)| writes).unwrap_or_default();
-        synced.iter().for_each(|(_, id, persist)| self.store(*id, persist));
-        synced
+    /// Completes the current sync if it is due. Returns the Bucket, the partition and the number of
+    /// each write that became durable.
+    fn end_sync(&mut self, now: u64) -> Vec<(usize, PartitionId, u64)> {
+        let Some((_, end)) = self.syncing.take_if(|(until, _)| *until <= now) else {
+            return Vec::new();
+        };
+        let synced = self.log.sync_to(end).iter();
+        synced.map(|(bucket, id, persist)| (*bucket, *id, persist.number)).collect()
     }
 
-    fn store(&mut self, id: PartitionId, persist: &Persist) {
-        self.stored.entry(id).or_default().store(persist);
-    }
-
-    /// Simulates a crash. Only a prefix of the unsynced writes, including those of a sync in
-    /// progress, survives. `reached` chooses its length, given the number of these writes.
-    pub(super) fn crash(&mut self, reached: impl FnOnce(usize) -> usize) {
-        let under_way = self.syncing.take().map(|(_, writes)| writes).unwrap_or_default();
-        let unsynced: Vec<Write> = under_way.into_iter().chain(self.unsynced.drain(..)).collect();
-        for (_, id, persist) in unsynced.iter().take(reached(unsynced.len())) {
-            self.store(*id, persist);
-        }
+    /// Simulates a crash that the first `survivors` unsynced writes survive.
+    pub(super) fn crash(&mut self, survivors: usize) {
+        self.syncing = None;
+        self.log.crash(survivors);
     }
 }
 
 /// Returns a random sync duration in ms: usually zero, and rarely a long hang.
-pub(super) fn sync_ms(rng: &mut Rng) -> u64 {
-    match rng.roll(300) {
-        0 => rng.roll(HANG_MS) as u64,
-        1..30 => rng.roll(60) as u64,
+pub(super) fn sync_ms(rng: &mut SeededRng) -> u64 {
+    match rng.below(300) {
+        0 => rng.range(0..HANG_MS),
+        1..30 => rng.range(0..60),
         _ => 0,
     }
 }
@@ -108,8 +90,8 @@ impl World {
             }
             let synced = self.disks[node].end_sync(self.now);
             let mut numbers: BTreeMap<usize, Vec<(PartitionId, u64)>> = BTreeMap::new();
-            for (bucket, id, persist) in &synced {
-                numbers.entry(*bucket).or_default().push((*id, persist.number));
+            for (bucket, id, number) in synced {
+                numbers.entry(bucket).or_default().push((id, number));
             }
             for (bucket, numbers) in numbers {
                 let to = Actor::Bucket(node, bucket);
@@ -123,7 +105,7 @@ impl World {
         self.disks[node].begin_sync(0);
         let synced = self.disks[node].end_sync(self.now);
         self.with_bucket(node, |bucket, _, _| {
-            synced.iter().for_each(|(_, id, persist)| bucket.persisted(*id, persist.number));
+            synced.iter().for_each(|(_, id, number)| bucket.persisted(*id, *number));
         });
     }
 }

@@ -10,7 +10,6 @@
 //! 3. After the faults end, all replicas hold the same values and no tombstones, and then log
 //!    nothing more.
 
-use super::schedule::Rng;
 use quorate_base::ids::{
     Age, Incarnation, Millis, NodeId, Now, PartitionId, TABLES, TableIndex, TxnId,
 };
@@ -24,6 +23,7 @@ use quorate_store::eventual::context::Dot;
 use quorate_store::eventual::progress::ReplicationReply;
 use quorate_store::eventual::record::{Record, SiblingRule};
 use quorate_store::tables::{KeyHasher, KeyRef, Tables};
+use quorate_testkit::rng::SeededRng;
 use quorate_txn::protocol::{Decide, Decision, Prepare, Prepared, ToPartition, TxnPart};
 use std::collections::BTreeSet;
 
@@ -134,7 +134,7 @@ struct Packet {
 }
 
 struct EventualWorld {
-    rng: Rng,
+    rng: SeededRng,
     now: u64,
     rule: SiblingRule,
     replicas: Vec<SimReplica>,
@@ -183,10 +183,9 @@ fn id(at: usize) -> PartitionId {
 
 impl EventualWorld {
     fn new(seed: u64) -> EventualWorld {
-        let (mut rng, rule) = (Rng(seed), SiblingRule::All);
-        let replicas = (0..REPLICAS)
-            .map(|at| SimReplica::new(at, 1, HOUR * rng.roll(3) as u64, rule))
-            .collect();
+        let (mut rng, rule) = (SeededRng::new(seed), SiblingRule::All);
+        let replicas =
+            (0..REPLICAS).map(|at| SimReplica::new(at, 1, HOUR * rng.range(0..3), rule)).collect();
         EventualWorld {
             rng,
             now: BEGINNING,
@@ -266,7 +265,7 @@ impl EventualWorld {
 
     fn client(&mut self) {
         let (client, at, key) =
-            (self.rng.roll(CLIENTS), self.rng.roll(REPLICAS), self.rng.roll(KEYS));
+            (self.rng.below(CLIENTS), self.rng.below(REPLICAS), self.rng.below(KEYS));
         if self.replicas[at].prepared.is_some() {
             return;
         }
@@ -274,7 +273,7 @@ impl EventualWorld {
         let (has_read, here) = (read_key == key, self.replicas[at].writes_of(key));
         self.sequence += 1;
         let (name, value) = (name(key), self.sequence.to_string());
-        let (reply, replaced) = match self.rng.roll(10) {
+        let (reply, replaced) = match self.rng.below(10) {
             0..2 => return self.read[client] = (key, self.read_key(at, key).0, here),
             2 => return self.quorum_read(at, key),
             3..5 if has_read => (self.command(at, SET, &[&name, &context, &value]), read),
@@ -324,10 +323,10 @@ impl EventualWorld {
     /// Returns the delivery time for a new packet: usually now, but sometimes delayed or held while
     /// faults are active.
     fn due(&mut self) -> u64 {
-        match self.rng.roll(40) {
+        match self.rng.below(40) {
             0 if !self.is_reliable => HELD,
-            1 if !self.is_reliable => self.now + self.rng.roll(600_000) as u64,
-            2 | 3 if !self.is_reliable => self.now + self.rng.roll(5_000) as u64,
+            1 if !self.is_reliable => self.now + self.rng.range(0..600_000),
+            2 | 3 if !self.is_reliable => self.now + self.rng.range(0..5_000),
             _ => self.now,
         }
     }
@@ -380,10 +379,9 @@ impl EventualWorld {
         if due.is_empty() {
             return false;
         }
-        let mut packet = self.wire.swap_remove(due[self.rng.roll(due.len())]);
+        let mut packet = self.wire.swap_remove(self.rng.pick(&due));
         if !self.is_reliable && self.rng.one_in(10) {
-            let due =
-                if self.rng.one_in(2) { HELD } else { self.now + self.rng.roll(100_000) as u64 };
+            let due = if self.rng.one_in(2) { HELD } else { self.now + self.rng.range(0..100_000) };
             self.wire.push(Packet { due, ..packet.clone() });
         }
         if self.cut.contains(&(packet.from, packet.to)) || !self.is_reliable && self.rng.one_in(16)
@@ -508,17 +506,17 @@ impl EventualWorld {
 
     /// Restarts a replica without its data and with a new clock offset. Its packets stay in flight.
     fn restart_empty(&mut self, at: usize) {
-        let ahead = if self.is_reliable { 0 } else { HOUR * self.rng.roll(3) as u64 };
+        let ahead = if self.is_reliable { 0 } else { HOUR * self.rng.range(0..3) };
         self.replicas[at] =
             SimReplica::new(at, self.replicas[at].incarnation + 1, ahead, self.rule);
     }
 
     fn run(&mut self) -> Result<(), String> {
         for _ in 0..300 {
-            self.now += 1 + self.rng.roll(50) as u64;
-            let (at, other) = (self.rng.roll(REPLICAS), self.rng.roll(REPLICAS));
+            self.now += 1 + self.rng.range(0..50);
+            let (at, other) = (self.rng.below(REPLICAS), self.rng.below(REPLICAS));
             let is_flushing = self.replicas.iter().any(|replica| replica.prepared.is_some());
-            match self.rng.roll(24) {
+            match self.rng.below(24) {
                 0..8 => self.client(),
                 8..13 => drop(self.network()),
                 13..17 => self.maintain(at),
@@ -535,7 +533,7 @@ impl EventualWorld {
                 // Lose no replica if writes expire: the only remaining replica may already have
                 // freed an expired value.
                 23 if self.rng.one_in(6) && !self.has_expiries => self.restart_empty(at),
-                23 => self.now += self.rng.roll(90_000) as u64,
+                23 => self.now += self.rng.range(0..90_000),
                 _ => {}
             }
         }

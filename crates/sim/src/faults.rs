@@ -4,6 +4,7 @@ use super::clients::{Outcome, Request};
 use super::world::{DATA, NODES, World, WorldKind};
 use quorate_base::ids::Incarnation;
 use quorate_base::rules::{Rule, enabled};
+use quorate_testkit::clock::MS;
 use quorate_txn::lock_queue::LockQueue;
 
 /// A pause of one node's machine.
@@ -30,7 +31,7 @@ impl World {
         if let Some(stop) = self.stopped.take_if(|stop| stop.until <= self.now)
             && stop.is_virtual
         {
-            self.clocks[stop.node].frozen_ms += self.now - stop.since;
+            self.clocks[stop.node].freeze(stop.since * MS, self.now * MS);
         }
     }
 
@@ -82,8 +83,8 @@ impl World {
         self.end_sessions(node);
         self.topologies[node] = self.topology();
         if node < DATA {
-            let rng = &mut self.rng;
-            self.disks[node].crash(|count| reached.unwrap_or_else(|| rng.roll(count + 1)));
+            let unsynced = self.disks[node].log.unsynced();
+            self.disks[node].crash(reached.unwrap_or_else(|| self.rng.below(unsynced + 1)));
             self.buckets[node] = self.start_buckets(node);
             if self.kind != WorldKind::Replicated {
                 self.lost.insert(node);

@@ -14,10 +14,11 @@ use super::world::{DATA, PARTITIONS, WorldKind, node_id};
 use quorate_base::ids::{Millis, PartitionId};
 use quorate_batch::OpCode;
 use quorate_partition::{Partition, RESOLVE_AFTER_MS};
+use quorate_testkit::clock::MS;
 use quorate_testkit::lists::{
     APPEND, APPEND_AS_ONE, APPEND_EXCLUSIVE, APPEND_IF_EVEN, EXPIRE, READ, READ_AND_APPEND, TTL_MS,
 };
-use quorate_txn::protocol::{ToPartition, TxnStatus};
+use quorate_txn::protocol::{ToCoordinator, ToPartition, TxnStatus};
 use std::collections::VecDeque;
 
 /// One key in each of the three partitions.
@@ -168,7 +169,7 @@ pub(super) fn a_clock_jumps_by_a_year() -> Result<(), String> {
         run.submit_and_wait(&[1], APPEND, 1, 1)?;
         run.submit_and_wait(&[1], EXPIRE, 1, 1)?;
         let since = run.world.now;
-        run.world.clocks[1].ahead = ahead;
+        run.world.clocks[1].ahead_ms = ahead;
         run.check_expiry(1, since, 1)?;
     }
     Ok(())
@@ -181,7 +182,7 @@ pub(super) fn two_of_three_restart_with_wrong_clocks() -> Result<(), String> {
     for right in 0..DATA {
         let mut run = Run::with_clocks([0; 5])?;
         for node in (0..DATA).filter(|node| *node != right) {
-            run.world.clocks[node].ahead += YEAR_MS;
+            run.world.clocks[node].ahead_ms += YEAR_MS;
             run.world.crash(node, false, None);
         }
         for id in (0..DATA as u16).map(PartitionId) {
@@ -349,7 +350,7 @@ impl Run {
         let writing = self.submit(&[0], APPEND, BYSTANDER);
         self.until(SOON_MS, |run| run.is_done(writing))?;
         if freezes_clock {
-            self.world.clocks[0].frozen_ms += self.world.now - since;
+            self.world.clocks[0].freeze(since * MS, self.world.now * MS);
         }
         let reading = self.submit(&[0], READ, 0);
         let route = (Actor::Client(reading), Actor::Bucket(0, 0));
@@ -448,9 +449,24 @@ pub(super) fn coordinator_restarts_with_clock_an_hour_behind() -> Result<(), Str
     let mut run = Run::new()?;
     let before = run.submit(&BOTH, APPEND, COORDINATOR);
     run.until(SOON_MS, |run| run.is_done(before))?;
-    run.world.clocks[COORDINATOR].ahead -= 3_600_000;
+    run.world.clocks[COORDINATOR].ahead_ms -= 3_600_000;
     run.world.crash(COORDINATOR, false, None);
     let writing = run.submit(&BOTH, APPEND, COORDINATOR);
+    run.until(QUIESCE_MS, |run| run.is_done(writing))?;
+    run.finish_and_check()
+}
+
+/// An unreplicated primary commits, but its reply is lost. The Coordinator repeats its request when
+/// the primary no longer has the intent.
+pub(super) fn decision_is_requested_twice() -> Result<(), String> {
+    let mut run = Run::of(WorldKind::Single)?;
+    run.world.loses =
+        |message| matches!(message, Message::Coordinator(ToCoordinator::Decided { .. }));
+    let writing = run.submit(&BOTH, APPEND, COORDINATOR);
+    run.pass_time(MOMENT_MS);
+    run.world.loses = |_| false;
+    run.world.suspect(COORDINATOR, 0);
+    run.world.trust(COORDINATOR, 0);
     run.until(QUIESCE_MS, |run| run.is_done(writing))?;
     run.finish_and_check()
 }

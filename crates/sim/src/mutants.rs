@@ -36,11 +36,11 @@ fn caught_by(rule: Rule) -> CaughtBy {
         | Rule::WoundThroughCoordinator
         | Rule::DecisionIgnoresWounds
         | Rule::ReadsWaitOnIntents
-        | Rule::FirstDecisionIsFinal
         | Rule::PrimaryDrives
         | Rule::OldIntentsQueryPrimary => Seeds(WorldKind::Single, 0..100),
         Rule::ExecutedGetsReply | Rule::PipelinesKeepOrder => Seeds(WorldKind::Single, 0..100),
         Rule::CommitNeedsIntent => Seeds(WorldKind::Single, 0..1000),
+        Rule::FirstDecisionIsFinal => Manual(manual::decision_is_requested_twice),
         Rule::FirstRecordIsFinal => Manual(voting::a_poll_follows_a_prepare_into_the_log),
         Rule::RefusalIsLoggedBeforeSent => Manual(voting::prepare_arrives_after_poll),
         Rule::RefusalsAnswerThePrepare => Manual(voting::a_former_leader_is_polled),

@@ -2,6 +2,7 @@
 //! node crashes.
 
 use super::clients::Outcome;
+use super::clocks;
 use super::disk::sync_ms;
 use super::network::{Actor, to_clients};
 use super::world::{DATA, KEYS, NODES, PARTITIONS, World, WorldKind, partition_of};
@@ -9,34 +10,18 @@ use quorate_testkit::lists::{
     APPEND, APPEND_AS_ONE, APPEND_EXCLUSIVE, APPEND_IF_EVEN, APPEND_IN_TXN, APPEND_REST_IF_EVEN,
     APPEND_STEPWISE, CONDITIONAL_IF_EVEN, READ, READ_AND_APPEND,
 };
+use quorate_testkit::rng::seeds;
 use std::collections::{BTreeSet, VecDeque};
 
 /// The maximum delay of a message, in ms. A slower link would be treated as broken.
-const SLOW_MS: usize = 3_000;
+const SLOW_MS: u64 = 3_000;
 
 /// The sync duration above which a disk is counted as hung in the fault statistics, in ms. It
 /// equals an election timeout.
 const HUNG_MS: u64 = 500;
 
 /// The maximum pause of a machine, in ms. It exceeds every election timeout.
-const STOP_MS: usize = 2_000;
-
-pub(super) struct Rng(pub(super) u64);
-
-impl Rng {
-    pub(super) fn roll(&mut self, sides: usize) -> usize {
-        // SplitMix64 (Steele, Lea and Flood 2014).
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((z ^ (z >> 31)) % sides as u64) as usize
-    }
-
-    pub(super) fn one_in(&mut self, sides: usize) -> bool {
-        self.roll(sides) == 0
-    }
-}
+const STOP_MS: u64 = 2_000;
 
 impl World {
     fn new(seed: u64, kind: WorldKind) -> World {
@@ -106,7 +91,7 @@ impl World {
         self.step += 1;
         // Raft sends many messages, so use smaller time steps. Otherwise leases would expire before
         // delivery.
-        self.now += self.rng.roll(if self.kind.replicates() { 2 } else { 8 }) as u64;
+        self.now += self.rng.below(if self.kind.replicates() { 2 } else { 8 }) as u64;
         self.resume_if_due();
         self.end_syncs();
         let ready: Vec<(Actor, Actor)> = self
@@ -121,14 +106,14 @@ impl World {
             .collect();
         if !busy.is_empty() && (ready.is_empty() || self.rng.one_in(4)) {
             // Start a sync on a random node that has unsynced writes.
-            let node = busy[self.rng.roll(busy.len())];
+            let node = self.rng.pick(&busy);
             let until = self.now + sync_ms(&mut self.clock_rng);
             self.counts[1] += u64::from(until > self.now + HUNG_MS);
             self.disks[node].begin_sync(until);
             return;
         }
         if ready.is_empty() || self.rng.one_in(12) {
-            let node = self.rng.roll(NODES);
+            let node = self.rng.below(NODES);
             self.now += if self.kind.replicates() { 10 } else { 40 };
             for node in (0..DATA).filter(|node| self.is_running(Some(*node))).collect::<Vec<_>>() {
                 self.with_bucket(node, |bucket, now, _| bucket.tick_raft(now));
@@ -138,7 +123,7 @@ impl World {
             }
             return;
         }
-        let pair = ready[self.rng.roll(ready.len())];
+        let pair = self.rng.pick(&ready);
         if let Some(message) = self.queues.get_mut(&pair).and_then(VecDeque::pop_front) {
             self.deliver(pair.1, message);
         }
@@ -151,60 +136,60 @@ impl World {
             return;
         }
         if self.kind == WorldKind::Replicated && self.clock_rng.one_in(1_000) {
-            let node = self.clock_rng.roll(NODES);
-            let ms = self.clock_rng.roll(STOP_MS) as u64;
+            let node = self.clock_rng.below(NODES);
+            let ms = self.clock_rng.range(0..STOP_MS);
             let is_virtual = self.clock_rng.one_in(2);
             self.pause_machine(node, ms, is_virtual);
             return;
         }
         if self.rng.one_in(60) {
-            let one = self.rng.roll(NODES);
-            let other = (one + 1 + self.rng.roll(NODES - 1)) % NODES;
+            let one = self.rng.below(NODES);
+            let other = (one + 1 + self.rng.below(NODES - 1)) % NODES;
             self.cut(one, other);
         }
         if self.rng.one_in(10) {
             let waiting: Vec<(usize, usize)> = self.unnoticed.iter().copied().collect();
             if !waiting.is_empty() {
-                let (node, other) = waiting[self.rng.roll(waiting.len())];
+                let (node, other) = self.rng.pick(&waiting);
                 self.notice(node, other);
             }
         }
         if self.rng.one_in(30) {
             let cut: Vec<(usize, usize)> = self.cut.iter().copied().collect();
             if !cut.is_empty() {
-                let (one, other) = cut[self.rng.roll(cut.len())];
+                let (one, other) = self.rng.pick(&cut);
                 self.heal(one, other);
             }
         }
         if self.rng.one_in(80) {
-            let one = self.rng.roll(NODES);
-            let other = (one + 1 + self.rng.roll(NODES - 1)) % NODES;
+            let one = self.rng.below(NODES);
+            let other = (one + 1 + self.rng.below(NODES - 1)) % NODES;
             self.suspect(one, other);
         }
         if self.rng.one_in(20) {
             let suspected: Vec<(usize, usize)> = self.suspected.iter().copied().collect();
             if !suspected.is_empty() {
-                let (one, other) = suspected[self.rng.roll(suspected.len())];
+                let (one, other) = self.rng.pick(&suspected);
                 self.trust(one, other);
             }
         }
         if self.rng.one_in(40) {
             let used: Vec<(Actor, Actor)> = self.queues.keys().copied().collect();
             if !used.is_empty() {
-                let pair = used[self.rng.roll(used.len())];
-                let until = self.now + self.rng.roll(SLOW_MS) as u64;
+                let pair = self.rng.pick(&used);
+                let until = self.now + self.rng.range(0..SLOW_MS);
                 self.slow.insert(pair, until);
             }
         }
         if self.clock_rng.one_in(100) {
-            let node = self.clock_rng.roll(NODES);
-            self.clocks[node].jump(&mut self.clock_rng);
+            let node = self.clock_rng.below(NODES);
+            clocks::jump(&mut self.clocks[node], &mut self.clock_rng);
         }
         if self.rng.one_in(150) {
             let node = match self.kind {
-                WorldKind::Single => DATA + self.rng.roll(2),
-                WorldKind::Lossy => self.rng.roll(DATA),
-                WorldKind::Replicated | WorldKind::Mixed => self.rng.roll(NODES),
+                WorldKind::Single => DATA + self.rng.below(2),
+                WorldKind::Lossy => self.rng.below(DATA),
+                WorldKind::Replicated | WorldKind::Mixed => self.rng.below(NODES),
             };
             self.kill(node);
         }
@@ -217,14 +202,14 @@ impl World {
 
     /// Sends a random pipeline to a node. Most of its commands have one key.
     fn submit_random_pipeline(&mut self) {
-        let node = self.rng.roll(NODES);
-        let count = 2 + self.rng.roll(11);
+        let node = self.rng.below(NODES);
+        let count = 2 + self.rng.below(11);
         let has_transactions = self.clock_rng.one_in(2);
         let requested = (0..count).map(|_| {
-            let code = [READ, APPEND, APPEND, APPEND_IF_EVEN][self.rng.roll(4)];
-            let mut keys = vec![self.rng.roll(KEYS)];
+            let code = [READ, APPEND, APPEND, APPEND_IF_EVEN][self.rng.below(4)];
+            let mut keys = vec![self.rng.below(KEYS)];
             if has_transactions && code != APPEND_IF_EVEN && self.clock_rng.one_in(4) {
-                keys.push((keys[0] + 1 + self.clock_rng.roll(KEYS - 1)) % KEYS);
+                keys.push((keys[0] + 1 + self.clock_rng.below(KEYS - 1)) % KEYS);
             }
             (keys, code)
         });
@@ -236,26 +221,26 @@ impl World {
         // Each transaction picks one of two keys in each of two partitions, and sometimes adds a
         // third partition.
         let requested = [(); 4].map(|()| {
-            let mut keys = vec![PARTITIONS * self.rng.roll(2), PARTITIONS * self.rng.roll(2) + 1];
+            let mut keys = vec![PARTITIONS * self.rng.below(2), PARTITIONS * self.rng.below(2) + 1];
             keys.extend(self.rng.one_in(4).then_some(2));
-            (keys, [APPEND, READ_AND_APPEND][self.rng.roll(2)])
+            (keys, [APPEND, READ_AND_APPEND][self.rng.below(2)])
         });
-        let node = self.rng.roll(NODES);
+        let node = self.rng.below(NODES);
         self.submit_burst(node, &requested);
     }
 
     fn submit_random(&mut self) {
-        let count = [1, 2, 2, 3, 4][self.rng.roll(5)];
+        let count = [1, 2, 2, 3, 4][self.rng.below(5)];
         let mut keys = BTreeSet::new();
         while keys.len() < count {
-            keys.insert(self.rng.roll(KEYS));
+            keys.insert(self.rng.below(KEYS));
         }
         let mut keys: Vec<usize> = keys.into_iter().collect();
-        let turn = self.rng.roll(keys.len());
+        let turn = self.rng.below(keys.len());
         keys.rotate_left(turn);
         let codes = [READ, APPEND, APPEND, READ_AND_APPEND, APPEND_IF_EVEN, APPEND_REST_IF_EVEN];
         let alone = keys.iter().all(|key| partition_of(*key) == partition_of(keys[0]));
-        let code = match codes[self.rng.roll(codes.len())] {
+        let code = match self.rng.pick(&codes) {
             READ_AND_APPEND if alone => READ,
             APPEND_REST_IF_EVEN if keys.len() == 1 => READ,
             APPEND if self.clock_rng.one_in(4) => APPEND_STEPWISE,
@@ -265,23 +250,13 @@ impl World {
             APPEND_IF_EVEN if !alone && self.clock_rng.one_in(2) => CONDITIONAL_IF_EVEN,
             code => code,
         };
-        let node = self.rng.roll(NODES);
+        let node = self.rng.below(NODES);
         self.submit(&keys, code, node, &[]);
     }
 }
 
 const SEEDS: u64 = 400;
 const REPLICATED_SEEDS: u64 = 100;
-
-/// Returns the first `count` seeds, or the range in the environment, such as
-/// `QUORATE_SEEDS=400..2000`.
-fn seeds(count: u64) -> std::ops::Range<u64> {
-    let requested = std::env::var("QUORATE_SEEDS").ok().and_then(|seeds| {
-        let (from, to) = seeds.split_once("..")?;
-        Some(from.parse().ok()?..to.parse().ok()?)
-    });
-    requested.unwrap_or(0..count)
-}
 
 pub(super) fn run_seeds(seeds: std::ops::Range<u64>, kind: WorldKind) -> Result<(), (u64, String)> {
     for seed in seeds {
@@ -306,9 +281,14 @@ fn lost_partitions_leave_no_locks_or_partial_writes() {
 
 #[test]
 fn replicated_partitions_survive_any_crash() {
-    if let Err((seed, violation)) = run_seeds(seeds(REPLICATED_SEEDS), WorldKind::Replicated) {
-        panic!("seed {seed}: {violation}");
+    let mut counts = [0; 3];
+    for seed in seeds(REPLICATED_SEEDS) {
+        let mut world = World::new(seed, WorldKind::Replicated);
+        world.run(60).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
+        counts.iter_mut().zip(world.counts).for_each(|(count, more)| *count += more);
     }
+    // Require truncated batches, hung disks and paused machines to have occurred.
+    assert!(counts.iter().zip([20, 40, 100]).all(|(count, least)| *count >= least), "{counts:?}");
 }
 
 #[test]
@@ -328,17 +308,4 @@ fn group_commits_are_strictly_serialisable_under_crashes() {
     }
     println!("{group_committed} transactions used group commit");
     assert!(group_committed >= 400, "{group_committed}");
-}
-
-/// Checks that the schedules actually inject these faults, because a simulation without faults
-/// finds no bugs.
-#[test]
-fn schedules_truncate_batches_hang_disks_and_pause_machines() {
-    let mut counts = [0; 3];
-    for seed in 0..REPLICATED_SEEDS {
-        let mut world = World::new(seed, WorldKind::Replicated);
-        world.run(60).unwrap();
-        counts.iter_mut().zip(world.counts).for_each(|(count, more)| *count += more);
-    }
-    assert!(counts.iter().zip([20, 40, 100]).all(|(count, least)| *count >= least), "{counts:?}");
 }

@@ -177,7 +177,7 @@ impl Run {
     pub(super) fn with_clocks(ahead: [i64; NODES]) -> Result<Run, String> {
         let mut world = World::placed(1, WorldKind::Replicated, PLACED, 1);
         for (clock, ahead) in world.clocks.iter_mut().zip(ahead) {
-            clock.ahead = ahead;
+            clock.ahead_ms = ahead;
         }
         Run::in_world(world)
     }
@@ -248,7 +248,7 @@ impl Run {
                     break;
                 }
                 Some(Turn::Sync(node)) if self.runs(node) => {
-                    if self.world.disks[node].unsynced.is_empty() {
+                    if self.world.disks[node].is_quiescent() {
                         continue;
                     }
                     self.world.sync_at(node);

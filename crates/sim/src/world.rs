@@ -1,22 +1,23 @@
 //! A simulated cluster: the cores of five nodes, connected as the actors connect them.
 
 use super::clients::Request;
-use super::clocks::Clock;
+use super::clocks;
 use super::disk::Disk;
 use super::faults::MachinePause;
 use super::network::{Actor, Message};
 use super::pipelines::{Pipeline, SimRequester, Split};
-use super::schedule::Rng;
 use quorate_base::ids::Term;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::topology::{Placement, Topology};
-use quorate_consensus::{Group, GroupConfig, Recovered, ReplicaId};
+use quorate_consensus::{Group, GroupConfig, ReplicaId};
 use quorate_partition::bucket::{Bucket, Executed, Outbox, Parked};
 use quorate_partition::replica::Replica;
 use quorate_partition::{Partition, PartitionEffect};
+use quorate_testkit::clock::{Clock, MS};
 use quorate_testkit::lists::{Lists, hasher};
+use quorate_testkit::rng::SeededRng;
 use quorate_txn::coordinator::{self, ClientId, DurabilityLevel, Persistence, Transactions};
 use quorate_txn::lock_queue::{self, LockQueue};
 use quorate_txn::protocol::{Decide, Decision, ToCoordinator, ToPartition};
@@ -81,13 +82,13 @@ impl WorldKind {
 
 /// A cluster, its clients and the messages in flight.
 pub(super) struct World {
-    pub(super) rng: Rng,
+    pub(super) rng: SeededRng,
     /// The real time in ms, which no node can observe.
     pub(super) now: u64,
     pub(super) clocks: [Clock; NODES],
     /// A separate random generator for clocks, disk delays, pauses and some request variants, so
     /// that they do not consume numbers from `rng`.
-    pub(super) clock_rng: Rng,
+    pub(super) clock_rng: SeededRng,
     pub(super) step: usize,
     pub(super) incarnations: [Incarnation; NODES],
     /// The number of crashes of each node.
@@ -151,15 +152,16 @@ impl World {
         placed: u16,
         buckets_per_node: usize,
     ) -> World {
-        let mut clock_rng = Rng(seed ^ 0x0063_6c6f_636b);
-        let clocks: [Clock; NODES] = std::array::from_fn(|_| Clock::random(&mut clock_rng));
+        let mut clock_rng = SeededRng::new(seed ^ 0x0063_6c6f_636b);
+        let clocks: [Clock; NODES] = std::array::from_fn(|_| clocks::random(&mut clock_rng));
         let mut world = World {
-            rng: Rng(seed),
+            rng: SeededRng::new(seed),
             now: 1_000,
             clocks,
             clock_rng,
             step: 0,
-            incarnations: clocks.map(|clock| Incarnation::default().next(clock.at(1_000).wall)),
+            incarnations: clocks
+                .map(|clock| Incarnation::default().next(clock.at(1_000 * MS).wall)),
             crashes: [0; NODES],
             placed,
             buckets_per_node,
@@ -281,11 +283,9 @@ impl World {
         bucket.reply_bytes_max(self.reply_bytes());
         for id in ids().filter(|id| self.kind.is_replicated(*id)).collect::<Vec<_>>() {
             let voters = (0..DATA).map(|node| ReplicaId::new(node_id(node), 1)).collect();
-            let seed = self.rng.roll(1 << 30) as u64;
+            let seed = self.rng.range(0..1 << 30);
             let setup = GroupConfig::new(ReplicaId::new(node_id(node), 1), voters, seed);
-            let stored = self.disks[node].stored(id);
-            let entries = stored.entries.into_iter().collect();
-            let recovered = Recovered { state: stored.state, entries, ..Recovered::default() };
+            let recovered = self.disks[node].recover(id);
             let group = Group::new(&setup, recovered, self.now(node).mono).unwrap();
             let replica = Replica::new(id, hasher());
             bucket.place(Partition::replicated(id, node_id(node), incarnation, replica, group));
@@ -314,7 +314,7 @@ impl World {
 
     /// Returns the current time on a node's clocks.
     pub(super) fn now(&self, node: usize) -> Now {
-        self.clocks[node].at(self.now)
+        self.clocks[node].at(self.now * MS)
     }
 
     /// Returns the node that `node` believes to be a partition's leader, or node 0 if it knows of
@@ -344,7 +344,7 @@ impl World {
         }
         if node < DATA {
             let writes = out.persists.into_iter().map(|(id, persist)| (index, id, persist));
-            self.disks[node].unsynced.extend(writes);
+            self.disks[node].log.records.extend(writes);
         }
         for (partition, leader, term) in out.leaders {
             self.learn(node, partition, leader, term);

@@ -12,6 +12,15 @@
 //! a state machine that replaces the Redis commands in the simulator. Its values record the order
 //! of all writes.
 //!
+//! The simulators of cores share four parts:
+//!
+//! | Module | Simulates |
+//! | --- | --- |
+//! | [`rng`] | Random choices, which a seed repeats |
+//! | [`clock`] | Clocks with offsets, drift, jumps and freezes |
+//! | [`network`] | Timers, and delayed messages that stay in order on each link |
+//! | [`disk`] | A log that loses unsynced records in a crash |
+//!
 //! # Example
 //!
 //! Request 1 appends its tag to keys `a` and `b`, and request 2 does the same concurrently. If both
@@ -30,5 +39,9 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a helper fails the test that calls it")]
 
+pub mod clock;
+pub mod disk;
 pub mod golden;
 pub mod lists;
+pub mod network;
+pub mod rng;

@@ -14,8 +14,7 @@
 pub mod mounted;
 
 use super::disk::{self, Disk, File};
-use rand_chacha::ChaCha8Rng;
-use rand_core::{Rng, SeedableRng};
+use quorate_testkit::rng::SeededRng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -32,7 +31,7 @@ pub struct FaultyDisk {
 }
 
 struct State {
-    rng: ChaCha8Rng,
+    rng: SeededRng,
     nodes: BTreeMap<u64, Inode>,
     /// The directory entries visible to reads.
     names: BTreeMap<PathBuf, u64>,
@@ -96,7 +95,7 @@ impl FaultyDisk {
     /// Creates an empty disk whose faults are determined by `seed`.
     pub fn new(seed: u64) -> FaultyDisk {
         let state = State {
-            rng: ChaCha8Rng::seed_from_u64(seed),
+            rng: SeededRng::new(seed),
             nodes: BTreeMap::new(),
             names: BTreeMap::new(),
             durable_names: BTreeMap::new(),
@@ -250,10 +249,6 @@ impl State {
         self.next_node
     }
 
-    fn chance(&mut self, of: usize) -> usize {
-        (self.rng.next_u64() % of as u64) as usize
-    }
-
     /// Counts a mutating operation, or fails it if a failure is due.
     fn operate(&mut self) -> io::Result<()> {
         if let Some(left) = &mut self.operations_left {
@@ -271,7 +266,7 @@ impl State {
 
     fn cut_power(&mut self) {
         for renaming in std::mem::take(&mut self.dir_changes) {
-            if self.chance(2) == 0 {
+            if self.rng.one_in(2) {
                 renaming.apply(&mut self.durable_names);
             }
         }
@@ -316,10 +311,10 @@ impl State {
         }
         node.durable.resize(after, 0);
         for (block, versions) in versions {
-            let mut left = versions[self.chance(versions.len())].clone();
-            if self.chance(4) == 0 {
-                let other = &versions[self.chance(versions.len())];
-                let torn = self.chance(BLOCK);
+            let mut left = self.rng.pick(&versions);
+            if self.rng.one_in(4) {
+                let other = &versions[self.rng.below(versions.len())];
+                let torn = self.rng.below(BLOCK);
                 left[torn..].copy_from_slice(&other[torn..]);
             }
             let start = block * BLOCK;
@@ -327,8 +322,8 @@ impl State {
             node.durable[start..end].copy_from_slice(&left[..end - start]);
         }
         // A file that grew may keep its new length, or end at any block in the new range.
-        if after > before && self.chance(2) == 0 {
-            let length = before + self.chance(after - before);
+        if after > before && self.rng.one_in(2) {
+            let length = before + self.rng.below(after - before);
             node.durable.truncate(length.next_multiple_of(BLOCK).clamp(before, after));
         }
         node.visible = node.durable.clone();

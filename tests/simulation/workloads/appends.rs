@@ -4,12 +4,12 @@
 //! new lists as they go, which keeps the reads short.
 
 use super::history::cycles::{List, Step, Txn, check_history};
-use super::history::rng::SeededRng;
 use crate::client::{Call, Checked, Client, Outcome, Request};
 use crate::client::{elements, ensure, ids, number, show, text, tick};
 use crate::run::{Context, Violation};
 use futures::future::try_join_all;
 use quorate_resp::Value;
+use quorate_testkit::rng::SeededRng;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
@@ -103,7 +103,7 @@ async fn append_if_unchanged(
     lists: &[List],
     history: &RefCell<History>,
 ) -> Checked {
-    let (watched, target) = (*client.rng.pick(lists), *client.rng.pick(lists));
+    let (watched, target) = (client.rng.pick(lists), client.rng.pick(lists));
     if client.query(format!("WATCH {}", key(watched))).await?.is_some()
         && let Some(observed) = read(client, watched, history).await?
     {

@@ -3,12 +3,12 @@
 //! Transfers move money between accounts that start at 0, and add an entry to a ledger. Multi-key
 //! commands move unique tokens between sets and between lists.
 
-use super::history::rng::SeededRng;
 use super::writes::Additions;
 use crate::client::{Checked, Client, Request, elements, ensure, ids, number, show, tick};
 use crate::run::Context;
 use futures::future::try_join_all;
 use quorate_resp::Value;
+use quorate_testkit::rng::SeededRng;
 use std::cell::RefCell;
 
 /// The accounts are strings, hash fields and scores in turn.

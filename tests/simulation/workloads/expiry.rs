@@ -60,7 +60,7 @@ pub async fn run(context: &Context) -> Checked {
 }
 
 async fn write(client: &mut Client, are_clocks_accurate: bool) -> Checked<Option<Pair>> {
-    let (id, longest) = (tick(), *client.rng.pick(&[40, 1_000, 5_000]));
+    let (id, longest) = (tick(), client.rng.pick(&[40, 1_000, 5_000]));
     let ttl = Duration::from_millis(1 + client.rng.below(longest) as u64);
     let writes = ["a", "b"].map(|key| format!("SET x{id}{key} 1 PX {}", ttl.as_millis()));
     let request = Request::atomic(writes.map(Request::new), &mut client.rng);

@@ -108,7 +108,7 @@ fn recent<T>(all: &[T], count: usize) -> &[T] {
 /// Returns a recent write to read, or `None` to make a new write.
 fn pick(client: &mut Client, writes: &[(u64, Call)]) -> Option<(u64, Call)> {
     let reads = !writes.is_empty() && client.rng.one_in(2);
-    reads.then(|| client.rng.pick(recent(writes, RECENT)).clone())
+    reads.then(|| client.rng.pick(recent(writes, RECENT)))
 }
 
 fn read_pair(id: u64) -> Request {

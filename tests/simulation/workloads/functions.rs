@@ -27,7 +27,7 @@ pub async fn run(context: &Context) -> Checked {
     };
     let callers = Client::several(context, "caller", 3).map(async |mut client| {
         while client.proceed().await? {
-            let keys = *client.rng.pick(&["0", "1 calls:a", "2 calls:a calls:b"]);
+            let keys = client.rng.pick(&["0", "1 calls:a", "2 calls:a calls:b"]);
             let request = Request::new(format!("FCALL version {keys}"));
             let call = client.call(request.allowing(&["ERR Function not found"])).await?;
             let version = match call.reply() {

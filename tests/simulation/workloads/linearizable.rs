@@ -6,11 +6,11 @@
 use super::history::checker::{self, CheckResult, format_failure, split_by_keys};
 use super::history::model::{Key, Op, Ret, read};
 use super::history::queues::{KINDS, Kind, QueueOp};
-use super::history::rng::SeededRng;
 use crate::client::{Checked, Client, Outcome, Request, tick};
 use crate::run::{Context, Violation};
 use futures::future::try_join_all;
 use quorate_resp::Value;
+use quorate_testkit::rng::SeededRng;
 use std::cell::RefCell;
 use std::time::Duration;
 

@@ -35,7 +35,7 @@ pub async fn run(context: &Context) -> Checked {
             }
             1 => drop(http(node, "GET", PATHS[client.rng.below(PATHS.len())]).await),
             _ => {
-                let command = *client.rng.pick(&COMMANDS);
+                let command = client.rng.pick(&COMMANDS);
                 client.query(command).await?;
             }
         }

@@ -4,6 +4,7 @@
 use super::tests::hello;
 use super::*;
 use crate::cluster_id::PeerClaim;
+use quorate_testkit::rng::SeededRng;
 use std::collections::VecDeque;
 
 const NODES: usize = 3;
@@ -33,7 +34,7 @@ struct Process {
 }
 
 struct Model {
-    random: u64,
+    rng: SeededRng,
     disks: [Stored; NODES],
     processes: Vec<Process>,
     linked: [[bool; NODES]; NODES],
@@ -47,7 +48,7 @@ fn node_id(node: usize) -> NodeId {
 impl Model {
     fn new(seed: u64, disk: Stored) -> Model {
         let mut model = Model {
-            random: seed,
+            rng: SeededRng::new(seed),
             disks: [disk; NODES],
             processes: Vec::new(),
             linked: Default::default(),
@@ -57,15 +58,10 @@ impl Model {
         model
     }
 
-    fn below(&mut self, bound: usize) -> usize {
-        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (self.random >> 33) as usize % bound
-    }
-
     fn boot(&mut self, node: usize) -> Process {
         let disk = self.disks[node];
         let own = Hello { cluster_id: disk.id, ..hello(node_id(node).0, 1, disk.formed) };
-        let candidate = ClusterId(self.below(1 << 30) as u64 + 1);
+        let candidate = ClusterId(self.rng.range(1..1 << 30));
         let barrier = Barrier::new(own, (0..NODES).map(node_id), disk.ready, candidate);
         Process { barrier, writes: VecDeque::new(), notices: Default::default() }
     }
@@ -169,8 +165,8 @@ impl Model {
     }
 
     fn step(&mut self, has_faults: bool) {
-        let (node, other) = (self.below(NODES), self.below(NODES));
-        match self.below(100) {
+        let (node, other) = (self.rng.below(NODES), self.rng.below(NODES));
+        match self.rng.below(100) {
             0 if has_faults => self.crash(node),
             1 if has_faults => self.unlink(node, other),
             2 if has_faults && self.wiped.is_none() => {
@@ -200,7 +196,7 @@ impl Model {
 fn check_schedules(disk: Stored) {
     for seed in 0..2_000 {
         let mut model = Model::new(seed, disk);
-        let faulty_steps = model.below(600);
+        let faulty_steps = model.rng.below(600);
         for step in 0.. {
             model.step(step < faulty_steps);
             let ids = model.settled();

@@ -4,6 +4,8 @@
 use super::*;
 use crate::barrier::PROTOCOL_VERSION;
 use quorate_base::ids::ClusterId;
+use quorate_testkit::network::Network;
+use quorate_testkit::rng::SeededRng;
 use std::collections::{BTreeMap, BTreeSet};
 
 const SUSPECT_MS: u64 = 600;
@@ -57,9 +59,9 @@ impl Event {
 struct LinkPair {
     now: u64,
     links: [Link; 2],
-    /// The events in flight, by arrival time and then send order.
-    queue: BTreeMap<(u64, u64), (usize, Event)>,
-    sent: u64,
+    /// The events in flight, with their receivers. Each stream is in order for each receiver.
+    network: Network<(usize, StreamId), (usize, Event)>,
+    rng: SeededRng,
     streams: BTreeSet<StreamId>,
     /// For each node, the stream of its latest dial.
     attempt: [Option<StreamId>; 2],
@@ -68,8 +70,6 @@ struct LinkPair {
     delay: [u64; 2],
     /// The maximum random extra delay in ms, which lets streams overtake each other.
     jitter: u64,
-    /// For each receiver, the latest arrival time on each stream. This keeps every stream in order.
-    last: [BTreeMap<StreamId, u64>; 2],
     effects: [Vec<LinkEffect>; 2],
     next: u64,
     stopped: [bool; 2],
@@ -92,14 +92,13 @@ impl LinkPair {
         LinkPair {
             now: 1_000,
             links: [link(1, 2), link(2, 1)],
-            queue: BTreeMap::new(),
-            sent: 0,
+            network: Network::default(),
+            rng: SeededRng::new(0),
             streams: BTreeSet::new(),
             attempt: [None; 2],
             cut: [false; 2],
             delay: [1; 2],
             jitter: 0,
-            last: [BTreeMap::new(), BTreeMap::new()],
             effects: [Vec::new(), Vec::new()],
             next: 100,
             stopped: [false; 2],
@@ -122,8 +121,7 @@ impl LinkPair {
     }
 
     fn at(&mut self, side: usize, event: Event) {
-        self.sent += 1;
-        self.queue.insert((self.now, self.sent), (side, event));
+        self.network.schedule(self.now, (side, event));
     }
 
     /// Sends an event to one side, unless that direction is cut or the stream is stalled.
@@ -131,29 +129,19 @@ impl LinkPair {
         if self.cut[side] || self.stalled[side].is_some_and(|one| event.stream() == Some(one)) {
             return;
         }
-        self.sent += 1;
-        let jitter = self.sent.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
-        let at = self.now + self.delay[side] + jitter % (self.jitter + 1);
-        let last = event.stream().map(|stream| self.last[side].entry(stream).or_default());
-        let at = last.map_or(at, |last| {
-            *last = at.max(*last);
-            *last
-        });
-        self.queue.insert((at, self.sent), (side, event));
+        let at = self.now + self.delay[side] + self.rng.range(0..self.jitter + 1);
+        match event.stream() {
+            Some(stream) => self.network.send((side, stream), at, (side, event)),
+            None => self.network.schedule(at, (side, event)),
+        }
     }
 
     fn run(&mut self, ms: u64) {
         for _ in 0..ms {
             self.now += 1;
-            while let Some((&(at, order), _)) = self.queue.first_key_value()
-                && at <= self.now
-                && let Some((side, event)) = self.queue.remove(&(at, order))
+            while let Some((side, event)) =
+                self.network.receive_if(self.now, |(side, _)| !self.stopped[*side])
             {
-                if self.stopped[side] {
-                    // The event stays in the socket buffer until the process resumes.
-                    self.queue.insert((self.now + 1, order), (side, event));
-                    continue;
-                }
                 self.deliver(side, event);
             }
             if self.now.is_multiple_of(TICK_MS) {
@@ -248,8 +236,7 @@ impl LinkPair {
                     continue;
                 }
                 LinkEffect::Retry(after) => {
-                    self.sent += 1;
-                    self.queue.insert((self.now + after, self.sent), (side, Event::Tick));
+                    self.network.schedule(self.now + after, (side, Event::Tick));
                     continue;
                 }
                 LinkEffect::CancelDial => {
@@ -323,7 +310,7 @@ fn simultaneous_dials_establish_link() {
 fn link_comes_up_when_streams_overtake_each_other() {
     for seed in 0..500 {
         let mut wire = LinkPair::new();
-        (wire.sent, wire.jitter) = (seed * 1_000, 40);
+        (wire.rng, wire.jitter) = (SeededRng::new(seed), 40);
         wire.at(0, Event::Begin);
         wire.now += seed % 30;
         wire.at(1, Event::Begin);
@@ -539,27 +526,23 @@ fn promises_on_a_new_link_do_not_delay_the_requests_of_a_lost_one() {
 fn abandoned_request_is_never_executed_under_network_faults() {
     let mut served = 0;
     for seed in 0..200_u64 {
-        let mut state = seed;
-        let mut random = move |sides: u64| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888);
-            (state >> 33) % sides
-        };
+        let mut rng = SeededRng::new(seed);
         let mut wire = LinkPair::linked();
         for _ in 0..60 {
             for side in 0..2 {
-                wire.cut[side] = random(8) == 0;
-                wire.stopped[side] = random(12) == 0;
-                wire.delay[side] = [1, 5, 100, 400][random(4) as usize];
-                wire.jitter = [0, 4, 60][random(3) as usize];
+                wire.cut[side] = rng.one_in(8);
+                wire.stopped[side] = rng.one_in(12);
+                wire.delay[side] = rng.pick(&[1, 5, 100, 400]);
+                wire.jitter = rng.pick(&[0, 4, 60]);
             }
-            if random(6) == 0
+            if rng.one_in(6)
                 && let Some(stream) = wire.links[0].dialled_stream()
             {
                 // Reset the connection on this side without notifying the other.
                 wire.cut[1] = true;
                 wire.at(0, Event::Closed(stream));
             }
-            wire.run(random(700));
+            wire.run(rng.range(0..700));
             served += usize::from(wire.links[0].serves_until() > wire.now);
         }
         (wire.cut, wire.stopped, wire.delay, wire.jitter) = ([false; 2], [false; 2], [1; 2], 0);

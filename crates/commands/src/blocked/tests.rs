@@ -12,12 +12,13 @@ use quorate_cluster::topology::{Placement, Topology};
 use quorate_partition::PartitionEffect;
 use quorate_partition::bucket::{Bucket, Executed, Outbox};
 use quorate_store::tables::KeyHasher;
+use quorate_testkit::rng::SeededRng;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 const PARTITIONS: u16 = 3;
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
-const CLIENTS: u64 = 12;
+const CLIENTS: usize = 12;
 
 /// A request from a client to a leader. Each client's requests are delivered in order.
 #[derive(Debug)]
@@ -50,7 +51,7 @@ struct Client {
 }
 
 struct World {
-    seed: u64,
+    rng: SeededRng,
     bucket: Bucket<Redis>,
     hasher: KeyHasher,
     slot_map: SlotMap,
@@ -69,7 +70,7 @@ impl World {
         let incarnation = Incarnation(1);
         let bucket = Bucket::new(NodeId(1), incarnation, topology, &partitions, hasher, 0, 1_000);
         World {
-            seed: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
+            rng: SeededRng::new(seed),
             bucket,
             hasher,
             slot_map: SlotMap::new(SlotRanges::new(PARTITIONS), |_| 0),
@@ -78,13 +79,6 @@ impl World {
             pushed: 0,
             popped: BTreeSet::new(),
         }
-    }
-
-    fn random_below(&mut self, sides: u64) -> u64 {
-        self.seed ^= self.seed << 13;
-        self.seed ^= self.seed >> 7;
-        self.seed ^= self.seed << 17;
-        (self.seed >> 11) % sides
     }
 
     fn execute(&mut self, batch: Batch) -> Replies {
@@ -117,7 +111,7 @@ impl World {
     }
 
     fn push(&mut self) {
-        let key = KEYS[self.random_below(6) as usize];
+        let key = self.rng.pick(&KEYS);
         self.pushed += 1;
         let element = self.pushed.to_string();
         self.execute_command(&["RPUSH", key, &element]);
@@ -131,8 +125,8 @@ impl World {
 
     fn begin(&mut self, client: usize) {
         let mut args = vec!["BLPOP"];
-        let count = self.random_below(3) + 1;
-        (0..count).for_each(|_| args.push(KEYS[self.random_below(6) as usize]));
+        let count = self.rng.below(3) + 1;
+        (0..count).for_each(|_| args.push(self.rng.pick(&KEYS)));
         args.push("0");
         self.block(client, &args.join(" "));
     }
@@ -313,8 +307,8 @@ impl World {
     }
 
     fn step(&mut self) {
-        let client = self.random_below(CLIENTS) as usize;
-        match self.random_below(100) {
+        let client = self.rng.below(CLIENTS);
+        match self.rng.below(100) {
             0..40 => self.deliver_request(client),
             40..80 => self.deliver_event(client),
             80..88 => self.push(),
@@ -327,7 +321,7 @@ impl World {
             }
             94..96 if !self.pops(client) => self.leave(client),
             96 => {
-                let key = KEYS[self.random_below(6) as usize];
+                let key = self.rng.pick(&KEYS);
                 let reply = self.execute_command(&["LPOP", key]);
                 if reply != b"$-1\r\n" {
                     self.take(&reply);
@@ -335,9 +329,9 @@ impl World {
             }
             97 => self.advance_clock(40),
             // Simulate a leader change in all partitions, which discards the wait queues.
-            98 if self.random_below(5) == 0 => {
+            98 if self.rng.one_in(5) => {
                 self.bucket.bump_incarnation(Incarnation(self.now.mono + 2));
-                (0..CLIENTS as usize).for_each(|client| self.lose(client));
+                (0..CLIENTS).for_each(|client| self.lose(client));
             }
             _ => {}
         }
@@ -366,7 +360,7 @@ impl World {
     fn quiesce(&mut self) {
         for _ in 0..20 {
             for _ in 0..20 {
-                (0..CLIENTS as usize).for_each(|client| {
+                (0..CLIENTS).for_each(|client| {
                     self.deliver_request(client);
                     self.deliver_event(client);
                 });
@@ -391,7 +385,7 @@ fn no_duplicate_pops_and_no_client_blocks_on_nonempty_key() {
         let mut world = World::new(seed);
         (0..2_000).for_each(|_| world.step());
         // No time passes, so a deadlock is not hidden by leaders that revoke turns.
-        world.deliver_all(0..CLIENTS as usize);
+        world.deliver_all(0..CLIENTS);
         for key in KEYS {
             let length = world.execute_command(&["LLEN", key]);
             let waits = |client: &Client| {
@@ -405,7 +399,7 @@ fn no_duplicate_pops_and_no_client_blocks_on_nonempty_key() {
             assert!(length == b":0\r\n" || waiting == 0, "seed {seed}: {waiting} wait for {key}");
         }
         // No queue entries remain after all clients have left.
-        (0..CLIENTS as usize).for_each(|client| world.leave(client));
+        (0..CLIENTS).for_each(|client| world.leave(client));
         world.quiesce();
         let waiters =
             world.bucket.partitions().map(|one| one.replica().tables().observers.waiters.len());

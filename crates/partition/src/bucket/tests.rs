@@ -5,13 +5,12 @@ use quorate_batch::OpResult;
 use quorate_batch::{OpCode, OpHead};
 use quorate_commands::Redis;
 use quorate_consensus::{Group, GroupConfig, Recovered};
+use quorate_testkit::rng::SeededRng;
 use quorate_txn::lock_queue::{self, LockQueue};
 use quorate_txn::protocol::{
     Decide, Decision, Fetch, Lock, LockKey, Mode, Prepare, Prepared, ToCoordinator, TxnPart,
     Watched,
 };
-use rand_chacha::ChaCha8Rng;
-use rand_core::{Rng, SeedableRng};
 use std::collections::VecDeque;
 
 const SET: OpCode = OpCode(16);
@@ -125,7 +124,7 @@ struct SingleNodeBucket {
     bucket: Bucket<Redis>,
     hasher: KeyHasher,
     locks: LockQueue,
-    rng: ChaCha8Rng,
+    rng: SeededRng,
     mono: u64,
     grants: VecDeque<Ticket>,
     unsynced: VecDeque<Persist>,
@@ -155,7 +154,7 @@ impl SingleNodeBucket {
             bucket,
             hasher,
             locks: LockQueue::new(),
-            rng: ChaCha8Rng::seed_from_u64(seed),
+            rng: SeededRng::new(seed),
             mono: 0,
             grants: VecDeque::new(),
             unsynced: VecDeque::new(),
@@ -173,10 +172,6 @@ impl SingleNodeBucket {
         harness
     }
 
-    fn random_below(&mut self, sides: usize) -> usize {
-        (self.rng.next_u32() as usize) % sides
-    }
-
     fn op(&self, batch: &mut Batch, code: OpCode, args: &[&str]) {
         let hash = self.hasher.hash(args[0].as_bytes());
         let table = TableIndex::default();
@@ -187,10 +182,10 @@ impl SingleNodeBucket {
     /// Generates a random batch of operations on one or two keys each.
     fn pipeline(&mut self) -> Batch {
         let mut batch = Batch::new();
-        for number in 0..2 + self.random_below(6) {
-            let (one, other) = (KEYS[self.random_below(3)], KEYS[self.random_below(3)]);
+        for number in 0..2 + self.rng.below(6) {
+            let (one, other) = (self.rng.pick(&KEYS), self.rng.pick(&KEYS));
             let value = number.to_string();
-            match self.random_below(5) {
+            match self.rng.below(5) {
                 0 => self.op(&mut batch, SET, &[one, &value]),
                 1 => self.op(&mut batch, MSET, &[one, &value, other, &value]),
                 2 => self.op(&mut batch, UNLINK, &[one]),
@@ -261,8 +256,8 @@ impl SingleNodeBucket {
     /// Locks a random key on behalf of another node's transaction.
     fn lock(&mut self, sequence: u64) -> TxnId {
         let txn = TxnId { node: NodeId(2), incarnation: Incarnation(1), sequence, attempt: 0 };
-        let key = KEYS[self.random_below(3)].as_bytes().to_vec();
-        let access = if self.random_below(2) == 0 { Access::Read } else { Access::Write };
+        let key = self.rng.pick(&KEYS).as_bytes().to_vec();
+        let access = if self.rng.one_in(2) { Access::Read } else { Access::Write };
         let lock_request = LockRequest { key: LockKey::Key(TableIndex::default(), key), access };
         let part = TxnPart { batch: Batch::new(), locks: vec![lock_request], watched: Vec::new() };
         let age = Age { time: 0, node: NodeId(2), tie: sequence };
@@ -300,9 +295,9 @@ fn batch_order_is_preserved_across_lock_waits() {
         let mut held: Vec<TxnId> = (0..1 + seed % 3).map(|number| harness.lock(number)).collect();
         harness.execute(batch.clone());
         while harness.answered.is_empty() {
-            match harness.random_below(6) {
+            match harness.rng.below(6) {
                 0 if !held.is_empty() => {
-                    let one = harness.random_below(held.len());
+                    let one = harness.rng.below(held.len());
                     let txn = held.swap_remove(one);
                     harness.unlock(txn);
                 }

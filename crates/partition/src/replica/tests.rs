@@ -7,9 +7,8 @@ use bytes::Bytes;
 use quorate_base::ids::Age;
 use quorate_batch::{Batch, OpCode, OpHead, OpResult};
 use quorate_commands::Redis;
+use quorate_testkit::rng::SeededRng;
 use quorate_txn::protocol::{Lock, Mode, Prepared, ToPartition, TxnPart};
-use rand_chacha::ChaCha8Rng;
-use rand_core::{Rng, SeedableRng};
 use std::collections::BTreeSet;
 
 pub(crate) const ID: PartitionId = PartitionId(3);
@@ -33,7 +32,7 @@ pub(crate) fn code(name: &str) -> OpCode {
 
 /// A seeded generator of random log entries with a wide mix of mutations.
 pub(crate) struct LogGenerator {
-    pub rng: ChaCha8Rng,
+    pub rng: SeededRng,
     writer: EntryWriter,
     timestamp: Millis,
     sequence: u64,
@@ -44,7 +43,7 @@ pub(crate) struct LogGenerator {
 impl LogGenerator {
     pub(crate) fn new(seed: u64, keys: u64) -> LogGenerator {
         LogGenerator {
-            rng: ChaCha8Rng::seed_from_u64(seed),
+            rng: SeededRng::new(seed),
             writer: EntryWriter::new(),
             timestamp: Millis(1_000_000),
             sequence: 0,
@@ -53,25 +52,21 @@ impl LogGenerator {
         }
     }
 
-    pub(crate) fn random_below(&mut self, sides: u64) -> u64 {
-        self.rng.next_u64() % sides
-    }
-
     fn key(&mut self) -> Vec<u8> {
-        format!("key:{}", self.random_below(self.keys)).into_bytes()
+        format!("key:{}", self.rng.range(0..self.keys)).into_bytes()
     }
 
     fn value(&mut self) -> Vec<u8> {
-        let len = match self.random_below(50) {
-            0 => 2_000 + self.random_below(200),
-            1 => 5_000 + self.random_below(50_000),
-            _ => self.random_below(100),
+        let len = match self.rng.range(0..50) {
+            0 => 2_000 + self.rng.range(0..200),
+            1 => 5_000 + self.rng.range(0..50_000),
+            _ => self.rng.range(0..100),
         };
-        vec![self.random_below(256) as u8; len as usize]
+        vec![self.rng.range(0..256) as u8; len as usize]
     }
 
     fn table(&mut self) -> TableIndex {
-        TableIndex::new(u8::from(self.random_below(4) == 0)).unwrap()
+        TableIndex::new(u8::from(self.rng.one_in(4))).unwrap()
     }
 
     fn push(&mut self, batch: &mut Batch, name: &str, args: &[&[u8]]) {
@@ -89,10 +84,10 @@ impl LogGenerator {
     pub(crate) fn op(&mut self) -> Batch {
         let (key, value) = (self.key(), self.value());
         let number = |number: u64| number.to_string().into_bytes();
-        let later = number(1 + self.random_below(3_000));
-        let (offset, digit) = (number(self.random_below(200)), number(self.random_below(9)));
+        let later = number(1 + self.rng.range(0..3_000));
+        let (offset, digit) = (number(self.rng.range(0..200)), number(self.rng.range(0..9)));
         let mut batch = Batch::new();
-        let (name, args): (&str, Vec<&[u8]>) = match self.random_below(1_000) {
+        let (name, args): (&str, Vec<&[u8]>) = match self.rng.range(0..1_000) {
             0 => ("flushdb", vec![]),
             1..3 => ("swapdb", vec![b"0", b"1"]),
             3 => ("flushall", vec![]),
@@ -115,10 +110,10 @@ impl LogGenerator {
 
     fn prepare(&mut self) {
         self.sequence += 1;
-        let node = NodeId(1 + self.random_below(3) as u16);
+        let node = NodeId(1 + self.rng.range(0..3) as u16);
         let txn = TxnId { node, incarnation: Incarnation(1), sequence: self.sequence, attempt: 1 };
         let mut batch = Batch::new();
-        for _ in 0..1 + self.random_below(3) {
+        for _ in 0..1 + self.rng.range(0..3) {
             let op = self.op();
             op.iter().for_each(|op| batch.push_op(&op));
         }
@@ -132,7 +127,7 @@ impl LogGenerator {
                 lock_requests.push(LockRequest { key: LockKey::Key(table, key.to_vec()), access });
             });
         }
-        let primary = PartitionId(ID.0 + self.random_below(2) as u16);
+        let primary = PartitionId(ID.0 + self.rng.range(0..2) as u16);
         let prepare = Prepare {
             txn,
             age: Age { time: self.sequence, node, tie: 0 },
@@ -144,7 +139,7 @@ impl LogGenerator {
             synced: false,
             term: None,
             work: Prepared::Part(TxnPart { batch, ..TxnPart::default() }),
-            done_below: self.sequence.saturating_sub(20 + self.random_below(20)),
+            done_below: self.sequence.saturating_sub(20 + self.rng.range(0..20)),
             is_direct: false,
             is_group: false,
         };
@@ -154,11 +149,10 @@ impl LogGenerator {
 
     /// Generates the next log entry.
     pub(crate) fn entry(&mut self) -> Bytes {
-        self.timestamp.0 += self.random_below(20);
-        for _ in 0..1 + self.random_below(12) {
-            let open =
-                (!self.open.is_empty()).then(|| self.random_below(self.open.len() as u64) as usize);
-            match (self.random_below(40), open) {
+        self.timestamp.0 += self.rng.range(0..20);
+        for _ in 0..1 + self.rng.range(0..12) {
+            let open = (!self.open.is_empty()).then(|| self.rng.below(self.open.len()));
+            match (self.rng.range(0..40), open) {
                 (0, _) => {
                     let (table, key) = (self.table(), self.key());
                     self.writer.expire(table, &key);
@@ -166,16 +160,16 @@ impl LogGenerator {
                 (1, _) if self.open.len() < 6 => self.prepare(),
                 (2..5, Some(open)) => {
                     let decision =
-                        if self.random_below(4) == 0 { Decision::Abort } else { Decision::Commit };
+                        if self.rng.one_in(4) { Decision::Abort } else { Decision::Commit };
                     self.writer.decide(self.open[open], decision);
-                    if self.random_below(3) > 0 {
+                    if self.rng.range(0..3) > 0 {
                         self.open.swap_remove(open);
                     }
                 }
                 (5, Some(open)) => {
                     self.writer.applied(&[self.open[open]], PartitionId(ID.0 + 1));
                 }
-                (6, _) if self.random_below(30) == 0 => {
+                (6, _) if self.rng.one_in(30) => {
                     self.writer.new_incarnation(NodeId(3), Incarnation(2))
                 }
                 _ => self.op().iter().for_each(|op| self.writer.run(&op)),
@@ -198,8 +192,8 @@ impl LogGenerator {
     /// Performs random leader-only actions that must not affect the replicated state.
     pub(crate) fn local(&mut self, replica: &mut Replica<Redis>) {
         let timestamp =
-            Millis(replica.last_timestamp().0.max(self.timestamp.0) + self.random_below(5_000));
-        for _ in 0..self.random_below(6) {
+            Millis(replica.last_timestamp().0.max(self.timestamp.0) + self.rng.range(0..5_000));
+        for _ in 0..self.rng.range(0..6) {
             let op = self.op();
             if Redis::access(op.head(0).code) == Access::Read {
                 replica.read(&op.op(0), timestamp, &mut Vec::new());
@@ -211,8 +205,8 @@ impl LogGenerator {
         }
         replica.sweep(TableIndex::default(), 0, 100, timestamp);
         replica.expired();
-        replica.done_below(NodeId(1 + self.random_below(3) as u16), Incarnation(1), self.sequence);
-        replica.reset_watches(Incarnation(self.random_below(9)));
+        replica.done_below(NodeId(1 + self.rng.range(0..3) as u16), Incarnation(1), self.sequence);
+        replica.reset_watches(Incarnation(self.rng.range(0..9)));
     }
 }
 
@@ -463,7 +457,7 @@ fn damaged_entries_never_panic() {
     for _ in 0..60 {
         let entry = generator.entry();
         let mut damaged = entry.to_vec();
-        let at = generator.random_below(entry.len() as u64) as usize;
+        let at = generator.rng.below(entry.len());
         for flip in [0x01, 0x80, 0xff] {
             damaged[at] = entry[at] ^ flip;
             let mut replica = replica();

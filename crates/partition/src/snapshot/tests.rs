@@ -11,11 +11,11 @@ const LENGTH: u64 = 1 << 30;
 
 fn restore(stream: &[u8], generator: &mut LogGenerator) -> Result<Replica<Redis>, Damaged> {
     let mut restorer = Restorer::new(ID, hasher(), LENGTH);
-    let longest = [2, 20, 1_000, 100_000][generator.random_below(4) as usize];
+    let longest = [2, 20, 1_000, 100_000][generator.rng.below(4)];
     let mut rest = stream;
     while !rest.is_empty() {
         let (piece, later) =
-            rest.split_at(rest.len().min(generator.random_below(longest) as usize));
+            rest.split_at(rest.len().min(generator.rng.range(0..longest) as usize));
         restorer.push(piece)?;
         rest = later;
     }
@@ -39,9 +39,9 @@ fn snapshot(replica: &mut Replica<Redis>) -> Vec<u8> {
 fn populated_replica(seed: u64, keys: u64) -> (LogGenerator, Replica<Redis>) {
     let mut generator = LogGenerator::new(seed, keys);
     let mut replica = replica();
-    let bulk = generator.random_below(keys);
+    let bulk = generator.rng.range(0..keys);
     apply(&mut replica, &generator.bulk(bulk));
-    for _ in 0..generator.random_below(100) {
+    for _ in 0..generator.rng.range(0..100) {
         let entry = generator.entry();
         apply(&mut replica, &entry);
     }
@@ -54,15 +54,15 @@ fn snapshot_plus_later_entries_reproduces_the_replica() {
         let keys = [10, 300, 8_000][seed as usize % 3];
         let (mut generator, mut replica) = populated_replica(seed, keys);
         let mut stream = Vec::new();
-        if generator.random_below(3) == 0 {
+        if generator.rng.one_in(3) {
             // An abandoned snapshot must leave no state behind.
             replica.begin_snapshot(&mut stream);
-            for _ in 0..generator.random_below(5) {
+            for _ in 0..generator.rng.range(0..5) {
                 replica.snapshot_step(&mut stream, 5_000);
                 let entry = generator.entry();
                 apply(&mut replica, &entry);
             }
-            if generator.random_below(2) == 0 {
+            if generator.rng.one_in(2) {
                 replica.abandon_snapshot();
                 assert_eq!(replica.tables().keyspace.copy_backlog(CopyPurpose::Snapshot), 0);
             }
@@ -71,11 +71,11 @@ fn snapshot_plus_later_entries_reproduces_the_replica() {
         let (dump, digest) = (replica.dump(), replica.digest());
         replica.begin_snapshot(&mut stream);
         let mut since = Vec::new();
-        let budget = 1 + generator.random_below(30_000) as usize;
-        let most = generator.random_below(8);
+        let budget = 1 + generator.rng.below(30_000);
+        let most = generator.rng.range(0..8);
         loop {
-            for _ in 0..generator.random_below(1 + most) {
-                let grow = generator.random_below(50) == 0;
+            for _ in 0..generator.rng.range(0..1 + most) {
+                let grow = generator.rng.one_in(50);
                 let entry = if grow { generator.bulk(keys) } else { generator.entry() };
                 apply(&mut replica, &entry);
                 since.push(entry);
@@ -176,7 +176,7 @@ fn corruption_is_detected_with_its_offset() {
     assert!(restore(&stream, &mut generator).is_ok());
     for at in (0..stream.len()).filter(|at| *at < 3_000 || at % 97 == 0) {
         let mut damaged = stream.clone();
-        damaged[at] ^= 1 << generator.random_below(8);
+        damaged[at] ^= 1 << generator.rng.range(0..8);
         let error = restore(&damaged, &mut generator).err();
         assert!(error.is_some_and(|error| error.at <= stream.len() as u64), "flipped at {at}");
         let error = restore(&stream[..at], &mut generator).err().unwrap();

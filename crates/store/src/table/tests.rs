@@ -6,8 +6,7 @@ use super::*;
 use crate::cursor::TAG_BITS;
 use goldenscript::{ArgumentConsumer, Context};
 use quorate_base::ids::Millis;
-use rand_chacha::ChaCha8Rng;
-use rand_core::{Rng, SeedableRng};
+use quorate_testkit::rng::SeededRng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fmt::Write as _;
@@ -103,7 +102,7 @@ fn steps(many: usize) -> usize {
 #[test]
 fn table_matches_a_set_for_any_hash_distribution() {
     for kind in 0..KINDS {
-        let mut rng = ChaCha8Rng::seed_from_u64(kind as u64);
+        let mut rng = SeededRng::new(kind as u64);
         let mut table = Table::new();
         let mut model = BTreeSet::new();
         // Lookups of colliding keys are slow, so use fewer keys.
@@ -111,8 +110,8 @@ fn table_matches_a_set_for_any_hash_distribution() {
         for step in 0..steps(most * 6) {
             // Grow the table in the first half, and shrink it in the second.
             let growing = step < steps(most * 6) / 2;
-            let fresh = key(hash(kind, rng.next_u64()), rng.next_u32() % 4000);
-            if rng.next_u32() % 10 < if growing { 8 } else { 1 } {
+            let fresh = key(hash(kind, rng.u64()), rng.u32() % 4000);
+            if rng.u32() % 10 < if growing { 8 } else { 1 } {
                 put(&mut table, &fresh);
                 model.insert(fresh);
             } else {
@@ -146,15 +145,15 @@ fn table_matches_a_set_for_any_hash_distribution() {
 #[test]
 fn scan_visits_every_item_present_throughout() {
     for seed in 0..steps(150).max(3) as u64 {
-        let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let kind = rng.next_u64() as usize % KINDS;
+        let mut rng = SeededRng::new(seed);
+        let kind = rng.below(KINDS);
         let slow = matches!(kind, 1 | 3 | 5);
         let bulk = steps(if slow { 300 } else { 3000 }).max(1) as u64;
         let mut table = Table::new();
-        let fresh = |rng: &mut ChaCha8Rng| key(hash(kind, rng.next_u64()), rng.next_u32());
+        let fresh = |rng: &mut SeededRng| key(hash(kind, rng.u64()), rng.u32());
         // Vary the initial size, which determines the resizes that occur during the scan.
         let mut stay = BTreeSet::new();
-        for _ in 0..rng.next_u64() % bulk + 1 {
+        for _ in 0..rng.u64() % bulk + 1 {
             stay.insert(fresh(&mut rng));
         }
         stay.iter().for_each(|key| put(&mut table, key));
@@ -162,16 +161,16 @@ fn scan_visits_every_item_present_throughout() {
         let mut met = BTreeSet::new();
         let mut cursor = 0;
         loop {
-            let budget = 1 << (rng.next_u32() % 11);
+            let budget = 1 << (rng.u32() % 11);
             cursor = table.scan(cursor, budget, &mut |item| {
                 met.insert(item.key().to_vec());
             });
             if cursor == 0 {
                 break;
             }
-            match rng.next_u32() % 8 {
+            match rng.u32() % 8 {
                 0 => {
-                    for _ in 0..rng.next_u64() % bulk {
+                    for _ in 0..rng.u64() % bulk {
                         let key = fresh(&mut rng);
                         if !stay.contains(&key) {
                             put(&mut table, &key);
@@ -186,7 +185,7 @@ fn scan_visits_every_item_present_throughout() {
                 }
                 2 => {
                     for _ in 0..others.len() / 2 {
-                        let at = rng.next_u64() as usize % others.len();
+                        let at = rng.below(others.len());
                         remove(&mut table, &others.swap_remove(at));
                     }
                 }
@@ -202,14 +201,13 @@ fn scan_visits_every_item_present_throughout() {
 #[test]
 fn cursor_is_valid_on_a_replica_with_different_splits() {
     for seed in 0..steps(60).max(2) as u64 {
-        let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let many = steps(rng.next_u64() as usize % 8000 + 1);
-        let keys: BTreeSet<_> =
-            (0..many).map(|_| key(hash(0, rng.next_u64()), rng.next_u32())).collect();
+        let mut rng = SeededRng::new(seed);
+        let many = steps(rng.below(8000) + 1);
+        let keys: BTreeSet<_> = (0..many).map(|_| key(hash(0, rng.u64()), rng.u32())).collect();
         // Both tables hold the same keys, but one was larger in the past and has split more.
         let (mut lean, mut split) = (Table::new(), Table::new());
         let passing: Vec<_> =
-            (0..steps(20_000)).map(|_| key(hash(0, rng.next_u64()), rng.next_u32())).collect();
+            (0..steps(20_000)).map(|_| key(hash(0, rng.u64()), rng.u32())).collect();
         passing.iter().for_each(|key| put(&mut split, key));
         keys.iter().for_each(|key| put(&mut lean, key));
         keys.iter().rev().for_each(|key| put(&mut split, key));
@@ -221,7 +219,7 @@ fn cursor_is_valid_on_a_replica_with_different_splits() {
         let mut met = BTreeSet::new();
         let (mut cursor, mut leader, mut changes) = (0, 0, 0);
         loop {
-            let budget = rng.next_u32() as usize % 300 + 1;
+            let budget = rng.u32() as usize % 300 + 1;
             cursor = replicas[leader].scan(cursor, budget, &mut |item| {
                 met.insert(item.key().to_vec());
             });
@@ -229,7 +227,7 @@ fn cursor_is_valid_on_a_replica_with_different_splits() {
                 break;
             }
             // Limit the leader changes, because each one can move the scan backwards.
-            if changes < 20 && rng.next_u32().is_multiple_of(4) {
+            if changes < 20 && rng.u32().is_multiple_of(4) {
                 (leader, changes) = (1 - leader, changes + 1);
             }
         }
@@ -239,17 +237,17 @@ fn cursor_is_valid_on_a_replica_with_different_splits() {
 
 #[test]
 fn arbitrary_cursors_are_accepted() {
-    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    let mut rng = SeededRng::new(1);
     let mut table = Table::new();
     for _ in 0..steps(5000) {
-        put(&mut table, &key(rng.next_u64(), 0));
+        put(&mut table, &key(rng.u64(), 0));
     }
     for step in 0..steps(20_000) {
         let cursor = match step % 4 {
-            0 => rng.next_u64(),
-            1 => rng.next_u64() >> 16,
-            2 => rng.next_u64() & 0xffff,
-            _ => u64::MAX << (rng.next_u32() % 64),
+            0 => rng.u64(),
+            1 => rng.u64() >> 16,
+            2 => rng.u64() & 0xffff,
+            _ => u64::MAX << (rng.u32() % 64),
         };
         assert!(table.scan(cursor, 1, &mut |_| {}) < 1 << CURSOR_BITS);
         let Cursor { prefix, depth, .. } = Cursor::decode(cursor);
@@ -261,19 +259,19 @@ fn arbitrary_cursors_are_accepted() {
 
 #[test]
 fn pick_is_fair_and_finds_a_sole_match() {
-    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    let mut rng = SeededRng::new(1);
     let mut table = Table::new();
-    assert!(table.pick(rng.next_u64(), |_| true).is_none());
-    let keys: Vec<_> = (0..steps(2000)).map(|_| key(rng.next_u64(), 0)).collect();
+    assert!(table.pick(rng.u64(), |_| true).is_none());
+    let keys: Vec<_> = (0..steps(2000)).map(|_| key(rng.u64(), 0)).collect();
     keys.iter().for_each(|key| put(&mut table, key));
-    for random in (0..30).map(|_| rng.next_u64()) {
+    for random in (0..30).map(|_| rng.u64()) {
         let only = table.pick(random, |item| item.key() == keys[3]);
         assert_eq!(only.map(|item| item.key().to_vec()), Some(keys[3].clone()));
         assert!(table.pick(random, |_| false).is_none());
     }
     let mut picked = BTreeMap::new();
     for _ in 0..keys.len() * 20 {
-        let item = table.pick(rng.next_u64(), |_| true).unwrap();
+        let item = table.pick(rng.u64(), |_| true).unwrap();
         *picked.entry(item.key().to_vec()).or_insert(0) += 1;
     }
     // Each item is picked 20 times on average, in proportion to the empty cells before it.
@@ -283,10 +281,10 @@ fn pick_is_fair_and_finds_a_sole_match() {
 
 #[test]
 fn growth_is_incremental_and_load_stays_bounded() {
-    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    let mut rng = SeededRng::new(1);
     let mut table = Table::new();
     for n in 0..steps(200_000) {
-        put(&mut table, &key(rng.next_u64(), 0));
+        put(&mut table, &key(rng.u64(), 0));
         if n % 20_000 == 19_999 {
             let load = table.len as f64 / table.cells as f64;
             assert!((0.45..0.8).contains(&load), "load {load} with {n} items");
@@ -299,10 +297,10 @@ fn growth_is_incremental_and_load_stays_bounded() {
 
 #[test]
 fn a_flood_of_one_prefix_grows_a_segment_past_all_tags() {
-    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    let mut rng = SeededRng::new(1);
     let mut table = Table::new();
     let keys: BTreeSet<_> =
-        (0..steps(60_000)).map(|_| key(hash(2, rng.next_u64()), rng.next_u32())).collect();
+        (0..steps(60_000)).map(|_| key(hash(2, rng.u64()), rng.u32())).collect();
     keys.iter().for_each(|key| put(&mut table, key));
     table.check();
     if !cfg!(miri) {

@@ -9,8 +9,7 @@ use crate::record::{Kind, Record};
 use crate::segment::END;
 use crate::tests::with_entries;
 use quorate_base::ids::NodeId;
-use rand_chacha::ChaCha8Rng;
-use rand_core::{Rng, SeedableRng};
+use quorate_testkit::rng::SeededRng;
 
 type Groups = BTreeMap<PartitionId, GroupLog>;
 type Log = SegmentLog<FaultyDisk>;
@@ -316,7 +315,7 @@ fn log_missing_its_newest_segment_is_rejected() {
 /// A randomised crash test: a log and a model of its permitted states.
 struct CrashTest {
     seed: u64,
-    rng: ChaCha8Rng,
+    rng: SeededRng,
     disk: FaultyDisk,
     log: Log,
     /// The newest segment, as the data directory would record it.
@@ -336,7 +335,7 @@ impl CrashTest {
         let disk = FaultyDisk::new(seed);
         let (log, _) = open_with_marker(&disk, 0).expect("a log");
         let newest = log.newest();
-        let rng = ChaCha8Rng::seed_from_u64(!seed);
+        let rng = SeededRng::new(!seed);
         let (states, synced_batches) = (vec![Groups::new()], 0);
         CrashTest {
             seed,
@@ -352,10 +351,6 @@ impl CrashTest {
         }
     }
 
-    fn roll(&mut self, sides: u64) -> u64 {
-        self.rng.next_u64() % sides
-    }
-
     fn now(&self) -> &Groups {
         self.states.last().expect("there is always a state")
     }
@@ -364,37 +359,35 @@ impl CrashTest {
     fn any_record(&mut self, groups: &Groups, records: &mut Records) {
         // Group 0 writes three entries and then stays idle.
         let idle = groups.get(&PartitionId(0)).is_some_and(|log| log.entries.len() > 2);
-        let group = if idle { PartitionId(1 + self.roll(3) as u16) } else { PartitionId(0) };
+        let group = if idle { PartitionId(1 + self.rng.below(3) as u16) } else { PartitionId(0) };
         let log = groups.get(&group).cloned().unwrap_or_default();
         let next = log.entries.last().map_or(log.covered, |(index, _)| *index) + 1;
-        match if idle { self.roll(20) } else { 0 } {
+        match if idle { self.rng.below(20) } else { 0 } {
             0..12 => {
-                let payload = vec![self.roll(256) as u8; self.roll(300) as usize];
+                let payload = vec![self.rng.below(256) as u8; self.rng.below(300)];
                 records.entry(group, next, &[&payload]);
             }
-            12..14 => {
-                records.entry(group, log.covered + 1 + self.roll(next - log.covered), &[b"other"])
-            }
-            14..16 => records.state(group, &self.rng.next_u64().to_le_bytes()),
-            16..19 => records.covered(group, log.covered + self.roll(next - log.covered)),
-            _ if self.roll(2) == 0 => records.covered(group, next + self.roll(4)),
-            _ => records.reset(group, next + self.roll(9)),
+            12..14 => records.entry(group, 1 + self.rng.range(log.covered..next), &[b"other"]),
+            14..16 => records.state(group, &self.rng.u64().to_le_bytes()),
+            16..19 => records.covered(group, self.rng.range(log.covered..next)),
+            _ if self.rng.one_in(2) => records.covered(group, next + self.rng.range(0..4)),
+            _ => records.reset(group, next + self.rng.range(0..9)),
         }
     }
 
     fn step(&mut self) {
-        match self.roll(40) {
-            0 => self.disk.fail_after(self.rng.next_u64() % 12),
-            1 => self.disk.fail_sync(self.rng.next_u64() % 3),
+        match self.rng.below(40) {
+            0 => self.disk.fail_after(self.rng.range(0..12)),
+            1 => self.disk.fail_sync(self.rng.range(0..3)),
             _ => {}
         }
-        let outcome = match self.roll(10) {
+        let outcome = match self.rng.below(10) {
             0..6 => self.write(),
             6..8 => self.sync(),
             8 => self.collect(),
             _ => return self.check_reading(),
         };
-        if outcome.is_err() || self.roll(60) == 0 {
+        if outcome.is_err() || self.rng.one_in(60) {
             self.crash();
         }
     }
@@ -402,7 +395,7 @@ impl CrashTest {
     fn write(&mut self) -> Result<()> {
         let mut groups = self.now().clone();
         let mut records = Records::default();
-        for _ in 0..=self.roll(5) {
+        for _ in 0..=self.rng.below(5) {
             let mut one = Records::default();
             self.any_record(&groups, &mut one);
             for record in record::records(one.as_bytes()) {
@@ -428,7 +421,7 @@ impl CrashTest {
             self.newest = self.log.newest();
             self.dropped += usize::from(collected.dropped);
             // Delete the file in half of the cases, and otherwise leave it for the next restart.
-            if let Some(left) = collected.file_to_remove.filter(|_| self.roll(2) == 0) {
+            if let Some(left) = collected.file_to_remove.filter(|_| self.rng.one_in(2)) {
                 remove_dropped(&self.disk, &left)?;
             }
             if !collected.dropped {
@@ -451,7 +444,7 @@ impl CrashTest {
     /// Crashes the process or the whole machine and recovers, sometimes crashing again during
     /// recovery.
     fn crash(&mut self) {
-        let power = self.roll(3) > 0;
+        let power = self.rng.below(3) > 0;
         loop {
             self.cuts += 1;
             if power {
@@ -459,9 +452,9 @@ impl CrashTest {
             } else {
                 self.disk.kill()
             }
-            let interrupted = self.roll(3) == 0;
+            let interrupted = self.rng.one_in(3);
             if interrupted {
-                self.disk.fail_after(self.rng.next_u64() % 8);
+                self.disk.fail_after(self.rng.range(0..8));
             }
             match open_with_marker(&self.disk, self.newest) {
                 Ok((log, recovered)) => {
