@@ -20,6 +20,7 @@ use quorate_base::eviction::AlarmScope;
 use quorate_base::ids::TABLES;
 use quorate_base::ids::Term;
 use quorate_base::ids::{NodeId, PartitionId};
+use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::availability::AvailabilityReport;
 use quorate_cluster::barrier::Hello;
@@ -364,8 +365,16 @@ impl PacketBounds<'_> {
             | ToCoordinator::Pending { partition, .. }
             | ToCoordinator::Confirmed { partition, .. }
             | ToCoordinator::QueryStatus { requester: partition, .. } => self.partition(*partition),
+            // Some of the other errors would tell the client that its write was applied.
+            ToCoordinator::Rejected { refusal, .. } => match refusal {
+                Refusal::Busy
+                | Refusal::Locked
+                | Refusal::CostLimit
+                | Refusal::OutOfMemory
+                | Refusal::MemoryAlarm => Ok(()),
+                other => Err(format!("invalid reason for a rejection: {other:?}")),
+            },
             ToCoordinator::Changed { .. }
-            | ToCoordinator::Rejected { .. }
             | ToCoordinator::LargeReplies { .. }
             | ToCoordinator::Expiring { .. }
             | ToCoordinator::Decided { .. }
@@ -598,6 +607,10 @@ mod tests {
             Packet::Verified(vec![PartitionId(1)]),
             Packet::Replicas(vec![(none, 1)]),
             Packet::Raft(vec![(none, serde_bytes::ByteBuf::new())]),
+            Packet::Coordinator(ToCoordinator::Rejected {
+                txn: txn(1),
+                refusal: Refusal::AppliedReplyTooLarge,
+            }),
             voted(none, 1),
             voted(some, u64::MAX),
             Packet::Transfer(Transfer::Want { partition: none, index: 1, offset: 0 }),

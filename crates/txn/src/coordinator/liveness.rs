@@ -156,7 +156,9 @@ impl<M: StateMachine> Transactions<M> {
     /// Returns the reason to reject a request without waiting, if any: the Coordinator would have
     /// to fetch too many keys, or a partition without a log is unreachable.
     pub(super) fn fail_fast_reason(&self, work: &TxnRequest) -> Option<Refusal> {
-        let gathered: usize = work.parts.iter().map(|(_, part)| part.locks.len()).sum();
+        // Watched keys are locked too, but have their own limit.
+        let keys = work.parts.iter().map(|(_, part)| (part.locks.len(), part.watched.len()));
+        let gathered: usize = keys.map(|(locked, watched)| locked.saturating_sub(watched)).sum();
         if work.mode == Mode::Interactive(Fetch::Copies) && gathered > GATHERED_KEYS_MAX {
             return Some(Refusal::TooManyKeys(gathered.try_into().unwrap_or(u32::MAX)));
         }
