@@ -34,7 +34,7 @@
 //!
 //! | Kind of command | Examples | Path |
 //! | --- | --- | --- |
-//! | Keys of one partition | `SET`, `MSET {u}a 1 {u}b 2`, most scripts | One log entry. Only `MULTI` needs the Coordinator. |
+//! | Keys of one partition | `SET`, `MSET {u}a 1 {u}b 2`, most scripts | One log entry, usually without the Coordinator. |
 //! | Independent reads | `MGET`, `EXISTS` | `Read`: lock and read, then confirm the locks. Nothing is logged. |
 //! | Independent writes | `MSET`, `DEL`, `FLUSHDB` | `Write`: one round of votes, as above. |
 //! | Write whose replies can prevent the commit | `XREADGROUP` | `Write` without voters: prepare, then the primary logs a decision. |
