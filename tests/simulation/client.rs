@@ -491,7 +491,8 @@ pub async fn http(node: u16, method: &str, path: &str) -> io::Result<(u16, Strin
     };
     trace!("http", "to node {node}: {method} {path}");
     let result = timeout(REPLY_TIMEOUT, fetch).await.unwrap_or_else(|late| Err(late.into()));
-    trace!("http", "from node {node}: {:?}", result.as_ref().map(|(code, _)| code));
+    let shown = |(code, body): &(u16, String)| format!("{code} {}", abbreviate(body.as_bytes()));
+    trace!("http", "from node {node}: {:?}", result.as_ref().map(shown));
     result
 }
 
@@ -555,7 +556,11 @@ pub fn show(value: &Value) -> String {
 fn abbreviate(bytes: &[u8]) -> String {
     match bytes.len() {
         ..=150 => bytes.escape_ascii().to_string(),
-        length => format!("<{}... {length} bytes>", bytes[..12].escape_ascii()),
+        // The checksum lets a comparison of two traces detect any difference.
+        length => {
+            let (start, checksum) = (bytes[..12].escape_ascii(), crc32fast::hash(bytes));
+            format!("<{start}... {length} bytes, CRC {checksum:08x}>")
+        }
     }
 }
 
