@@ -70,9 +70,9 @@ simulation() {
     require python3 git
     tests/simulation/mutants.py --check
     cargo test --locked --profile simulation --features simulation --example simulate -- --skip history::
-    cargo simulate verify
     local first
     first=$(git ls-files --stage src crates tests/simulation | cksum)
+    cargo simulate verify --first "${first% *}"
     cargo simulate search --first "${first% *}" --seeds 400 --seconds 180
 }
 

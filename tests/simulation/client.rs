@@ -59,6 +59,10 @@ pub fn tick() -> u64 {
     CLOCK.fetch_add(1, Ordering::Relaxed)
 }
 
+/// The number of requests that were sent before the faults ended, and of those that were executed.
+pub static SENT: AtomicU64 = AtomicU64::new(0);
+pub static ANSWERED: AtomicU64 = AtomicU64::new(0);
+
 /// One command, or the commands of a transaction.
 #[derive(Clone, Debug)]
 pub struct Request {
@@ -330,7 +334,7 @@ impl Client {
         // A client can also vanish in the middle of a request.
         let vanishes =
             self.context.has_had_faults() && self.context.is_running() && self.rng.one_in(150);
-        let mut calls = Vec::new();
+        let (mut calls, is_counted) = (Vec::new(), self.context.is_running());
         for request in requests {
             let started = Instant::now();
             let limit = match vanishes {
@@ -359,6 +363,11 @@ impl Client {
                     Outcome::Lost
                 }
             };
+            if is_counted {
+                SENT.fetch_add(1, Ordering::Relaxed);
+                let is_answered = matches!(outcome, Outcome::Answered(_));
+                ANSWERED.fetch_add(is_answered.into(), Ordering::Relaxed);
+            }
             calls.push(Call { outcome, called, returned: tick() });
         }
         Ok(calls)

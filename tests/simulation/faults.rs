@@ -40,7 +40,7 @@ pub enum FaultKind {
     Reset,
     /// The wall clock jumps, and later jumps back
     ClockJump,
-    /// The machine is frozen, and its network interface is down
+    /// The machine is stopped and offline, and its monotonic clock may stand still
     Suspend,
 }
 
@@ -53,6 +53,9 @@ pub struct Fault {
     pub start: Duration,
     pub length: Duration,
     pub node: u16,
+    /// Whether a monotonic clock may stop. A lease needs one clock that notices a suspension, so no
+    /// wall clock may jump in the same run.
+    may_freeze: bool,
     /// The seed of the details, such as the paths that a partition cuts.
     seed: u64,
 }
@@ -96,6 +99,7 @@ pub fn schedule(rng: &mut Rng, shape: &Shape, kinds: &[FaultKind]) -> (Vec<Fault
             start: Duration::from_millis(start_ms),
             length: Duration::from_millis(rng.u64(1..=longest_ms.min(end_ms - start_ms))),
             node: rng.u16(1..=shape.nodes),
+            may_freeze: !kinds.contains(&FaultKind::ClockJump),
             seed: rng.u64(..),
         });
         // A fault often strikes during the recovery from the previous one.
@@ -157,7 +161,9 @@ impl Fault {
                 Vec::new()
             }
             FaultKind::Suspend => {
-                vec![hold(machine, Condition::Paused), hold(machine, Condition::Offline)]
+                let frozen = self.may_freeze.then_some(Condition::Frozen).filter(|_| rng.bool());
+                let conditions = frozen.into_iter().chain([Condition::Paused, Condition::Offline]);
+                conditions.map(|condition| hold(machine, condition)).collect()
             }
             FaultKind::ClockJump => {
                 let reach_ms = pick(rng, &[500, 10_000, 3_600_000]);

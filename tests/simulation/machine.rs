@@ -46,6 +46,8 @@ pub enum Condition {
     Down,
     Paused,
     Offline,
+    /// The monotonic clock stands still, as in a paused virtual machine.
+    Frozen,
     SlowDisk,
     HungDisk,
     FullDisk,
@@ -92,6 +94,10 @@ struct Clock {
     wall_offset_ms: Cell<i64>,
     /// The reading of [`Clock::ms`] at the last boot, which also identifies the boot.
     booted_ms: Cell<u64>,
+    /// The reading of [`Clock::ms`] at which the monotonic clock stopped, while it is frozen.
+    frozen_ms: Cell<Option<u64>>,
+    /// The time since the last boot for which the monotonic clock was frozen, in ms.
+    uncounted_ms: Cell<u64>,
 }
 
 impl Clock {
@@ -106,7 +112,20 @@ impl Clock {
     fn now(&self) -> Now {
         let ms = self.ms();
         let wall = Millis((EPOCH_MS + ms).saturating_add_signed(self.wall_offset_ms.get()));
-        Now { wall, mono: ms - self.booted_ms.get() + Clock::BOOT_MS }
+        let counted = self.frozen_ms.get().unwrap_or(ms) - self.uncounted_ms.get();
+        Now { wall, mono: counted - self.booted_ms.get() + Clock::BOOT_MS }
+    }
+
+    fn set_frozen(&self, is_frozen: bool) {
+        if let Some(since) = self.frozen_ms.replace(is_frozen.then(|| self.ms())) {
+            self.uncounted_ms.update(|ms| ms + self.ms() - since);
+        }
+    }
+
+    fn reboot(&self) {
+        self.set_frozen(self.frozen_ms.get().is_some());
+        self.booted_ms.set(self.ms());
+        self.uncounted_ms.set(0);
     }
 }
 
@@ -133,6 +152,8 @@ impl Machine {
             drift: skew * rng.i64(-DRIFT_MAX..=DRIFT_MAX),
             wall_offset_ms: Cell::new(skew * rng.i64(-5_000..=5_000)),
             booted_ms: Cell::new(0),
+            frozen_ms: Cell::new(None),
+            uncounted_ms: Cell::new(0),
         };
         Machine {
             id,
@@ -194,6 +215,7 @@ impl Machine {
         if condition == Condition::Offline {
             network::with(|network| network.set_offline(self.address, is_imposed));
         }
+        self.clock.set_frozen(self.is(Condition::Frozen));
         self.apply_disk_conditions();
         self.changed.notify_one();
     }
@@ -313,7 +335,7 @@ impl Machine {
             }
             network::with(|network| network.cut_power(self.address));
             self.set(Condition::Offline, true);
-            self.clock.booted_ms.set(self.clock.ms());
+            self.clock.reboot();
         }
         self.disk.borrow().fail_after(0);
         usize::from(exit != Exit::Crash)

@@ -7,6 +7,7 @@
 //!
 //! A run takes a whole process, because the seed must also determine the state of the libraries.
 
+use crate::client::{ANSWERED, SENT};
 use crate::machine::{EPOCH_MS, Machine};
 use crate::scenario::{Scenario, host};
 use crate::{entropy, trace, workloads};
@@ -18,6 +19,7 @@ use std::cell::RefCell;
 use std::process::ExitCode;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::watch;
 use tokio::task::spawn_local;
@@ -62,7 +64,12 @@ impl Context {
 
     /// Returns whether the first fault has been injected.
     pub fn has_had_faults(&self) -> bool {
-        self.scenario.faults.iter().any(|fault| fault.start <= self.begun.elapsed())
+        !self.is_calm_for(Duration::ZERO)
+    }
+
+    /// Returns whether the first fault is more than `margin` away.
+    pub fn is_calm_for(&self, margin: Duration) -> bool {
+        self.scenario.faults.iter().all(|fault| fault.start > self.begun.elapsed() + margin)
     }
 
     /// Waits until all faults are repaired and all nodes have restarted.
@@ -142,7 +149,9 @@ pub fn run(scenario: Scenario) -> ExitCode {
     while !sim.step().expect("the hosts return no errors") {
         trace::set_now(sim.elapsed());
     }
-    println!("passed after {:.3} s: no violation", trace::now().as_secs_f64());
+    let [answered, sent] = [&ANSWERED, &SENT].map(|count| count.load(Ordering::Relaxed));
+    let seconds = trace::now().as_secs_f64();
+    println!("passed after {seconds:.3} s: {answered} of {sent} requests were executed");
     // Destructors would run outside their simulated hosts.
     std::process::exit(0)
 }

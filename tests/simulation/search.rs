@@ -18,6 +18,11 @@ const SAVED_SEEDS: &str = include_str!("seeds.txt");
 /// The number of seeds whose traces [`verify`] compares.
 const COMPARED_SEEDS: u64 = 6;
 
+/// The share of requests in percent that a search of at least `JUDGED_SEEDS` must execute despite the
+/// faults. A cluster that rejected everything would pass all checks of safety.
+const EXECUTED_PERCENT_MIN: u64 = 80;
+const JUDGED_SEEDS: u64 = 50;
+
 #[derive(Args)]
 pub struct Search {
     /// First seed; the default is random
@@ -46,6 +51,8 @@ pub struct Search {
 struct Outcome {
     output: String,
     simulated_seconds: f64,
+    /// The numbers of executed and of sent requests, if the run passed.
+    requests: [u64; 2],
     /// The violated property, or `None` if the run passed.
     property: Option<String>,
 }
@@ -63,7 +70,10 @@ fn replay(arguments: &str) -> Outcome {
     });
     let (simulated_seconds, text) =
         last.unwrap_or((0.0, format!("the run ends ({})", child.status)));
-    Outcome { output, simulated_seconds, property: (!child.status.success()).then_some(text) }
+    let mut numbers = text.split(' ').filter_map(|word| word.parse().ok());
+    let requests = [(); 2].map(|()| numbers.next().filter(|_| child.status.success()).unwrap_or(0));
+    let property = (!child.status.success()).then_some(text);
+    Outcome { output, simulated_seconds, requests, property }
 }
 
 impl Overrides {
@@ -85,8 +95,14 @@ impl Search {
     pub fn run(&self) -> ExitCode {
         let first = self.first.unwrap_or_else(random_seed);
         println!("searching from seed {first}");
-        let (runs, failures) = self.run_seeds(first);
+        let (runs, executed_percent, failures) = self.run_seeds(first);
+        let is_judged = runs >= JUDGED_SEEDS && self.overrides.arguments().is_empty();
         match failures.iter().min_by_key(|(seed, _)| *seed) {
+            None if is_judged && executed_percent < EXECUTED_PERCENT_MIN => {
+                println!(
+                    "the clusters must execute at least {EXECUTED_PERCENT_MIN}% of the requests"
+                );
+            }
             None => return ExitCode::SUCCESS,
             Some((seed, outcome)) if !self.keep_going && !self.no_reduce => {
                 self.report(*seed, outcome)
@@ -96,8 +112,8 @@ impl Search {
         ExitCode::FAILURE
     }
 
-    /// Returns the number of seeds that ran, and the failures.
-    fn run_seeds(&self, first: u64) -> (u64, Vec<(u64, Outcome)>) {
+    /// Returns the number of seeds that ran, the percentage of executed requests, and the failures.
+    fn run_seeds(&self, first: u64) -> (u64, u64, Vec<(u64, Outcome)>) {
         let (begun, options) = (Instant::now(), self.overrides.arguments());
         let limit = self.seconds.map_or(Duration::MAX, Duration::from_secs);
         let (next, end) = (AtomicU64::new(first), first + self.seeds);
@@ -105,6 +121,7 @@ impl Search {
         let style = ProgressStyle::with_template("{bar:30} {pos}/{len} seeds, {elapsed}, {msg}");
         let bar = ProgressBar::new(self.seeds).with_style(style.unwrap());
         let (mut runs, mut simulated, mut failures) = (0, 0.0, Vec::new());
+        let (mut executed, mut sent) = (0, 0);
         std::thread::scope(|scope| {
             let (sender, outcomes) = mpsc::channel();
             for _ in 0..jobs {
@@ -121,6 +138,7 @@ impl Search {
             drop(sender);
             for (seed, outcome) in outcomes {
                 (runs, simulated) = (runs + 1, simulated + outcome.simulated_seconds);
+                (executed, sent) = (executed + outcome.requests[0], sent + outcome.requests[1]);
                 bar.set_message(format!("{:.1} simulated hours", simulated / 3600.0));
                 bar.inc(1);
                 let Some(property) = &outcome.property else { continue };
@@ -134,7 +152,9 @@ impl Search {
         bar.finish_and_clear();
         let (hours, speed) = (simulated / 3600.0, simulated / children_cpu_seconds());
         println!("{runs} seeds, {hours:.2} simulated hours, {speed:.0} simulated s per CPU second");
-        (runs, failures)
+        let percent = executed * 100 / sent.max(1);
+        println!("{percent}% of the {sent} requests during the fault phases were executed");
+        (runs, percent, failures)
     }
 
     /// Prints a failure with a set of its faults from which no single fault can be removed.
@@ -169,8 +189,8 @@ impl Search {
     }
 }
 
-/// Runs the saved seeds, and runs some random seeds twice to compare their traces.
-pub fn verify() -> ExitCode {
+/// Runs the saved seeds, and runs the seeds from `first` twice to compare their traces.
+pub fn verify(first: Option<u64>) -> ExitCode {
     let saved = SAVED_SEEDS.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
     let mut failures = 0;
     for arguments in saved.filter(|arguments| !arguments.is_empty()) {
@@ -178,10 +198,15 @@ pub fn verify() -> ExitCode {
         print!("saved seed {arguments}: {}", outcome.output);
         failures += usize::from(outcome.property.is_some());
     }
-    let first = random_seed();
+    let first = first.unwrap_or_else(random_seed);
     for seed in first..first + COMPARED_SEEDS {
         let [one, other] = [(); 2].map(|()| replay(&format!("{seed} --log debug")).output);
-        if one == other {
+        // A search runs without a trace, and its failures must replay with one.
+        let quiet = replay(&format!("{seed} --quiet"));
+        if quiet.property.is_some() || !one.ends_with(&quiet.output) {
+            println!("seed {seed} fails, or ends differently with a trace: {}", quiet.output);
+            failures += 1;
+        } else if one == other {
             println!("seed {seed} repeats its trace of {} lines", one.lines().count());
         } else {
             let lines = one.lines().zip(other.lines()).find(|(one, other)| one != other);

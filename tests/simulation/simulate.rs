@@ -46,7 +46,11 @@ enum Command {
     /// Runs many seeds on all cores, and reduces the faults of each failing seed
     Search(search::Search),
     /// Runs the saved seeds, and verifies that a seed always gives the same trace
-    Verify,
+    Verify {
+        /// First of the compared seeds; the default is random
+        #[arg(long)]
+        first: Option<u64>,
+    },
 }
 
 #[derive(Args)]
@@ -94,6 +98,6 @@ fn main() -> ExitCode {
             quorate_base::rules::broken(mutant, || run::run(scenario))
         }
         Command::Search(search) => search.run(),
-        Command::Verify => search::verify(),
+        Command::Verify { first } => search::verify(first),
     }
 }

@@ -3,10 +3,11 @@
 use super::CACHE_TABLE;
 use super::writes::{Additions, Versions};
 use crate::client::{
-    Checked, Client, Request, elements, ensure, eventually, ids, status, text, tick,
+    Checked, Client, Request, elements, ensure, eventually, ids, number, status, tick,
 };
 use crate::run::Context;
 use futures::future::{try_join, try_join_all};
+use quorate_resp::Value;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
@@ -63,7 +64,10 @@ async fn use_cache(
         let names: Vec<String> = keys.clone().map(|key| format!("c{key}")).collect();
         let call = client.call(Request::new(format!("MGET {}", names.join(" ")))).await?;
         for (key, value) in keys.zip(call.reply().map_or(&[][..], elements)) {
-            let Ok(version) = text(value).parse() else { continue };
+            if *value == Value::Nil {
+                continue;
+            }
+            let version = number(value)?.unsigned_abs();
             let is_stale =
                 versions.borrow_mut().entry(key).or_default().is_stale(version, call.called);
             ensure!(!is_stale, "no stale read", "c{key} has version {version}");

@@ -20,6 +20,8 @@ const LISTS: usize = CONSUMERS + SHARED_LISTS;
 struct Jobs {
     pushed: RefCell<Additions>,
     popped: RefCell<Vec<u64>>,
+    /// The jobs of list 0, which no lost reply can take.
+    moved: RefCell<Vec<u64>>,
     /// The number of pops without a reply. Each may have removed one job.
     unknown_pops: Cell<usize>,
 }
@@ -72,6 +74,7 @@ async fn push(client: &mut Client, list: usize, jobs: &Jobs) -> Checked {
         request = Request::atomic([request, count], &mut client.rng);
     }
     ids.iter().for_each(|id| jobs.pushed.borrow_mut().begin(*id));
+    jobs.moved.borrow_mut().extend(ids.iter().filter(|_| list == 0));
     let call = client.call(request).await?;
     ids.iter().for_each(|id| jobs.pushed.borrow_mut().finish(*id, &call));
     Ok(())
@@ -100,7 +103,8 @@ async fn produce_and_check(context: &Context, jobs: &Jobs) -> Checked {
         found.extend(jobs.popped.borrow().iter());
         let missing = jobs.pushed.borrow().missing(&found, u64::MAX)?;
         let unknown = jobs.unknown_pops.get();
-        Ok(match missing.len() <= unknown {
+        let has_lost_move = missing.iter().any(|id| jobs.moved.borrow().contains(id));
+        Ok(match missing.len() <= unknown && !has_lost_move {
             true => Ok(()),
             false => Err(format!("{unknown} pops without a reply cannot have taken {missing:?}")),
         })

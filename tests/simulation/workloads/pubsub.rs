@@ -14,6 +14,9 @@ use std::time::Duration;
 
 const SUBSCRIPTIONS: [&str; 3] = ["SUBSCRIBE news", "PSUBSCRIBE n*s", "SUBSCRIBE news"];
 
+/// The time within which a subscriber reads a message if there is no fault.
+const DELIVERY: Duration = Duration::from_secs(2);
+
 /// A message that was sent.
 #[derive(Clone, Copy, Debug, Default)]
 struct Sent {
@@ -22,6 +25,8 @@ struct Sent {
     is_refused: bool,
     /// Whether the write before the message was acknowledged.
     is_stored: bool,
+    /// Whether the message had time to arrive before the first fault.
+    must_arrive: bool,
 }
 
 #[derive(Default)]
@@ -46,13 +51,13 @@ pub async fn run(context: &Context) -> Checked {
         result = try_join_all(subscribers) => drop(result?),
         result = publish_until_delivered(context, &history) => result?,
     }
-    history.borrow().check(context.scenario.faults.is_empty())
+    history.borrow().check()
 }
 
 async fn publish_until_delivered(context: &Context, history: &RefCell<History>) -> Checked {
     let publishers = Client::several(context, "publisher", 2).map(async |mut client| {
         while client.proceed().await? {
-            publish(&mut client, history).await?;
+            publish(context, &mut client, history).await?;
         }
         Ok(())
     });
@@ -61,7 +66,7 @@ async fn publish_until_delivered(context: &Context, history: &RefCell<History>) 
     for node in 1..=context.scenario.shape.nodes {
         let mut client = Client::new(context, "publisher").at(node);
         eventually("subscribers receive messages", async || {
-            let id = publish(&mut client, history).await?;
+            let id = publish(context, &mut client, history).await?;
             tokio::time::sleep(Duration::from_millis(300)).await;
             let history = history.borrow();
             let has = |at: u64| history.received.get(&at).is_some_and(|all| all.contains(&id));
@@ -76,7 +81,11 @@ async fn publish_until_delivered(context: &Context, history: &RefCell<History>) 
 }
 
 /// Publishes a few messages, and returns the last one.
-async fn publish(client: &mut Client, history: &RefCell<History>) -> Checked<u64> {
+async fn publish(
+    context: &Context,
+    client: &mut Client,
+    history: &RefCell<History>,
+) -> Checked<u64> {
     if client.connected().is_none() {
         client.query("PING").await?;
     }
@@ -87,7 +96,9 @@ async fn publish(client: &mut Client, history: &RefCell<History>) -> Checked<u64
     for (id, calls) in ids.iter().zip(calls.chunks(2)) {
         let (is_stored, is_refused) =
             (calls[0].reply().is_some(), calls[1].outcome == Outcome::Refused);
-        history.borrow_mut().sent.insert(*id, Sent { connection, is_refused, is_stored });
+        let must_arrive = context.is_running() && context.is_calm_for(DELIVERY) && !is_refused;
+        let sent = Sent { connection, is_refused, is_stored, must_arrive };
+        history.borrow_mut().sent.insert(*id, sent);
     }
     Ok(ids[ids.len() - 1])
 }
@@ -121,8 +132,8 @@ async fn subscribe(mut client: Client, at: usize, history: &RefCell<History>) ->
 }
 
 impl History {
-    /// Checks the received messages. `is_complete` requires that none is lost.
-    fn check(&self, is_complete: bool) -> Checked {
+    /// Checks the received messages.
+    fn check(&self) -> Checked {
         for (subscribed, ids) in &self.received {
             let (mut latest, mut unique) = (BTreeMap::new(), BTreeSet::new());
             for id in ids {
@@ -132,8 +143,9 @@ impl History {
                 let earlier = latest.insert(sent.map(|sent| sent.connection), id);
                 ensure!(earlier < Some(id), "message order", "{id} arrived after {earlier:?}");
             }
-            let lost = self.sent.range(subscribed..).find(|(id, _)| !unique.contains(id));
-            ensure!(!is_complete || lost.is_none(), "no lost message", "{lost:?}");
+            let mut later = self.sent.range(subscribed..);
+            let lost = later.find(|(id, sent)| sent.must_arrive && !unique.contains(id));
+            ensure!(lost.is_none(), "no lost message", "{lost:?}");
         }
         let early = self.early.iter().find(|id| self.sent.get(id).is_some_and(|it| it.is_stored));
         ensure!(early.is_none(), "messages follow writes", "{early:?} overtook its write");
@@ -144,9 +156,9 @@ impl History {
 #[test]
 fn duplicated_reordered_and_lost_messages_are_detected() {
     let violated = |ids: &[u64]| {
-        let sent = [(1, Sent::default()), (2, Sent::default())].into();
+        let sent = [1, 2].map(|id| (id, Sent { must_arrive: true, ..Sent::default() })).into();
         let history = History { sent, received: [(0, ids.to_vec())].into(), ..History::default() };
-        history.check(true).err().map(|violation| violation.property)
+        history.check().err().map(|violation| violation.property)
     };
     assert_eq!(violated(&[1, 2]), None);
     assert_eq!(violated(&[1, 1, 2]), Some("no message arrives twice"));
