@@ -46,6 +46,7 @@
 mod checker;
 mod clients;
 mod clocks;
+mod costs;
 mod disk;
 mod eventual;
 mod faults;
