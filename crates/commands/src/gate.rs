@@ -4,9 +4,9 @@
 //!
 //! | State | Commands | Result |
 //! | --- | --- | --- |
-//! | The client is a monitor | Those that access keys | [`Rejection::Monitoring`] |
+//! | The client is a monitor | Commands that access keys | [`Rejection::Monitoring`] |
 //! | The client has subscriptions and uses RESP2 | All but `PING`, `QUIT`, `RESET` and those that change subscriptions | [`Rejection::Subscribed`] |
-//! | The node has not joined its cluster | Those that access keys or lack the `LOADING` flag | [`Rejection::Loading`] |
+//! | The node has not joined its cluster | Commands that access keys or lack the `LOADING` flag | [`Rejection::Loading`] |
 
 use super::command::client::Client;
 use super::command::{ADMIN, LOADING, NO_AUTH, Run, Spec};

@@ -26,7 +26,7 @@ use quorate_batch::machine::StateMachine;
 use quorate_batch::{Batch, OpHead};
 use quorate_store::number::parse_int;
 use quorate_store::tables::Access;
-use quorate_txn::protocol::{Fetch, LockKey, LockRequest, Mode, TxnPart, TxnRequest};
+use quorate_txn::protocol::{LockKey, LockRequest, Mode, ReadKind, TxnPart, TxnRequest};
 use std::collections::BTreeMap;
 
 /// The execution plan of a command.
@@ -409,13 +409,13 @@ fn gather(spec: &Spec, data: &Data, argv: Argv<'_>, place: &RoutingContext<'_>) 
         part.locks.sort_unstable();
         part.locks.dedup();
     }
-    let mut mode = Mode::Interactive(Fetch::Copies);
+    let mut mode = Mode::Interactive(ReadKind::Copies);
     if let Some(steps) = data.steps {
         (steps.query)(coordinator_ops.op(0).args, &mut |key, code, args| {
             let head = OpHead { code, ..place.head(data, key) };
             let part = parts.entry(head.partition).or_default();
             part.batch.push(head, args.iter().copied());
-            mode = Mode::Interactive(Fetch::Replies);
+            mode = Mode::Interactive(ReadKind::Replies);
         });
     }
     let layout = ReplyLayout { merge: Merge::Status, pieces: vec![ReplyPiece { part: 0, op: 0 }] };

@@ -18,7 +18,7 @@ use quorate_batch::machine::{Answered, StateMachine};
 use quorate_batch::{Batch, OpHead, Replies};
 use quorate_cluster::slots::{SlotMap, SlotRanges};
 use quorate_store::tables::{KeyHasher, Tables};
-use quorate_txn::protocol::{Fetch, LockKey, Mode, TxnRequest};
+use quorate_txn::protocol::{LockKey, Mode, ReadKind, TxnRequest};
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt::Write;
@@ -162,11 +162,11 @@ impl Cluster {
                 write!(route, "[{:?} {}]", lock_request.access, key.escape_ascii()).unwrap();
             }
         }
-        if work.mode != Mode::Interactive(Fetch::Copies) {
+        if work.mode != Mode::Interactive(ReadKind::Copies) {
             let parts = work.parts.iter();
             let mut replies: Vec<Replies> =
                 parts.map(|(partition, part)| self.run(*partition, &part.batch)).collect();
-            if work.mode == Mode::Interactive(Fetch::Replies) {
+            if work.mode == Mode::Interactive(ReadKind::Replies) {
                 replies = vec![self.conclude(work, &replies, route)];
             }
             return layout.merge(&replies, reply);

@@ -45,7 +45,7 @@ use quorate_batch::{Batch, OpHead, Replies};
 use quorate_cluster::slots::SlotMap;
 use quorate_store::tables::{Access, KeyHasher};
 use quorate_txn::lock_requests::merge;
-use quorate_txn::protocol::{Fetch, LockKey, LockRequest, Mode, TxnPart, TxnRequest, Watched};
+use quorate_txn::protocol::{LockKey, LockRequest, Mode, ReadKind, TxnPart, TxnRequest, Watched};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The limits on the number and total bytes of one client's watched keys. The byte limit admits any
@@ -652,7 +652,7 @@ impl ExecBuilder {
         };
         let steps = std::mem::take(&mut self.steps).into_iter().map(step).collect();
         let mode = match (self.gathers, self.writes) {
-            (true, _) => Mode::Interactive(Fetch::Copies),
+            (true, _) => Mode::Interactive(ReadKind::Copies),
             (false, true) => Mode::Write,
             (false, false) => Mode::Read,
         };

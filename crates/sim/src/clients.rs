@@ -15,7 +15,7 @@ use quorate_testkit::lists::{
 use quorate_txn::coordinator::ClientId;
 use quorate_txn::coordinator::{LockedRead, NextStep};
 use quorate_txn::protocol::{
-    Fetch, LockKey, LockRequest, Mode, TxnPart, TxnRequest, TxnResult, Watched,
+    LockKey, LockRequest, Mode, ReadKind, TxnPart, TxnRequest, TxnResult, Watched,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -114,7 +114,7 @@ pub(super) fn txn_request(
 ) -> TxnRequest {
     let mode = match code {
         APPEND_STEPWISE => {
-            let (mode, parts) = (Mode::Interactive(Fetch::Shared), vec![part_for_key(keys[0])]);
+            let (mode, parts) = (Mode::Interactive(ReadKind::Shared), vec![part_for_key(keys[0])]);
             return TxnRequest {
                 mode,
                 parts,
@@ -125,8 +125,8 @@ pub(super) fn txn_request(
         }
         READ => Mode::Read,
         APPEND | APPEND_EXCLUSIVE | APPEND_IN_TXN | APPEND_AS_ONE | READ_AND_APPEND => Mode::Write,
-        CONDITIONAL_IF_EVEN => Mode::Interactive(Fetch::Replies),
-        _ => Mode::Interactive(Fetch::Copies),
+        CONDITIONAL_IF_EVEN => Mode::Interactive(ReadKind::Replies),
+        _ => Mode::Interactive(ReadKind::Copies),
     };
     let partitions: BTreeSet<PartitionId> = keys.iter().map(|key| partition_of(*key)).collect();
     let parts = partitions.into_iter().map(|id| {
@@ -141,7 +141,7 @@ pub(super) fn txn_request(
             });
             let locks = locks.collect();
             let questions = match mode {
-                Mode::Interactive(Fetch::Replies) => batch(READ, id, &own, tag),
+                Mode::Interactive(ReadKind::Replies) => batch(READ, id, &own, tag),
                 _ => Batch::new(),
             };
             return (id, TxnPart { locks, ..TxnPart::from(questions) });

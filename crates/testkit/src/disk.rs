@@ -24,7 +24,7 @@ impl<Record> RecordDisk<Record> {
         self.records.len() - self.synced
     }
 
-    /// Makes the first `end` records durable, and returns those that were not durable before.
+    /// Makes the first `end` records durable, and returns the newly durable records.
     pub fn sync_to(&mut self, end: usize) -> &[Record] {
         let start = self.synced;
         self.synced = end.max(start);

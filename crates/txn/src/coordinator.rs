@@ -32,12 +32,12 @@ pub use self::interactive::{LockedRead, NextStep};
 pub use self::timestamp::SKEW_MAX_MS;
 
 use crate::protocol::{
-    Decide, Decision, Fetch, Lock, Mode, Participants, Prepare, Prepared, ToCoordinator,
+    Decide, Decision, Lock, Mode, Participants, Prepare, Prepared, ReadKind, ToCoordinator,
     ToPartition, TxnPart, TxnRequest, TxnResult, TxnStatus,
 };
 use crate::timeout_clock::TimeoutClock;
 use group_commit::GroupCommit;
-use interactive::Writes;
+use interactive::PartitionWrites;
 use quorate_base::ids::Term;
 use quorate_base::ids::{Age, Incarnation, Millis, NodeId, Now, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled};
@@ -681,7 +681,7 @@ impl<M: StateMachine> Transactions<M> {
         &mut self,
         sequence: u64,
         grants: &Grants,
-        computed: Option<(Writes, Replies)>,
+        computed: Option<(PartitionWrites, Replies)>,
         effects: &mut Vec<TxnEffect>,
     ) {
         let (mut writes, replies) = computed.unzip();
@@ -763,7 +763,7 @@ impl<M: StateMachine> Transactions<M> {
         }
         // A Lua script shares the blocks of local collections instead of copying them, so they do
         // not count.
-        let shares_blocks = txn.request.mode == Mode::Interactive(Fetch::Shared);
+        let shares_blocks = txn.request.mode == Mode::Interactive(ReadKind::Shared);
         let values = grant.snapshots.iter().filter_map(|image| Some(&image.held.as_ref()?.value));
         let mut copied =
             values.filter(|value| !shares_blocks || matches!(value, ValueBuf::Encoded(..)));

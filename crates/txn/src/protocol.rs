@@ -46,7 +46,7 @@ pub enum LockKey {
 /// The part of a transaction that runs on one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnPart {
-    /// Operations whose keys are all in this partition. With [`Fetch::Copies`], only operations on
+    /// Operations whose keys are all in this partition. With [`ReadKind::Copies`], only operations on
     /// the whole partition are listed. The Coordinator also evaluates these, to see their effect on
     /// the named keys.
     pub batch: Batch,
@@ -78,12 +78,12 @@ pub enum Mode {
     Write,
     /// For writes that depend on keys of other partitions. The Coordinator locks and reads the
     /// keys, its node computes the writes and the replies, and the writes are then prepared.
-    Interactive(Fetch),
+    Interactive(ReadKind),
 }
 
 /// The data that an interactive transaction reads under its locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Fetch {
+pub enum ReadKind {
     /// The replies to the part's operations, which are small queries. `LMOVE` thus transfers one
     /// element instead of two lists.
     Replies,
@@ -102,8 +102,8 @@ pub struct TxnRequest {
     pub mode: Mode,
     /// The part of each participant, sorted by partition, without duplicates.
     pub parts: Vec<(PartitionId, TxnPart)>,
-    /// The operations that the Coordinator itself evaluates with [`Fetch::Replies`] or
-    /// [`Fetch::Copies`]. Otherwise empty.
+    /// The operations that the Coordinator itself evaluates with [`ReadKind::Replies`] or
+    /// [`ReadKind::Copies`]. Otherwise empty.
     pub coordinator_ops: Batch,
     /// Whether no operation takes effect if any of them fails, as for the pieces of one command.
     pub is_all_or_nothing: bool,

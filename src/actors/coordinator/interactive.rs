@@ -5,7 +5,7 @@ use crate::actors::messages::coordinator::{BeginInteractive, Proceed};
 use actix::{Context, Handler};
 use quorate_batch::Batch;
 use quorate_txn::coordinator::ClientId;
-use quorate_txn::protocol::{Fetch, Mode, TxnRequest};
+use quorate_txn::protocol::{Mode, ReadKind, TxnRequest};
 
 impl Handler<BeginInteractive> for Coordinator {
     type Result = ();
@@ -16,7 +16,7 @@ impl Handler<BeginInteractive> for Coordinator {
         _: &mut Context<Self>,
     ) {
         self.next_client += 1;
-        let (client, mode) = (ClientId(self.next_client), Mode::Interactive(Fetch::Shared));
+        let (client, mode) = (ClientId(self.next_client), Mode::Interactive(ReadKind::Shared));
         self.interactive.insert(client, events);
         let work = TxnRequest {
             mode,

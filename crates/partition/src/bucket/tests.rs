@@ -8,7 +8,7 @@ use quorate_consensus::{Group, GroupConfig, Recovered};
 use quorate_testkit::rng::SeededRng;
 use quorate_txn::lock_queue::{self, LockQueue};
 use quorate_txn::protocol::{
-    Decide, Decision, Fetch, Lock, LockKey, Mode, Prepare, Prepared, ToCoordinator, TxnPart,
+    Decide, Decision, Lock, LockKey, Mode, Prepare, Prepared, ReadKind, ToCoordinator, TxnPart,
     Watched,
 };
 use std::collections::VecDeque;
@@ -264,7 +264,7 @@ impl SingleNodeBucket {
         let lock = Lock {
             txn,
             age,
-            mode: Mode::Interactive(Fetch::Copies),
+            mode: Mode::Interactive(ReadKind::Copies),
             part,
             done_below: 0,
             pinned: None,
@@ -542,7 +542,7 @@ fn late_replies_have_the_same_limit_as_immediate_replies() {
             let lock = Lock {
                 txn,
                 age,
-                mode: Mode::Interactive(Fetch::Copies),
+                mode: Mode::Interactive(ReadKind::Copies),
                 part: share,
                 done_below: 0,
                 pinned: None,

@@ -12,7 +12,9 @@ use quorate_base::ids::{Millis, Now};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
 use quorate_batch::machine::StateMachine;
-use quorate_txn::protocol::{Fetch, FollowerRead, Lock, LockKey, Mode, ToCoordinator, ToPartition};
+use quorate_txn::protocol::{
+    FollowerRead, Lock, LockKey, Mode, ReadKind, ToCoordinator, ToPartition,
+};
 
 /// The total value size in bytes up to which the leader sends the values itself. That is cheaper
 /// than waiting for a follower.
@@ -68,7 +70,7 @@ impl FollowerReads {
                 };
                 effects.push(PartitionEffect::Coordinator(txn.node, granted));
             } else if now.mono >= since.saturating_add(FOLLOWER_READ_TIMEOUT_MS) {
-                let lock = Lock { mode: Mode::Interactive(Fetch::Copies), ..follower_read.lock };
+                let lock = Lock { mode: Mode::Interactive(ReadKind::Copies), ..follower_read.lock };
                 let again = ToPartition::Extend(Box::new(lock), term);
                 effects.push(PartitionEffect::Partition(local.id, again));
             } else {
@@ -84,7 +86,7 @@ pub(super) fn delegated_index<M: StateMachine>(
     local: &mut LocalReplica<M>,
     lock: &Lock,
 ) -> Option<u64> {
-    let may_refer = lock.mode == Mode::Interactive(Fetch::Shared) && !local.is_leader_only;
+    let may_refer = lock.mode == Mode::Interactive(ReadKind::Shared) && !local.is_leader_only;
     if !may_refer || lock.txn.node == local.node || !lock.part.batch.is_empty() {
         return None;
     }

@@ -11,7 +11,7 @@ use quorate_batch::Replies;
 use quorate_batch::machine::{StateMachine, TXN_ELEMENTS_MAX, TxnCost};
 use quorate_store::tables::{Access, Tables};
 use quorate_txn::lock_requests::locks_for_part;
-use quorate_txn::protocol::{Fetch, Lock, LockKey, LockRequest, Mode, Ticket, ToCoordinator};
+use quorate_txn::protocol::{Lock, LockKey, LockRequest, Mode, ReadKind, Ticket, ToCoordinator};
 
 impl Leader {
     pub(super) fn on_lock<M: StateMachine>(
@@ -90,21 +90,21 @@ impl Leader {
         let requested = if is_interactive { &lock.part.locks[..] } else { held };
         let expiries = cx.local.replica.expiries(requested, lock.mode, timestamp);
         let (shown, are_shared) = match lock.mode {
-            Mode::Interactive(Fetch::Copies) => (requested, false),
-            Mode::Interactive(Fetch::Shared) => {
+            Mode::Interactive(ReadKind::Copies) => (requested, false),
+            Mode::Interactive(ReadKind::Shared) => {
                 (requested, referred.is_some() || lock.txn.node == cx.local.node)
             }
-            Mode::Read | Mode::Write | Mode::Interactive(Fetch::Replies) => (&[][..], false),
+            Mode::Read | Mode::Write | Mode::Interactive(ReadKind::Replies) => (&[][..], false),
         };
         if exceeds_collect_limit(cx.local.replica.tables(), shown, are_shared) {
             return cx.report_cost_limit(lock.txn);
         }
         let images = cx.local.replica.key_snapshots(shown, timestamp);
         let replies = match lock.mode {
-            Mode::Read | Mode::Interactive(Fetch::Replies | Fetch::Shared) => {
+            Mode::Read | Mode::Interactive(ReadKind::Replies | ReadKind::Shared) => {
                 cx.local.replica.read_all(&lock.part.batch, timestamp)
             }
-            Mode::Write | Mode::Interactive(Fetch::Copies) => Ok(Replies::default()),
+            Mode::Write | Mode::Interactive(ReadKind::Copies) => Ok(Replies::default()),
         };
         let Ok(mut replies) = replies else { return cx.report_cost_limit(lock.txn) };
         if let Some(mut expired) = cx.local.replica.expired() {

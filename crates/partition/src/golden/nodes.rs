@@ -24,7 +24,7 @@ use quorate_consensus::{Group, GroupConfig, Recovered, ReplicaId};
 use quorate_store::tables::KeyHasher;
 use quorate_testkit::golden::Args;
 use quorate_txn::lock_queue::{LockEffect, LockQueue};
-use quorate_txn::protocol::{Decide, Fetch, Lock, Mode, ToPartition};
+use quorate_txn::protocol::{Decide, Lock, Mode, ReadKind, ToPartition};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write;
 use std::sync::Arc;
@@ -319,7 +319,7 @@ impl Script {
                 let mode = match args.key("mode", "read".to_owned())?.as_str() {
                     "read" => Mode::Read,
                     "write" => Mode::Write,
-                    "gather" => Mode::Interactive(Fetch::Copies),
+                    "gather" => Mode::Interactive(ReadKind::Copies),
                     _ => return Err("a mode is read, write or gather".into()),
                 };
                 let time = args.key("age", txn.sequence)?;

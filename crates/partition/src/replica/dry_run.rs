@@ -75,7 +75,7 @@ impl<M: StateMachine> Replica<M> {
         fits
     }
 
-    /// Copies those keys of an operation that are not in the overlay yet.
+    /// Copies the keys of an operation that are not in the overlay yet.
     fn copy_keys(&mut self, op: &Op<'_>, timestamp: Millis, whole: bool) {
         self.tables.begin(timestamp, Access::Read);
         M::keys(op, &mut |own, name| {

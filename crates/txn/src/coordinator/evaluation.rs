@@ -1,7 +1,7 @@
 //! Computes the next step of an interactive transaction from [`TxnRequest::coordinator_ops`] and
 //! the data that was read under its locks.
 
-use super::interactive::{LockedRead, NextStep, Writes};
+use super::interactive::{LockedRead, NextStep, PartitionWrites};
 use crate::protocol::{LockKey, LockRequest, Prepared, TxnPart, TxnRequest};
 use quorate_base::ids::PartitionId;
 use quorate_batch::machine::{Answered, Scope, StateMachine, TxnCost, TxnReplyBytes, cost_of};
@@ -32,7 +32,7 @@ pub(super) fn conclude<M: StateMachine>(request: &TxnRequest, reads: &[LockedRea
 }
 
 /// Runs the operations on copies of the keys, and commits the new states of the changed keys. If
-/// the operations read keys that they do not name, locks those keys instead.
+/// the operations read keys that they do not name, locks these keys instead.
 pub(super) fn evaluate<M: StateMachine>(
     request: &TxnRequest,
     reads: &[LockedRead],
@@ -102,7 +102,7 @@ pub(super) fn evaluate<M: StateMachine>(
             ..overlay.state(at, Access::Write)
         })
     };
-    let mut writes = Writes::new();
+    let mut writes = PartitionWrites::new();
     for (partition, part) in &request.parts {
         let states: Vec<KeyState> = part.locks.iter().filter_map(&mut changed_state).collect();
         if !part.batch.is_empty() {

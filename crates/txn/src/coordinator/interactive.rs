@@ -13,7 +13,7 @@
 
 use super::timestamp::Round;
 use super::{Phase, Transactions, Txn, TxnEffect, evaluation};
-use crate::protocol::{Fetch, LockKey, Mode, Prepared, ToPartition, TxnPart};
+use crate::protocol::{LockKey, Mode, Prepared, ReadKind, ToPartition, TxnPart};
 use quorate_base::ids::{Millis, Now, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::StateMachine;
@@ -23,7 +23,7 @@ use quorate_store::key_state::KeyState;
 use std::collections::BTreeMap;
 
 /// The writes of an interactive transaction. A partition that it only reads has no entry.
-pub(super) type Writes = BTreeMap<PartitionId, Prepared>;
+pub(super) type PartitionWrites = BTreeMap<PartitionId, Prepared>;
 
 /// One partition's response to the latest lock request of an interactive transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub enum NextStep {
     Refresh,
     /// Commit these writes to locked keys, and then return these replies. The map is empty for a
     /// read-only transaction.
-    Commit(Writes, Replies),
+    Commit(PartitionWrites, Replies),
     /// The script is running long: reject other requests for its keys instead of queueing them.
     Busy,
     /// Abort for this reason, without any effect.
@@ -97,7 +97,7 @@ impl<M: StateMachine> Transactions<M> {
     pub(super) fn on_read(
         &mut self,
         id: TxnId,
-        fetch: Fetch,
+        kind: ReadKind,
         is_consistent: bool,
         now: Now,
         effects: &mut Vec<TxnEffect>,
@@ -116,10 +116,10 @@ impl<M: StateMachine> Transactions<M> {
             replies: std::mem::take(&mut grant.replies),
         });
         let reads: Vec<LockedRead> = reads.collect();
-        let step = match fetch {
-            Fetch::Shared => return effects.push(TxnEffect::KeysLocked(txn.client, id, reads)),
-            Fetch::Replies => evaluation::conclude::<M>(&txn.request, &reads),
-            Fetch::Copies => {
+        let step = match kind {
+            ReadKind::Shared => return effects.push(TxnEffect::KeysLocked(txn.client, id, reads)),
+            ReadKind::Replies => evaluation::conclude::<M>(&txn.request, &reads),
+            ReadKind::Copies => {
                 evaluation::evaluate::<M>(&txn.request, &reads, self.hasher, self.slot_map.as_ref())
             }
         };
@@ -171,7 +171,7 @@ impl<M: StateMachine> Transactions<M> {
         // Key locks cannot be upgraded to a partition lock, and only a client retains the values of
         // earlier rounds. In these cases, restart and take all locks again.
         if more.values().any(is_whole)
-            || work.mode != Mode::Interactive(Fetch::Shared)
+            || work.mode != Mode::Interactive(ReadKind::Shared)
             || self.first_leaderless(work).is_some()
         {
             self.abort(id.sequence, effects);

@@ -2,7 +2,7 @@
 //! starts another attempt.
 
 use super::{GATHERED_KEYS_MAX, Phase, PollReason, Transactions, Txn, TxnEffect};
-use crate::protocol::{Fetch, Mode, TxnRequest, TxnResult};
+use crate::protocol::{Mode, ReadKind, TxnRequest, TxnResult};
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId, Term};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
@@ -159,7 +159,7 @@ impl<M: StateMachine> Transactions<M> {
         // Watched keys are locked too, but have their own limit.
         let keys = work.parts.iter().map(|(_, part)| (part.locks.len(), part.watched.len()));
         let gathered: usize = keys.map(|(locked, watched)| locked.saturating_sub(watched)).sum();
-        if work.mode == Mode::Interactive(Fetch::Copies) && gathered > GATHERED_KEYS_MAX {
+        if work.mode == Mode::Interactive(ReadKind::Copies) && gathered > GATHERED_KEYS_MAX {
             return Some(Refusal::TooManyKeys(gathered.try_into().unwrap_or(u32::MAX)));
         }
         let first_unreachable = self.first_unreachable(work, false)?;

@@ -33,10 +33,10 @@ fn work(mode: Mode, partitions: &[PartitionId]) -> TxnRequest {
         match mode {
             Mode::Read => part.batch.push(head(0, *id), [key(*id).as_slice()]),
             Mode::Write => part.batch.push(head(1, *id), [key(*id).as_slice(), b"tag1"]),
-            Mode::Interactive(Fetch::Copies | Fetch::Shared) => {
+            Mode::Interactive(ReadKind::Copies | ReadKind::Shared) => {
                 part.locks.push(LockRequest { key: lock_key, access: Access::Write })
             }
-            Mode::Interactive(Fetch::Replies) => {
+            Mode::Interactive(ReadKind::Replies) => {
                 part.locks.push(LockRequest { key: lock_key, access: Access::Write });
                 part.batch.push(head(0, *id), [key(*id).as_slice()]);
             }
@@ -134,8 +134,8 @@ impl goldenscript::Runner for CoordinatorRunner {
                 let mode = match args.next::<String>()?.as_str() {
                     "read" => Mode::Read,
                     "write" => Mode::Write,
-                    "conditional" => Mode::Interactive(Fetch::Replies),
-                    _ => Mode::Interactive(Fetch::Copies),
+                    "conditional" => Mode::Interactive(ReadKind::Replies),
+                    _ => Mode::Interactive(ReadKind::Copies),
                 };
                 let (is_all_or_nothing, sets_ttl) =
                     (args.key("one", false)?, args.key("ttl", false)?);
@@ -271,8 +271,8 @@ fn size_limit_applies_to_sum_of_all_responses() {
     for mode in [
         Mode::Read,
         Mode::Write,
-        Mode::Interactive(Fetch::Copies),
-        Mode::Interactive(Fetch::Replies),
+        Mode::Interactive(ReadKind::Copies),
+        Mode::Interactive(ReadKind::Replies),
     ] {
         for (each, exceeds_cost) in [(60, false), (70, true)] {
             let homes = Topology::of_leaders([NodeId(1); 3]).view();
@@ -286,7 +286,7 @@ fn size_limit_applies_to_sum_of_all_responses() {
             for partition in ids {
                 let mut replies = Replies::default();
                 let mut images = Vec::new();
-                if mode == Mode::Interactive(Fetch::Copies) {
+                if mode == Mode::Interactive(ReadKind::Copies) {
                     let value = mebibytes(each);
                     let held = HeldValue { value: ValueBuf::string(value), expires: None };
                     let table = TableIndex::default();
@@ -339,7 +339,7 @@ fn evaluation_retries_with_missed_keys() {
     let slot_map = SlotMap::new(SlotRanges::new(3), |_| 0);
     transactions.set_slot_map(slot_map.clone());
     let (now, mut effects, table) = (Now::default(), Vec::new(), TableIndex::default());
-    let mut work = work(Mode::Interactive(Fetch::Copies), &[PartitionId(0)]);
+    let mut work = work(Mode::Interactive(ReadKind::Copies), &[PartitionId(0)]);
     work.coordinator_ops = Batch::new();
     work.coordinator_ops.push(head(2, PartitionId(0)), [&b"k0"[..], b"a", b"b", b"c", b"tag1"]);
     transactions.begin(ClientId(1), work, now, &mut effects);
@@ -437,7 +437,7 @@ fn fail_fast_transaction_waits_only_briefly_for_locks_and_leaders() {
     let mut transactions = without_second_leader();
     let (now, mut effects) = (Now::default(), Vec::new());
     for id in 0..2 {
-        let work = work(Mode::Interactive(Fetch::Shared), &[PartitionId(id)]);
+        let work = work(Mode::Interactive(ReadKind::Shared), &[PartitionId(id)]);
         let limits = WaitLimits::FAIL_FAST;
         transactions.begin_within(ClientId(id.into()), work.clone(), limits, now, &mut effects);
         transactions.begin(ClientId(9), work, now, &mut effects);

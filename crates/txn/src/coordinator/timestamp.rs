@@ -16,7 +16,7 @@
 //! that expiry, like a read within its uncertainty interval in CockroachDB.
 
 use super::{Grant, Grants, Phase, Transactions, TxnEffect};
-use crate::protocol::{Fetch, Mode, TxnRequest};
+use crate::protocol::{Mode, ReadKind, TxnRequest};
 use quorate_base::ids::{Millis, Now, PartitionId, TxnId};
 use quorate_batch::machine::StateMachine;
 
@@ -98,7 +98,7 @@ impl Round {
         if self.repeats < REPEATS_MAX {
             let is_slow = now.mono.saturating_sub(self.sent) > ROUND_MAX_MS;
             // Fetched values may be large, so they are fetched again at most once.
-            let may_repeat = mode != Mode::Interactive(Fetch::Copies) || self.repeats == 0;
+            let may_repeat = mode != Mode::Interactive(ReadKind::Copies) || self.repeats == 0;
             if is_slow && may_repeat && (uses_clock || near.is_some()) {
                 return Next::RepeatAfter(0);
             }
