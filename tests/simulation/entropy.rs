@@ -1,18 +1,23 @@
-//! Replaces the system's random numbers with seeded ones.
+//! Replaces the system's random numbers with seeded ones, and stops the system's clocks.
 //!
 //! Nodes draw nonces from `getrandom`. Through the standard library's `RandomState`, tokio also
 //! seeds the order of `select!` branches and of wake-ups with it. Both callers look the function up
 //! at run time, so the definition here takes precedence over the C library's.
+//!
+//! tokio measures a runtime's busy time with the real clock, and nodes report that time.
 
 use std::cell::Cell;
 
 thread_local! {
     static STATE: Cell<u64> = const { Cell::new(0) };
+    static IS_SIMULATED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Seeds the random numbers of this thread. Must precede its first use of `RandomState`.
+/// Seeds this thread's random numbers and stops its clocks. Must precede its first use of
+/// `RandomState`.
 pub fn seed(seed: u64) {
     STATE.set(seed);
+    IS_SIMULATED.set(true);
 }
 
 /// # Safety
@@ -26,4 +31,18 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> i
     }
     STATE.set(rng.get_seed());
     length.cast_signed()
+}
+
+/// # Safety
+/// `time` must be valid for writes.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> i32 {
+    // SAFETY: both branches write only to `time`.
+    unsafe {
+        if !IS_SIMULATED.get() {
+            return libc::syscall(libc::SYS_clock_gettime, clock, time) as i32;
+        }
+        time.write(libc::timespec { tv_sec: 1_000_000, tv_nsec: 0 });
+    }
+    0
 }
