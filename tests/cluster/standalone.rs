@@ -304,6 +304,12 @@ tables:
         let peak = cluster.process(1).peak_memory() >> 20;
         assert!(peak < 200, "the node used {peak} MiB for table {table}");
     }
+
+    // Each of these reads fetches the whole value from the other replicas.
+    write!(&clients[0], "{}", "STRLEN 0\r\n".repeat(1_500)).unwrap();
+    expect_all(&clients[..1], &":100000\r\n".repeat(1_500));
+    let peak = cluster.process(1).peak_memory() >> 20;
+    assert!(peak < 200, "the node used {peak} MiB for a pipeline of quorum reads");
 }
 
 #[test]

@@ -54,6 +54,8 @@ pub(super) struct QuorumReads {
 #[rtype(result = "()")]
 pub(super) struct QuorumResult {
     number: u64,
+    /// The number of operations at the start of the batch that may run.
+    fitting: usize,
     /// Read repairs: the records that the local replica lacks.
     merges: Batch,
     refused: Refused,
@@ -62,7 +64,7 @@ pub(super) struct QuorumResult {
 /// The error replies of rejected operations, by index in the batch.
 type Refused = BTreeMap<usize, Vec<u8>>;
 
-/// A batch that runs with read repairs added or rejected operations removed, and its requester.
+/// A batch that runs with read repairs added or some operations removed, and its requester.
 #[derive(Debug)]
 pub(super) struct PartialBatch {
     pub(super) requester: Box<Requester>,
@@ -88,8 +90,9 @@ impl PartialBatch {
 
 impl Bucket {
     /// Starts the quorum reads that a batch needs and returns `None`; the batch runs when they
-    /// finish, or is rejected at once if too many batches are waiting. A batch whose records exceed
-    /// its allowance is deferred. Returns the batch to the caller if it needs no quorum read.
+    /// finish, or is rejected at once if too many batches are waiting. The operations whose records
+    /// do not fit in the batch's allowance are deferred. Returns the batch to the caller if it needs
+    /// no quorum read.
     pub(super) fn start_quorum_reads(
         &mut self,
         batch: Batch,
@@ -99,17 +102,19 @@ impl Bucket {
         let (Some(own), Some(worker)) = (&self.own, &self.worker) else {
             return Some((batch, replies, requester));
         };
-        let requests = self.core.quorum_requests(&batch, &replies, QuorumPhase::Before);
-        if requests.is_empty() {
+        let mut requests = self.core.quorum_requests(&batch, &replies, QuorumPhase::Before);
+        let Some(last) = requests.last().map(|one| one.index) else {
             return Some((batch, replies, requester));
-        }
+        };
         // The other replicas send whole records, which are probably as large as the local ones.
         let bytes = requests.iter().map(|one| one.held.record.len()).sum();
-        if bytes > replies.bytes_max() {
+        let fitting = if bytes > replies.bytes_max() { last } else { batch.len() };
+        if fitting == 0 {
             replies.set_needed(bytes);
             requester.reply(batch, replies);
             return None;
         }
+        requests.retain(|one| one.index < fitting);
         if self.quorum_reads.batches.len() >= WAITING_MAX {
             let refusal = "-TRYAGAIN too many commands are waiting for other replicas\r\n";
             let refused = (0..batch.len()).map(|index| (index, refusal.into())).collect();
@@ -144,7 +149,7 @@ impl Bucket {
                     &records,
                 );
             }
-            own.do_send(QuorumResult { number, merges, refused });
+            own.do_send(QuorumResult { number, fitting, merges, refused });
         });
         None
     }
@@ -315,7 +320,7 @@ impl Handler<QuorumResult> for Bucket {
     type Result = ();
 
     fn handle(&mut self, result: QuorumResult, _: &mut Context<Self>) {
-        let QuorumResult { number, merges, refused } = result;
+        let QuorumResult { number, fitting, merges, refused } = result;
         let Some((whole, replies, requester)) = self.quorum_reads.batches.remove(&number) else {
             return;
         };
@@ -324,12 +329,12 @@ impl Handler<QuorumResult> for Bucket {
             let replies = not_executed(&whole);
             return requester.reply(whole, replies);
         }
-        if refused.is_empty() && merges.is_empty() {
+        if refused.is_empty() && merges.is_empty() && fitting == whole.len() {
             return self.execute(whole, replies, requester);
         }
         // Use one batch, so that each read waits for the repairs that precede it.
         let (repairs, mut batch) = (merges.len(), merges);
-        let left = (0..whole.len()).filter(|index| !refused.contains_key(index));
+        let left = (0..fitting).filter(|index| !refused.contains_key(index));
         left.for_each(|index| batch.push_op(&whole.op(index)));
         let partial = PartialBatch { requester: Box::new(requester), whole, refused, repairs };
         match batch.is_empty() {

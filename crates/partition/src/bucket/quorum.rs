@@ -56,7 +56,8 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     /// Returns the quorum requests that a batch needs before or after its execution. Usually there
-    /// are none.
+    /// are none. Before the execution, they end with the first operation whose records make the
+    /// total exceed the batch's allowance.
     pub fn quorum_requests(
         &self,
         batch: &Batch,
@@ -66,8 +67,11 @@ impl<M: StateMachine> Bucket<M> {
         if !self.has_eventual_replicas() {
             return Vec::new();
         }
-        let mut requests = Vec::new();
+        let (mut requests, mut bytes) = (Vec::new(), 0);
         for (index, op) in batch.iter().enumerate() {
+            if matches!(moment, QuorumPhase::Before) && bytes > replies.bytes_max() {
+                break;
+            }
             let usual = self.replicas.quorums[op.head.table.index()];
             let Quorum { read, write } = M::quorum(&op, usual);
             let replicas = match moment {
@@ -95,6 +99,7 @@ impl<M: StateMachine> Bucket<M> {
                     QuorumPhase::Before => tables.keyspace.content(tables.key(table, key)).to_vec(),
                     QuorumPhase::After => tables.record_to_send(table, key).into_owned(),
                 };
+                bytes += record.len();
                 let held = HeldRecord { table, key: key.to_vec(), record };
                 let others =
                     others.iter().map(|to| (*to, self.replicas.address((own, *to)))).collect();
