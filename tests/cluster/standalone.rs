@@ -1,7 +1,8 @@
 //! The `server` role, settings from the environment, the Unix socket, and the memory limits.
 
 use crate::harness::{
-    Client, Cluster, Process, Protocol, TIMEOUT, dial, eventually, free_port, http, run, show,
+    Client, Cluster, PARTITIONS, Process, Protocol, TIMEOUT, dial, eventually, free_port, http,
+    partition_of, run, show,
 };
 use std::fs;
 use std::io::{Read, Write};
@@ -275,9 +276,11 @@ fn bursts_of_large_replies_fit_in_a_small_node_and_keep_their_order() {
 
 #[test]
 fn replies_that_combine_many_parts_fit_in_a_small_node() {
-    const KEYS: usize = 12;
+    const KEYS: usize = PARTITIONS as usize;
+    // An unoptimised node needs several seconds for thousands of concurrent transactions.
     let mut cluster = Cluster::start_in_memory_with(
         "process_memory: 256mb
+limits: { lock_wait: 120s, failover_wait: 120s }
 tables:
   - { index: 1, mode: eventual }
   - { index: 2, mode: eventual, replicas: 3, durability: interval, read: 2 }",
@@ -285,11 +288,14 @@ tables:
     let mut clients = Vec::new();
     clients.resize_with(250, || dial(cluster.ports(1).client));
     // In the strong table, each part fits in the allowance. All replies need 250 MB or more.
-    for (table, bytes, pipeline) in [(0, 2_000, 80), (1, 100_000, 1), (2, 100_000, 1)] {
+    for (table, bytes, pipeline) in [(0, 7_500, 12), (1, 100_000, 1), (2, 100_000, 1)] {
         let (value, mut writer) = ("x".repeat(bytes), cluster.connect(1));
         assert_eq!(writer.call(&format!("SELECT {table}")), "OK");
-        // Reads of different keys run concurrently.
-        let keys: Vec<String> = (0..pipeline * KEYS).map(|key| key.to_string()).collect();
+        // Each read has one key in every partition. Reads of different keys run concurrently.
+        let mut names = (0..).map(|number: u32| number.to_string());
+        let keys: Vec<String> = (0..pipeline * KEYS)
+            .filter_map(|at| names.find(|name| usize::from(partition_of(name)) == at % KEYS))
+            .collect();
         writer.mset_all(&keys, &value).unwrap();
         let reads: Vec<_> =
             keys.chunks(KEYS).map(|keys| format!("MGET {}", keys.join(" "))).collect();
@@ -306,7 +312,11 @@ tables:
     }
 
     // Each of these reads fetches the whole value from the other replicas.
-    write!(&clients[0], "{}", "STRLEN 0\r\n".repeat(1_500)).unwrap();
+    assert_eq!(
+        cluster.connect(1).pipeline(&["SELECT 2".into(), "SETRANGE k 99999 x".into()])[1],
+        "100000"
+    );
+    write!(&clients[0], "{}", "STRLEN k\r\n".repeat(1_500)).unwrap();
     expect_all(&clients[..1], &":100000\r\n".repeat(1_500));
     let peak = cluster.process(1).peak_memory() >> 20;
     assert!(peak < 200, "the node used {peak} MiB for a pipeline of quorum reads");
