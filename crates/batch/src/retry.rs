@@ -96,7 +96,7 @@ impl RetryBudget {
 
 /// The delays between the attempts of a blocking command, such as `BLPOP`.
 ///
-/// Each attempt has its own [`RetryBudget`]. The client's timeout ends the command, if it has one.
+/// Each attempt has its own [`RetryBudget`] until the client's timeout, if any, has passed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BlockedBackoff {
     /// The number of unsuccessful attempts since the last delay.

@@ -82,6 +82,8 @@ struct Wait {
     /// Whether leaders may have changed, so that the client may have to rejoin their queues.
     leaders_changed: bool,
     backoff: BlockedBackoff,
+    /// The wait of an attempt for a leader. The attempts after the command's timeout share it.
+    budget: RetryBudget,
     /// The leader of each partition at the time when the client joined its queues.
     leaders: Vec<(PartitionId, LeaderTenure)>,
 }
@@ -242,8 +244,11 @@ impl Session {
             self.leave_queues(call);
             return Ok(None);
         }
+        if !call.is_expired() {
+            wait.budget = RetryBudget::default();
+        }
         let begun = Instant::now();
-        let (reply, left) = self.run_once(call).await?;
+        let (reply, left) = self.run_once(call, &mut wait.budget).await?;
         self.note_last(begun);
         if call.on_attempt_reply(&reply, left) {
             return Ok(Some(if is_nil(&reply) { self.timeout_reply() } else { reply }));
@@ -262,6 +267,7 @@ impl Session {
     async fn run_once(
         &mut self,
         call: &mut BlockedCall,
+        budget: &mut RetryBudget,
     ) -> io::Result<(Vec<u8>, Option<PartitionId>)> {
         // The client's user may have been deleted while this node was stalled.
         if !self.worker.logins.are_users_confirmed() {
@@ -279,7 +285,8 @@ impl Session {
             Pop::One(partition, batch, at) => {
                 let (count, admit) = (batch.len(), async |needed| self.admit_reply(needed).await);
                 let replies =
-                    execute_admitted(&worker, partition, (batch, at), allowance, admit).await?;
+                    execute_admitted(&worker, partition, (batch, at), allowance, budget, admit)
+                        .await?;
                 let (out, has_left) = BlockedCall::parse_replies(&replies, at, count);
                 return Ok((out, has_left.then_some(partition)));
             }

@@ -205,8 +205,15 @@ async fn execute_within_budgets(
         (bytes, share) = reply_share(worker, allowance, needed).await;
         Ok(bytes)
     };
-    let replies =
-        execute_admitted(worker, partition, (batch, 0), allowance.reply, admit_reply).await;
+    let replies = execute_admitted(
+        worker,
+        partition,
+        (batch, 0),
+        allowance.reply,
+        &mut Default::default(),
+        admit_reply,
+    )
+    .await;
     Some((replies.ok()?.bytes, share))
 }
 

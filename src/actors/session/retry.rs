@@ -66,12 +66,13 @@ pub(super) async fn execute_admitted(
     partition: PartitionId,
     (mut batch, at): (Batch, usize),
     mut allowance: u32,
+    budget: &mut RetryBudget,
     mut admit_reply: impl AsyncFnMut(u32) -> io::Result<u32>,
 ) -> io::Result<Replies> {
     loop {
-        let budget = RetryBudget::default();
         let replies;
-        (batch, replies) = execute_on_leader(worker, partition, batch, allowance, budget).await?;
+        (batch, replies) =
+            execute_on_leader(worker, partition, batch, allowance, &mut *budget).await?;
         // A blocked client replans a longer batch that has stopped for a reason other than size.
         if replies.result(at) != OpResult::Deferred || replies.needed == 0 && batch.len() > 1 {
             return Ok(replies);
