@@ -420,8 +420,9 @@ impl Client {
             if number == replies.len() || reply.is_error() {
                 trace!(&self.name, "from node {}: {}", self.node, show(reply));
             }
-            // Contention alone can cause `-TRYAGAIN`.
-            let is_contention = matches!(reply, Value::Error(error) if error.contains("TRYAGAIN"));
+            // Contention alone can abort a transaction, but must not make a wait time out.
+            let is_contention =
+                matches!(reply, Value::Error(error) if error.contains("repeated lock conflicts"));
             let has_cause = is_contention || self.context.has_had_faults();
             let outcome = request.classify(reply);
             let outcome = outcome.filter(|it| has_cause || matches!(it, Outcome::Answered(_)));

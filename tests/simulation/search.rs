@@ -26,17 +26,17 @@ const JUDGED_SEEDS: u64 = 50;
 #[derive(Args)]
 pub struct Search {
     /// First seed; the default is random
-    #[arg(long)]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(..1 << 63))]
     first: Option<u64>,
     /// Number of seeds
-    #[arg(long, default_value_t = 1_000)]
+    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..1 << 62))]
     seeds: u64,
     /// Start no further seed after this many seconds
     #[arg(long)]
     seconds: Option<u64>,
     /// Number of concurrent runs; the default is the number of cores
     #[arg(long)]
-    jobs: Option<usize>,
+    jobs: Option<std::num::NonZero<usize>>,
     /// Report every failing seed without reducing its faults, instead of stopping at the first
     #[arg(long)]
     keep_going: bool,
@@ -93,6 +93,7 @@ impl Overrides {
 
 impl Search {
     pub fn run(&self) -> ExitCode {
+        self.overrides.check();
         let first = self.first.unwrap_or_else(random_seed);
         println!("searching from seed {first}");
         let (runs, executed_percent, failures) = self.run_seeds(first);
@@ -117,7 +118,7 @@ impl Search {
         let (begun, options) = (Instant::now(), self.overrides.arguments());
         let limit = self.seconds.map_or(Duration::MAX, Duration::from_secs);
         let (next, end) = (AtomicU64::new(first), first + self.seeds);
-        let jobs = self.jobs.unwrap_or_else(|| std::thread::available_parallelism().unwrap().get());
+        let jobs = self.jobs.unwrap_or_else(|| std::thread::available_parallelism().unwrap()).get();
         let style = ProgressStyle::with_template("{bar:30} {pos}/{len} seeds, {elapsed}, {msg}");
         let bar = ProgressBar::new(self.seeds).with_style(style.unwrap());
         let (mut runs, mut simulated, mut failures) = (0, 0.0, Vec::new());

@@ -86,11 +86,35 @@ pub struct Overrides {
     mutant: Option<String>,
 }
 
+/// Prints an error in the options, and exits.
+fn usage_error(text: &str) -> ! {
+    clap::Error::raw(clap::error::ErrorKind::InvalidValue, format!("{text}\n")).exit()
+}
+
+impl Overrides {
+    /// Exits if the workloads would delete or overwrite each other's keys.
+    fn check(&self) {
+        let all = &self.workloads;
+        if (1..all.len()).any(|at| all[..at].contains(&all[at])) {
+            usage_error("a workload can run only once");
+        } else if all.len() > 1 && all.contains(&Workload::Flush) {
+            usage_error("the flush workload deletes the keys of other workloads: run it alone");
+        }
+    }
+}
+
 fn main() -> ExitCode {
     match Command::parse() {
         Command::Replay(replay) => {
+            replay.overrides.check();
             let mut scenario = Scenario::new(replay.seed, &replay.overrides);
             if let Some(only) = &replay.only {
+                if let Some(number) = only
+                    .iter()
+                    .find(|number| scenario.faults.iter().all(|fault| fault.number != **number))
+                {
+                    usage_error(&format!("the seed has no fault {number}"));
+                }
                 scenario.faults.retain(|fault| only.contains(&fault.number));
             }
             trace::start(!replay.quiet, replay.log);
