@@ -25,6 +25,25 @@ fn load_function(client: &mut Client, body: &str) {
 }
 
 #[test]
+fn only_one_of_several_identical_library_changes_succeeds() {
+    let cluster = Cluster::start();
+    let mut clients = [1, 2, 3].map(|id| cluster.connect(id));
+    let code = "#!lua name=lib\nredis.register_function('f', function() end)";
+    for words in [["FUNCTION", "LOAD", code], ["FUNCTION", "DELETE", "lib"]].repeat(10) {
+        let replies = std::thread::scope(|scope| {
+            let threads =
+                clients.each_mut().map(|client| scope.spawn(move || show(&client.query(&words))));
+            threads.map(|thread| thread.join().unwrap())
+        });
+        assert_eq!(
+            replies.iter().filter(|reply| !reply.starts_with('-')).count(),
+            1,
+            "{replies:?}"
+        );
+    }
+}
+
+#[test]
 fn concurrent_scripts_allocate_unique_job_ids() {
     let file = "local id = redis.call('incr', KEYS[1]) \
         assert(redis.call('hsetnx', 'job:' .. id, 'by', ARGV[1]) == 1) \

@@ -1,8 +1,7 @@
 //! The catalog, which stores the cluster's scripts, function libraries and users.
 //!
 //! The catalog is a table that clients cannot select. It lives in one partition of the most durable
-//! storage class, so it is logged, replicated and snapshotted like any other table. Every request
-//! is safe to retry.
+//! storage class, so it is logged, replicated and snapshotted like any other table.
 
 use super::call::Call;
 use super::command::{NO_KEYS, SCRIPTING, Spec, Split, WRITE, data};
@@ -87,6 +86,12 @@ pub struct CatalogReply {
 pub const NO_LIBRARIES: Sha = Sha([0; DIGEST_BYTES]);
 
 impl CatalogQuery<'_> {
+    /// Returns whether the request may be resent after an unknown outcome. A second flush or swap
+    /// could undo a change that another client made after the first.
+    pub fn is_idempotent(self) -> bool {
+        !matches!(self, CatalogQuery::Flush | CatalogQuery::Swap(..))
+    }
+
     /// Encodes the request as a batch for `partition`, which holds the catalog.
     pub fn batch(self, partition: PartitionId) -> Batch {
         // A revision is sent in the digest argument, padded with zeros.

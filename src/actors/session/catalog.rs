@@ -61,7 +61,9 @@ async fn query_catalog(
         if !error.starts_with(b"UNKNOWN") {
             error = reply.strip_prefix(b"-").unwrap_or(reply).trim_ascii_end().to_vec();
         }
-        if reply.starts_with(b"-CLUSTERDOWN") {
+        if reply.starts_with(b"-CLUSTERDOWN")
+            || error.starts_with(b"UNKNOWN") && !query.is_idempotent()
+        {
             break;
         }
     }
@@ -290,9 +292,8 @@ async fn swap(
         };
         let after = change.apply(&before, added)?;
         let payload = after.dump();
-        if query_catalog(worker, budget, CatalogQuery::Swap(version, &payload)).await?.version
-            == Sha::of(&payload)
-        {
+        let swapped = query_catalog(worker, budget, CatalogQuery::Swap(version, &payload)).await?;
+        if swapped.content.is_some() {
             // This is needed even if nothing has changed: a cache may hold a library that another
             // client has just removed.
             end_leases(worker).await;
