@@ -4,6 +4,7 @@ import contextlib
 import json
 import select
 import shutil
+import socket
 import subprocess
 import time
 
@@ -148,6 +149,26 @@ def test_clients_see_each_key_once_and_follow_a_killed_and_a_returning_node(clus
             check(client)
         for client in clients:
             assert client.set("key:0", "1") and client.flushall() and client.dbsize() == 0
+
+
+def test_node_without_a_majority_sends_clients_to_the_other_replicas(cluster):
+    key = next(key for key in KEYS if leader_of(key) == 1)
+
+    def fails(words, text):
+        with socket.create_connection(("127.0.0.1", cluster.cluster_ports[0])) as connection:
+            connection.sendall(f"{words}\r\n".encode())
+            return text in connection.recv(1000).decode()
+
+    for node in (2, 3):
+        cluster.kill(node)
+    try:
+        eventually(lambda: fails("CLUSTER SLOTS", "-CLUSTERDOWN this node is cut off"))
+        assert fails(f"GET {key}", "-MOVED")
+    finally:
+        for node in (2, 3):
+            cluster.start(node)
+    cluster.wait_ready()
+    eventually(lambda: direct(cluster, 1).get(key) == "0")
 
 
 def test_scan_misses_no_key_while_leaders_move(cluster):

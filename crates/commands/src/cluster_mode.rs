@@ -50,6 +50,17 @@ pub fn moved(slot: Slot, leader: &NodeInfo) -> Option<String> {
     Some(format!("MOVED {} {}:{}", slot.0, leader.host, leader.cluster_port?))
 }
 
+/// Returns an unreachable one of a partition's `replicas`, if this node reaches no majority of them.
+///
+/// The majority may have elected a leader that this node cannot know. Some clients reload their slot
+/// map only after a redirect, so they are sent to the returned node.
+pub fn beyond_cut<'a>(replicas: &[NodeId], nodes: &'a [NodeInfo]) -> Option<&'a NodeInfo> {
+    let mut lost =
+        nodes.iter().filter(|node| !node.linked && replicas.contains(&NodeId(node.node)));
+    let is_cut_off = replicas.len() > 1 && 2 * lost.clone().count() >= replicas.len();
+    lost.next().filter(|_| is_cut_off)
+}
+
 /// The slot ranges that one node covers in `DBSIZE`, `KEYS` and `SCAN`.
 ///
 /// A range belongs to the first of its replicas, in placement order, that is a master. In a settled

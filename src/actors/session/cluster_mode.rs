@@ -5,8 +5,9 @@ use super::executor::Barrier;
 use super::request::Next;
 use super::{State, place};
 use crate::actors::worker::WorkerState;
+use quorate_base::ids::PartitionId;
 use quorate_commands::argv::{Argv, ArgvBuf};
-use quorate_commands::cluster_mode::{NodeShare, moved, redirectable_slot};
+use quorate_commands::cluster_mode::{NodeShare, beyond_cut, moved, redirectable_slot};
 use quorate_commands::plan::Plan;
 use quorate_commands::reply::Reply;
 use quorate_commands::spec::{READONLY, Spec};
@@ -37,18 +38,31 @@ pub(super) fn intercept(
         let plan = Plan::FanOut { batches, layout };
         return Break(Some(Next::Run(Barrier::Plan(plan, ArgvBuf::default()))));
     }
+    let (stats, placement) = (worker.node.stats(), worker.router.topology.placement());
+    let detour = |partition| beyond_cut(placement.replicas(partition), &stats.cluster);
+    // The slot map describes table 0, whose partitions come first.
+    let mut partitions = (0..stats.partitions.len() as u16).map(PartitionId);
+    if matches!(spec.name, "slots" | "shards")
+        && partitions.len() > 0
+        && partitions.all(|id| detour(id).is_some())
+    {
+        reply.error(
+            "CLUSTERDOWN this node is cut off, and its slot map may be outdated: ask another node",
+        );
+        return Break(None);
+    }
     if !state.watching.is_empty() || state.client.is_readonly && spec.flags & READONLY != 0 {
         return Continue(());
     }
     let Some(slot) = redirectable_slot(spec, argv, &place) else { return Continue(()) };
-    // The slot map describes table 0, whose partitions come first.
-    let leader = worker.router.leader(place.slot_map.slot_ranges().partition_of(slot));
-    if leader == worker.router.node {
-        return Continue(());
-    }
+    let partition = place.slot_map.slot_ranges().partition_of(slot);
     // The addresses are unknown until the first statistics arrive. The request is then forwarded.
-    let stats = worker.node.stats();
-    let leader = stats.cluster.iter().find(|node| node.node == leader.0);
+    let leader = match worker.router.leader(partition) {
+        own if own == worker.router.node => {
+            detour(partition).filter(|_| worker.needs_quorum(place.table))
+        }
+        leader => stats.cluster.iter().find(|node| node.node == leader.0),
+    };
     let Some(error) = leader.and_then(|leader| moved(slot, leader)) else { return Continue(()) };
     reply.error(&error);
     worker.statistics.reject(spec);
