@@ -206,3 +206,27 @@ fn pipeline_of_growing_values_stops_at_the_memory_limit() {
     let accepted = client.pipeline(&writes).iter().filter(|reply| *reply == "0").count();
     assert!((8..=21).contains(&accepted), "{accepted} values of 1 MB");
 }
+
+#[test]
+fn reads_under_locks_count_as_accesses() {
+    let cluster = Cluster::start_with(TABLES);
+    let mut client = on_table(&cluster, 1, 1);
+    let script = "return{redis.call('get',KEYS[1]),redis.call('get',KEYS[2])}";
+    let eval = format!("EVAL {script} 2 A B");
+    for (name, read) in
+        [("bitop", "BITOP OR result A B"), ("eval", &eval), ("exec", "MULTI;SET A 1;GET B;EXEC")]
+    {
+        let [a, b] = [2, 3].map(|id| cluster.key_on(id, name));
+        assert_eq!(client.call(&format!("MSET {a} 1 {b} 2")), "OK");
+        let frequency = |client: &mut Client| -> u8 {
+            client.call(&format!("OBJECT FREQ {b}")).parse().unwrap()
+        };
+        let before = frequency(&mut client);
+        let read = read.replace(" A", &format!(" {a}")).replace(" B", &format!(" {b}"));
+        let commands: Vec<String> = read.split(';').map(String::from).collect();
+        for _ in 0..20 {
+            assert!(client.pipeline(&commands).iter().all(|reply| !reply.starts_with('-')));
+        }
+        assert!(frequency(&mut client) > before, "{name}");
+    }
+}

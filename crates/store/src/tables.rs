@@ -252,6 +252,13 @@ impl Tables {
         Some(items.at(place))
     }
 
+    /// Updates the access statistics of a key whose value is read from a copy.
+    pub fn record_hit(&mut self, table: TableIndex, key: &[u8]) {
+        if let Some(item) = self.keyspace.item(table, self.keyspace.hasher.hash(key), key) {
+            self.accesses.on_hit(table, item);
+        }
+    }
+
     /// Returns whether the key exists and is not expired at `now`. Has no side effects.
     pub fn has_key(&self, table: TableIndex, key: &[u8], now: Millis) -> bool {
         let (item, now) = (self.stored(table, key), self.expiry.time(now));

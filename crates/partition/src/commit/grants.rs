@@ -100,6 +100,9 @@ impl Leader {
             return cx.report_cost_limit(lock.txn);
         }
         let images = cx.local.replica.key_snapshots(shown, timestamp);
+        for image in &images {
+            cx.local.replica.tables_mut().record_hit(image.table, &image.key);
+        }
         let replies = match lock.mode {
             Mode::Read | Mode::Interactive(ReadKind::Replies | ReadKind::Shared) => {
                 cx.local.replica.read_all(&lock.part.batch, timestamp)

@@ -80,6 +80,10 @@ impl<M: StateMachine> Replica<M> {
         self.tables.begin(timestamp, Access::Read);
         M::keys(op, &mut |own, name| {
             let hash = self.tables.hasher().hash(name);
+            // A write counts as an access when it is applied. A read runs only here.
+            if M::access(op.head.code) == Access::Read {
+                self.tables.record_hit(own, name);
+            }
             // If tables may be swapped, the same key of any other table may end up in this one.
             let is_needed = |table: &_| *table == own || whole && *table != TableIndex::CATALOG;
             for table in TableIndex::stored().filter(is_needed) {
