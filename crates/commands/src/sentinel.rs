@@ -110,6 +110,9 @@ pub struct SentinelConnection {
     /// The nodes that the client may be using: each of its masters, and those of its first two
     /// choices that its host has connected to. A node leaves the set when it fails.
     masters: BTreeSet<NodeId>,
+    /// The failed masters for which no `+switch-master` has been published, because no node was
+    /// available.
+    unswitched: BTreeSet<NodeId>,
 }
 
 /// The action that a session takes after a request to the Sentinel port.
@@ -194,18 +197,22 @@ impl SentinelConnection {
         for node in &view.nodes {
             if node.is_available {
                 self.available.insert(node.id);
+                self.unswitched.remove(&node.id);
             } else if self.masters.remove(&node.id) {
                 self.available.remove(&node.id);
+                self.unswitched.insert(node.id);
                 self.publish("+sdown", &format!("master {name} {}", args(node)), reply);
-                if let Some(new) = master.filter(|master| master.is_available) {
-                    let switch = format!("{name} {} {}", args(node), args(new));
-                    self.publish("+switch-master", &switch, reply);
-                }
             } else if self.available.remove(&node.id) {
                 let replica = address(&node.host, node.port_for(client));
                 let master = master.map(args).unwrap_or_default();
                 let event = format!("slave {replica} {} @ {name} {master}", args(node));
                 self.publish("+sdown", &event, reply);
+            }
+            if let Some(new) = master.filter(|master| master.is_available)
+                && self.unswitched.remove(&node.id)
+            {
+                let switch = format!("{name} {} {}", args(node), args(new));
+                self.publish("+switch-master", &switch, reply);
             }
         }
         let mut choices: Vec<&SentinelNode> = view.nodes.iter().collect();
@@ -232,8 +239,9 @@ impl SentinelConnection {
     fn change_topics(&mut self, call: PubSubCall, argv: Argv<'_>, reply: &mut Reply<'_>) {
         let (PubSubCall::Subscribe(kind) | PubSubCall::Unsubscribe(kind)) = call else { return };
         let subscribes = call == PubSubCall::Subscribe(kind);
-        if subscribes && let Err(error) = self.topics.admit(kind, argv.from(1), 0) {
-            return reply.error(&error);
+        if subscribes && !self.topics.stay_few(argv.from(1)) {
+            return reply
+                .error("ERR subscriptions on the Sentinel port are limited to 4 KiB per client");
         }
         let named: Vec<Box<[u8]>> = argv.from(1).map(Box::from).collect();
         let names = if named.is_empty() { self.topics.names(kind) } else { named };

@@ -6,6 +6,9 @@ use super::{
 };
 use std::collections::BTreeSet;
 
+/// See [`Subscriptions::stay_few`].
+const FEW_BYTES_MAX: usize = 4 << 10;
+
 /// The topics to which one client subscribes.
 #[derive(Debug, Default)]
 pub struct Subscriptions {
@@ -101,6 +104,12 @@ impl Subscriptions {
             );
         }
         Ok(())
+    }
+
+    /// Returns whether the client's topics stay below 4 KiB with these added. So few topics need less
+    /// memory than the connection itself.
+    pub fn stay_few<'n>(&self, names: impl Iterator<Item = &'n [u8]>) -> bool {
+        self.bytes + names.map(|name| name.len() + TOPIC_BYTES).sum::<usize>() <= FEW_BYTES_MAX
     }
 
     /// Adds a topic. Returns false if it was already present.

@@ -153,6 +153,16 @@ fn subscriber_is_switched_from_its_second_choice_only_if_its_host_has_connected_
 }
 
 #[test]
+fn client_has_few_subscriptions() {
+    let (state, client) = (&mut SentinelConnection::default(), &mut ascending_client());
+    let mut subscribe = |name: &str| {
+        run(state, &view(3, &[]), client, &format!("subscribe {}", name.repeat(3_000)))
+    };
+    assert!(subscribe("a").ends_with(":1"));
+    assert!(subscribe("b").contains("limited to 4 KiB"));
+}
+
+#[test]
 fn full_nodes_come_last_without_events() {
     let (state, client) = (&mut SentinelConnection::default(), &mut ascending_client());
     let (mut view, mut out) = (view(3, &[1, 2, 3]), Vec::new());
@@ -176,7 +186,7 @@ fn only_possible_users_of_a_failed_node_are_switched() {
         let (old, new) = (format!("h{old} 700{old}"), format!("h{new} 700{new}"));
         format!("{} *3 message +switch-master m {old} {new}", down(format!("master m {old}")))
     };
-    let steps: [(&[u16], String); 8] = [
+    let steps: [(&[u16], String); 9] = [
         (&[1, 2, 3], String::new()),
         (&[1, 2], down("slave h3:7003 h3 7003 @ m h1 7001".into())),
         (&[1, 2, 3], String::new()),
@@ -186,6 +196,7 @@ fn only_possible_users_of_a_failed_node_are_switched() {
         (&[1, 3], switch(2, 1)),
         (&[1], down("slave h3:7003 h3 7003 @ m h1 7001".into())),
         (&[], down("master m h1 7001".into())),
+        (&[2, 3], "*3 message +switch-master m h1 7001 h2 7002".into()),
     ];
     for (available, expected) in steps {
         let mut out = Vec::new();
