@@ -259,6 +259,7 @@ impl Session {
     async fn run(&mut self) -> io::Result<()> {
         while self.fill().await? {
             self.state.guard.has_waited = false;
+            self.refresh_limits();
             loop {
                 if !self.is_login_current() {
                     Box::pin(self.review_login()).await?;

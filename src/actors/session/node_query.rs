@@ -70,13 +70,18 @@ pub(super) fn check_transaction_size(argv: Argv<'_>, worker: &WorkerState) -> Op
 }
 
 impl Session {
-    /// Updates the client's `CLIENT LIST` entry, and reloads its limits if the settings have
-    /// changed.
-    pub(super) fn update_info(&mut self) {
+    /// Reloads the client's limits if the settings have changed.
+    #[inline]
+    pub(super) fn refresh_limits(&mut self) {
         if self.settings != self.worker.node.changes() {
             self.settings = self.worker.node.changes();
             self.limits = self.state.guard.limits(&self.worker);
         }
+    }
+
+    /// Updates the client's `CLIENT LIST` entry and its limits.
+    pub(super) fn update_info(&mut self) {
+        self.refresh_limits();
         self.state.client.active_at = self.worker.clock.now();
         let (usage, queue) = (&mut self.state.client.usage, self.state.queue.as_ref());
         usage.query_bytes = self.input.len();
