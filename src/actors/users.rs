@@ -74,7 +74,7 @@ impl UserStore {
     /// Loads the saved users and applies `declared`, the users from the node's configuration.
     ///
     /// # Errors
-    /// When the file is damaged.
+    /// When the file is damaged, or a single node would listen beyond loopback without a password.
     pub fn open(
         config: Arc<Config>,
         node: NodeId,
@@ -105,6 +105,15 @@ impl UserStore {
         store.update_settings();
         store.set_known(known);
         if store.is_exposed && is_open(&store.config, node, &store.effective) {
+            // In a cluster, the other nodes may have newer users, which this node is about to fetch.
+            if store.config.nodes().len() == 1 {
+                return Err(Error::Config(
+                    "the stored users override the configured password, and allow administration \
+                     without one: start on loopback and run CONFIG SET requirepass, or set \
+                     QUORATE_INSECURE=true on a trusted network"
+                        .into(),
+                ));
+            }
             log::warn!(
                 target: "access",
                 "the stored users allow administration without a password, and this node listens \

@@ -71,7 +71,7 @@ pub(crate) fn run(matches: &ArgMatches) -> ExitCode {
         .and_then(|config| serve(config, matches.clone()))
     {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error @ Error::ListenError(_)) => report(&error, "; choose another port"),
+        Err(error @ Error::ListenError(_)) => report(&error, "; choose another port or address"),
         Err(error) => report(&error, ""),
     }
 }
