@@ -115,10 +115,12 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 # Resource limits. Sizes are in bytes (65536, 64KiB, 100mb, 2Gi), and times in milliseconds (5000, 5s).
 # limits:
 #   key: 64KiB            # size of a key
-#   value: 64MiB          # size of a value or any argument; up to 512MiB (docs/reference/limits.md)
+#   value: 64MiB          # size of a value or any argument; up to 512MiB. The default is at
+#                         # most a 32nd of the memory.
 #   arguments: 1048576    # arguments per command
 #   inline: 64KiB         # size of an inline (plain text) command
-#   query_buffer: 1GiB    # unprocessed input per client; must fit at least one command
+#   query_buffer: 1GiB    # unprocessed input per client; must fit at least one command. The
+#                         # default is a 32nd of the memory.
 #   output_buffer: 1GiB   # unread replies per client; a client that exceeds it is disconnected
 #   pipeline: 4096        # commands from one connection that are processed as a batch
 #   transaction: 128MiB   # size of the commands in a multi-partition transaction

@@ -150,7 +150,7 @@ fn burst_of_large_writes_fits_in_a_small_node_and_a_stalled_one_blocks_nobody() 
     // until the share expired, the other clients would time out.
     let stall = |_| {
         let mut stalled = dial(cluster.ports(1).client);
-        stalled.write_all(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9000000\r\n").unwrap();
+        stalled.write_all(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$8000000\r\n").unwrap();
         stalled.write_all(&value.as_bytes()[..17_000]).unwrap();
         stalled
     };
@@ -322,12 +322,78 @@ tables:
     assert!(peak < 200, "the node used {peak} MiB for a pipeline of quorum reads");
 }
 
+/// Asserts that no node of 256 MB has come close to its limit.
+fn assert_small(cluster: &mut Cluster, after: &str) {
+    for id in cluster.ids() {
+        let peak = cluster.process(id).peak_memory() >> 20;
+        assert!(peak < 250, "node {id} used {peak} MiB after {after}");
+    }
+}
+
+#[test]
+fn small_node_rejects_writes_that_copy_large_values() {
+    let mut cluster =
+        Cluster::start_with("process_memory: 256mb\ntables: [{ index: 1, mode: eventual }]");
+    let (mut client, value) = (cluster.connect(1), "x".repeat(1_000_000));
+    let [list, other] = [2, 3].map(|id| cluster.key_on(id, "list"));
+    for length in 1..=30 {
+        assert_eq!(client.call(&format!("RPUSH {list} {value}")), length.to_string());
+    }
+    for command in ["RENAME", "COPY"] {
+        let reply = client.call(&format!("{command} {list} {other}"));
+        assert!(reply.contains("lacks the memory to copy"), "{command}: {reply}");
+    }
+    assert_eq!(client.call(&format!("LTRIM {list} 0 1")), "OK");
+    assert_eq!(client.call(&format!("RENAME {list} {other}")), "OK");
+
+    assert_eq!(client.call("SELECT 1"), "OK");
+    let mut replies = (0..30).map(|_| client.call(&format!("APPEND k {value}")));
+    let refused = replies.position(|reply| reply.contains("OOM"));
+    assert!(refused.is_some_and(|count| count >= 8), "refused after {refused:?} writes");
+    assert_eq!(client.call("SET k small"), "OK");
+    assert_small(&mut cluster, "the rejected writes");
+}
+
+#[test]
+fn small_writes_to_large_eventual_values_fit_in_a_small_node() {
+    let mut cluster = Cluster::start_in_memory_with(
+        "process_memory: 256mb
+limits: { failover_wait: 120s }
+tables:
+  - { index: 1, mode: eventual, replicas: 3 }
+  - { index: 2, mode: eventual, replicas: 3, write: 2 }",
+    );
+    // Each of these writes sends the whole value to both other replicas.
+    let mut client = cluster.connect(1);
+    let mut commands = vec!["SELECT 2".to_owned(), "SETRANGE k 499999 x".to_owned()];
+    commands.extend((0..300).map(|number| format!("EXPIRE k {}", 1_000 + number)));
+    assert_eq!(client.pipeline(&commands)[2..], ["1"; 300]);
+    assert_small(&mut cluster, "a pipeline of quorum writes");
+
+    assert_eq!(client.call("SELECT 1"), "OK");
+    let mut names = (0..).map(|number: u32| number.to_string());
+    let keys: Vec<String> = (0..PARTITIONS)
+        .filter_map(|partition| names.find(|name| partition_of(name) == partition))
+        .collect();
+    let writes = |offset| keys.iter().map(move |key| format!("SETRANGE {key} {offset} x"));
+    let commands: Vec<String> = writes(2_499_999).chain(writes(0)).collect();
+    assert!(client.pipeline(&commands).iter().all(|reply| reply == "2500000"));
+    let mut replica = cluster.connect(3);
+    assert_eq!(replica.call("SELECT 1"), "OK");
+    for key in &keys {
+        let has_arrived =
+            || (replica.call(&format!("GETRANGE {key} 0 0")) == "\"x\"").then_some(());
+        eventually("the value is replicated", TIMEOUT * 5, has_arrived);
+    }
+    assert_small(&mut cluster, "writes to all partitions");
+}
+
 #[test]
 fn large_message_is_stored_once_for_all_patterns() {
     let (dir, port) = (TempDir::new().unwrap(), free_port());
     let variables = [("QUORATE_PROCESS_MEMORY", "192mb"), ("QUORATE_THREADS", "1")];
     let _server = serve(dir.path(), "log", &format!("--port {port} --durability none"), &variables);
-    let (payload, patterns) = ("x".repeat(7_000_000), (1..=40).map(|stars| "*".repeat(stars)));
+    let (payload, patterns) = ("x".repeat(6_000_000), (1..=40).map(|stars| "*".repeat(stars)));
     let subscribe = |pattern: String| {
         let mut subscriber = connect(port);
         subscriber.call(&format!("PSUBSCRIBE {pattern}"));
@@ -470,4 +536,34 @@ fn exposed_server_keeps_its_password_and_survives_sighup() {
     server.kill();
     let _server = serve(dir.path(), "again.log", &options, &[]);
     wait_for(&dir.path().join("again.log"), "overrides the configured one");
+}
+
+#[test]
+fn exposed_server_does_not_start_if_its_password_was_removed() {
+    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let mut server = serve(dir.path(), "log", &format!("--port {port} --requirepass a"), &[]);
+    let mut client = connect(port);
+    assert_eq!(client.call("AUTH a"), "OK");
+    assert_eq!(client.call("ACL SETUSER default nopass"), "OK");
+    server.kill();
+    let line = format!(
+        "server --port {port} --bind 0.0.0.0 --requirepass a --dir {}",
+        dir.path().display()
+    );
+    let (code, _, error) = run(&line.split(' ').collect::<Vec<_>>());
+    assert!(code == Some(2) && error.contains("start on loopback"), "{code:?}: {error}");
+}
+
+#[test]
+fn subscriptions_stop_growing_during_a_memory_alarm() {
+    let (dir, port) = (TempDir::new().unwrap(), free_port());
+    let variables = [("QUORATE_PROCESS_MEMORY", "192mb"), ("QUORATE_THREADS", "1")];
+    let server = serve(dir.path(), "log", &format!("--port {port} --durability none"), &variables);
+    let name = "x".repeat(1_000);
+    let mut clients: Vec<Client> = (0..20).map(|_| connect(port)).collect();
+    let subscribe = |number: usize| clients[number % 20].call(&format!("SUBSCRIBE {number}{name}"));
+    assert!((0..200_000).map(subscribe).any(|reply| reply.starts_with(ALARM)));
+    assert!(connect(port).call("SUBSCRIBE small").contains("subscribe"));
+    let peak = server.peak_memory() >> 20;
+    assert!(peak < 192, "the server used {peak} MiB");
 }

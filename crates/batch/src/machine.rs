@@ -135,6 +135,12 @@ pub trait StateMachine: 'static {
         usual
     }
 
+    /// Returns whether the result of a write on an eventual table is independent of the key's
+    /// stored values, as for `SET` and `DEL`.
+    fn replaces_values(_: OpCode) -> bool {
+        false
+    }
+
     /// Returns whether a reply reports that its operation was not executed. In an all-or-nothing
     /// transaction, such a reply prevents the commit.
     fn has_failed(_reply: &[u8]) -> bool {

@@ -43,4 +43,6 @@ pub enum Refusal {
     Busy,
     /// The process of this node or of another node is about to run out of memory.
     MemoryAlarm,
+    /// The request would copy stored values, and the node lacks the memory for the copies.
+    CopyTooLarge,
 }

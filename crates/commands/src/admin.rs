@@ -224,7 +224,7 @@ fn debug_help(reply: &mut Reply<'_>) {
     let lines = [
         "DEBUG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         "SET-ACTIVE-EXPIRE <0|1>",
-        "    Enables or disables background removal of expired keys.",
+        "    Enables or disables background removal of expired keys on this node.",
         "SLEEP <seconds>",
         "    Pauses the connection for the given time.",
         "HELP",

@@ -173,6 +173,9 @@ pub fn refusal_text(refusal: &Refusal) -> String {
         Refusal::MemoryAlarm => "OOM command not allowed during a memory alarm: a node's process \
              is about to run out of memory; retry later, delete keys or add memory"
             .into(),
+        Refusal::CopyTooLarge => "OOM command not allowed because the node lacks the memory to copy \
+             its values: use smaller values, delete keys or add memory"
+            .into(),
         Refusal::Busy => "BUSY Redis is busy running a script. You can stop it with SCRIPT KILL or FUNCTION KILL.".into(),
         Refusal::Stopping => "CLUSTERDOWN the node is stopping".into(),
     }

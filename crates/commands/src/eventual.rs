@@ -112,7 +112,7 @@ const ORDINARY: &[&str] = &[
 
 /// The subset of [`ORDINARY`] whose result does not depend on which value the key holds. These
 /// commands need no read quorum, and can run on a key with conflicting siblings.
-const BLIND: &[&str] =
+pub(super) const BLIND: &[&str] =
     &["set", "setex", "psetex", "mset", "del", "unlink", "exists", "touch", "type"];
 
 /// Returns whether a command can run on a key with several siblings without choosing between them.

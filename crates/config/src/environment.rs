@@ -227,6 +227,20 @@ mod tests {
     }
 
     #[test]
+    fn largest_request_follows_the_available_memory() {
+        let mebibytes = |variables: &[&str], memory: u64| {
+            let limits = Config::local_in(1, 7000, &environment(variables, memory)).unwrap().limits;
+            (limits.value >> 20, limits.query_buffer >> 20)
+        };
+        assert_eq!(mebibytes(&[], GIB / 4), (8, 9));
+        assert_eq!(mebibytes(&[], 8 * GIB), (64, 256));
+        assert_eq!(mebibytes(&[], 64 * GIB), (64, 1024));
+        assert_eq!(mebibytes(&[], 0), (64, 1024));
+        assert_eq!(mebibytes(&["LIMITS_VALUE=100MiB"], GIB / 4), (100, 101));
+        assert_eq!(mebibytes(&["LIMITS_QUERY_BUFFER=2MiB"], GIB / 4), (8, 2));
+    }
+
+    #[test]
     fn taken_variable_is_literal() {
         let taken = environment(&["MAXMEMORY=[1]"], 0).take("MAXMEMORY");
         assert_eq!(taken, Some(("QUORATE_MAXMEMORY".into(), "[1]".into())));

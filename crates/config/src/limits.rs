@@ -7,14 +7,15 @@ use std::time::Duration;
 pub struct Limits {
     /// The maximum length of a key. Default: 64 KiB.
     pub key: usize,
-    /// The maximum length of a value, or of any single argument. Default: 64 MiB.
+    /// The maximum length of a value, or of any single argument. Default: a 32nd of the available
+    /// memory, and at most 64 MiB.
     pub value: usize,
     /// The maximum number of arguments in a command. Default: 1,048,576.
     pub arguments: usize,
     /// The maximum length of an inline (plain text, not RESP-encoded) command. Default: 64 KiB.
     pub inline: usize,
-    /// The maximum size of a client's unprocessed input, and therefore of one command. Default: 1
-    /// GiB.
+    /// The maximum size of a client's unprocessed input, and therefore of one command. Default: a
+    /// 32nd of the available memory, at least 1 MiB more than `value`, and at most 1 GiB.
     pub query_buffer: usize,
     /// The maximum size of the replies to one command, or to the commands served together with it.
     /// Default: 1 GiB.
@@ -56,6 +57,27 @@ pub struct Limits {
     pub script_time: Duration,
     /// The time allowed for a client's TLS handshake and login. Default: 30 s.
     pub login: Duration,
+}
+
+impl Limits {
+    /// Returns the default limits of a node with `memory` bytes available, or 0 if that is unknown.
+    ///
+    /// A replicated write needs about ten times its size in buffers. One request of a 32nd of the
+    /// memory therefore still fits beside full tables.
+    pub(crate) fn fitted_to(memory: u64) -> Limits {
+        let limits = Limits::default();
+        let request = match usize::try_from(memory / 32) {
+            Ok(0) | Err(_) => return limits,
+            Ok(bytes) => (bytes >> 20).max(1) << 20,
+        };
+        let value = limits.value.min(request);
+        Limits { value, query_buffer: limits.query_buffer.min(request), ..limits }.with_value(value)
+    }
+
+    /// Sets the maximum length of a value, and enlarges the query buffer to hold a command with one.
+    pub(crate) fn with_value(self, value: usize) -> Limits {
+        Limits { value, query_buffer: self.query_buffer.max(value + (1 << 20)), ..self }
+    }
 }
 
 impl Default for Limits {

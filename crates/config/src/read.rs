@@ -108,7 +108,7 @@ pub(super) fn config(
     let replication = replication.fitted_to(memory);
     let limits = match root.get("limits") {
         Some(field) => limits(field, memory)?,
-        None => Limits { memory: MEMORY.bytes(memory) as usize, ..Limits::default() },
+        None => Limits { memory: MEMORY.bytes(memory) as usize, ..Limits::fitted_to(memory) },
     };
     let threads = match root.get("threads") {
         Some(field) => field.number(1..=WORKER_THREADS_MAX)?,
@@ -574,14 +574,14 @@ fn limits(field: Field<'_>, memory: u64) -> Result<Limits, YamlError> {
         "script_time",
         "login",
     ])?;
-    let mut limits = Limits::default();
+    let mut limits = Limits::fitted_to(memory);
     if let Some(field) = section.get("key") {
         // The store keeps a key's length in 24 bits.
         limits.key = field.bytes(1..=15 << 20)?;
     }
     // These bounds come from the protocol, in which a length has at most 32 bits.
     if let Some(field) = section.get("value") {
-        limits.value = field.bytes(1..=512 << 20)?;
+        limits = limits.with_value(field.bytes(1..=512 << 20)?);
     }
     if let Some(field) = section.get("arguments") {
         limits.arguments = field.number(1..=1 << 20)?;

@@ -41,9 +41,12 @@ impl Config {
         compare!("log.level", Applied(None), log_level);
         if self.process_memory == new.process_memory {
             compare!("limits.memory", setting("maxmemory"), limits.memory);
+            let query_buffer = setting("client-query-buffer-limit");
+            compare!("limits.query_buffer", query_buffer, limits.query_buffer);
         } else {
             // These may be shares of the available memory, which changes only with a restart.
             compare!("limits.memory", NeedsRestart, limits.memory);
+            compare!("limits.query_buffer", NeedsRestart, limits.query_buffer);
             compared.replication.segment = new.replication.segment;
             compared.replication.snapshot_after = new.replication.snapshot_after;
             compared.replication.retain = new.replication.retain;
@@ -51,7 +54,6 @@ impl Config {
         compare!("defaults.eviction", setting("maxmemory-policy"), eviction);
         compare!("limits.connections", setting("maxclients"), limits.connections);
         compare!("limits.idle", setting("timeout"), limits.idle);
-        compare!("limits.query_buffer", setting("client-query-buffer-limit"), limits.query_buffer);
         compare!("limits.arguments", Applied(None), limits.arguments);
         compare!("limits.inline", Applied(None), limits.inline);
         compare!("limits.output_timeout", Applied(None), limits.output_timeout);
@@ -162,7 +164,8 @@ mod tests {
     #[test]
     fn memory_limit_waits_for_the_restart_that_changes_the_available_memory() {
         let mut config = parse("process_memory: 100gb");
-        let pending = ["limits.memory", "process_memory"].map(|name| (name.into(), NeedsRestart));
+        let pending = ["limits.memory", "limits.query_buffer", "process_memory", "limits.value"]
+            .map(|name| (name.into(), NeedsRestart));
         assert_eq!(config.reload(&parse("process_memory: 256mb")), pending);
         assert_eq!(config, parse("process_memory: 100gb"));
     }

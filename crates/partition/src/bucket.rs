@@ -29,7 +29,9 @@ use replication::EventualReplicas;
 pub use self::in_place::InPlace;
 pub use crate::op::Parked;
 
-use self::admission::{needs_memory, try_reserve_memory};
+use self::admission::{
+    exceeds_copy_limit, is_too_large_to_rewrite, reserve_for_message, try_reserve_memory,
+};
 use self::eviction::Evictor;
 use self::leadership::LeaderBalancer;
 use self::memory::MemoryBudget;
@@ -392,13 +394,20 @@ impl<M: StateMachine> Bucket<M> {
         let parked = self.parking.next();
         let mut holes = 0;
         let (mut late, mut waits) = (0_usize, ReplySizeEstimator::default());
-        let mut cost = 0_usize;
+        let (mut cost, has_eventual) = (0_usize, self.has_eventual_replicas());
         let allowance = replies.bytes_max();
         let bytes_max = allowance.min(self.reply_bytes_max);
         for (index, op) in batch.iter().enumerate() {
             let id = self.local_replica_for(op.head.partition);
             let waiter = OpWaiter { parked, index: index as u32 };
             match self.partitions.get_mut(id.index()) {
+                Some(Some(partition))
+                    if has_eventual
+                        && M::grows(op.head.code)
+                        && is_too_large_to_rewrite(&self.budget, partition, &op, &mut cost) =>
+                {
+                    M::refuse(&Refusal::CopyTooLarge, &mut replies.bytes);
+                }
                 Some(Some(partition))
                     if M::grows(op.head.code)
                         && !try_reserve_memory(&mut self.budget, partition, &op, &mut cost) =>
@@ -543,15 +552,19 @@ impl<M: StateMachine> Bucket<M> {
                 if let Some(txn) = estimates::exceeds_cost_limit::<M>(tables, &message) {
                     return out.effects.push(PartitionEffect::rejection(txn, Refusal::CostLimit));
                 }
+                if let Some(txn) = exceeds_copy_limit(&partition.local, &message, &self.budget) {
+                    return out
+                        .effects
+                        .push(PartitionEffect::rejection(txn, Refusal::CopyTooLarge));
+                }
                 if let Some(answer) = locks.fail_fast_reply::<M>(&message) {
                     return out.effects.push(answer);
                 }
-                match needs_memory(&mut partition.local, &message, &self.budget, now) {
-                    Ok(bytes) => self.budget.reserve(bytes),
-                    Err((txn, table)) => {
-                        let refusal = self.budget.refusal(table);
-                        return out.effects.push(PartitionEffect::rejection(txn, refusal));
-                    }
+                if let Err((txn, table)) =
+                    reserve_for_message(&mut partition.local, &message, &mut self.budget, now)
+                {
+                    let refusal = self.budget.refusal(table);
+                    return out.effects.push(PartitionEffect::rejection(txn, refusal));
                 }
             }
             partition.handle(message, ticket, now, &self.liveness, &mut out.effects);

@@ -19,7 +19,7 @@ pub(crate) const ONE_REPLY_BYTES_MAX: usize = 1 << 29;
 
 /// The smallest pending write, in bytes, that reply size estimates track. Smaller writes cannot
 /// cause large replies, because a batch has a limited number of operations.
-const GROWN_BYTES: usize = 4 << 10;
+pub(crate) const GROWN_BYTES: usize = 4 << 10;
 
 /// The limit in bytes on the worst-case reply size of a group commit's part, assuming that each
 /// argument returns all of the part's values. A group above it is rejected and split up.
@@ -122,16 +122,23 @@ fn growth<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
     M::growth(op, &mut || value_bytes::<M>(tables, op))
 }
 
-/// The number of copies of a value that exist while an eventual table rewrites and replicates it.
-const EVENTUAL_COPIES: usize = 8;
+/// Returns the most bytes that a write on an eventual table leaves in its keys' records. Each such
+/// write copies and replicates the whole records.
+pub(crate) fn rewritten_bytes<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
+    if tables.rule(op.head.table).is_none() {
+        return 0;
+    }
+    let held = if M::replaces_values(op.head.code) { 0 } else { value_bytes::<M>(tables, op) };
+    let grown = if M::max_growth(op) > 0 { M::growth(op, &mut || held) } else { 0 };
+    grown.saturating_add(held + op.args.bytes().len())
+}
 
 /// Returns the table in which an operation needs memory, and the most bytes that it may add
 /// there beyond its own arguments.
 #[inline(never)]
 pub(crate) fn memory_demand<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> (TableIndex, usize) {
     let Some(destination) = M::destination(op) else {
-        let copies = if tables.rule(op.head.table).is_some() { EVENTUAL_COPIES } else { 1 };
-        return (op.head.table, growth::<M>(tables, op).saturating_mul(copies));
+        return (op.head.table, growth::<M>(tables, op));
     };
     let mut bytes = None;
     M::keys(op, &mut |table, key| {

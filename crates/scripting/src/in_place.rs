@@ -70,7 +70,8 @@ impl Evaluator {
 
     fn commit(&mut self, index: usize, site: &mut InPlace<'_, Redis>) {
         let workspace = &mut self.workspace;
-        site.reserve_memory(workspace.grown());
+        let grown = workspace.grown();
+        site.reserve_memory(workspace.effects(), grown);
         match site.logged() {
             None => {
                 workspace.drop_copies();

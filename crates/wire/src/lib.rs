@@ -371,7 +371,8 @@ impl PacketBounds<'_> {
                 | Refusal::Locked
                 | Refusal::CostLimit
                 | Refusal::OutOfMemory
-                | Refusal::MemoryAlarm => Ok(()),
+                | Refusal::MemoryAlarm
+                | Refusal::CopyTooLarge => Ok(()),
                 other => Err(format!("invalid reason for a rejection: {other:?}")),
             },
             ToCoordinator::Changed { .. }

@@ -23,7 +23,8 @@ pub(super) struct MemoryMeter {
 impl Bucket {
     /// Applies the memory limits and eviction policies in `settings`.
     pub(super) fn set_memory_limits(&mut self, settings: &Settings) {
-        let mut limits = MemoryLimits { node: settings.size("maxmemory"), ..Default::default() };
+        let (available, node) = (self.setup.available_memory, settings.size("maxmemory"));
+        let mut limits = MemoryLimits { available, node, ..Default::default() };
         for (table, limit) in TableIndex::all().zip(&mut limits.tables) {
             let (bytes, policy) = settings.table_memory(table);
             *limit = TableLimit { bytes, policy };

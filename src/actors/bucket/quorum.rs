@@ -54,11 +54,42 @@ pub(super) struct QuorumReads {
 #[rtype(result = "()")]
 pub(super) struct QuorumResult {
     number: u64,
+    plan: QuorumPlan,
+}
+
+/// The changes that quorums make to a batch before it runs.
+#[derive(Default)]
+struct QuorumPlan {
     /// The number of operations at the start of the batch that may run.
     fitting: usize,
     /// Read repairs: the records that the local replica lacks.
     merges: Batch,
     refused: Refused,
+}
+
+impl QuorumPlan {
+    /// Returns the batch to run instead of `whole`. If there is none, replies to the requester.
+    fn apply(
+        self,
+        whole: Batch,
+        replies: Replies,
+        requester: Requester,
+    ) -> Option<(Batch, Replies, Requester)> {
+        let QuorumPlan { fitting, merges, refused } = self;
+        if refused.is_empty() && merges.is_empty() && fitting == whole.len() {
+            return Some((whole, replies, requester));
+        }
+        // Use one batch, so that each read waits for the repairs that precede it.
+        let (repairs, mut batch) = (merges.len(), merges);
+        let left = (0..fitting).filter(|index| !refused.contains_key(index));
+        left.for_each(|index| batch.push_op(&whole.op(index)));
+        let partial = PartialBatch { requester: Box::new(requester), whole, refused, repairs };
+        if batch.is_empty() {
+            partial.reply(&Replies::default());
+            return None;
+        }
+        Some((batch, replies, Requester::Partial(partial)))
+    }
 }
 
 /// The error replies of rejected operations, by index in the batch.
@@ -102,26 +133,24 @@ impl Bucket {
         let (Some(own), Some(worker)) = (&self.own, &self.worker) else {
             return Some((batch, replies, requester));
         };
-        let mut requests = self.core.quorum_requests(&batch, &replies, QuorumPhase::Before);
-        let Some(last) = requests.last().map(|one| one.index) else {
-            return Some((batch, replies, requester));
+        let fitting = match self.core.quorum_prefix(&batch, replies.bytes_max()) {
+            Ok(fitting) => fitting,
+            Err(bytes) => {
+                replies.set_needed(bytes);
+                requester.reply(batch, replies);
+                return None;
+            }
         };
-        // The other replicas send whole records, which are probably as large as the local ones.
-        let bytes = requests.iter().map(|one| one.held.record.len()).sum();
-        let fitting = if bytes > replies.bytes_max() { last } else { batch.len() };
-        if fitting == 0 {
-            replies.set_needed(bytes);
-            requester.reply(batch, replies);
-            return None;
+        let requests = self.core.quorum_requests(&batch, fitting, &replies, QuorumPhase::Before);
+        if requests.is_empty() {
+            return QuorumPlan { fitting, ..QuorumPlan::default() }
+                .apply(batch, replies, requester);
         }
-        requests.retain(|one| one.index < fitting);
         if self.quorum_reads.batches.len() >= WAITING_MAX {
             let refusal = "-TRYAGAIN too many commands are waiting for other replicas\r\n";
             let refused = (0..batch.len()).map(|index| (index, refusal.into())).collect();
-            let partial =
-                PartialBatch { requester: Box::new(requester), whole: batch, refused, repairs: 0 };
-            partial.reply(&Replies::default());
-            return None;
+            return QuorumPlan { refused, ..QuorumPlan::default() }
+                .apply(batch, replies, requester);
         }
         self.quorum_reads.last += 1;
         let number = self.quorum_reads.last;
@@ -149,7 +178,7 @@ impl Bucket {
                     &records,
                 );
             }
-            own.do_send(QuorumResult { number, fitting, merges, refused });
+            own.do_send(QuorumResult { number, plan: QuorumPlan { fitting, merges, refused } });
         });
         None
     }
@@ -174,7 +203,7 @@ impl Bucket {
         let (Some(own), Some(worker)) = (&self.own, &self.worker) else {
             return requester.reply(batch, replies);
         };
-        let requests = self.core.quorum_requests(&batch, &replies, QuorumPhase::After);
+        let requests = self.core.quorum_requests(&batch, batch.len(), &replies, QuorumPhase::After);
         if requests.is_empty() {
             return requester.reply(batch, replies);
         }
@@ -320,26 +349,17 @@ impl Handler<QuorumResult> for Bucket {
     type Result = ();
 
     fn handle(&mut self, result: QuorumResult, _: &mut Context<Self>) {
-        let QuorumResult { number, fitting, merges, refused } = result;
+        let QuorumResult { number, plan } = result;
         let Some((whole, replies, requester)) = self.quorum_reads.batches.remove(&number) else {
             return;
         };
         // Another node may have abandoned its request during the quorum read.
-        if refused.len() < whole.len() && self.is_past(requester.deadline()) {
+        if plan.refused.len() < whole.len() && self.is_past(requester.deadline()) {
             let replies = not_executed(&whole);
             return requester.reply(whole, replies);
         }
-        if refused.is_empty() && merges.is_empty() && fitting == whole.len() {
-            return self.execute(whole, replies, requester);
-        }
-        // Use one batch, so that each read waits for the repairs that precede it.
-        let (repairs, mut batch) = (merges.len(), merges);
-        let left = (0..fitting).filter(|index| !refused.contains_key(index));
-        left.for_each(|index| batch.push_op(&whole.op(index)));
-        let partial = PartialBatch { requester: Box::new(requester), whole, refused, repairs };
-        match batch.is_empty() {
-            true => partial.reply(&Replies::default()),
-            false => self.execute(batch, replies, Requester::Partial(partial)),
+        if let Some((batch, replies, requester)) = plan.apply(whole, replies, requester) {
+            self.execute(batch, replies, requester);
         }
     }
 }

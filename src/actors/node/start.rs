@@ -332,6 +332,7 @@ fn setup(
         clients_max: Arc::new(AtomicUsize::new(users.settings().size("maxclients"))),
         slow: Arc::default(),
         memory: Arc::default(),
+        available_memory: config.node_memory as usize,
         budgets: Arc::new(ClientBudgets::new(BufferBudgets::new(
             config.process_memory,
             config.nodes().len() - 1,

@@ -254,7 +254,10 @@ pub(super) fn write_exec_result(
     done: impl FnOnce(Vec<Replies>, &mut Reply<'_>),
 ) {
     if let TxnResult::Refused(
-        refusal @ (Refusal::OutOfMemory | Refusal::MemoryAlarm | Refusal::CostLimit),
+        refusal @ (Refusal::OutOfMemory
+        | Refusal::MemoryAlarm
+        | Refusal::CopyTooLarge
+        | Refusal::CostLimit),
     ) = &ended
     {
         let reason = refusal_text(refusal);

@@ -40,6 +40,8 @@ pub struct WorkerSetup {
     pub clients_max: Arc<AtomicUsize>,
     /// The id of the next slow log entry on this node.
     pub slow: Arc<AtomicU64>,
+    /// The memory that is available to the node's process in bytes, or 0 if it is unknown.
+    pub available_memory: usize,
     /// The memory usage of the node's tables, as last measured by its Buckets.
     pub memory: Arc<NodeMemory>,
     /// The limits on the large requests and replies that the node holds at once.

@@ -56,6 +56,10 @@ impl StateMachine for Redis {
         by_code(op.head.code).map_or(usual, |(spec, _)| eventual::quorum(spec, op, usual))
     }
 
+    fn replaces_values(code: OpCode) -> bool {
+        by_code(code).is_some_and(|(spec, _)| eventual::BLIND.contains(&spec.name))
+    }
+
     #[inline]
     fn scope(code: OpCode) -> Scope {
         by_code(code).map_or(Scope::Partition, |(spec, _)| spec.scope())

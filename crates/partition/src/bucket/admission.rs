@@ -2,14 +2,14 @@
 
 use super::memory::MemoryBudget;
 use crate::Partition;
-use crate::estimates::memory_demand;
+use crate::estimates::{memory_demand, rewritten_bytes};
 use crate::local::LocalReplica;
 use quorate_base::ids::{Now, TableIndex, TxnId};
 use quorate_batch::Op;
 use quorate_batch::machine::StateMachine;
 use quorate_store::key_state::KeyState;
 use quorate_store::tables::Access;
-use quorate_txn::protocol::{LockKey, LockRequest, Prepared, ToPartition, TxnPart};
+use quorate_txn::protocol::{LockKey, LockRequest, Mode, Prepared, ReadKind, ToPartition, TxnPart};
 
 /// Returns whether the memory budget allows an operation, and reserves its growth if so. Operations
 /// that add no more than their own arguments reserve nothing; memory usage is measured ten times
@@ -30,38 +30,88 @@ pub(super) fn try_reserve_memory<M: StateMachine>(
     let (table, growth) = memory_demand::<M>(partition.replica().tables(), op);
     let fits = growth.max(1) <= budget.room(table);
     if fits {
-        budget.reserve(growth);
+        budget.reserve(table, growth);
         *cost = cost.saturating_add(growth);
     }
     fits
 }
 
-/// Estimates how many bytes of the memory budget a message needs for operations that
-/// enlarge values.
+/// Returns whether the node lacks the memory to rewrite the records that an operation on an eventual
+/// table may enlarge. Otherwise adds their size to the batch's `cost`.
+#[inline(never)]
+pub(super) fn is_too_large_to_rewrite<M: StateMachine>(
+    budget: &MemoryBudget,
+    partition: &Partition<M>,
+    op: &Op<'_>,
+    cost: &mut usize,
+) -> bool {
+    let bytes = rewritten_bytes::<M>(partition.replica().tables(), op);
+    // A record is decoded and encoded again before it is replicated, which takes half as many copies.
+    let bytes = bytes.saturating_add(bytes / 2);
+    *cost = cost.saturating_add(bytes);
+    bytes > budget.copy_bytes_max
+}
+
+/// Returns the message's transaction if the node lacks the memory to send or log the whole values
+/// that the message gathers or writes.
+pub(super) fn exceeds_copy_limit<M: StateMachine>(
+    local: &LocalReplica<M>,
+    message: &ToPartition,
+    budget: &MemoryBudget,
+) -> Option<TxnId> {
+    let (txn, bytes) = match message {
+        ToPartition::Lock(lock) if lock.mode == Mode::Interactive(ReadKind::Copies) => {
+            let keyspace = &local.replica.tables().keyspace;
+            let sizes = lock.part.locks.iter().map(|request| match &request.key {
+                LockKey::Key(table, key) => keyspace.value_bytes_of(*table, key),
+                _ => 0,
+            });
+            (lock.txn, sizes.sum())
+        }
+        ToPartition::Prepare(prepare) => match &prepare.work {
+            Prepared::KeyStates(images) | Prepared::Whole(_, images) => {
+                (prepare.txn, bytes(images))
+            }
+            Prepared::Part(_) => return None,
+        },
+        _ => return None,
+    };
+    // Within one node, an unlogged value moves without being encoded.
+    let is_encoded = local.pipeline.is_some() || txn.node != local.node;
+    (is_encoded && bytes > budget.copy_bytes_max).then_some(txn)
+}
+
+/// Returns the total size of the values in bytes.
+fn bytes(images: &[KeyState]) -> usize {
+    images.iter().filter_map(|image| image.held.as_ref()).map(|held| held.value.bytes()).sum()
+}
+
+/// Reserves the bytes by which a message's operations enlarge values.
 ///
 /// # Errors
 /// Returns the message's transaction and the table if its operations, or the growth of the
-/// values that it replaces, would exceed that table's budget. No state is recorded. The
+/// values that it replaces, would exceed that table's budget. The
 /// Coordinator aborts the transaction without a retry, because it needs this part to commit.
-pub(super) fn needs_memory<M: StateMachine>(
+pub(super) fn reserve_for_message<M: StateMachine>(
     local: &mut LocalReplica<M>,
     message: &ToPartition,
-    budget: &MemoryBudget,
+    budget: &mut MemoryBudget,
     now: Now,
-) -> Result<usize, (TxnId, TableIndex)> {
-    let grows = |part: &TxnPart, txn: TxnId| {
-        let mut bytes = 0_usize;
+) -> Result<(), (TxnId, TableIndex)> {
+    let mut grows = |part: &TxnPart, txn: TxnId| {
+        let before = budget.reserved;
         for op in part.batch.iter().filter(|op| M::grows(op.head.code)) {
             let (table, growth) = match M::max_growth(&op) {
                 0 => (op.head.table, 0),
                 _ => memory_demand::<M>(local.replica.tables(), &op),
             };
-            bytes = bytes.saturating_add(growth);
-            if bytes.max(1) > budget.room(table) {
+            if growth.max(1) > budget.room(table) {
+                budget.reserved = before;
                 return Err((txn, table));
             }
+            budget.reserve(table, growth);
         }
-        Ok(bytes)
+        Ok(())
     };
     match message {
         ToPartition::Lock(lock) => grows(&lock.part, lock.txn),
@@ -70,14 +120,10 @@ pub(super) fn needs_memory<M: StateMachine>(
                 Prepared::Part(part) => return grows(part, prepare.txn),
                 Prepared::KeyStates(images) | Prepared::Whole(_, images) => images,
             };
-            let bytes = |images: &[KeyState]| -> usize {
-                let held = images.iter().filter_map(|image| image.held.as_ref());
-                held.map(|held| held.value.bytes()).sum()
-            };
             let written = images.iter().filter(|image| image.held.is_some());
             let least = written.map(|image| budget.room(image.table)).min().unwrap_or(0);
             if bytes(images) <= least {
-                return Ok(0);
+                return Ok(());
             }
             let lock_request = |image: &KeyState| LockRequest {
                 key: LockKey::Key(image.table, image.key.clone()),
@@ -94,8 +140,8 @@ pub(super) fn needs_memory<M: StateMachine>(
                 };
                 bytes(images).saturating_sub(bytes(&before)) > budget.room(*table)
             });
-            full.map_or(Ok(0), |table| Err((prepare.txn, table)))
+            full.map_or(Ok(()), |table| Err((prepare.txn, table)))
         }
-        _ => Ok(0),
+        _ => Ok(()),
     }
 }

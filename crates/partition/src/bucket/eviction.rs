@@ -52,7 +52,7 @@ pub(super) struct Evictor {
     is_suspended: bool,
     /// Reserved bytes whose operations may still be in the log. They are released once each listed
     /// partition has applied this many mutations.
-    unapplied: (usize, Vec<(PartitionId, u64)>),
+    unapplied: (super::memory::Reservations, Vec<(PartitionId, u64)>),
     key: Vec<u8>,
 }
 
@@ -227,9 +227,9 @@ impl<M: StateMachine> Bucket<M> {
     fn update_budget(&mut self) {
         let (Evictor { limits, is_suspended, tracked, .. }, node) =
             (&self.evictor, self.evictor.node_usage());
-        let reserved = self.budget.reserved();
+        let reserved = self.budget.reserved;
         self.budget = limits.budget(&node);
-        self.budget.reserve(reserved);
+        self.budget.reserved = reserved;
         for table in tracked.all.iter().filter(|_| *is_suspended) {
             let bytes = node.tables[table.index()].bytes;
             let limits = MemoryLimits { ceiling: None, ..*limits };
@@ -278,12 +278,12 @@ impl<M: StateMachine> Bucket<M> {
             return;
         }
         self.budget.release(bytes);
-        let bytes = self.budget.reserved();
+        let bytes = self.budget.reserved;
         fences.extend(self.partitions().filter_map(|partition| {
             let pipeline = partition.pipeline().filter(|pipeline| pipeline.backlog() > 0)?;
             Some((partition.id(), pipeline.proposed()))
         }));
-        match bytes == 0 || fences.is_empty() {
+        match bytes.is_none() || fences.is_empty() {
             true => self.budget.release(bytes),
             false => self.evictor.unapplied = (bytes, fences),
         }

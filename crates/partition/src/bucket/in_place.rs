@@ -119,8 +119,12 @@ impl<M: StateMachine> InPlace<'_, M> {
     }
 
     /// Reserves the bytes by which a script enlarges values, until the next memory measurement.
-    pub fn reserve_memory(&mut self, bytes: usize) {
-        self.bucket.budget.reserve(bytes);
+    /// They count towards the table of the first of its `effects`.
+    #[inline]
+    pub fn reserve_memory(&mut self, effects: &Batch, bytes: usize) {
+        if bytes > 0 && !effects.is_empty() {
+            self.bucket.budget.reserve(effects.head(0).table, bytes);
+        }
     }
 
     /// Records the value that the effects just proposed will leave in a key, so that later scripts

@@ -23,9 +23,14 @@ use quorate_batch::refusal::Refusal;
 use quorate_store::eviction::CacheRoom;
 use quorate_store::tables::TableUsage;
 
+/// The peak memory of a node that replicates a value, as a multiple of the value's size.
+const REPLICATED_COPIES: usize = 10;
+
 /// The memory limits of a node and its tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryLimits {
+    /// The memory that is available to the node's process in bytes, or 0 if it is unknown.
+    pub available: usize,
     /// The limit for all tables of the node in bytes, or 0 for none.
     pub node: usize,
     /// A further limit for all tables, which only eviction enforces. See [`super::ceiling`].
@@ -86,6 +91,14 @@ impl MemoryLimits {
             let own = room(limit.bytes, usage.bytes, usage.evictable);
             budget.rooms[index] = own.min(budget.rooms[index]);
         }
+        let is_cache =
+            |table: &TableIndex| self.tables[table.index()].policy != EvictionPolicy::NoEviction;
+        TableIndex::all().filter(is_cache).for_each(|table| budget.caches.insert(table));
+        if self.available > 0 {
+            // A quarter of the memory is left for the allocator, the log and the other clients.
+            let spare = (self.available / 4 * 3).saturating_sub(node.total);
+            budget.copy_bytes_max = (spare / REPLICATED_COPIES).max(self.available / 64);
+        }
         budget
     }
 
@@ -135,15 +148,29 @@ pub struct MemoryBudget {
     /// The bytes for each table at the last measurement. The catalog has only the node's limit.
     rooms: [usize; STORED_TABLES],
     /// The growth of values that has been admitted, and that the measurement may not include.
-    reserved: usize,
+    pub(super) reserved: Reservations,
+    /// The tables with an eviction policy. Their growth takes no room from other tables.
+    caches: TableSet,
     /// The tables that have no room only because of a memory alarm.
     alarmed: TableSet,
+    /// The most bytes of stored values that one request may send to other nodes or to the log.
+    pub(super) copy_bytes_max: usize,
 }
+
+/// The reserved bytes of each table, or `None` if there are none. As in [`MemoryBudget`], the
+/// catalog's entry stands for the node.
+pub(super) type Reservations = Option<[usize; STORED_TABLES]>;
 
 impl MemoryBudget {
     /// Returns a budget in which every table may grow by `bytes`.
     pub(super) fn of(bytes: usize) -> MemoryBudget {
-        MemoryBudget { rooms: [bytes; STORED_TABLES], reserved: 0, alarmed: TableSet::default() }
+        MemoryBudget {
+            rooms: [bytes; STORED_TABLES],
+            reserved: None,
+            caches: TableSet::default(),
+            alarmed: TableSet::default(),
+            copy_bytes_max: usize::MAX,
+        }
     }
 
     /// Returns whether the table had no room at the last measurement.
@@ -155,10 +182,10 @@ impl MemoryBudget {
     /// Returns the bytes by which the table may grow. Reservations alone never reduce it to 0.
     #[inline]
     pub fn room(&self, table: TableIndex) -> usize {
-        match self.rooms[table.index()] {
-            room if room > self.reserved => room - self.reserved,
-            room => room.min(1),
-        }
+        let Some(reserved) = &self.reserved else { return self.rooms[table.index()] };
+        let left =
+            |at: usize| self.rooms[at].saturating_sub(reserved[at]).max(self.rooms[at].min(1));
+        left(table.index()).min(left(TableIndex::CATALOG.index()))
     }
 
     /// Returns the bytes by which the node's tables may grow, or `None` if the node has no limit.
@@ -184,28 +211,34 @@ impl MemoryBudget {
         if self.alarmed.contains(table) { Refusal::MemoryAlarm } else { Refusal::OutOfMemory }
     }
 
-    /// Reserves bytes for values that are about to grow.
+    /// Reserves bytes for a table's values that are about to grow.
     #[inline]
-    pub(super) fn reserve(&mut self, bytes: usize) {
-        self.reserved = self.reserved.saturating_add(bytes);
+    pub(super) fn reserve(&mut self, table: TableIndex, bytes: usize) {
+        if bytes == 0 {
+            return;
+        }
+        let reserved = self.reserved.get_or_insert_default();
+        let node =
+            Some(TableIndex::CATALOG).filter(|node| *node != table && !self.caches.contains(table));
+        for at in node.into_iter().chain([table]).map(TableIndex::index) {
+            reserved[at] = reserved[at].saturating_add(bytes);
+        }
     }
 
-    /// Returns the reserved bytes.
-    pub(super) fn reserved(&self) -> usize {
-        self.reserved
-    }
-
-    /// Releases reserved bytes, because a measurement includes their values.
-    pub(super) fn release(&mut self, bytes: usize) {
-        self.reserved = self.reserved.saturating_sub(bytes);
+    /// Releases earlier reservations, because a measurement includes their values.
+    pub(super) fn release(&mut self, earlier: Reservations) {
+        let (Some(reserved), Some(earlier)) = (self.reserved, earlier) else { return };
+        let left = std::array::from_fn(|at| reserved[at].saturating_sub(earlier[at]));
+        self.reserved = Some(left).filter(|left| *left != [0; STORED_TABLES]);
     }
 
     /// Returns whether reservations take a quarter of some table's room. They are only upper bounds,
     /// so the next batch should wait for a measurement rather than be rejected.
     #[inline]
     pub fn needs_measurement(&self) -> bool {
-        self.reserved > 0
-            && self.rooms.iter().any(|room| (1..=self.reserved).contains(&room.div_ceil(4)))
+        let is_tight =
+            |(room, reserved): (&usize, &usize)| (1..=*reserved).contains(&room.div_ceil(4));
+        self.reserved.as_ref().is_some_and(|reserved| self.rooms.iter().zip(reserved).any(is_tight))
     }
 }
 
@@ -251,6 +284,33 @@ mod tests {
         let budget = limits.budget(&usage);
         assert_eq!([0, 1, 2].map(|index| budget.room(table(index))), [0, 150, 900]);
         assert_eq!([1, 2].map(|index| limits.allowance(table(index), &usage)), [150, 700]);
+    }
+
+    #[test]
+    fn reservation_takes_room_from_other_tables_only_if_it_cannot_be_evicted() {
+        let (mut limits, usage) = node([0; 3]);
+        limits.tables[3].bytes = 100;
+        let mut budget = limits.budget(&usage);
+        let rooms = |budget: &MemoryBudget| [0, 1, 3].map(|index| budget.room(table(index)));
+        budget.reserve(table(1), 700);
+        assert_eq!(rooms(&budget), [1_000, 300, 100]);
+        let earlier = budget.reserved;
+        budget.reserve(table(0), 950);
+        assert_eq!(rooms(&budget), [50, 50, 50]);
+        budget.release(earlier);
+        assert_eq!(rooms(&budget), [50, 50, 50]);
+        budget.release(budget.reserved);
+        assert_eq!(budget, limits.budget(&usage));
+    }
+
+    #[test]
+    fn largest_copy_shrinks_as_the_node_fills() {
+        let largest = |available, bytes| {
+            let (limits, usage) = node([0, bytes, 0]);
+            MemoryLimits { available, ..limits }.budget(&usage).copy_bytes_max
+        };
+        assert_eq!([0, 2_800, 6_000].map(|bytes| largest(6_400, bytes)), [480, 200, 100]);
+        assert_eq!(largest(0, 6_000), usize::MAX);
     }
 
     #[test]

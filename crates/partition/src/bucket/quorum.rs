@@ -5,10 +5,12 @@
 //! read therefore also repairs the local replica.
 
 use super::Bucket;
+use crate::estimates::{GROWN_BYTES, ONE_REPLY_BYTES_MAX, rewritten_bytes};
 use quorate_base::ids::{PartitionId, TABLES, TableIndex};
 use quorate_batch::machine::{Quorum, StateMachine};
-use quorate_batch::{Batch, OpResult, Replies};
+use quorate_batch::{Batch, Op, OpResult, Replies};
 use quorate_store::eventual::progress::{ReplicaAddress, ReplicationEnvelope};
+use std::collections::BTreeMap;
 
 /// A quorum read or write of one key, on behalf of one operation.
 #[derive(Debug)]
@@ -55,38 +57,68 @@ impl<M: StateMachine> Bucket<M> {
         self.replicas.quorums = quorums;
     }
 
-    /// Returns the quorum requests that a batch needs before or after its execution. Usually there
-    /// are none. Before the execution, they end with the first operation whose records make the
-    /// total exceed the batch's allowance.
+    /// Returns the number of operations at the start of a batch whose quorum requests fit in an
+    /// `allowance` of bytes. Quorum reads and writes exchange whole records, however small the
+    /// operation is.
+    ///
+    /// # Errors
+    /// Returns the bytes that the first operation needs, if it does not fit.
+    pub fn quorum_prefix(&self, batch: &Batch, allowance: usize) -> Result<usize, usize> {
+        // The bytes that the batch's earlier writes may add to each key.
+        let (mut grown, mut total) = (BTreeMap::<u64, usize>::new(), 0_usize);
+        for (index, op) in batch.iter().enumerate() {
+            let Some((own, Quorum { read, write })) = self.quorum_of(&op) else { continue };
+            let Some(tables) = self.partition(own).map(|one| one.replica().tables()) else {
+                continue;
+            };
+            let mut bytes = 0_usize;
+            if read > 1 || write > 1 && !M::replaces_values(op.head.code) {
+                // The other replicas' records are probably as large as the local ones.
+                bytes = rewritten_bytes::<M>(tables, &op)
+                    .saturating_sub(op.args.bytes().len())
+                    .saturating_add(grown.get(&op.head.hash).copied().unwrap_or(0));
+            }
+            let bytes = bytes.min(ONE_REPLY_BYTES_MAX);
+            total = total.saturating_add(bytes);
+            if total > allowance {
+                return if index == 0 { Err(bytes) } else { Ok(index) };
+            }
+            let written = op.args.bytes().len().max(M::max_growth(&op));
+            if written >= GROWN_BYTES {
+                let more = grown.entry(op.head.hash).or_default();
+                *more = more.saturating_add(written);
+            }
+        }
+        Ok(batch.len())
+    }
+
+    /// Returns the local replica and the quorums of a client's operation on an eventual table.
+    fn quorum_of(&self, op: &Op<'_>) -> Option<(PartitionId, Quorum)> {
+        let own = self.local_replica_for(op.head.partition);
+        // Requests between replicas use the replica's own partition ID, and need no quorum.
+        let usual = self.replicas.quorums[op.head.table.index()];
+        (own != op.head.partition).then(|| (own, M::quorum(op, usual)))
+    }
+
+    /// Returns the quorum requests that the first `count` operations of a batch need before or after
+    /// their execution. Usually there are none.
     pub fn quorum_requests(
         &self,
         batch: &Batch,
+        count: usize,
         replies: &Replies,
         moment: QuorumPhase,
     ) -> Vec<QuorumRequest> {
-        if !self.has_eventual_replicas() {
-            return Vec::new();
-        }
-        let (mut requests, mut bytes) = (Vec::new(), 0);
-        for (index, op) in batch.iter().enumerate() {
-            if matches!(moment, QuorumPhase::Before) && bytes > replies.bytes_max() {
-                break;
-            }
-            let usual = self.replicas.quorums[op.head.table.index()];
-            let Quorum { read, write } = M::quorum(&op, usual);
+        let mut requests = Vec::new();
+        for (index, op) in batch.iter().enumerate().take(count) {
+            let Some((own, Quorum { read, write })) = self.quorum_of(&op) else { continue };
             let replicas = match moment {
                 QuorumPhase::Before => read,
                 QuorumPhase::After if is_done(replies, index) => write,
                 QuorumPhase::After => continue,
             };
             let needed = usize::from(replicas).saturating_sub(1);
-            if needed == 0 {
-                continue;
-            }
-            let own = self.local_replica_for(op.head.partition);
-            // Requests between replicas use the replica's own partition ID, and need no quorum.
-            let Some(others) = self.replicas.others.get(&own).filter(|_| own != op.head.partition)
-            else {
+            let Some(others) = self.replicas.others.get(&own).filter(|_| needed > 0) else {
                 continue;
             };
             let Some(tables) = self.partition(own).map(|one| one.replica().tables()) else {
@@ -99,7 +131,6 @@ impl<M: StateMachine> Bucket<M> {
                     QuorumPhase::Before => tables.keyspace.content(tables.key(table, key)).to_vec(),
                     QuorumPhase::After => tables.record_to_send(table, key).into_owned(),
                 };
-                bytes += record.len();
                 let held = HeldRecord { table, key: key.to_vec(), record };
                 let others =
                     others.iter().map(|to| (*to, self.replicas.address((own, *to)))).collect();

@@ -14,7 +14,9 @@ use super::Bucket;
 use super::anti_entropy::RepairRound;
 use super::tombstones::TombstoneCollector;
 use crate::Partition;
-use quorate_base::ids::{Incarnation, Millis, Now, PartitionId, TABLES, TableIndex, WriterName};
+use quorate_base::ids::{
+    Incarnation, Millis, NodeId, Now, PartitionId, TABLES, TableIndex, WriterName,
+};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::machine::{Quorum, StateMachine};
 use quorate_consensus::ReplicaId;
@@ -26,6 +28,7 @@ use quorate_store::eventual::record::SiblingRule;
 use quorate_store::tables::Tables;
 use quorate_store::tables::eventual::EventualReplica;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
 /// The maximum number of queued keys whose records are added to one message.
@@ -58,6 +61,8 @@ struct UnackedMessage {
     sent_at: u64,
     /// The records in the message. Their keys are queued again if it fails.
     records: Vec<Arc<ReplicationDelta>>,
+    /// The size in bytes of the records of queued keys.
+    bytes: usize,
     summary: Option<RoundSummary>,
 }
 
@@ -121,20 +126,21 @@ impl HandoffQueue {
         self.number
     }
 
-    /// Takes the records for the next message. Repairs go first, so that rounds complete under
-    /// load.
-    fn take_records(&mut self, tables: &Tables) -> Vec<Arc<ReplicationDelta>> {
-        let mut records = std::mem::take(&mut self.deltas);
+    /// Returns the remote replica's node, if its address is known.
+    fn node(&self) -> Option<NodeId> {
+        self.address.map(|address| address.writer.node())
+    }
+
+    /// Takes queued keys for the next message, and returns their records. Repairs go first, so that
+    /// rounds complete under load.
+    fn take_keys(&mut self, tables: &Tables) -> Option<Arc<ReplicationDelta>> {
         let mut more = ReplicationDelta::default();
         while more.len() < KEYS_MAX && more.bytes() < BYTES_MAX {
             let repair = self.round.as_mut().and_then(|round| round.repairs.pop_first());
             let Some((table, name)) = repair.or_else(|| self.keys.pop_first()) else { break };
             more.push(tables.key(table, &name), &tables.record_to_send(table, &name));
         }
-        if !more.is_empty() {
-            records.push(Arc::new(more));
-        }
-        records
+        (!more.is_empty()).then(|| Arc::new(more))
     }
 
     /// Finishes a complete round. Returns its summary, unless the remote replica would learn
@@ -223,6 +229,8 @@ pub(super) struct EventualReplicas {
     own: (usize, Vec<Option<PartitionId>>),
     /// The remote replicas of each local replica.
     pub(super) others: BTreeMap<PartitionId, Vec<PartitionId>>,
+    /// The local replica that last sent queued keys. The replicas take turns, starting after it.
+    last_sender: Option<PartitionId>,
     pub(super) queues: BTreeMap<ReplicaPair, HandoffQueue>,
     pub(super) collectors: BTreeMap<PartitionId, TombstoneCollector>,
 }
@@ -330,8 +338,19 @@ impl<M: StateMachine> Bucket<M> {
     /// Returns the replication messages that are due for remote replicas.
     pub fn replication_messages(&mut self, now: Now) -> Vec<ReplicaMessage> {
         let mut messages = Vec::new();
-        let EventualReplicas { others, queues, collectors, .. } = &mut self.replicas;
-        for (from, others) in others {
+        let EventualReplicas { others, queues, collectors, last_sender, .. } = &mut self.replicas;
+        // A record in flight is copied several times, so queued keys wait while this many bytes are
+        // unacknowledged by their node.
+        let window = self.budget.copy_bytes_max / 8;
+        let mut unacked = BTreeMap::<Option<NodeId>, usize>::new();
+        for queue in queues.values() {
+            if let Some(UnackedMessage { bytes: bytes @ 1.., .. }) = &queue.sent {
+                *unacked.entry(queue.node()).or_default() += bytes;
+            }
+        }
+        let last = last_sender.unwrap_or(PartitionId(0));
+        for (from, others) in others.range((Excluded(last), Unbounded)).chain(others.range(..=last))
+        {
             let Some(Some(partition)) = self.partitions.get_mut(from.index()) else { continue };
             let tables = partition.local.replica.tables_mut();
             let Some(copy) = tables.eventual.as_mut() else { continue };
@@ -372,7 +391,14 @@ impl<M: StateMachine> Bucket<M> {
                 let awaited = || collectors.get(from).map_or(Millis(0), |one| one.awaited);
                 let summary =
                     queues.round.is_some().then(awaited).and_then(|at| queues.finish_round(at));
-                let records = queues.take_records(tables);
+                let (mut records, mut bytes) = (std::mem::take(&mut queues.deltas), 0);
+                if unacked.get(&queues.node()).is_none_or(|bytes| *bytes < window)
+                    && let Some(more) = queues.take_keys(tables)
+                {
+                    (bytes, *last_sender) = (more.bytes(), Some(*from));
+                    *unacked.entry(queues.node()).or_default() += bytes;
+                    records.push(more);
+                }
                 if records.is_empty() && summary.is_none() {
                     continue;
                 }
@@ -388,7 +414,8 @@ impl<M: StateMachine> Bucket<M> {
                     summary: summary.as_ref().map(RoundSummary::to_bytes),
                 });
                 queues.not_before = now.mono + SEND_INTERVAL_MS;
-                queues.sent = Some(UnackedMessage { number, sent_at: now.mono, records, summary });
+                queues.sent =
+                    Some(UnackedMessage { number, sent_at: now.mono, records, bytes, summary });
             }
         }
         messages
