@@ -207,6 +207,11 @@ impl Log {
         &self.state
     }
 
+    /// Returns a copy of the log from which the raft crate starts with this configuration.
+    pub(crate) fn with_members(&self, members: Members) -> Log {
+        Log { members, ..self.clone() }
+    }
+
     /// Returns the configuration at startup.
     pub(crate) fn members(&self) -> &Members {
         &self.members

@@ -110,7 +110,8 @@ impl Group {
             self.held.is_empty() && self.released.is_empty(),
             "a replica is renamed only while no writes or messages are pending"
         );
-        let log = self.raw.store().clone();
+        // Membership changes that were applied since the recovery are not applied again.
+        let log = self.raw.store().with_members(self.latest_members().clone());
         self.raw = RawNode::new(&setup.config(self.applied_index()), log, &bridge::logger())
             .map_err(|e| format!("replica {}: {e}", setup.id))?;
         self.id = setup.id;

@@ -1115,6 +1115,23 @@ fn replica_with_lost_log_tail_rejoins_under_new_id() {
     assert!([2, next].iter().any(|node| cluster[*node].is_serving()));
 }
 
+/// A restarted replica applies the membership changes in its log before it learns its new id.
+#[test]
+fn renamed_replica_keeps_the_membership_changes_that_it_has_applied() {
+    let mut cluster = Cluster::with_leader(3);
+    for generation in [5, 6, 7] {
+        cluster.restart(2);
+        cluster.drive_all(2);
+        let renamed = ReplicaId::new(NodeId(2), generation);
+        let setup = GroupConfig { id: renamed, ..cluster.replica(2).setup.clone() };
+        cluster[2].rename(&setup).unwrap();
+        cluster.replica(2).setup = setup;
+        assert!(replace_replicas(&mut cluster, &[renamed]));
+        cluster.run(300);
+        assert_eq!(cluster[2].members(), &Members::of([replica_id(1), renamed, replica_id(3)]));
+    }
+}
+
 /// A majority lost their log tails simultaneously, and continued without an entry that this replica
 /// has committed.
 #[test]
