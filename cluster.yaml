@@ -123,7 +123,8 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 #                         # default is a 32nd of the memory.
 #   output_buffer: 1GiB   # unread replies per client; a client that exceeds it is disconnected
 #   pipeline: 4096        # commands from one connection that are processed as a batch
-#   transaction: 128MiB   # size of the commands in a multi-partition transaction
+#   transaction: 128MiB   # size of the commands in a multi-partition transaction. The default is
+#                         # at most a 32nd of the memory.
 #   memory: 50%           # memory for a node's tables, as a size or a share of `process_memory`;
 #                         # 0 is unlimited
 #   connections: 10000    # clients per node, also limited by open files (ulimit -n)

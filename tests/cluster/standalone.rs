@@ -346,10 +346,26 @@ fn small_node_rejects_writes_that_copy_large_values() {
     assert_eq!(client.call(&format!("LTRIM {list} 0 1")), "OK");
     assert_eq!(client.call(&format!("RENAME {list} {other}")), "OK");
 
+    assert_eq!(client.call(&format!("SETRANGE {list} 40000000 x")), "40000001");
+    let script = "return(redis.call('setbit',KEYS[1],redis.call('llen',KEYS[2]),1))";
+    let reply = client.call(&format!("EVAL {script} 2 {list} {other}"));
+    assert!(reply.contains("lacks the memory to copy"), "{reply}");
+    assert_eq!(client.call(&format!("DEL {list}")), "1");
+
+    assert_eq!(client.call("MULTI"), "OK");
+    let mut queued = (0..20).map(|key| client.call(&format!("SET {key} {value}")));
+    assert_eq!(queued.position(|reply| reply.contains("limits.transaction")), Some(9));
+    assert_eq!(client.call("DISCARD"), "OK");
+
+    assert_eq!(client.call("CONFIG SET proto-max-bulk-len 12mb"), "OK");
+    assert_eq!(client.call(&format!("ECHO {}", value.repeat(11))).len(), 11_000_002);
+
     assert_eq!(client.call("SELECT 1"), "OK");
     let mut replies = (0..30).map(|_| client.call(&format!("APPEND k {value}")));
     let refused = replies.position(|reply| reply.contains("OOM"));
-    assert!(refused.is_some_and(|count| count >= 8), "refused after {refused:?} writes");
+    assert!(refused == Some(2), "refused after {refused:?} writes");
+    assert!(client.call(&format!("SET k {}", value.repeat(3))).contains("OOM"));
+    assert!(client.call(&format!("GETSET k {}", value.repeat(2))).len() == 2_000_002);
     assert_eq!(client.call("SET k small"), "OK");
     assert_small(&mut cluster, "the rejected writes");
 }
@@ -376,8 +392,8 @@ tables:
         .filter_map(|partition| names.find(|name| partition_of(name) == partition))
         .collect();
     let writes = |offset| keys.iter().map(move |key| format!("SETRANGE {key} {offset} x"));
-    let commands: Vec<String> = writes(2_499_999).chain(writes(0)).collect();
-    assert!(client.pipeline(&commands).iter().all(|reply| reply == "2500000"));
+    let commands: Vec<String> = writes(2_199_999).chain(writes(0)).collect();
+    assert!(client.pipeline(&commands).iter().all(|reply| reply == "2200000"));
     let mut replica = cluster.connect(3);
     assert_eq!(replica.call("SELECT 1"), "OK");
     for key in &keys {

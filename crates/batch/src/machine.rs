@@ -141,6 +141,12 @@ pub trait StateMachine: 'static {
         false
     }
 
+    /// Estimates the size in bytes of the value that a write leaves in an eventual table. `held` is
+    /// the size of the key's record, with all of its siblings.
+    fn eventual_value_bytes(op: &Op<'_>, held: usize) -> usize {
+        held + op.args.bytes().len()
+    }
+
     /// Returns whether a reply reports that its operation was not executed. In an all-or-nothing
     /// transaction, such a reply prevents the commit.
     fn has_failed(_reply: &[u8]) -> bool {

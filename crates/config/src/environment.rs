@@ -230,14 +230,14 @@ mod tests {
     fn largest_request_follows_the_available_memory() {
         let mebibytes = |variables: &[&str], memory: u64| {
             let limits = Config::local_in(1, 7000, &environment(variables, memory)).unwrap().limits;
-            (limits.value >> 20, limits.query_buffer >> 20)
+            (limits.value >> 20, limits.query_buffer >> 20, limits.transaction >> 20)
         };
-        assert_eq!(mebibytes(&[], GIB / 4), (8, 9));
-        assert_eq!(mebibytes(&[], 8 * GIB), (64, 256));
-        assert_eq!(mebibytes(&[], 64 * GIB), (64, 1024));
-        assert_eq!(mebibytes(&[], 0), (64, 1024));
-        assert_eq!(mebibytes(&["LIMITS_VALUE=100MiB"], GIB / 4), (100, 101));
-        assert_eq!(mebibytes(&["LIMITS_QUERY_BUFFER=2MiB"], GIB / 4), (8, 2));
+        assert_eq!(mebibytes(&[], GIB / 4), (8, 9, 9));
+        assert_eq!(mebibytes(&[], 8 * GIB), (64, 256, 128));
+        assert_eq!(mebibytes(&[], 64 * GIB), (64, 1024, 128));
+        assert_eq!(mebibytes(&[], 0), (64, 1024, 128));
+        assert_eq!(mebibytes(&["LIMITS_VALUE=100MiB"], GIB / 4), (100, 101, 101));
+        assert_eq!(mebibytes(&["LIMITS_QUERY_BUFFER=2MiB"], GIB / 4), (8, 2, 9));
     }
 
     #[test]

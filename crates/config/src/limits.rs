@@ -24,7 +24,7 @@ pub struct Limits {
     /// commands are not read until then. Default: 4,096.
     pub pipeline: usize,
     /// The maximum size of a command, or of a transaction's commands, that spans several
-    /// partitions. Default: 128 MiB.
+    /// partitions. Default: as for `query_buffer`, but at most 128 MiB.
     pub transaction: usize,
     /// The maximum memory, in bytes, for a node's tables, or 0 for no limit. Default: half of the
     /// available memory.
@@ -70,13 +70,21 @@ impl Limits {
             Ok(0) | Err(_) => return limits,
             Ok(bytes) => (bytes >> 20).max(1) << 20,
         };
-        let value = limits.value.min(request);
-        Limits { value, query_buffer: limits.query_buffer.min(request), ..limits }.with_value(value)
+        let (query_buffer, transaction) =
+            (limits.query_buffer.min(request), limits.transaction.min(request));
+        Limits { query_buffer, transaction, ..limits }.with_value(limits.value.min(request))
     }
 
-    /// Sets the maximum length of a value, and enlarges the query buffer to hold a command with one.
+    /// Sets the maximum length of a value, and enlarges the limits on requests to hold one.
     pub(crate) fn with_value(self, value: usize) -> Limits {
-        Limits { value, query_buffer: self.query_buffer.max(value + (1 << 20)), ..self }
+        let request = Limits::request_for(value);
+        let transaction = self.transaction.max(request.min(Limits::default().transaction));
+        Limits { value, query_buffer: self.query_buffer.max(request), transaction, ..self }
+    }
+
+    /// Returns the size in bytes that allows for a request with one value of this length.
+    pub fn request_for(value: usize) -> usize {
+        value + (1 << 20)
     }
 }
 

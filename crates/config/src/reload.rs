@@ -164,8 +164,14 @@ mod tests {
     #[test]
     fn memory_limit_waits_for_the_restart_that_changes_the_available_memory() {
         let mut config = parse("process_memory: 100gb");
-        let pending = ["limits.memory", "limits.query_buffer", "process_memory", "limits.value"]
-            .map(|name| (name.into(), NeedsRestart));
+        let pending = [
+            "limits.memory",
+            "limits.query_buffer",
+            "process_memory",
+            "limits.value",
+            "limits.transaction",
+        ]
+        .map(|name| (name.into(), NeedsRestart));
         assert_eq!(config.reload(&parse("process_memory: 256mb")), pending);
         assert_eq!(config, parse("process_memory: 100gb"));
     }

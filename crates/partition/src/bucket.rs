@@ -30,7 +30,7 @@ pub use self::in_place::InPlace;
 pub use crate::op::Parked;
 
 use self::admission::{
-    exceeds_copy_limit, is_too_large_to_rewrite, reserve_for_message, try_reserve_memory,
+    exceeds_copy_limit, is_too_large_to_replicate, reserve_for_message, try_reserve_memory,
 };
 use self::eviction::Evictor;
 use self::leadership::LeaderBalancer;
@@ -404,7 +404,13 @@ impl<M: StateMachine> Bucket<M> {
                 Some(Some(partition))
                     if has_eventual
                         && M::grows(op.head.code)
-                        && is_too_large_to_rewrite(&self.budget, partition, &op, &mut cost) =>
+                        && is_too_large_to_replicate(
+                            &self.budget,
+                            &self.replicas,
+                            partition,
+                            &op,
+                            &mut cost,
+                        ) =>
                 {
                     M::refuse(&Refusal::CopyTooLarge, &mut replies.bytes);
                 }

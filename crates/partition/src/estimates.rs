@@ -95,7 +95,7 @@ pub(crate) fn oversized<M: StateMachine>(
 }
 
 /// Returns the total size in bytes of the values of an operation's keys.
-fn value_bytes<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
+pub(crate) fn value_bytes<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
     let mut bytes = 0;
     M::keys(op, &mut |table, key| {
         bytes += tables.keyspace.value_bytes_of(table, key);
@@ -120,17 +120,6 @@ pub(crate) fn cost<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
 /// own arguments.
 fn growth<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
     M::growth(op, &mut || value_bytes::<M>(tables, op))
-}
-
-/// Returns the most bytes that a write on an eventual table leaves in its keys' records. Each such
-/// write copies and replicates the whole records.
-pub(crate) fn rewritten_bytes<M: StateMachine>(tables: &Tables, op: &Op<'_>) -> usize {
-    if tables.rule(op.head.table).is_none() {
-        return 0;
-    }
-    let held = if M::replaces_values(op.head.code) { 0 } else { value_bytes::<M>(tables, op) };
-    let grown = if M::max_growth(op) > 0 { M::growth(op, &mut || held) } else { 0 };
-    grown.saturating_add(held + op.args.bytes().len())
 }
 
 /// Returns the table in which an operation needs memory, and the most bytes that it may add

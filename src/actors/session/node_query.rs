@@ -31,12 +31,13 @@ use tokio::time::Instant;
 /// Returns the request size limits under the current settings.
 pub(super) fn limits(worker: &WorkerState) -> Limits {
     let (limits, stats) = (worker.node.limits(), worker.node.stats());
-    Limits {
-        arg_bytes: stats.settings.size("proto-max-bulk-len"),
-        argv: limits.arguments,
-        line_bytes: limits.inline,
-        request_bytes: stats.settings.size("client-query-buffer-limit"),
+    let arg_bytes = stats.settings.size("proto-max-bulk-len");
+    let mut request_bytes = stats.settings.size("client-query-buffer-limit");
+    // A value limit that was raised at run time must not be defeated by the configured buffer.
+    if arg_bytes > limits.value && request_bytes == limits.query_buffer {
+        request_bytes = request_bytes.max(quorate_config::Limits::request_for(arg_bytes));
     }
+    Limits { arg_bytes, argv: limits.arguments, line_bytes: limits.inline, request_bytes }
 }
 
 /// Returns whether a command must be refused as out of memory: it may allocate, the table is at its

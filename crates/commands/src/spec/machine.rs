@@ -56,6 +56,19 @@ impl StateMachine for Redis {
         by_code(op.head.code).map_or(usual, |(spec, _)| eventual::quorum(spec, op, usual))
     }
 
+    fn eventual_value_bytes(op: &Op<'_>, held: usize) -> usize {
+        let sent = op.args.bytes().len();
+        // A record may have room for three siblings and the value that replaces them.
+        let siblings = (held + sent) / 4;
+        match by_code(op.head.code).map_or("", |(spec, _)| spec.name) {
+            name if name == "getset" || eventual::BLIND.contains(&name) => sent,
+            "v.set" => sent.max(siblings),
+            "v.merge" => siblings,
+            _ if Redis::max_growth(op) == 0 => held + sent,
+            _ => Redis::growth(op, &mut || held).saturating_add(held + sent),
+        }
+    }
+
     fn replaces_values(code: OpCode) -> bool {
         by_code(code).is_some_and(|(spec, _)| eventual::BLIND.contains(&spec.name))
     }

@@ -1,8 +1,9 @@
 //! Checks of operations and transaction parts against the Bucket's memory budget.
 
 use super::memory::MemoryBudget;
+use super::replication::EventualReplicas;
 use crate::Partition;
-use crate::estimates::{memory_demand, rewritten_bytes};
+use crate::estimates::{memory_demand, value_bytes};
 use crate::local::LocalReplica;
 use quorate_base::ids::{Now, TableIndex, TxnId};
 use quorate_batch::Op;
@@ -36,20 +37,21 @@ pub(super) fn try_reserve_memory<M: StateMachine>(
     fits
 }
 
-/// Returns whether the node lacks the memory to rewrite the records that an operation on an eventual
-/// table may enlarge. Otherwise adds their size to the batch's `cost`.
+/// Returns whether an operation on an eventual table may leave a value that the node lacks the
+/// memory to replicate. Otherwise adds the value's size to the batch's `cost`.
 #[inline(never)]
-pub(super) fn is_too_large_to_rewrite<M: StateMachine>(
+pub(super) fn is_too_large_to_replicate<M: StateMachine>(
     budget: &MemoryBudget,
+    replicas: &EventualReplicas,
     partition: &Partition<M>,
     op: &Op<'_>,
     cost: &mut usize,
 ) -> bool {
-    let bytes = rewritten_bytes::<M>(partition.replica().tables(), op);
-    // A record is decoded and encoded again before it is replicated, which takes half as many copies.
-    let bytes = bytes.saturating_add(bytes / 2);
+    let Some(others) = replicas.others.get(&partition.id()) else { return false };
+    let bytes = M::eventual_value_bytes(op, value_bytes::<M>(partition.replica().tables(), op));
     *cost = cost.saturating_add(bytes);
-    bytes > budget.copy_bytes_max
+    // Concurrent writes give the record one such value per replica.
+    bytes > budget.record_bytes_max / (others.len() + 1)
 }
 
 /// Returns the message's transaction if the node lacks the memory to send or log the whole values
@@ -60,6 +62,21 @@ pub(super) fn exceeds_copy_limit<M: StateMachine>(
     budget: &MemoryBudget,
 ) -> Option<TxnId> {
     let (txn, bytes) = match message {
+        // A script shares the blocks of large collections. It copies strings, but logs only commands.
+        ToPartition::Lock(lock) | ToPartition::Extend(lock, _)
+            if lock.mode == Mode::Interactive(ReadKind::Shared) =>
+        {
+            let tables = local.replica.tables();
+            let is_too_large = |request: &LockRequest| match &request.key {
+                LockKey::Key(table, key) => {
+                    let hash = tables.hasher().hash(key);
+                    tables.keyspace.value_bytes(*table, hash, key) / 2 > budget.copy_bytes_max
+                        && tables.keyspace.value_elements(*table, hash, key) == 0
+                }
+                LockKey::Whole => false,
+            };
+            return lock.part.locks.iter().any(is_too_large).then_some(lock.txn);
+        }
         ToPartition::Lock(lock) if lock.mode == Mode::Interactive(ReadKind::Copies) => {
             let keyspace = &local.replica.tables().keyspace;
             let sizes = lock.part.locks.iter().map(|request| match &request.key {

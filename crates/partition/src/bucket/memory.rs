@@ -26,6 +26,10 @@ use quorate_store::tables::TableUsage;
 /// The peak memory of a node that replicates a value, as a multiple of the value's size.
 const REPLICATED_COPIES: usize = 10;
 
+/// The available memory as a multiple of the largest record of an eventual table. A merge copies the
+/// record about 16 times, also while the tables are full.
+const MEMORY_PER_RECORD: usize = 40;
+
 /// The memory limits of a node and its tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryLimits {
@@ -98,6 +102,7 @@ impl MemoryLimits {
             // A quarter of the memory is left for the allocator, the log and the other clients.
             let spare = (self.available / 4 * 3).saturating_sub(node.total);
             budget.copy_bytes_max = (spare / REPLICATED_COPIES).max(self.available / 64);
+            budget.record_bytes_max = self.available / MEMORY_PER_RECORD;
         }
         budget
     }
@@ -155,6 +160,9 @@ pub struct MemoryBudget {
     alarmed: TableSet,
     /// The most bytes of stored values that one request may send to other nodes or to the log.
     pub(super) copy_bytes_max: usize,
+    /// The most bytes that concurrent writes may leave in a key of an eventual table. It does not
+    /// depend on the usage, so that a backup can be restored in any order.
+    pub(super) record_bytes_max: usize,
 }
 
 /// The reserved bytes of each table, or `None` if there are none. As in [`MemoryBudget`], the
@@ -170,6 +178,7 @@ impl MemoryBudget {
             caches: TableSet::default(),
             alarmed: TableSet::default(),
             copy_bytes_max: usize::MAX,
+            record_bytes_max: usize::MAX,
         }
     }
 

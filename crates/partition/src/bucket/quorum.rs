@@ -5,7 +5,7 @@
 //! read therefore also repairs the local replica.
 
 use super::Bucket;
-use crate::estimates::{GROWN_BYTES, ONE_REPLY_BYTES_MAX, rewritten_bytes};
+use crate::estimates::{GROWN_BYTES, ONE_REPLY_BYTES_MAX, value_bytes};
 use quorate_base::ids::{PartitionId, TABLES, TableIndex};
 use quorate_batch::machine::{Quorum, StateMachine};
 use quorate_batch::{Batch, Op, OpResult, Replies};
@@ -74,9 +74,8 @@ impl<M: StateMachine> Bucket<M> {
             let mut bytes = 0_usize;
             if read > 1 || write > 1 && !M::replaces_values(op.head.code) {
                 // The other replicas' records are probably as large as the local ones.
-                bytes = rewritten_bytes::<M>(tables, &op)
-                    .saturating_sub(op.args.bytes().len())
-                    .saturating_add(grown.get(&op.head.hash).copied().unwrap_or(0));
+                let more = grown.get(&op.head.hash).copied().unwrap_or(0);
+                bytes = value_bytes::<M>(tables, &op).max(M::max_growth(&op)).saturating_add(more);
             }
             let bytes = bytes.min(ONE_REPLY_BYTES_MAX);
             total = total.saturating_add(bytes);
