@@ -13,10 +13,13 @@ fn mset_is_never_partially_visible() {
     let load = Load { progress: &progress, written: &keys, read: &keys, victim: None };
     std::thread::scope(|scope| {
         let load = load.start(scope, &cluster);
-        eventually("writes and checks", TIMEOUT, || {
-            let (writes, checks) = progress.count();
-            (writes >= 300 && checks >= 300 || load.has_failed()).then_some(())
-        });
+        // Each step has its own timeout, which detects a stall and not a slow machine.
+        for count in (50..=300).step_by(50) {
+            eventually("writes and checks", TIMEOUT, || {
+                let (writes, checks) = progress.count();
+                (writes >= count && checks >= count || load.has_failed()).then_some(())
+            });
+        }
         load.finish();
     });
     let (writes, checks) = progress.count();

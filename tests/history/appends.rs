@@ -168,13 +168,16 @@ impl AppendWorkload<'_> {
         txns
     }
 
-    /// Waits until `calls` more transactions have succeeded.
+    /// Waits until `calls` more transactions have succeeded. The timeout applies to each hundred, so
+    /// that it detects a stall and not a slow machine.
     #[track_caller]
     pub fn wait_for_replies(&self, calls: u64) {
         let before = self.answered.load(Ordering::Relaxed);
-        eventually(&format!("{calls} more transactions are answered"), TIMEOUT, || {
-            (self.answered.load(Ordering::Relaxed) >= before + calls).then_some(())
-        });
+        for done in (100..calls).step_by(100).chain([calls]) {
+            eventually(&format!("{done} of {calls} transactions are answered"), TIMEOUT, || {
+                (self.answered.load(Ordering::Relaxed) >= before + done).then_some(())
+            });
+        }
     }
 }
 
