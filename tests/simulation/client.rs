@@ -192,6 +192,7 @@ pub struct Client {
     name: String,
     context: Context,
     node: u16,
+    port: u16,
     /// The requests that start each connection.
     setup: Vec<Request>,
     connection: Option<Connection>,
@@ -206,6 +207,7 @@ impl Client {
         let mut rng = SeededRng::new(context.rng().u64(..));
         Client {
             node: 1 + rng.below(context.scenario.shape.nodes.into()) as u16,
+            port: CLIENT_PORT,
             rng,
             pushes: Vec::new(),
             name: name.into(),
@@ -225,6 +227,11 @@ impl Client {
     /// Starts at the given node.
     pub fn at(self, node: u16) -> Client {
         Client { node, ..self }
+    }
+
+    /// Uses another port than the client port.
+    pub fn on_port(self, port: u16) -> Client {
+        Client { port, ..self }
     }
 
     /// Adds a command that must succeed at the start of each connection.
@@ -306,7 +313,7 @@ impl Client {
 
     async fn connect(&mut self) -> Checked<bool> {
         let address = host(self.node);
-        let connecting = TcpStream::connect((address.as_str(), CLIENT_PORT));
+        let connecting = TcpStream::connect((address.as_str(), self.port));
         if let Ok(Ok(stream)) = timeout(Duration::from_secs(1), connecting).await {
             self.connection = Some(Connection { stream, input: Vec::new(), established: 0 });
             self.pushes.clear();

@@ -13,6 +13,8 @@ use std::time::Duration;
 
 pub const CLIENT_PORT: u16 = 7001;
 pub const PEER_PORT: u16 = 7101;
+pub const SENTINEL_PORT: u16 = 7301;
+pub const CLUSTER_PORT: u16 = 7401;
 pub const HTTP_PORT: u16 = 7201;
 
 /// The time for which some runs have no faults. It exceeds the timeouts of commands.
@@ -94,7 +96,8 @@ impl Scenario {
             [] => workloads::choose(&mut loads, &shape),
             chosen => chosen.to_vec(),
         };
-        let yaml = yaml(&shape, rng) + &workloads::tables(&workloads, &mut loads, &shape);
+        let yaml =
+            yaml(&shape, &workloads, rng) + &workloads::tables(&workloads, &mut loads, &shape);
         let memory_bytes = pick(rng, &[0, 0, 32 << 20]);
         let (mut faults, duration) = faults::schedule(&mut schedule, &shape, &overrides.faults);
         // Until the first fault, every timeout is a violation.
@@ -139,12 +142,15 @@ impl Scenario {
     }
 }
 
-fn yaml(shape: &Shape, rng: &mut Rng) -> String {
+fn yaml(shape: &Shape, workloads: &[Workload], rng: &mut Rng) -> String {
     let Shape { nodes, replicas, workers, partitions } = shape;
     // The name seeds the placement of keys.
     let mut text = format!("cluster: simulated-{}\ninsecure: true\nnodes:\n", rng.u16(..));
     for id in 1..=*nodes {
-        let ports = format!("client: {CLIENT_PORT}, peer: {PEER_PORT}, http: {HTTP_PORT}");
+        let mut ports = format!("client: {CLIENT_PORT}, peer: {PEER_PORT}, http: {HTTP_PORT}");
+        if workloads.contains(&Workload::Operator) {
+            write!(ports, ", sentinel: {SENTINEL_PORT}, cluster_client: {CLUSTER_PORT}").unwrap();
+        }
         writeln!(text, "  - {{ id: {id}, host: {}, {ports} }}", host(id)).unwrap();
     }
     writeln!(text, "data: /data\nthreads: {workers}\npartitions: {partitions}").unwrap();

@@ -116,6 +116,8 @@ impl Search {
     /// Returns the number of seeds that ran, the percentage of executed requests, and the failures.
     fn run_seeds(&self, first: u64) -> (u64, u64, Vec<(u64, Outcome)>) {
         let (begun, options) = (Instant::now(), self.overrides.arguments());
+        // `cargo run` leaves its compilers in the count.
+        let cpu_before = children_cpu_seconds();
         let limit = self.seconds.map_or(Duration::MAX, Duration::from_secs);
         let (next, end) = (AtomicU64::new(first), first + self.seeds);
         let jobs = self.jobs.unwrap_or_else(|| std::thread::available_parallelism().unwrap()).get();
@@ -151,7 +153,8 @@ impl Search {
             }
         });
         bar.finish_and_clear();
-        let (hours, speed) = (simulated / 3600.0, simulated / children_cpu_seconds());
+        let (hours, speed) =
+            (simulated / 3600.0, simulated / (children_cpu_seconds() - cpu_before));
         println!("{runs} seeds, {hours:.2} simulated hours, {speed:.0} simulated s per CPU second");
         let percent = executed * 100 / sent.max(1);
         println!("{percent}% of the {sent} requests during the fault phases were executed");

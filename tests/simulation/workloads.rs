@@ -48,6 +48,8 @@ const SIBLINGS_TABLE: u8 = 2;
 const MERGE_TABLE: u8 = 3;
 /// An ordinary table that only one workload uses.
 const KEYSPACE_TABLE: u8 = 4;
+/// The source and the target of `MIGRATE`.
+const MIGRATION_TABLES: [u8; 2] = [5, 6];
 
 /// A group of clients and the checks of their replies.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
