@@ -119,12 +119,12 @@ defaults: { mode: strong, replicas: 3, durability: sync }
 #                         # most a 32nd of the memory.
 #   arguments: 1048576    # arguments per command
 #   inline: 64KiB         # size of an inline (plain text) command
-#   query_buffer: 1GiB    # unprocessed input per client; must fit at least one command. The
-#                         # default is a 32nd of the memory.
+#   query_buffer: 1GiB    # unprocessed input per client; must fit at least one command. Default: a
+#                         # 32nd of the memory, at least `value` plus 1MiB, and at most 1GiB
 #   output_buffer: 1GiB   # unread replies per client; a client that exceeds it is disconnected
 #   pipeline: 4096        # commands from one connection that are processed as a batch
-#   transaction: 128MiB   # size of the commands in a multi-partition transaction. The default is
-#                         # at most a 32nd of the memory.
+#   transaction: 128MiB   # size of the commands in a multi-partition transaction. Default: as
+#                         # for `query_buffer`, but at most 128MiB
 #   memory: 50%           # memory for a node's tables, as a size or a share of `process_memory`;
 #                         # 0 is unlimited
 #   connections: 10000    # clients per node, also limited by open files (ulimit -n)

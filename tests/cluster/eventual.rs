@@ -461,7 +461,9 @@ tables: [ { index: 2, mode: eventual } ]";
     assert_eq!(client.call("GET key"), "\"x\"");
     // Together with its metadata, the value would exceed the maximum item size.
     for line in ["SETRANGE long 70000000 x", "SETBIT long 560000000 1"] {
-        assert!(client.call(line).contains("64 MiB in total"), "{line}");
+        // A machine with less than 13 GiB has a lower limit.
+        let reply = client.call(line);
+        assert!(reply.contains("64 MiB in total") || reply.contains("lacks the memory"), "{reply}");
     }
     assert_eq!(client.call("EXISTS long"), "0");
     for id in cluster.ids() {

@@ -363,9 +363,9 @@ fn small_node_rejects_writes_that_copy_large_values() {
     assert_eq!(client.call("SELECT 1"), "OK");
     let mut replies = (0..30).map(|_| client.call(&format!("APPEND k {value}")));
     let refused = replies.position(|reply| reply.contains("OOM"));
-    assert!(refused == Some(2), "refused after {refused:?} writes");
+    assert!(refused == Some(1), "refused after {refused:?} writes");
     assert!(client.call(&format!("SET k {}", value.repeat(3))).contains("OOM"));
-    assert!(client.call(&format!("GETSET k {}", value.repeat(2))).len() == 2_000_002);
+    assert!(client.call(&format!("GETSET k {value}")).len() == 1_000_002);
     assert_eq!(client.call("SET k small"), "OK");
     assert_small(&mut cluster, "the rejected writes");
 }
@@ -392,8 +392,8 @@ tables:
         .filter_map(|partition| names.find(|name| partition_of(name) == partition))
         .collect();
     let writes = |offset| keys.iter().map(move |key| format!("SETRANGE {key} {offset} x"));
-    let commands: Vec<String> = writes(2_199_999).chain(writes(0)).collect();
-    assert!(client.pipeline(&commands).iter().all(|reply| reply == "2200000"));
+    let commands: Vec<String> = writes(1_299_999).chain(writes(0)).collect();
+    assert!(client.pipeline(&commands).iter().all(|reply| reply == "1300000"));
     let mut replica = cluster.connect(3);
     assert_eq!(replica.call("SELECT 1"), "OK");
     for key in &keys {

@@ -58,7 +58,7 @@ impl StateMachine for Redis {
 
     fn eventual_value_bytes(op: &Op<'_>, held: usize) -> usize {
         let sent = op.args.bytes().len();
-        // A record may have room for three siblings and the value that replaces them.
+        // Siblings may total four times the limit: three concurrent values and their replacement.
         let siblings = (held + sent) / 4;
         match by_code(op.head.code).map_or("", |(spec, _)| spec.name) {
             name if name == "getset" || eventual::BLIND.contains(&name) => sent,

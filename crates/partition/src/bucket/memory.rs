@@ -28,7 +28,7 @@ const REPLICATED_COPIES: usize = 10;
 
 /// The available memory as a multiple of the largest record of an eventual table. A merge copies the
 /// record about 16 times, also while the tables are full.
-const MEMORY_PER_RECORD: usize = 40;
+const MEMORY_PER_RECORD: usize = 64;
 
 /// The memory limits of a node and its tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
