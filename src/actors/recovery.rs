@@ -493,10 +493,19 @@ impl RecoveredState {
     }
 
     /// Describes the recovered replica of a partition, which Bucket `bucket` holds on `node`.
-    pub fn logged_replica(&self, id: PartitionId, bucket: usize, node: NodeId) -> LoggedReplica {
+    pub fn logged_replica(
+        &self,
+        config: &Config,
+        id: PartitionId,
+        bucket: usize,
+        node: NodeId,
+    ) -> LoggedReplica {
         let mut others = self.placement.replicas(id).to_vec();
         others.retain(|other| *other != node);
+        let writers = self.directory.writers().iter().filter(|writer| writer.copy == id);
+        let writer = writers.map(|writer| writer.number).max().unwrap_or(0);
         LoggedReplica {
+            writer: config.class_of(id).is_eventual().then_some(writer),
             id,
             bucket,
             generation: self.directory.replica_of(id),

@@ -609,6 +609,23 @@ fn tombstones_of_replaced_writers_are_collected() {
     }
 }
 
+/// The wall clock does not keep writer ids apart: two can be chosen within one second.
+#[test]
+fn replica_on_an_empty_disk_takes_a_higher_writer_id_than_its_predecessor() {
+    let mut cluster = Cluster::start_networked_of(3, EVENTUAL);
+    let names = ["key".to_owned()];
+    cluster.kill(3);
+    // The next id follows this one, which is far ahead of the clock.
+    cluster.edit_identity(3, "replica", "2900000000");
+    cluster.start_all();
+    for_all(&mut cluster.connect(3), &names, "SET {} 1", "OK");
+    wait_converged(&cluster, &names);
+    cluster.kill(3);
+    fs::remove_dir_all(cluster.data(3)).expect("the data directory is removed");
+    cluster.start_all();
+    cluster.wait_log(3, &["rejoining with replicas of generation 2900000002"]);
+}
+
 #[test]
 fn a_volume_snapshot_of_one_node_deletes_no_later_write() {
     let mut cluster = Cluster::start_networked_of(3, EVENTUAL);

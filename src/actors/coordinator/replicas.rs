@@ -31,10 +31,20 @@ pub struct LoggedReplica {
     /// The replica's generation, which increases whenever the replica rejoins its group under a new
     /// identity after losing state.
     pub generation: u32,
+    /// The number in the latest writer id, if the replica holds eventual tables. All nodes record it
+    /// like a generation, so that a successor on an empty disk chooses a higher one.
+    pub writer: Option<u32>,
     /// The other nodes with a replica.
     pub others: Vec<NodeId>,
     /// Whether the replica may have lost acknowledged writes.
     pub may_have_lost_writes: bool,
+}
+
+impl LoggedReplica {
+    /// Returns the highest number under which the replica has voted or written.
+    fn latest(&self) -> u32 {
+        self.generation.max(self.writer.unwrap_or(0))
+    }
 }
 
 /// Constructors for a new generation of a replica.
@@ -97,7 +107,7 @@ impl Replicas {
     /// Returns whether generation `seen`, which a peer has observed for this node, is newer than
     /// all local replicas. If so, the data directory is out of date.
     pub fn is_older_than(&self, seen: u32) -> bool {
-        let latest = self.logged.values().map(|logged| logged.generation).max();
+        let latest = self.logged.values().map(LoggedReplica::latest).max();
         latest.is_some_and(|latest| latest < seen)
     }
 
@@ -173,13 +183,14 @@ impl Replicas {
     }
 
     /// Sends a node the generations of the replaced replicas in the partitions that it shares with
-    /// this node.
+    /// this node, and the numbers of this node's writer ids.
     fn send_generations(&self, node: NodeId, router: &Router) {
         let replaced: Vec<_> = self
             .logged
             .values()
-            .filter(|logged| logged.generation > 1 && logged.others.contains(&node))
-            .map(|logged| (logged.id, logged.generation))
+            .filter(|logged| logged.writer.is_some() || logged.others.contains(&node))
+            .map(|logged| (logged.id, logged.latest()))
+            .filter(|(_, generation)| *generation > 1)
             .collect();
         if let Some(peer) = router.peers.get(&node).filter(|_| !replaced.is_empty()) {
             peer.do_send(SendPacket(Packet::Replicas(replaced)));

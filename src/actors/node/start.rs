@@ -428,7 +428,7 @@ impl StartupContext {
         for partition in logged {
             let Some(recovered) = &mut persisted.recovered else { continue };
             recovered.place(&mut core, config, partition, id, hasher)?;
-            let replica = recovered.logged_replica(partition, number, id);
+            let replica = recovered.logged_replica(config, partition, number, id);
             if replica.may_have_lost_writes {
                 core.mark_unverified(partition);
             }
