@@ -8,6 +8,7 @@
 use crate::faults::FaultKind;
 use crate::run::{Context, Violation};
 use crate::scenario::{CLIENT_PORT, HTTP_PORT, host};
+use crate::trace;
 use quorate_resp::{Value, encode_request};
 use quorate_testkit::rng::SeededRng;
 use quorate_transport::socket::TcpStream;
@@ -19,6 +20,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// The longest wait for a reply: `limits.failover_wait`, `limits.lock_wait` and two elections.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// The longest wait for a reply after a link has returned. If the link fails again, a commit that is
+/// in doubt starts a new wait of `DECIDE_MAX_MS` once the peer is suspected.
+const DOUBT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The additional wait if a disk can hang. Its node exits after 20 s.
 const DISK_TIMEOUT: Duration = Duration::from_secs(22);
@@ -344,17 +349,15 @@ impl Client {
         let (mut calls, is_counted) = (Vec::new(), self.context.is_running());
         for request in requests {
             let started = Instant::now();
-            let limit = match vanishes {
-                true => Duration::from_millis(self.rng.below(4) as u64),
-                false => self.reply_timeout().saturating_add(request.blocks),
-            };
-            let replies = self.replies(&std::mem::take(&mut output), request, limit).await;
+            let patience = vanishes.then(|| Duration::from_millis(self.rng.below(4) as u64));
+            let replies = self.replies(&std::mem::take(&mut output), request, patience).await;
             ensure!(
                 replies.is_some() || vanishes || self.context.is_disturbed(self.node, started),
                 "reply in time",
-                "{}: node {} did not answer {request} in {limit:?}",
+                "{}: node {} did not answer {request} in {:?}",
                 self.name,
-                self.node
+                self.node,
+                started.elapsed()
             );
             let outcome = match replies {
                 Some(Ok(replies)) => self.outcome(request, &replies)?,
@@ -387,14 +390,23 @@ impl Client {
         }
     }
 
-    /// Sends `output` and reads the replies to one request. Returns `None` after `limit`, or sooner
-    /// if the node is disturbed: a node that has lost power does not close its connections.
+    /// Sends `output` and reads the replies to one request. Returns `None` after `patience`, or
+    /// when the reply is overdue. Gives up sooner if the node is disturbed, because a node that has
+    /// lost power does not close its connections.
     async fn replies(
         &mut self,
         output: &[u8],
         request: &Request,
-        limit: Duration,
+        patience: Option<Duration>,
     ) -> Option<io::Result<Vec<Value>>> {
+        let limit = patience.unwrap_or(self.reply_timeout().saturating_add(request.blocks));
+        let is_overdue = async {
+            sleep(limit).await;
+            let in_doubt_until = || trace::link_returned(self.node) + DOUBT_TIMEOUT;
+            while patience.is_none() && trace::now() < in_doubt_until() {
+                sleep(Duration::from_millis(100)).await;
+            }
+        };
         let exchange = async {
             let connection = self.connection.as_mut().ok_or(io::ErrorKind::NotConnected)?;
             if !output.is_empty() {
@@ -415,7 +427,8 @@ impl Client {
         };
         tokio::select! {
             biased;
-            result = timeout(limit, exchange) => result.ok(),
+            result = exchange => Some(result),
+            () = is_overdue => None,
             () = gives_up => None,
         }
     }

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 thread_local! {
     static IS_ON: Cell<bool> = const { Cell::new(false) };
+    static LEVEL: Cell<LevelFilter> = const { Cell::new(LevelFilter::Off) };
+    static LINK_RETURNED: [Cell<Duration>; 8] = const { [const { Cell::new(Duration::ZERO) }; 8] };
     static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
@@ -25,7 +27,8 @@ macro_rules! trace {
 pub fn start(is_on: bool, level: LevelFilter) {
     IS_ON.set(is_on);
     log::set_logger(&NodeLog).expect("the first logger");
-    log::set_max_level(if is_on { level } else { LevelFilter::Off });
+    LEVEL.set(level);
+    log::set_max_level(if is_on { level.max(LevelFilter::Info) } else { LevelFilter::Info });
 }
 
 pub fn is_on() -> bool {
@@ -35,6 +38,11 @@ pub fn is_on() -> bool {
 /// Returns the simulated time since the start of the run.
 pub fn now() -> Duration {
     NOW.get()
+}
+
+/// Returns the last time at which a node logged that it had regained contact with a peer.
+pub fn link_returned(node: u16) -> Duration {
+    LINK_RETURNED.with(|times| times[usize::from(node)].get())
 }
 
 pub fn set_now(now: Duration) {
@@ -53,12 +61,19 @@ struct NodeLog;
 
 impl Log for NodeLog {
     fn enabled(&self, _: &Metadata<'_>) -> bool {
-        is_on()
+        true
     }
 
     fn log(&self, record: &Record<'_>) {
-        if let Some(node) = machine::running_node() {
-            let (level, target) = (record.level(), record.target());
+        let Some(node) = machine::running_node() else { return };
+        let (level, target) = (record.level(), record.target());
+        if target == "peer" {
+            let line = record.args().to_string();
+            if line.starts_with("connected to node") || line.ends_with("is responding again") {
+                LINK_RETURNED.with(|times| times[usize::from(node)].set(now()));
+            }
+        }
+        if level <= LEVEL.get() {
             trace!(format!("node {node}"), "{level} {target}: {}", record.args());
         }
     }
