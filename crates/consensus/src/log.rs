@@ -48,6 +48,14 @@ pub(crate) fn head(entry: &Entry, before: u64) -> EntryHeader {
     head
 }
 
+impl LoggedEntry {
+    /// Returns the entry's data if the leader of `term` proposed it, and it is not a membership
+    /// change.
+    pub fn proposal_of(&self, term: u64) -> Option<&[u8]> {
+        (self.head[0] == KIND_NORMAL && self.head[1..9] == term.to_le_bytes()).then_some(&self.data)
+    }
+}
+
 /// Encodes the header of a forced membership change.
 pub(crate) fn forced_head(entry: &Entry, before: u64) -> EntryHeader {
     let mut head = head(entry, before);

@@ -9,8 +9,9 @@
 //! - They advance at the rate of the leader's monotonic clock.
 //! - They converge on the leader's wall clock by at most one part in [`SLEW_PART`] of real time.
 //!   Setting the wall clock thus changes a time to live by at most a tenth.
-//! - A follower extrapolates from the timestamps that it applies, using its own monotonic clock. It
-//!   continues from that estimate if it becomes leader.
+//! - A follower extrapolates from the timestamps that it receives, using its own monotonic clock.
+//!   It continues from that estimate if it becomes leader. The estimate lags by the message delay,
+//!   so the new leader advances it by up to [`TAKEOVER_STEP_MS`] towards its wall clock.
 //! - A process that has seen no leader since it started cannot know how much time has passed since
 //!   the last timestamp. If it becomes leader, it queries the other replicas and continues from any
 //!   estimate that they have. If none has one, as after a cluster-wide power failure, it trusts its
@@ -34,6 +35,9 @@ pub(crate) const SLEW_PART: u64 = 10;
 /// The window in ms over which the slew limit applies. A single correction is at most a tenth of
 /// it.
 const WINDOW_MS: u64 = 1_000;
+
+/// The furthest that a new leader advances its estimate towards the wall clock at once, in ms.
+const TAKEOVER_STEP_MS: u64 = WINDOW_MS / SLEW_PART;
 
 /// A timestamp and the monotonic time at which it was current.
 #[derive(Clone, Copy, Debug)]
@@ -119,12 +123,18 @@ impl HybridClock {
         self.latest = self.latest.max(self.clock);
     }
 
-    /// Updates a follower's clock after it applied an entry with timestamp `applied` at `mono`. The
-    /// entry may be old, so the clock advances from its previous anchor by at least the slowest
-    /// permitted rate.
-    pub(crate) fn follow(&mut self, applied: Millis, mono: u64) {
+    /// Updates a follower's clock after it learned of `timestamp` at `mono`. The timestamp may be
+    /// old, so the clock advances from its previous anchor by at least the slowest permitted rate.
+    pub(crate) fn follow(&mut self, timestamp: Millis, mono: u64) {
         let least = self.anchor.map(|anchor| anchor.at(mono, Some(SLEW_PART)));
-        self.anchor = Some(Anchor { timestamp: applied.max(least.unwrap_or_default()), mono });
+        self.anchor = Some(Anchor { timestamp: timestamp.max(least.unwrap_or_default()), mono });
+    }
+
+    /// Makes up for the message delay in the estimate of a replica that has become leader.
+    pub(crate) fn take_over(&mut self, now: Now) {
+        let Some(anchor) = &mut self.anchor else { return };
+        let lag = now.wall.0.saturating_sub(anchor.at(now.mono, None).0);
+        anchor.timestamp.0 += lag.min(TAKEOVER_STEP_MS);
     }
 
     /// Returns a timestamp and the monotonic time at which it was current, or `None` if the time
@@ -241,6 +251,17 @@ mod tests {
         assert!((449..=500).contains(&later), "{later}");
         // With the rule broken, the clock would issue the same timestamp for half a minute.
         assert_eq!(broken(Rule::ClockRateIsBounded, after).1, 0);
+    }
+
+    #[test]
+    fn new_leader_makes_up_for_a_short_message_delay() {
+        let first_timestamp = |ahead: u64| {
+            let (mut timestamps, now) = (HybridClock::default(), at(START + ahead, 1_000));
+            timestamps.follow(Millis(START), 1_000);
+            timestamps.take_over(now);
+            timestamps.next(now, Millis(START)).0 - START
+        };
+        assert_eq!([0, 80, YEAR].map(first_timestamp), [0, 80, TAKEOVER_STEP_MS]);
     }
 
     #[test]

@@ -13,12 +13,13 @@ use crate::locks::Locks;
 use crate::op::{ExecuteStatus, OpWaiter};
 use crate::pending::PendingValue;
 use crate::proposals::{Completion, ProposalPipeline};
+use crate::record::Entry;
 use crate::replica::{Applied, Mutation, Replica};
 use quorate_base::ids::{Incarnation, Millis, NodeId, Now, PartitionId, TableIndex, Term};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Op;
 use quorate_batch::machine::StateMachine;
-use quorate_consensus::{Committed, ReportedTime};
+use quorate_consensus::{LoggedEntry, ReportedTime};
 use quorate_store::tables::{Access, KeyRef};
 
 /// The smallest forward jump of the partition clock, in ms, that is logged as a warning.
@@ -276,22 +277,37 @@ impl<M: StateMachine> LocalReplica<M> {
         }
     }
 
-    /// Reports to raft that the entries up to `last` are applied, and sets a follower's clock from
-    /// them. `before` is the replica's timestamp before those entries.
-    pub(crate) fn applied(&mut self, last: &Committed, before: Millis, mono: u64) {
+    /// Returns whether this replica follows a leader that has logged this node's current
+    /// incarnation. That leader's timestamps from then on are recent.
+    fn follows_recent_log(&self) -> bool {
+        self.pipeline.as_ref().is_some_and(|pipeline| !pipeline.leads())
+            && self.replica.incarnation_of(self.node) >= Some(self.incarnation)
+    }
+
+    /// Sets a follower's clock from an entry that has just arrived. By the time that the entry is
+    /// applied, its timestamp is as old as the slowest disk of the quorum makes it.
+    pub(crate) fn received(&mut self, entry: &LoggedEntry, mono: u64) {
+        let Some(pipeline) = &self.pipeline else { return };
+        if !self.follows_recent_log() {
+            return;
+        }
+        // A new leader sends entries without a timestamp, and possibly old entries. Following those
+        // would put this partition's clock behind the clocks of other partitions.
+        if let Some(data) = entry.proposal_of(pipeline.group().term())
+            && let Ok(entry) = Entry::read(data)
+            && entry.timestamp() > self.replica.last_timestamp()
+        {
+            self.clock.follow(entry.timestamp(), mono);
+        }
+    }
+
+    /// Reports to raft that the entries up to `index` are applied, and starts a follower's clock if
+    /// it has no reading yet.
+    pub(crate) fn applied(&mut self, index: u64, mono: u64) {
         let Some(pipeline) = &mut self.pipeline else { return };
-        pipeline.group_mut().applied(last.index);
-        // A leader has logged this node's current incarnation, so its timestamps from then on are
-        // recent.
-        if !pipeline.leads() && self.replica.incarnation_of(self.node) >= Some(self.incarnation) {
-            // An election commits an entry without a timestamp, and possibly old entries. Following
-            // those would put this partition's clock behind the clocks of other partitions.
-            let is_recent = self.replica.last_timestamp() > before
-                && last.term == pipeline.group().term()
-                && !last.data.is_empty();
-            if is_recent || self.clock.known().is_none() {
-                self.clock.follow(self.replica.last_timestamp(), mono);
-            }
+        pipeline.group_mut().applied(index);
+        if self.clock.known().is_none() && self.follows_recent_log() {
+            self.clock.follow(self.replica.last_timestamp(), mono);
         }
     }
 }

@@ -132,15 +132,17 @@ impl<M: StateMachine> Partition<M> {
             }
         }
         self.snapshots.drop_arrived();
+        if let Some(entry) = output.persist.last().and_then(|persist| persist.entries.last()) {
+            self.local.received(entry, now.mono);
+        }
         turn.persists.append(&mut output.persist);
         turn.fetches.append(&mut output.fetches);
         let committed = std::mem::take(&mut output.committed);
-        let timestamped = self.local.replica.last_timestamp();
         for entry in &committed {
             self.commit(entry, now, effects, turn)?;
         }
         if let Some(last) = committed.last() {
-            self.local.applied(last, timestamped, now.mono);
+            self.local.applied(last.index, now.mono);
         }
         output.committed = committed;
         output.clear();
@@ -271,6 +273,7 @@ impl<M: StateMachine> Partition<M> {
         pipeline.become_leader(&mut turn.outcomes);
         (turn.leadership_change, turn.leader) = (Some(true), Some((local.node, term)));
         local.term = term;
+        local.clock.take_over(now);
         if local.is_leader_only {
             local.discard_keys();
         }
