@@ -124,6 +124,8 @@ const LOCK: &str = "lock";
 const LOG: &str = "log";
 const SNAPSHOTS: &str = "snapshots";
 const SYNCED: &str = "synced";
+/// The file that stores the node's latest known revision of the users and settings.
+pub const USERS: &str = "users";
 /// The first line of the identity file. It is part of the format: older builds reject any other.
 const HEAD: &str = "# Whose data this directory holds. Kept by the node; do not edit.\n";
 
@@ -573,14 +575,12 @@ fn load<D: Disk>(
     {
         *field = stored;
     }
-    for dir in [LOG, SNAPSHOTS].map(|name| path.join(name)) {
-        if is_new && has_files(disk, &dir) {
-            return Err(Error::Directory(format!(
-                "{} holds data, but {shown}/{IDENTITY} is missing; restore that file, or move \
-                 the data directory away to start the node empty",
-                dir.display()
-            )));
-        }
+    if is_new && let Some(data) = find_data(disk, path) {
+        return Err(Error::Directory(format!(
+            "{} holds data, but {shown}/{IDENTITY} is missing; restore that file, or move the \
+             data directory away to start the node empty",
+            data.display()
+        )));
     }
     Ok((record, is_new))
 }
@@ -599,8 +599,12 @@ fn is_absent<D: Disk>(disk: &D, path: &Path) -> bool {
     disk.open(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
-fn has_files<D: Disk>(disk: &D, dir: &Path) -> bool {
-    disk.list(dir).is_ok_and(|names| !names.is_empty())
+/// Returns a part of the directory that holds data, if there is one. The users count as data,
+/// because a node spreads them to its whole cluster.
+fn find_data<D: Disk>(disk: &D, path: &Path) -> Option<PathBuf> {
+    let has_files = |dir: &PathBuf| disk.list(dir).is_ok_and(|names| !names.is_empty());
+    let users = Some(path.join(USERS)).filter(|file| disk.open(file).is_ok());
+    [LOG, SNAPSHOTS].map(|name| path.join(name)).into_iter().find(has_files).or(users)
 }
 
 fn read<D: Disk>(disk: &D, dir: &Path) -> Result<IdentityFile> {

@@ -210,12 +210,14 @@ fn a_second_process_is_refused() {
 
 #[test]
 fn data_without_an_identity_is_refused() {
-    let disk = FaultyDisk::new(1);
-    disk.make_dir(&Path::new(DIR).join("log")).expect("made");
-    disk.put(&Path::new(DIR).join("log/0000000001.log"), b"whose?");
-    let expected = format!("{DIR}/log holds data, but {DIR}/identity is missing");
-    let text = refusal(open(&disk));
-    assert!(text.starts_with(&expected) && text.contains("restore that file"), "{text}");
+    for (part, file) in [("log", "log/0000000001.log"), ("users", "users")] {
+        let disk = FaultyDisk::new(1);
+        disk.make_dir(&Path::new(DIR).join("log")).expect("made");
+        disk.put(&Path::new(DIR).join(file), b"whose?");
+        let expected = format!("{DIR}/{part} holds data, but {DIR}/identity is missing");
+        let text = refusal(open(&disk));
+        assert!(text.starts_with(&expected) && text.contains("restore that file"), "{text}");
+    }
 }
 
 #[test]
