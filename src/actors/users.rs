@@ -11,7 +11,9 @@ mod settings;
 pub use self::settings::Reconfigure;
 
 use self::changes::{Changes, query_catalog};
+use super::env::NodeEnv;
 use super::thread::Thread;
+use super::wal_writer::Stop;
 use crate::actors::messages::bucket::SetUsers;
 use crate::actors::messages::console::Occurred;
 use crate::actors::messages::peer::SendPacket;
@@ -29,21 +31,19 @@ use quorate_commands::catalog::CatalogQuery;
 use quorate_commands::settings::Settings;
 use quorate_config::Config;
 use quorate_console::events::NodeEvent;
+use quorate_wal::directory::USERS;
 use quorate_wal::{NodeDisk, private};
 use quorate_wire::Packet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// The name of the file in the data directory that stores the node's latest known revision of the
-/// users.
-const FILE: &str = "users";
-
 /// The actor that keeps a node's users up to date.
 pub struct UserStore {
     node: NodeId,
     config: Arc<Config>,
     clock: fn() -> Now,
+    stop: Stop,
     router: Option<Arc<Router>>,
     /// The thread on which file I/O runs, so that a hung disk does not block this actor.
     disk: Thread,
@@ -79,10 +79,10 @@ impl UserStore {
         config: Arc<Config>,
         node: NodeId,
         declared: UserMap,
-        clock: fn() -> Now,
+        env: NodeEnv,
         disk: Thread,
     ) -> Result<UserStore> {
-        let known = UserStore::read(&config, node)?;
+        let known = UserStore::read(&config, node, &declared)?;
         let others = config.nodes().iter().map(|other| other.id).filter(|other| *other != node);
         let configured = declared.get(DEFAULT).cloned();
         let mut store = UserStore {
@@ -90,7 +90,8 @@ impl UserStore {
             is_exposed: config.node(node).is_some_and(|own| config.is_exposed(own)),
             node,
             config,
-            clock,
+            clock: env.clock,
+            stop: env.stop,
             router: None,
             disk,
             known: Arc::default(),
@@ -105,15 +106,6 @@ impl UserStore {
         store.update_settings();
         store.set_known(known);
         if store.is_exposed && is_open(&store.config, node, &store.effective) {
-            // In a cluster, the other nodes may have newer users, which this node is about to fetch.
-            if store.config.nodes().len() == 1 {
-                return Err(Error::Config(
-                    "the stored users override the configured password, and allow administration \
-                     without one: start on loopback and run CONFIG SET requirepass, or set \
-                     QUORATE_INSECURE=true on a trusted network"
-                        .into(),
-                ));
-            }
             log::warn!(
                 target: "access",
                 "the stored users allow administration without a password, and this node listens \
@@ -131,10 +123,16 @@ impl UserStore {
     /// Reads the users from the node's data directory.
     ///
     /// # Errors
-    /// When the file is damaged.
-    pub fn read(config: &Config, node: NodeId) -> Result<Users> {
-        let file = config.data_dir(node).join(FILE);
-        Ok(private::read_checksummed(&NodeDisk, &file, Users::parse)?.unwrap_or_default())
+    /// When the file is damaged, or a single node would listen beyond loopback without a password.
+    pub fn read(config: &Config, node: NodeId, declared: &UserMap) -> Result<Users> {
+        let file = config.data_dir(node).join(USERS);
+        let known = private::read_checksummed(&NodeDisk, &file, Users::parse)?.unwrap_or_default();
+        if config.node(node).is_some_and(|own| config.is_exposed(own)) {
+            let mut effective = known.clone();
+            effective.declare(node, declared);
+            check_single_node(config, node, &effective)?;
+        }
+        Ok(known)
     }
 
     /// Returns the users in force.
@@ -160,6 +158,12 @@ impl UserStore {
         log::info!(target: "access", "users and settings are at revision {}", users.revision().number);
         let earlier = self.effective.clone();
         self.set_known(users);
+        // The catalog can be ahead of the file, which was checked at startup.
+        if self.is_exposed
+            && let Err(error) = check_single_node(&self.config, self.node, &self.effective)
+        {
+            return (self.stop)(&error.to_string());
+        }
         self.record_events(&earlier);
         self.install(ctx);
         self.broadcast(Some((self.clock)()));
@@ -200,7 +204,7 @@ impl UserStore {
         // This is only a barrier. It carries no lease, because it may be overtaken while it waits
         // for mailbox space.
         let applied = join_all(router.buckets.iter().map(|bucket| bucket.send(SetUsers(None))));
-        let (file, users) = (self.config.data_dir(self.node).join(FILE), self.known.clone());
+        let (file, users) = (self.config.data_dir(self.node).join(USERS), self.known.clone());
         let written =
             self.on_disk(move || private::write_checksummed(&NodeDisk, &file, &users.text().0));
         ctx.spawn(futures::future::join(applied, written).into_actor(self).map(
@@ -283,6 +287,18 @@ impl UserStore {
 /// Returns whether these users would let anyone who can connect administer the node.
 fn is_open(config: &Config, node: NodeId, users: &Users) -> bool {
     config.node(node).is_some_and(|own| !config.missing_protection(own, users.all()).is_empty())
+}
+
+/// Rejects users that leave a single exposed node open. A node of a cluster must keep running,
+/// because it may be about to fetch newer users.
+fn check_single_node(config: &Config, node: NodeId, users: &Users) -> Result<()> {
+    let ([own], true) = (config.nodes(), is_open(config, node, users)) else { return Ok(()) };
+    Err(Error::Config(format!(
+        "the stored users override the configured ones, and allow administration without a \
+         password. They lack:{}\nstart on loopback and run ACL SETUSER or CONFIG SET requirepass, \
+         or set QUORATE_INSECURE=true on a trusted network",
+        config.missing_protection(own, users.all())
+    )))
 }
 
 impl Actor for UserStore {

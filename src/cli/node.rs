@@ -107,9 +107,9 @@ fn serve(options: &NodeOptions) -> Result<()> {
 fn check(options: &NodeOptions, mut config: Config) -> Result<()> {
     let result = match options.id.and_then(|id| config.node(NodeId(id))).cloned() {
         Some(own) => {
-            protection::read(&config, &own)?;
+            let (security, _) = protection::read(&config, &own)?;
             descriptors::fit_limits(&mut config, 1)?;
-            actix_rt::System::new().block_on(node::check(&config, &own))?;
+            actix_rt::System::new().block_on(node::check(&config, &own, security))?;
             check_writable(&config.data_dir(own.id))?;
             format!("valid for node {} on this machine", own.id)
         }

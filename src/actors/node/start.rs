@@ -124,7 +124,7 @@ pub async fn start(
         )));
     };
     let (ports, mut persisted) = open_ports_and_disk(&config, &own, env).await?;
-    let users = UserStore::open(config.clone(), id, declared, env.clock, layout.files.clone())?;
+    let users = UserStore::open(config.clone(), id, declared, env, layout.files.clone())?;
     let lua_seed = random().map_err(|error| Error::Io("seeding Lua's hash".into(), error))?;
     let lua_seed = u64::from_le_bytes(lua_seed);
     let setup = setup(&config, &own, env, lua_seed, &users, credentials.clone(), shutdown);
@@ -221,9 +221,13 @@ pub async fn start(
 ///
 /// # Errors
 /// The error that [`start`] would return.
-pub async fn check(config: &Config, own: &quorate_config::Node) -> Result<()> {
+pub async fn check(
+    config: &Config,
+    own: &quorate_config::Node,
+    security: NodeSecurity,
+) -> Result<()> {
     let is_running = recovery::check(config, own.id)?;
-    UserStore::read(config, own.id)?;
+    UserStore::read(config, own.id, &security.declared)?;
     match open_all(config, own).await {
         Err(Error::ListenError(port))
             if is_running && port.cause.kind() == ErrorKind::AddrInUse =>
