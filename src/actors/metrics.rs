@@ -310,7 +310,7 @@ impl Metrics {
             output_bytes: Some(counters.bytes_out),
             errors_total: Some(counters.errors),
             tables: tables.collect(),
-            cluster: self.cluster(&details.unreachable),
+            cluster: self.cluster(details),
             partitions: self.partitions(),
             classes: self.classes(),
             guarantees: std::array::from_fn(|table| guarantee(&self.config.tables()[table])),
@@ -337,7 +337,7 @@ impl Metrics {
     }
 
     /// Returns the nodes as Redis Cluster clients see them.
-    fn cluster(&self, unreachable: &BTreeSet<NodeId>) -> Vec<NodeInfo> {
+    fn cluster(&self, details: &NodeDetails) -> Vec<NodeInfo> {
         let slot_ranges = SlotRanges::new(self.config.partitions());
         let slots = |node: NodeId| {
             let all = (0..self.config.partitions()).map(PartitionId);
@@ -359,7 +359,7 @@ impl Metrics {
             peer_port: node.peer,
             tls_port: node.tls_client.map(|port| node.advertised(port).1),
             cluster_port: node.cluster_client.map(|port| node.advertised(port).1),
-            linked: !unreachable.contains(&node.id),
+            linked: node.id == self.router.node || details.is_linked(node.id),
             slots: slots(node.id),
         };
         self.config.nodes().iter().map(stats).collect()
@@ -584,12 +584,17 @@ fn guarantee(table: &Table) -> WriteGuarantee {
     }
 }
 
+impl NodeDetails {
+    /// Returns whether this node is connected to a peer.
+    fn is_linked(&self, peer: NodeId) -> bool {
+        self.met.contains(&peer) && !self.unreachable.contains(&peer)
+    }
+}
+
 /// Returns the reason why this node cannot serve a partition, if any. Either the leader is unknown
 /// or unreachable, or the leader lacks a majority or is not ready.
 fn unavailable_reason(id: PartitionId, router: &Router, details: &NodeDetails) -> Option<String> {
-    let is_lost = |node: NodeId| {
-        node != router.node && (!details.met.contains(&node) || details.unreachable.contains(&node))
-    };
+    let is_lost = |node: NodeId| node != router.node && !details.is_linked(node);
     let is_away = |node: NodeId| is_lost(node) || details.suspected.contains(&node);
     let here = details.partitions.iter().find(|one| one.id == id.0);
     let leader = match here {

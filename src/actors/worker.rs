@@ -227,6 +227,7 @@ impl WorkerState {
 
     /// Handles a new link to a node.
     pub fn on_node_up(&self, hello: &Hello) {
+        self.node.set_linked(hello.node, true);
         self.blocked.relinked(hello.node);
         self.logins.extend_grace();
         self.tracking().set_unreachable(hello.node, false);
@@ -238,6 +239,7 @@ impl WorkerState {
     /// Handles an unreachable node. `has_ended` means that its process appears to have exited.
     /// `is_dead` means that it has certainly exited, so it cannot change keys.
     pub fn on_node_down(&self, node: NodeId, has_ended: bool, is_dead: bool) {
+        self.node.set_linked(node, false);
         self.tracking().set_unreachable(node, !is_dead);
         self.tracking().invalidate_all();
         self.pubsub.on_node_down(node, has_ended);

@@ -164,6 +164,10 @@ def test_node_without_a_majority_sends_clients_to_the_other_replicas(cluster):
     try:
         eventually(lambda: fails("CLUSTER SLOTS", "-CLUSTERDOWN this node is cut off"))
         assert fails(f"GET {key}", "-MOVED")
+        # A node that starts alone has not lost the others: it has never met them.
+        cluster.kill(1)
+        cluster.start(1)
+        eventually(lambda: fails("CLUSTER SLOTS", "-CLUSTERDOWN this node is cut off"))
     finally:
         for node in (2, 3):
             cluster.start(node)

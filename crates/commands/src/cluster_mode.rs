@@ -54,9 +54,8 @@ pub fn moved(slot: Slot, leader: &NodeInfo) -> Option<String> {
 ///
 /// The majority may have elected a leader that this node cannot know. Some clients reload their slot
 /// map only after a redirect, so they are sent to the returned node.
-pub fn beyond_cut<'a>(replicas: &[NodeId], nodes: &'a [NodeInfo]) -> Option<&'a NodeInfo> {
-    let mut lost =
-        nodes.iter().filter(|node| !node.linked && replicas.contains(&NodeId(node.node)));
+pub fn beyond_cut(replicas: &[NodeId], reaches: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+    let mut lost = replicas.iter().copied().filter(|node| !reaches(*node));
     let is_cut_off = replicas.len() > 1 && 2 * lost.clone().count() >= replicas.len();
     lost.next().filter(|_| is_cut_off)
 }

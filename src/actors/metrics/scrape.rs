@@ -36,8 +36,7 @@ impl Metrics {
     fn cluster_gauges(&self, details: &NodeDetails) -> ClusterGauges {
         let own = self.own.id;
         let is_up = |node: NodeId| {
-            let is_away = details.unreachable.contains(&node) || details.suspected.contains(&node);
-            node == own || details.met.contains(&node) && !is_away
+            node == own || details.is_linked(node) && !details.suspected.contains(&node)
         };
         let led = || details.partitions.iter().filter(|one| one.role == "leader");
         let peer = |id: NodeId| {

@@ -39,7 +39,8 @@ pub(super) fn intercept(
         return Break(Some(Next::Run(Barrier::Plan(plan, ArgvBuf::default()))));
     }
     let (stats, placement) = (worker.node.stats(), worker.router.topology.placement());
-    let detour = |partition| beyond_cut(placement.replicas(partition), &stats.cluster);
+    let detour =
+        |partition| beyond_cut(placement.replicas(partition), |node| worker.node.reaches(node));
     // The slot map describes table 0, whose partitions come first.
     let mut partitions = (0..stats.partitions.len() as u16).map(PartitionId);
     if matches!(spec.name, "slots" | "shards")
@@ -61,8 +62,9 @@ pub(super) fn intercept(
         own if own == worker.router.node => {
             detour(partition).filter(|_| worker.needs_quorum(place.table))
         }
-        leader => stats.cluster.iter().find(|node| node.node == leader.0),
+        leader => Some(leader),
     };
+    let leader = leader.and_then(|leader| stats.cluster.iter().find(|node| node.node == leader.0));
     let Some(error) = leader.and_then(|leader| moved(slot, leader)) else { return Continue(()) };
     reply.error(&error);
     worker.statistics.reject(spec);

@@ -3,7 +3,7 @@
 use super::setup::WorkerSetup;
 use crate::actors::messages::users;
 use crate::actors::router::Router;
-use quorate_base::ids::Millis;
+use quorate_base::ids::{Millis, NodeId};
 use quorate_cluster::availability::{AvailabilityEvent, HostSet};
 use quorate_cluster::barrier::Readiness;
 use quorate_commands::argv::{Argv, ArgvBuf};
@@ -14,6 +14,7 @@ use quorate_commands::stats::NodeStats;
 use quorate_config::Limits;
 use quorate_store::stream::BlockSize;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +24,8 @@ pub struct NodeView {
     router: Arc<Router>,
     readiness: RefCell<Readiness>,
     stats: RefCell<Arc<NodeStats>>,
+    /// The peers to which this node is connected. Unlike the statistics, this is not sampled.
+    linked: RefCell<BTreeSet<NodeId>>,
     limits: Cell<Limits>,
     idle: Cell<Duration>,
     stream_block: Cell<BlockSize>,
@@ -38,6 +41,7 @@ impl NodeView {
             readiness: RefCell::new(Readiness::Waiting(router.peers.keys().copied().collect())),
             router,
             stats: RefCell::default(),
+            linked: RefCell::default(),
             limits: Cell::new(setup.limits),
             idle: Cell::new(setup.limits.idle),
             stream_block: Cell::new(setup.settings.collections().stream_block()),
@@ -64,6 +68,19 @@ impl NodeView {
             self.router.notify_sentinel(AvailabilityEvent::Formed);
         }
         self.readiness.replace(readiness);
+    }
+
+    /// Returns whether `node` is this node, or is connected to it.
+    pub fn reaches(&self, node: NodeId) -> bool {
+        node == self.router.node || self.linked.borrow().contains(&node)
+    }
+
+    pub(super) fn set_linked(&self, node: NodeId, is_linked: bool) {
+        let mut linked = self.linked.borrow_mut();
+        match is_linked {
+            true => linked.insert(node),
+            false => linked.remove(&node),
+        };
     }
 
     /// Returns the latest node statistics and settings.
