@@ -69,6 +69,11 @@ impl fmt::Display for Size {
     }
 }
 
+/// Returns the size in bytes that allows for a request with one value of `value` bytes.
+pub fn request_bytes_for(value: usize) -> usize {
+    value.saturating_add(1 << 20)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -18,7 +18,7 @@ use SettingKind::{
 };
 use quorate_base::eviction::EvictionPolicy;
 use quorate_base::ids::TableIndex;
-use quorate_base::size::Size;
+use quorate_base::size::{Size, request_bytes_for};
 use quorate_store::collection::Thresholds;
 use quorate_store::events::EventClasses;
 use quorate_store::glob;
@@ -291,7 +291,7 @@ pub struct Settings {
     configured: BTreeMap<&'static str, String>,
     /// The values from `CONFIG SET`, which replace the configured ones.
     overrides: BTreeMap<&'static str, String>,
-    /// The bytes that the memory limits amount to, if they are given as percentages.
+    /// The values that follow from other settings. See [`Settings::resolve`].
     resolved: BTreeMap<&'static str, String>,
     /// The bytes to which a percentage in `maxmemory` refers.
     available_memory: u64,
@@ -318,8 +318,18 @@ impl Settings {
 
     /// Converts the percentages in the memory limits to bytes. `maxmemory` is relative to the
     /// available memory, and precedes the tables' budgets, which are relative to it.
-    fn resolve_percentages(&mut self) {
+    ///
+    /// Also enlarges the configured request limit to hold a value whose limit was raised at run time.
+    fn resolve(&mut self) {
+        const BUFFER: &str = "client-query-buffer-limit";
+        const VALUE: &str = "proto-max-bulk-len";
         self.resolved.clear();
+        let configured = self.configured.get(VALUE).and_then(|bytes| bytes.parse().ok());
+        let is_raised = configured.is_some_and(|configured| self.size(VALUE) > configured);
+        if is_raised && !self.overrides.contains_key(BUFFER) {
+            let bytes = self.size(BUFFER).max(request_bytes_for(self.size(VALUE)));
+            self.resolved.insert(BUFFER, bytes.to_string());
+        }
         for (name, default, _) in SETTINGS.iter().filter(|row| matches!(row.2, Memory)) {
             if let Some(share @ Size::Percent(_)) = Size::parse(self.value(name, default)) {
                 let total = match *name {
@@ -334,7 +344,7 @@ impl Settings {
     /// Sets the bytes to which a percentage in `maxmemory` refers.
     pub fn set_available_memory(&mut self, bytes: u64) {
         self.available_memory = bytes;
-        self.resolve_percentages();
+        self.resolve();
     }
 
     /// Returns the name, the override and the configured value of each overridden setting.
@@ -432,7 +442,7 @@ impl Settings {
         if let Some((name, ..)) = row {
             self.configured.insert(canonical_name(name), value);
         }
-        self.resolve_percentages();
+        self.resolve();
     }
 
     /// Fixes the eviction policy of an eventual table at `noeviction`.
@@ -456,7 +466,7 @@ impl Settings {
     pub fn apply(&mut self, name: &str, value: &str) -> Result<(), InvalidSetting> {
         let checked = self.check(name, value).ok_or("this version cannot change the setting")?;
         self.overrides.extend([checked?]);
-        self.resolve_percentages();
+        self.resolve();
         Ok(())
     }
 
@@ -675,6 +685,18 @@ fn bytes(value: &[u8]) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn request_limit_follows_a_raised_value_limit_until_it_is_set() {
+        const BUFFER: &str = "client-query-buffer-limit";
+        let mut settings = Settings::default();
+        settings.init("proto-max-bulk-len", (8 << 20).to_string());
+        settings.init(BUFFER, (9 << 20).to_string());
+        settings.apply("proto-max-bulk-len", "20mb").unwrap();
+        assert_eq!(settings.size(BUFFER), 21 << 20);
+        settings.apply(BUFFER, "9mb").unwrap();
+        assert_eq!(settings.size(BUFFER), 9 << 20);
+    }
 
     fn set(name: &str, value: &str) -> Result<Vec<(&'static str, String)>, String> {
         let validated = Settings::default().validate(&[(name.as_bytes(), value.as_bytes())]);

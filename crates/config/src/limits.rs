@@ -77,14 +77,9 @@ impl Limits {
 
     /// Sets the maximum length of a value, and enlarges the limits on requests to hold one.
     pub(crate) fn with_value(self, value: usize) -> Limits {
-        let request = Limits::request_for(value);
+        let request = quorate_base::size::request_bytes_for(value);
         let transaction = self.transaction.max(request.min(Limits::default().transaction));
         Limits { value, query_buffer: self.query_buffer.max(request), transaction, ..self }
-    }
-
-    /// Returns the size in bytes that allows for a request with one value of this length.
-    pub fn request_for(value: usize) -> usize {
-        value + (1 << 20)
     }
 }
 

@@ -32,11 +32,7 @@ use tokio::time::Instant;
 pub(super) fn limits(worker: &WorkerState) -> Limits {
     let (limits, stats) = (worker.node.limits(), worker.node.stats());
     let arg_bytes = stats.settings.size("proto-max-bulk-len");
-    let mut request_bytes = stats.settings.size("client-query-buffer-limit");
-    // A value limit that was raised at run time must not be defeated by the configured buffer.
-    if arg_bytes > limits.value && request_bytes == limits.query_buffer {
-        request_bytes = request_bytes.max(quorate_config::Limits::request_for(arg_bytes));
-    }
+    let request_bytes = stats.settings.size("client-query-buffer-limit");
     Limits { arg_bytes, argv: limits.arguments, line_bytes: limits.inline, request_bytes }
 }
 
