@@ -133,8 +133,12 @@ impl HybridClock {
     /// Makes up for the message delay in the estimate of a replica that has become leader.
     pub(crate) fn take_over(&mut self, now: Now) {
         let Some(anchor) = &mut self.anchor else { return };
-        let lag = now.wall.0.saturating_sub(anchor.at(now.mono, None).0);
-        anchor.timestamp.0 += lag.min(TAKEOVER_STEP_MS);
+        let estimate = anchor.at(now.mono, None);
+        if now.wall > estimate {
+            // The new anchor starts a new window, so that the step replaces the slew.
+            let timestamp = now.wall.min(Millis(estimate.0 + TAKEOVER_STEP_MS));
+            *anchor = Anchor { timestamp, mono: now.mono };
+        }
     }
 
     /// Returns a timestamp and the monotonic time at which it was current, or `None` if the time
@@ -256,10 +260,10 @@ mod tests {
     #[test]
     fn new_leader_makes_up_for_a_short_message_delay() {
         let first_timestamp = |ahead: u64| {
-            let (mut timestamps, now) = (HybridClock::default(), at(START + ahead, 1_000));
-            timestamps.follow(Millis(START), 1_000);
+            let (mut timestamps, now) = (HybridClock::default(), at(START + ahead, 2_000));
+            timestamps.follow(Millis(START - 1_000), 1_000);
             timestamps.take_over(now);
-            timestamps.next(now, Millis(START)).0 - START
+            timestamps.next(now, Millis(START - 1_000)).0 - START
         };
         assert_eq!([0, 80, YEAR].map(first_timestamp), [0, 80, TAKEOVER_STEP_MS]);
     }

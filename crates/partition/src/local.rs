@@ -284,20 +284,19 @@ impl<M: StateMachine> LocalReplica<M> {
             && self.replica.incarnation_of(self.node) >= Some(self.incarnation)
     }
 
-    /// Sets a follower's clock from an entry that has just arrived. By the time that the entry is
+    /// Sets a follower's clock from entries that have just arrived. By the time that an entry is
     /// applied, its timestamp is as old as the slowest disk of the quorum makes it.
-    pub(crate) fn received(&mut self, entry: &LoggedEntry, mono: u64) {
-        let Some(pipeline) = &self.pipeline else { return };
-        if !self.follows_recent_log() {
+    pub(crate) fn received(&mut self, entries: &[LoggedEntry], mono: u64) {
+        let Some(pipeline) = self.pipeline.as_ref().filter(|_| self.follows_recent_log()) else {
             return;
-        }
+        };
         // A new leader sends entries without a timestamp, and possibly old entries. Following those
         // would put this partition's clock behind the clocks of other partitions.
-        if let Some(data) = entry.proposal_of(pipeline.group().term())
-            && let Ok(entry) = Entry::read(data)
-            && entry.timestamp() > self.replica.last_timestamp()
-        {
-            self.clock.follow(entry.timestamp(), mono);
+        let term = pipeline.group().term();
+        let proposals = entries.iter().rev().filter_map(|entry| entry.proposal_of(term));
+        let mut timestamps = proposals.filter_map(|data| Some(Entry::read(data).ok()?.timestamp()));
+        if let Some(timestamp) = timestamps.find(|time| *time > self.replica.last_timestamp()) {
+            self.clock.follow(timestamp, mono);
         }
     }
 

@@ -132,8 +132,8 @@ impl<M: StateMachine> Partition<M> {
             }
         }
         self.snapshots.drop_arrived();
-        if let Some(entry) = output.persist.last().and_then(|persist| persist.entries.last()) {
-            self.local.received(entry, now.mono);
+        if let Some(persist) = output.persist.last() {
+            self.local.received(&persist.entries, now.mono);
         }
         turn.persists.append(&mut output.persist);
         turn.fetches.append(&mut output.fetches);
