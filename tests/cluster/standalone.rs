@@ -366,6 +366,11 @@ fn small_node_rejects_writes_that_copy_large_values() {
     assert!(refused == Some(1), "refused after {refused:?} writes");
     assert!(client.call(&format!("SET k {}", value.repeat(3))).contains("OOM"));
     assert!(client.call(&format!("GETSET k {value}")).len() == 1_000_002);
+    // A sibling counts until a write replaces it.
+    assert!(format!("{:?}", client.query(&["V.SET", "k", "", &value])).contains("OOM"));
+    let read = client.call("V.GET k");
+    let context = read.split('"').nth(1).unwrap();
+    assert_eq!(client.call(&format!("V.SET k {context} {value}")), "OK");
     assert_eq!(client.call("SET k small"), "OK");
     assert_small(&mut cluster, "the rejected writes");
 }
@@ -568,6 +573,11 @@ fn exposed_server_does_not_start_if_its_password_was_removed() {
     );
     let (code, _, error) = run(&line.split(' ').collect::<Vec<_>>());
     assert!(code == Some(2) && error.contains("start on loopback"), "{code:?}: {error}");
+
+    // The catalog has the change even if the file does not.
+    fs::remove_file(dir.path().join(format!("quorate-{port}/node-1/users"))).unwrap();
+    let (code, _, error) = run(&line.split(' ').collect::<Vec<_>>());
+    assert!(code == Some(1) && error.contains("start on loopback"), "{code:?}: {error}");
 }
 
 #[test]

@@ -135,15 +135,15 @@ pub trait StateMachine: 'static {
         usual
     }
 
-    /// Returns whether the result of a write on an eventual table is independent of the key's
-    /// stored values, as for `SET` and `DEL`.
-    fn replaces_values(_: OpCode) -> bool {
+    /// Returns whether a write on an eventual table carries a whole record, with the values that all
+    /// replicas have written.
+    fn merges_record(_: OpCode) -> bool {
         false
     }
 
-    /// Estimates the size in bytes of the value that a write leaves in an eventual table. `held` is
-    /// the size of the key's record, with all of its siblings.
-    fn eventual_value_bytes(op: &Op<'_>, held: usize) -> usize {
+    /// Estimates the size in bytes of the record that a write leaves in this replica of an eventual
+    /// table, with all of its siblings. `held` is the record's present size.
+    fn eventual_value_bytes(op: &Op<'_>, held: usize, _: &Tables) -> usize {
         held + op.args.bytes().len()
     }
 

@@ -510,6 +510,19 @@ fn v_del(call: &mut Call<'_>) -> CommandResult {
     replace(call, None)
 }
 
+/// Estimates the bytes of the siblings that a `V.SET` leaves in a record of `held` bytes.
+pub(super) fn concurrent_bytes(op: &Op<'_>, held: usize, tables: &Tables) -> usize {
+    // A small record is not worth decoding twice.
+    if held < 4 << 10 {
+        return held;
+    }
+    let key = tables.key(op.head.table, op.args.get(0));
+    let Ok(read) = context(op.args.get(1), key, tables.hasher()) else { return 0 };
+    let record = Record::read_from(tables.keyspace.content(key)).unwrap_or_default();
+    let concurrent = record.siblings().iter().filter(|sibling| !read.contains(sibling.dot));
+    concurrent.map(|sibling| sibling.value.len()).sum()
+}
+
 /// Replaces the siblings that the client's context covers with `value`, or deletes them if `value`
 /// is `None`.
 ///

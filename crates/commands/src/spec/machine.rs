@@ -56,21 +56,18 @@ impl StateMachine for Redis {
         by_code(op.head.code).map_or(usual, |(spec, _)| eventual::quorum(spec, op, usual))
     }
 
-    fn eventual_value_bytes(op: &Op<'_>, held: usize) -> usize {
+    fn eventual_value_bytes(op: &Op<'_>, held: usize, tables: &Tables) -> usize {
         let sent = op.args.bytes().len();
-        // Siblings may total four times the limit: three concurrent values and their replacement.
-        let siblings = (held + sent) / 4;
         match by_code(op.head.code).map_or("", |(spec, _)| spec.name) {
             name if name == "getset" || eventual::BLIND.contains(&name) => sent,
-            "v.set" => sent.max(siblings),
-            "v.merge" => siblings,
+            "v.set" => sent + eventual::concurrent_bytes(op, held, tables),
             _ if Redis::max_growth(op) == 0 => held + sent,
             _ => Redis::growth(op, &mut || held).saturating_add(held + sent),
         }
     }
 
-    fn replaces_values(code: OpCode) -> bool {
-        by_code(code).is_some_and(|(spec, _)| eventual::BLIND.contains(&spec.name))
+    fn merges_record(code: OpCode) -> bool {
+        by_code(code).is_some_and(|(spec, _)| spec.name == "v.merge")
     }
 
     #[inline]

@@ -48,10 +48,15 @@ pub(super) fn is_too_large_to_replicate<M: StateMachine>(
     cost: &mut usize,
 ) -> bool {
     let Some(others) = replicas.others.get(&partition.id()) else { return false };
-    let bytes = M::eventual_value_bytes(op, value_bytes::<M>(partition.replica().tables(), op));
+    let tables = partition.replica().tables();
+    let bytes = M::eventual_value_bytes(op, value_bytes::<M>(tables, op), tables);
     *cost = cost.saturating_add(bytes);
-    // Concurrent writes give the record one such value per replica.
-    bytes > budget.record_bytes_max / (others.len() + 1)
+    match M::merges_record(op.head.code) {
+        // A restore that repeats a merge has counted the record twice.
+        true => bytes / 2 > budget.record_bytes_max,
+        // Concurrent writes give the record one such share per replica.
+        false => bytes > budget.record_bytes_max / (others.len() + 1),
+    }
 }
 
 /// Returns the message's transaction if the node lacks the memory to send or log the whole values

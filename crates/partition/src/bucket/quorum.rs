@@ -10,6 +10,7 @@ use quorate_base::ids::{PartitionId, TABLES, TableIndex};
 use quorate_batch::machine::{Quorum, StateMachine};
 use quorate_batch::{Batch, Op, OpResult, Replies};
 use quorate_store::eventual::progress::{ReplicaAddress, ReplicationEnvelope};
+use quorate_store::tables::Access;
 use std::collections::BTreeMap;
 
 /// A quorum read or write of one key, on behalf of one operation.
@@ -71,11 +72,16 @@ impl<M: StateMachine> Bucket<M> {
             let Some(tables) = self.partition(own).map(|one| one.replica().tables()) else {
                 continue;
             };
-            let mut bytes = 0_usize;
-            if read > 1 || write > 1 && !M::replaces_values(op.head.code) {
-                // The other replicas' records are probably as large as the local ones.
-                let more = grown.get(&op.head.hash).copied().unwrap_or(0);
-                bytes = value_bytes::<M>(tables, &op).max(M::max_growth(&op)).saturating_add(more);
+            let more = grown.get(&op.head.hash).copied().unwrap_or(0);
+            let held = || value_bytes::<M>(tables, &op).saturating_add(more);
+            // The other replicas' records are probably as large as the local ones.
+            let mut bytes = if read > 1 { held() } else { 0 };
+            if write > 1 && M::access(op.head.code) == Access::Write {
+                // The record is kept for retries, and copied into a request for each other replica.
+                let copies = self.replicas.others.get(&own).map_or(0, Vec::len) + 1;
+                let record = M::eventual_value_bytes(&op, held(), tables);
+                bytes =
+                    bytes.max(record.saturating_mul(if record < GROWN_BYTES { 1 } else { copies }));
             }
             let bytes = bytes.min(ONE_REPLY_BYTES_MAX);
             total = total.saturating_add(bytes);
