@@ -372,6 +372,7 @@ fn small_node_rejects_writes_that_copy_large_values() {
     let context = read.split('"').nth(1).unwrap();
     assert_eq!(client.call(&format!("V.SET k {context} {value}")), "OK");
     assert_eq!(client.call("SET k small"), "OK");
+    assert_eq!(client.call(&format!("MSET {{k}}1 {value} {{k}}2 {value}")), "OK");
     assert_small(&mut cluster, "the rejected writes");
 }
 

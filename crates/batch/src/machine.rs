@@ -141,8 +141,8 @@ pub trait StateMachine: 'static {
         false
     }
 
-    /// Estimates the size in bytes of the record that a write leaves in this replica of an eventual
-    /// table, with all of its siblings. `held` is the record's present size.
+    /// Estimates the size in bytes of the largest record that a write leaves in this replica of an
+    /// eventual table, with its siblings. `held` is the record's present size.
     fn eventual_value_bytes(op: &Op<'_>, held: usize, _: &Tables) -> usize {
         held + op.args.bytes().len()
     }

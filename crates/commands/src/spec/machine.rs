@@ -59,6 +59,7 @@ impl StateMachine for Redis {
     fn eventual_value_bytes(op: &Op<'_>, held: usize, tables: &Tables) -> usize {
         let sent = op.args.bytes().len();
         match by_code(op.head.code).map_or("", |(spec, _)| spec.name) {
+            "mset" => op.args.iter().map(<[u8]>::len).max().unwrap_or(0),
             name if name == "getset" || eventual::BLIND.contains(&name) => sent,
             "v.set" => sent + eventual::concurrent_bytes(op, held, tables),
             _ if Redis::max_growth(op) == 0 => held + sent,

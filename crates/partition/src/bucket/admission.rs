@@ -50,7 +50,7 @@ pub(super) fn is_too_large_to_replicate<M: StateMachine>(
     let Some(others) = replicas.others.get(&partition.id()) else { return false };
     let tables = partition.replica().tables();
     let bytes = M::eventual_value_bytes(op, value_bytes::<M>(tables, op), tables);
-    *cost = cost.saturating_add(bytes);
+    *cost = cost.saturating_add(bytes.max(op.args.bytes().len()));
     match M::merges_record(op.head.code) {
         // A restore that repeats a merge has counted the record twice.
         true => bytes / 2 > budget.record_bytes_max,

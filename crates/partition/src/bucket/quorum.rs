@@ -79,7 +79,8 @@ impl<M: StateMachine> Bucket<M> {
             if write > 1 && M::access(op.head.code) == Access::Write {
                 // The record is kept for retries, and copied into a request for each other replica.
                 let copies = self.replicas.others.get(&own).map_or(0, Vec::len) + 1;
-                let record = M::eventual_value_bytes(&op, held(), tables);
+                let record =
+                    M::eventual_value_bytes(&op, held(), tables).max(op.args.bytes().len());
                 bytes =
                     bytes.max(record.saturating_mul(if record < GROWN_BYTES { 1 } else { copies }));
             }
