@@ -349,8 +349,8 @@ impl Client {
         let (mut calls, is_counted) = (Vec::new(), self.context.is_running());
         for request in requests {
             let started = Instant::now();
-            let patience = vanishes.then(|| Duration::from_millis(self.rng.below(4) as u64));
-            let replies = self.replies(&std::mem::take(&mut output), request, patience).await;
+            let early_timeout = vanishes.then(|| Duration::from_millis(self.rng.below(4) as u64));
+            let replies = self.replies(&std::mem::take(&mut output), request, early_timeout).await;
             ensure!(
                 replies.is_some() || vanishes || self.context.is_disturbed(self.node, started),
                 "reply in time",
@@ -390,20 +390,20 @@ impl Client {
         }
     }
 
-    /// Sends `output` and reads the replies to one request. Returns `None` after `patience`, or
+    /// Sends `output` and reads the replies to one request. Returns `None` after `early_timeout`, or
     /// when the reply is overdue. Gives up sooner if the node is disturbed, because a node that has
     /// lost power does not close its connections.
     async fn replies(
         &mut self,
         output: &[u8],
         request: &Request,
-        patience: Option<Duration>,
+        early_timeout: Option<Duration>,
     ) -> Option<io::Result<Vec<Value>>> {
-        let limit = patience.unwrap_or(self.reply_timeout().saturating_add(request.blocks));
+        let limit = early_timeout.unwrap_or(self.reply_timeout().saturating_add(request.blocks));
         let is_overdue = async {
             sleep(limit).await;
             let in_doubt_until = || trace::link_returned(self.node) + DOUBT_TIMEOUT;
-            while patience.is_none() && trace::now() < in_doubt_until() {
+            while early_timeout.is_none() && trace::now() < in_doubt_until() {
                 sleep(Duration::from_millis(100)).await;
             }
         };
