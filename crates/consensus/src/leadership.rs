@@ -6,6 +6,10 @@ use super::{Group, ReplicaId};
 use quorate_base::ids::NodeId;
 use raft::StateRole;
 
+/// How long a leader waits for its followers to acknowledge an entry, in ms beyond an election
+/// timeout. A node waits equally long for its own disk before it exits.
+const COMMIT_WAIT_MS_MAX: u64 = 20_000;
+
 impl Group {
     /// Starts an election without waiting for the election timeout. Used for the designated first
     /// leader of a new group, for a group's only voter, and after the leader's death (see
@@ -191,6 +195,30 @@ impl Group {
         self.raw.raft.become_follower(term, 0);
         self.after_raft_call();
         true
+    }
+
+    /// Resigns if a quorum has acknowledged no entry for [`COMMIT_WAIT_MS_MAX`], so that the
+    /// waiting clients get an error. A follower that cannot store its snapshot still answers
+    /// heartbeats, and would keep this leader in place indefinitely. Called once per tick; returns
+    /// whether it resigned.
+    ///
+    /// A leader that has not committed in its term has no waiting writes, and stays. Otherwise a
+    /// long snapshot transfer to the only other voter would be restarted forever.
+    pub(super) fn resign_if_commits_stalled(&mut self) -> bool {
+        let raft = &self.raw.raft;
+        let committed = raft.raft_log.committed;
+        let is_waiting = raft.state == StateRole::Leader
+            && committed < raft.raft_log.persisted
+            && raft.commit_to_current_term();
+        let (index, ticks) = self.commit_wait;
+        let ticks = if is_waiting && index == committed { ticks + 1 } else { 0 };
+        self.commit_wait = (committed, ticks);
+        let waited_ms = ticks * self.ticks.interval_ms();
+        if waited_ms < COMMIT_WAIT_MS_MAX + self.election_timeout_ms() {
+            return false;
+        }
+        ::log::warn!(target: "raft", "replica {}: no commit for {waited_ms} ms, stepping down: check the other replicas", self.id);
+        self.resign()
     }
 
     /// Returns whether this replica may campaign on its own initiative: its follower lease has

@@ -225,6 +225,8 @@ pub struct Group {
     /// Whether a leadership transfer was already attempted for the current disk stall. If that
     /// transfer fails, the leader steps down instead of retrying.
     stall_transfer_attempted: bool,
+    /// The commit index that a leader is waiting to advance, and the ticks that it has waited.
+    commit_wait: (u64, u64),
     /// The latest time passed in by the caller.
     now: Now,
     held: VecDeque<HeldReady>,
@@ -255,7 +257,7 @@ impl Group {
         if !self.ticks.due(self.now.mono) {
             return requested;
         }
-        if self.step_down_if_disk_stalled() {
+        if self.step_down_if_disk_stalled() || self.resign_if_commits_stalled() {
             return true;
         }
         let raft = &self.raw.raft;

@@ -74,6 +74,7 @@ impl Group {
             raft_emitted_index: applied,
             applied,
             stall_transfer_attempted: false,
+            commit_wait: (0, 0),
             now: Now { mono, ..Now::default() },
             held: VecDeque::new(),
             fetches: Fetches::default(),

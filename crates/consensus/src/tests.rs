@@ -1499,6 +1499,22 @@ fn leader_stays_when_follower_disks_also_stall() {
 }
 
 #[test]
+fn leader_resigns_once_if_its_quorum_answers_but_acknowledges_nothing() {
+    // Replica 3 answers heartbeats, but its snapshot never arrives.
+    let mut cluster = behind();
+    cluster.isolate(2);
+    assert!(!cluster.run_until(25_000, |c| !c[1].is_serving()), "an idle leader stays");
+    write(&mut cluster, 1, b"c");
+    assert!(!cluster.run_until(19_000, |c| !c[1].is_serving()));
+    assert!(cluster.run_until(3_000, |c| c[1].role() != Role::Leader));
+
+    assert!(cluster.run_until(5_000, |c| c[1].role() == Role::Leader));
+    assert!(!cluster.run_until(25_000, |c| c[1].role() != Role::Leader || c[1].is_serving()));
+    cluster.heal();
+    assert!(cluster.run_until(5_000, |c| c.data(2) == [b"a", b"b", b"c"]));
+}
+
+#[test]
 fn follower_limits_unsynced_bytes() {
     const PIECE: &[u8] = &[7; 10_000];
     let mut cluster = Cluster::new(3);
