@@ -215,10 +215,12 @@ fn read_acl_file(file: &Path) -> Result<UserMap> {
 impl Config {
     /// Returns whether a node listens beyond loopback without `insecure: true`.
     pub fn is_exposed(&self, node: &Node) -> bool {
+        if self.security.insecure {
+            return false;
+        }
         // Ignore a name that does not resolve. Binding the listener reports that error.
         let addresses = (self.bind.as_ref().unwrap_or(&node.host).as_str(), 0).to_socket_addrs();
-        !self.security.insecure
-            && addresses.into_iter().flatten().any(|at| !at.ip().to_canonical().is_loopback())
+        addresses.into_iter().flatten().any(|at| !at.ip().to_canonical().is_loopback())
     }
 
     /// Returns the settings that an exposed node with these users lacks, one per line.
