@@ -237,7 +237,8 @@ impl Tables {
 impl Tables {
     /// Returns the key's item and updates its access statistics. They are the only state that reads
     /// change, so they differ between replicas.
-    #[inline]
+    // Left to the compiler, this becomes a call that adds about 15 instructions to a `GET`.
+    #[inline(always)]
     pub fn get(&mut self, table: TableIndex, hash: u64, key: &[u8]) -> Option<ItemRef<'_>> {
         let (items, place, accesses) = self.lookup(table, hash, key)?;
         let item = items.at(place);
