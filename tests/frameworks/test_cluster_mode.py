@@ -75,7 +75,7 @@ def eventually(condition):
         try:
             if condition():
                 return
-        except ERRORS as error:
+        except (*ERRORS, ConnectionRefusedError) as error:
             last = error
         time.sleep(0.05)
     raise AssertionError(f"the condition stayed false; the last error was {last!r}")
