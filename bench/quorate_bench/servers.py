@@ -21,7 +21,7 @@ STOP_TIMEOUT = 5  # seconds from SIGTERM to SIGKILL
 
 @dataclass(frozen=True)
 class Topology:
-    """The configuration of a Quorate cluster: one process and one worker thread for each node.
+    """The configuration of a Quorate cluster: one process for each node.
 
     Redis and Valkey run as one server with the closest durability:
 
@@ -36,6 +36,7 @@ class Topology:
     durability: str = "sync"
     partitions: int = 12
     mode: str = "strong"
+    workers: int = 1  # threads per node
     tls: bool = False  # adds a TLS port to each node
     connections: int = None  # raises the limit on clients per node
     extra: str = ""  # more lines for cluster.yaml
@@ -124,6 +125,14 @@ class Node:
         """Returns the process's CPU time in nanoseconds, including threads that have exited."""
         # The clock ID that clock_getcpuclockid(3) returns on Linux; Python does not wrap that call.
         return time.clock_gettime_ns(~self.process.pid << 3 | 2)
+
+    def thread_cpu(self):
+        """Returns the CPU time of each running thread in nanoseconds, by thread ID."""
+        times = {}
+        for thread in Path(f"/proc/{self.process.pid}/task").iterdir():
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has exited
+                times[thread.name] = int((thread / "schedstat").read_text().split()[0])
+        return times
 
     def proc_field(self, file, name):
         """Returns the number after `name:` in a file of /proc/PID."""
@@ -300,7 +309,7 @@ class Fleet:
         self._write_config(server, topology, ports)
         for number, node_ports in enumerate(ports, 1):
             command = [*wrapper, server.program.path, "--role", "node", "--id", number,
-                       "--config", server.config, "--arbiters", 1]
+                       "--config", server.config, "--arbiters", topology.workers]
             server.nodes.append(self.spawn("quorate", command, node_ports))
         for node in server.nodes:
             node.wait_ready()
