@@ -70,8 +70,8 @@ impl Group {
     /// Reports that the process on `node` is alive but unresponsive during a long operation.
     ///
     /// A follower whose leader is on `node` restarts its election timer. A leader marks the
-    /// replicas on `node` as active. Waiting longer is always safe, so no lease depends on this
-    /// call.
+    /// replicas on `node` as active, and restarts its wait for a commit. Waiting longer is always
+    /// safe, so no lease depends on this call.
     pub fn node_is_busy(&mut self, node: NodeId) {
         let leader = self.leader();
         let raft = &mut self.raw.raft;
@@ -81,8 +81,10 @@ impl Group {
             }
             StateRole::Leader => {
                 let of_node = |(id, _): &(&u64, &mut _)| ReplicaId(**id).node() == node;
-                let replicas = raft.mut_prs().iter_mut().filter(of_node);
-                replicas.for_each(|(_, progress)| progress.recent_active = true);
+                for (_, progress) in raft.mut_prs().iter_mut().filter(of_node) {
+                    progress.recent_active = true;
+                    self.commit_wait.1 = 0;
+                }
             }
             _ => {}
         }

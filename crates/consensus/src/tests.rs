@@ -1515,6 +1515,18 @@ fn leader_resigns_once_if_its_quorum_answers_but_acknowledges_nothing() {
 }
 
 #[test]
+fn leader_waits_for_a_commit_while_a_needed_follower_is_busy() {
+    let mut cluster = behind();
+    cluster.isolate(2);
+    write(&mut cluster, 1, b"c");
+    for _ in 0..30 {
+        cluster[1].node_is_busy(NodeId(3));
+        assert!(!cluster.run_until(1_000, |c| c[1].role() != Role::Leader));
+    }
+    assert!(cluster.run_until(22_000, |c| c[1].role() != Role::Leader), "no longer busy");
+}
+
+#[test]
 fn follower_limits_unsynced_bytes() {
     const PIECE: &[u8] = &[7; 10_000];
     let mut cluster = Cluster::new(3);
