@@ -5,7 +5,7 @@ use crate::harness::{Client, Cluster, StopOnDrop, TIMEOUT, eventually};
 use std::collections::BTreeSet;
 
 /// Returns the value of an `INFO` field.
-fn field(client: &mut Client, name: &str) -> String {
+pub fn field(client: &mut Client, name: &str) -> String {
     let info = client.call("INFO all");
     let start = format!("\\n{name}:");
     let begin = info.find(&start).unwrap_or_else(|| panic!("no {name} in {info}")) + start.len();

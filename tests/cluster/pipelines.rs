@@ -2,8 +2,10 @@
 //! execution.
 
 use crate::harness::{Client, Cluster, TIMEOUT, dial, eventually, expect};
+use crate::info::field;
 use quorate_testkit::rng::SeededRng;
 use std::io::{BufRead, BufReader, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The number of pipelines per node. Each has `COMMANDS` commands on `KEYS` shared keys.
 const ROUNDS: u64 = 25;
@@ -153,4 +155,33 @@ fn a_sort_keeps_its_place_in_a_pipeline() {
         assert_eq!(replies[3], format!("[\"{round}1\" \"{round}2\" \"{round}3\"]"));
         assert_eq!(replies[9], "[[\"later1\" \"later2\" \"later3\"]]");
     }
+}
+
+/// `SORT` learns the keys of its pattern from the list, and must keep the list locked until it has
+/// read them. Otherwise every push would restart it.
+#[test]
+fn sort_with_a_pattern_is_not_restarted_by_pushes() {
+    let cluster = Cluster::start_in_memory();
+    let is_done = AtomicBool::new(false);
+    let replies: Vec<String> = std::thread::scope(|scope| {
+        for node in 1..=3 {
+            let (mut client, is_done) = (cluster.connect(node), &is_done);
+            scope.spawn(move || {
+                for n in (0..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+                    client.pipeline(&[format!("LPUSH list {node}{n}"), "LTRIM list 0 19".into()]);
+                }
+            });
+        }
+        let mut client = cluster.connect(1);
+        let replies = (0..200).flat_map(|_| client.pipeline(&["SORT list GET by:*".to_owned()]));
+        let replies = replies.collect();
+        is_done.store(true, Ordering::Relaxed);
+        replies
+    });
+    assert!(replies.iter().all(|reply| reply.starts_with('[')), "{replies:?}");
+    assert!(replies.iter().any(|reply| reply.contains("nil")), "{replies:?}");
+    let mut client = cluster.connect(1);
+    let aborts = field(&mut client, "quorate_transaction_attempts_aborted");
+    let wounds = field(&mut client, "quorate_transaction_attempts_wounded");
+    assert_eq!(aborts, wounds, "only wounds restart an attempt");
 }

@@ -168,15 +168,14 @@ impl<M: StateMachine> Transactions<M> {
         if let Some(refusal) = self.fail_fast_reason(work) {
             return self.refuse(id.sequence, refusal, effects);
         }
-        // Key locks cannot be upgraded to a partition lock, and only a client retains the values of
-        // earlier rounds. In these cases, restart and take all locks again.
-        if more.values().any(is_whole)
-            || work.mode != Mode::Interactive(ReadKind::Shared)
-            || self.first_leaderless(work).is_some()
-        {
+        // Key locks cannot be upgraded to a partition lock, so restart and take all locks again.
+        if more.values().any(is_whole) || self.first_leaderless(work).is_some() {
             self.abort(id.sequence, effects);
             return self.attempt(id.sequence, now, effects);
         }
-        self.request_locks(id.sequence, Round::new(now), Some(&Vec::from_iter(more)), effects);
+        // Only a client retains the values of earlier rounds. Otherwise all keys are read again.
+        let retains_values = work.mode == Mode::Interactive(ReadKind::Shared);
+        let more = retains_values.then(|| Vec::from_iter(more));
+        self.request_locks(id.sequence, Round::new(now), more.as_deref(), effects);
     }
 }

@@ -330,9 +330,9 @@ fn size_limit_applies_to_sum_of_all_responses() {
     }
 }
 
-/// The retry also locks the missed keys, each in its own partition.
+/// The same attempt locks the missed keys, each in its own partition, and reads all keys again.
 #[test]
-fn evaluation_retries_with_missed_keys() {
+fn evaluation_keeps_its_locks_and_adds_missed_keys() {
     let homes = Topology::of_leaders([NodeId(1); 3]).view();
     let mut transactions: Transactions<Lists> =
         Transactions::new(NodeId(1), Incarnation(1), homes, KeyHasher::new(0), 100);
@@ -343,11 +343,14 @@ fn evaluation_retries_with_missed_keys() {
     work.coordinator_ops = Batch::new();
     work.coordinator_ops.push(head(2, PartitionId(0)), [&b"k0"[..], b"a", b"b", b"c", b"tag1"]);
     transactions.begin(ClientId(1), work, now, &mut effects);
-    let mut grant = |transactions: &mut Transactions<Lists>, attempt: u32| {
+    let mut grant = |transactions: &mut Transactions<Lists>| {
         let mut locked = Vec::new();
         for effect in std::mem::take(&mut effects) {
-            let TxnEffect::Partition(partition, ToPartition::Lock(lock)) = effect else { continue };
-            assert_eq!(lock.txn.attempt, attempt);
+            let TxnEffect::Partition(partition, message) = effect else { continue };
+            let (ToPartition::Lock(lock) | ToPartition::Extend(lock, _)) = message else {
+                panic!("expected a lock request: {message:?}")
+            };
+            assert_eq!(lock.txn.attempt, 1);
             let keys = lock.part.locks.iter().filter_map(|lock_request| match &lock_request.key {
                 LockKey::Key(_, key) => Some(key.clone()),
                 _ => None,
@@ -376,13 +379,13 @@ fn evaluation_retries_with_missed_keys() {
         locked.sort();
         locked
     };
-    assert_eq!(grant(&mut transactions, 1), [(PartitionId(0), b"k0".to_vec())]);
+    assert_eq!(grant(&mut transactions), [(PartitionId(0), b"k0".to_vec())]);
     let mut all = vec![(PartitionId(0), b"k0".to_vec())];
     all.extend([b"a", b"b", b"c"].map(|key| (slot_map.partition_of_key(table, key), key.to_vec())));
     all.sort();
-    assert_eq!(grant(&mut transactions, 2), all);
+    assert_eq!(grant(&mut transactions), all);
     let prepares = effects.iter().filter(|effect| {
-        matches!(effect, TxnEffect::Partition(_, ToPartition::Prepare(prepare)) if prepare.txn.attempt == 2)
+        matches!(effect, TxnEffect::Partition(_, ToPartition::Prepare(prepare)) if prepare.txn.attempt == 1)
     });
     assert!(prepares.count() > 0, "{effects:?}");
 }
