@@ -25,9 +25,10 @@ use std::time::Duration;
 /// The delay before an operation is resent for the second time, and for each time after that.
 const RESEND_DELAY: Duration = Duration::from_millis(5);
 
-/// The most that one resend counts towards the deadline. A node that is not the leader replies at
-/// once, so a longer attempt was waiting for a busy leader.
-const RESEND_CHARGE_MAX: Duration = Duration::from_millis(100);
+/// The most that one resend counts towards the deadline. A node that is not the leader replies within
+/// a round trip, which is shorter than this even between continents. A longer attempt was waiting
+/// for a busy leader.
+const RESEND_CHARGE_MAX: Duration = Duration::from_millis(500);
 
 /// The wait of a transaction that holds up other clients, and that is retried after a refusal.
 const SHORT_WAIT: Duration = Duration::from_millis(250);
@@ -157,7 +158,14 @@ mod tests {
 
     #[test]
     fn wait_for_a_busy_leader_hardly_counts() {
-        assert_eq!(resend(&mut RetryBudget::default(), LIMITS, ms(60_000)).len(), 50);
+        assert_eq!(resend(&mut RetryBudget::default(), LIMITS, ms(60_000)).len(), 10);
+    }
+
+    #[test]
+    fn long_round_trips_count_in_full() {
+        let delays = resend(&mut RetryBudget::default(), LIMITS, ms(300));
+        let waited: Duration = delays.iter().map(|delay| *delay + ms(300)).sum();
+        assert!((LIMITS.leader..LIMITS.leader + ms(305)).contains(&waited), "{waited:?}");
     }
 
     #[test]
