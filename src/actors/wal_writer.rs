@@ -656,50 +656,17 @@ impl WalHandle {
         };
         let mut left = persists.drain(..).peekable();
         while left.peek().is_some() {
-            let (mut taken, mut length) = (SmallVec::<[_; 4]>::new(), 0);
+            let (mut taken, mut length) = (SmallVec::<[(_, Persist); 4]>::new(), 0);
             while length < RECORDS_BYTES_MAX
                 && let Some((partition, persist)) = left.next()
             {
                 length += bytes(&persist);
                 taken.push((partition, persist));
             }
-            self.send_records(&taken, length);
+            let mut records = self.spares.pop().unwrap_or_default();
+            records.reserve((taken.iter().map(|(_, one)| one.entries.len()).sum(), length));
+            self.log.do_send(encode(self.bucket, &self.durability, records, &taken));
         }
-    }
-
-    /// Encodes log writes and sends them as one message. `bytes` is the total size of their
-    /// entries.
-    fn send_records(&mut self, persists: &[(PartitionId, Persist)], bytes: usize) {
-        let mut records = self.spares.pop().unwrap_or_default();
-        let count = persists.iter().map(|(_, persist)| persist.entries.len()).sum();
-        records.reserve((count, bytes));
-        let mut numbers: Vec<(PartitionId, u64, bool)> = Vec::with_capacity(persists.len());
-        for (partition, persist) in persists {
-            let partition = *partition;
-            let mut sync = false;
-            if let Some(snapshot) = &persist.snapshot {
-                records.reset(partition, snapshot.meta.index);
-                sync = true;
-            }
-            let relaxed = self.durability.get(partition.index()) == Some(&Durability::Interval);
-            if let Some(state) = &persist.state {
-                records.state(partition, state);
-                sync |= persist.changes_vote || !relaxed;
-            }
-            for entry in &persist.entries {
-                records.entry(partition, entry.index, &[&entry.head[..], &entry.data]);
-            }
-            sync |= persist.entries.iter().any(|entry| !relaxed || must_sync(&entry.data));
-            match numbers.last_mut() {
-                Some((last, number, synced)) if *last == partition => {
-                    *number = persist.number;
-                    *synced |= sync;
-                }
-                _ => numbers.push((partition, persist.number, sync)),
-            }
-        }
-        let sync = numbers.iter().any(|(_, _, sync)| *sync);
-        self.log.do_send(Append { bucket: self.bucket, records, numbers, sync });
     }
 
     /// Logs that durable snapshots cover the partitions up to these indexes, so that their earlier
@@ -733,25 +700,88 @@ impl WalHandle {
     }
 }
 
+/// Encodes a Bucket's log writes into the empty buffer `records`, and decides which need a sync.
+fn encode(
+    bucket: usize,
+    durability: &[Durability],
+    mut records: Records,
+    persists: &[(PartitionId, Persist)],
+) -> Append {
+    let mut numbers: Vec<(PartitionId, u64, bool)> = Vec::with_capacity(persists.len());
+    for (partition, persist) in persists {
+        let partition = *partition;
+        let mut sync = false;
+        if let Some(snapshot) = &persist.snapshot {
+            records.reset(partition, snapshot.meta.index);
+            sync = true;
+        }
+        let relaxed = durability.get(partition.index()) == Some(&Durability::Interval);
+        if let Some(state) = &persist.state {
+            records.state(partition, state);
+            sync |= persist.changes_vote || !relaxed;
+        }
+        for entry in &persist.entries {
+            records.entry(partition, entry.index, &[&entry.head[..], &entry.data]);
+        }
+        sync |= persist.entries.iter().any(|entry| !relaxed || must_sync(&entry.data));
+        match numbers.last_mut() {
+            Some((last, number, synced)) if *last == partition => {
+                *number = persist.number;
+                *synced |= sync;
+            }
+            _ => numbers.push((partition, persist.number, sync)),
+        }
+    }
+    let sync = numbers.iter().any(|(_, _, sync)| *sync);
+    Append { bucket, records, numbers, sync }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use quorate_base::ids::Millis;
-    use quorate_wal::{Identity, NodeDisk, Options};
+    use quorate_wal::{Identity, NodeDisk, Options, Recovered};
+    use std::path::Path;
+
+    const STOP: Stop = |reason| panic!("{reason}");
+
+    /// Returns a writer for a new data directory in `dir`, and a function that reads its log.
+    fn open(dir: &Path) -> (WalWriter, impl FnOnce() -> Recovered + use<>) {
+        let owner = Identity { cluster: "test".into(), node: NodeId(1) };
+        let mut directory = Directory::open(NodeDisk, &dir.join("node-1"), owner.clone(), &[])
+            .expect("a directory");
+        let options =
+            Options { segment_bytes: 1 << 20, step_bytes: 1 << 20, ..Options::new(owner) };
+        let path = directory.log_dir();
+        let open = move || SegmentLog::open(NodeDisk, &path, options.clone()).expect("a log");
+        let (log, _) = open();
+        directory.mark_running("boot", Millis(1), []).expect("marked");
+        let log = WalWriter::new(log, directory, Arc::default(), STOP, Failpoint::default());
+        (log, move || open().1)
+    }
+
+    /// The simulator rarely notices a forgotten vote, which matters only if the replica restarts and
+    /// votes again within one election.
+    #[test]
+    fn vote_is_synced_even_with_relaxed_durability() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (mut writer, read_log) = open(dir.path());
+        let state = Some(std::array::from_fn(|at| at as u8));
+        let vote = Persist { number: 1, state, changes_vote: true, ..Persist::default() };
+        let append =
+            encode(0, &[Durability::Interval], Records::default(), &[(PartitionId(0), vote)]);
+        assert_eq!((append.sync, &append.numbers[..]), (true, &[(PartitionId(0), 1, true)][..]));
+        writer.waiting = vec![PendingAcks::default()];
+        writer.handle(append, &mut Context::new());
+        writer.flush();
+        drop(writer);
+        assert_eq!(read_log().groups[&PartitionId(0)].state, state.map(Vec::from));
+    }
 
     #[test]
     fn nothing_is_written_or_acknowledged_once_the_directory_is_clean() {
         let dir = tempfile::tempdir().expect("a directory");
-        let owner = Identity { cluster: "test".into(), node: NodeId(1) };
-        let mut directory =
-            Directory::open(NodeDisk, &dir.path().join("node-1"), owner.clone(), &[])
-                .expect("a directory");
-        let options =
-            Options { segment_bytes: 1 << 20, step_bytes: 1 << 20, ..Options::new(owner) };
-        let (log, _) = SegmentLog::open(NodeDisk, &directory.log_dir(), options).expect("a log");
-        directory.mark_running("boot", Millis(1), []).expect("marked");
-        let stop: Stop = |reason| panic!("{reason}");
-        let mut log = WalWriter::new(log, directory, Arc::default(), stop, Failpoint::default());
+        let (mut log, _) = open(dir.path());
         log.waiting = vec![PendingAcks::default()];
         let mut ctx = Context::new();
         let append = |number| {
