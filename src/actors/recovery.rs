@@ -600,6 +600,7 @@ pub fn setup(
     let voters = replicas.iter().map(|node| ReplicaId::new(*node, first)).collect();
     let seed = [incarnation.0, u64::from(node.0), u64::from(id.0)].map(u64::to_le_bytes).concat();
     let mut setup = GroupConfig::new(ReplicaId::new(node, generation), voters, hasher.hash(&seed));
+    setup.partition = id;
     let timing = config.replication;
     setup.tick_ms = (timing.heartbeat.as_millis() as u64 / HEARTBEAT_TICKS as u64).max(1);
     setup.heartbeat_ticks = HEARTBEAT_TICKS;

@@ -1,10 +1,12 @@
 //! A node's certificates and secrets, and the authentication handshake that precedes the first
 //! packet between two nodes.
 
+use super::frame::CHUNK_BYTES;
 use super::listen::TcpStream;
 use quorate_acl::password::PasswordHash;
 use quorate_base::ids::NodeId;
 use quorate_cluster::challenge::{Challenge, ChallengeSide, ClusterSecret};
+use quorate_transport::socket::limit_unsent;
 use quorate_transport::stream::Stream;
 use quorate_transport::tls::{TlsClient, TlsServer};
 use std::io;
@@ -45,6 +47,14 @@ pub fn random<const N: usize>() -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
+/// Configures the socket of a peer connection for low latency.
+fn tune(socket: &TcpStream) -> io::Result<()> {
+    socket.set_nodelay(true)?;
+    // A heartbeat can overtake the chunks of a large packet only until the kernel has taken them,
+    // and the kernel would take several MiB.
+    limit_unsent(socket, CHUNK_BYTES as u32)
+}
+
 impl Credentials {
     /// Authenticates an outgoing peer connection: verifies that the remote end is node `to` at
     /// `host`, and proves that this node belongs to the cluster.
@@ -52,6 +62,7 @@ impl Credentials {
     /// # Errors
     /// Fails if either side cannot authenticate.
     pub async fn dial_node(&self, socket: TcpStream, host: &str, to: NodeId) -> io::Result<Stream> {
+        tune(&socket)?;
         let stream = match &self.peers {
             Some((_, client)) => client.connect(host, socket).await?,
             None => Stream::Plain(socket),
@@ -64,7 +75,7 @@ impl Credentials {
     /// # Errors
     /// Fails if either side cannot authenticate.
     pub async fn accept_node(&self, socket: TcpStream, own: NodeId) -> io::Result<Stream> {
-        socket.set_nodelay(true)?;
+        tune(&socket)?;
         let stream = match &self.peers {
             Some((server, _)) => server.accept(socket).await?,
             None => Stream::Plain(socket),

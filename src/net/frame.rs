@@ -13,9 +13,12 @@ pub const FRAME_BYTES_MAX: usize = 1 << 30;
 
 const LENGTH_BYTES: usize = 4;
 
-/// The size in bytes of the chunks into which a large packet is split. Other packets may be sent
-/// between chunks.
+/// The size in bytes above which a packet is large, and is split into chunks.
 pub const PIECE_BYTES: usize = 256 << 10;
+
+/// The size of a chunk in bytes. Other packets may be sent between chunks, so they wait 50 ms for one
+/// at 10 Mbit/s.
+pub const CHUNK_BYTES: usize = 64 << 10;
 
 /// The maximum size in bytes of one chunked packet, and of all partially received packets on a
 /// connection together.
@@ -109,7 +112,7 @@ impl Outgoing {
         self.ordered_had_turn = in_order;
         let queue = if in_order { &mut self.ordered } else { &mut self.packets };
         let Some(mut chunked) = queue.pop_front() else { return Ok(false) };
-        let end = chunked.bytes.len().min(chunked.sent + PIECE_BYTES);
+        let end = chunked.bytes.len().min(chunked.sent + CHUNK_BYTES);
         let bytes = serde_bytes::ByteBuf::from(&chunked.bytes[chunked.sent..end]);
         let last = end == chunked.bytes.len();
         self.queued_bytes -= bytes.len();
@@ -353,8 +356,8 @@ mod tests {
 
     #[test]
     fn long_packet_is_chunked_and_does_not_delay_short_one() {
-        let long = executed(1, 5 * PIECE_BYTES);
-        let short = executed(2, PIECE_BYTES + 1);
+        let long = executed(1, 5 * CHUNK_BYTES);
+        let short = executed(2, CHUNK_BYTES + 1);
         let (mut outgoing, mut incoming) = (Outgoing::default(), Incoming::default());
         outgoing.push(&long, PIECES_BYTES_MAX).unwrap();
         outgoing.push(&short, PIECES_BYTES_MAX).unwrap();
@@ -365,7 +368,7 @@ mod tests {
             if !outgoing.pop(&mut out).unwrap() {
                 break;
             }
-            assert!(out.len() < PIECE_BYTES + 64, "one chunk at a time");
+            assert!(out.len() < CHUNK_BYTES + 64, "one chunk at a time");
             assert!(outgoing.queued_bytes() < waiting);
             let mut packets = Vec::new();
             take(&mut out, &mut packets).unwrap();
@@ -380,7 +383,7 @@ mod tests {
     #[test]
     fn ordered_packets_keep_order_when_interleaved() {
         let raft = |bytes: usize| Packet::Raft(vec![(PartitionId(0), vec![7; bytes].into())]);
-        let (long, short, reply) = (raft(6 * PIECE_BYTES), raft(1), executed(1, PIECE_BYTES));
+        let (long, short, reply) = (raft(6 * CHUNK_BYTES), raft(1), executed(1, CHUNK_BYTES));
         let (mut outgoing, mut incoming) = (Outgoing::default(), Incoming::default());
         outgoing.push_in_order(&long).unwrap();
         let mut frames = Vec::new();

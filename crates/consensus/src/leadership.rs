@@ -1,6 +1,7 @@
 //! Leadership: campaigning, transferring leadership, and stepping down after a disk stall or the
 //! loss of a quorum.
 
+use super::log::entry_size;
 use super::rules::{GroupRule, enabled};
 use super::{Group, ReplicaId};
 use quorate_base::ids::NodeId;
@@ -9,6 +10,9 @@ use raft::StateRole;
 /// How long a leader waits for its followers to acknowledge an entry, in ms beyond an election
 /// timeout. A node waits equally long for its own disk before it exits.
 const COMMIT_WAIT_MS_MAX: u64 = 20_000;
+
+/// The slowest replication for which a leader keeps waiting, in bytes per ms: about 2 Mbit/s.
+const REPLICATION_RATE_MIN: u64 = 256;
 
 impl Group {
     /// Starts an election without waiting for the election timeout. Used for the designated first
@@ -188,10 +192,10 @@ impl Group {
             && let Some(to) = best
             && self.transfer(to)
         {
-            ::log::warn!(target: "raft", "replica {}: disk stalled, transferring leadership to replica {to}", self.id);
+            ::log::warn!(target: "raft", "partition {}: disk stalled, transferring leadership to replica {to}", self.partition);
             return true;
         }
-        ::log::warn!(target: "raft", "replica {}: disk stalled, stepping down", self.id);
+        ::log::warn!(target: "raft", "partition {}: disk stalled, stepping down", self.partition);
         self.lease.revoke();
         let term = self.raw.raft.term;
         self.raw.raft.become_follower(term, 0);
@@ -199,10 +203,10 @@ impl Group {
         true
     }
 
-    /// Resigns if a quorum has acknowledged no entry for [`COMMIT_WAIT_MS_MAX`], so that the
-    /// waiting clients get an error. A follower that cannot store its snapshot still answers
-    /// heartbeats, and would keep this leader in place indefinitely. Called once per tick; returns
-    /// whether it resigned.
+    /// Resigns if a quorum has acknowledged no entry for [`COMMIT_WAIT_MS_MAX`], plus the time to send
+    /// the next entry at [`REPLICATION_RATE_MIN`], so that the waiting clients get an error. A
+    /// follower that cannot store its snapshot still answers heartbeats, and would keep this leader in
+    /// place indefinitely. Called once per tick; returns whether it resigned.
     ///
     /// A leader that has not committed in its term has no waiting writes, and stays. Otherwise a
     /// long snapshot transfer to the only other voter would be restarted forever.
@@ -216,10 +220,12 @@ impl Group {
         let ticks = if is_waiting && index == committed { ticks + 1 } else { 0 };
         self.commit_wait = (committed, ticks);
         let waited_ms = ticks * self.ticks.interval_ms();
-        if waited_ms < COMMIT_WAIT_MS_MAX + self.election_timeout_ms() {
+        let next_bytes = || self.raw.store().since(committed + 1).next().map_or(0, entry_size);
+        let overdue_ms = waited_ms.checked_sub(COMMIT_WAIT_MS_MAX + self.election_timeout_ms());
+        if overdue_ms.is_none_or(|overdue_ms| overdue_ms < next_bytes() / REPLICATION_RATE_MIN) {
             return false;
         }
-        ::log::warn!(target: "raft", "replica {}: no commit for {waited_ms} ms, stepping down: check the other replicas", self.id);
+        ::log::warn!(target: "raft", "partition {}: no commit for {waited_ms} ms, stepping down: check the other replicas", self.partition);
         self.resign()
     }
 

@@ -124,7 +124,7 @@ use self::ready::HeldReady;
 use self::rules::enabled;
 use self::timers::{Ticks, Timeouts};
 use bytes::Bytes;
-use quorate_base::ids::{Millis, Now};
+use quorate_base::ids::{Millis, Now, PartitionId};
 use raft::eraftpb::Message;
 use raft::{RawNode, SnapshotStatus, StateRole};
 use serde::{Deserialize, Serialize};
@@ -195,6 +195,7 @@ pub struct Progress {
 
 /// One replica of a partition's raft group.
 pub struct Group {
+    partition: PartitionId,
     id: ReplicaId,
     raw: RawNode<Log>,
     ticks: Ticks,

@@ -57,6 +57,7 @@ impl Group {
         let raw = RawNode::new(&setup.config(applied), log, &bridge::logger())
             .map_err(|e| format!("replica {}: {e}", setup.id))?;
         let mut group = Group {
+            partition: setup.partition,
             id: setup.id,
             ticks: Ticks::new(setup.tick_ms, mono),
             timeouts: setup.timeouts(),

@@ -3,6 +3,7 @@
 use super::timers::Timeouts;
 use super::{Members, ReplicaId, SnapshotMeta};
 use bytes::Bytes;
+use quorate_base::ids::PartitionId;
 
 /// The reciprocal of the tolerated difference in clock rates: 10 means one part in ten. A leader
 /// lease is shorter than a follower lease by that fraction.
@@ -11,6 +12,8 @@ const CLOCK_DRIFT_DIVISOR: u64 = 10;
 /// A replica's settings.
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
+    /// The partition that the group replicates. It is used only in log messages.
+    pub partition: PartitionId,
     /// This replica's id.
     pub id: ReplicaId,
     /// The voters of the group's initial configuration. The list is the same on every replica and
@@ -46,6 +49,7 @@ impl GroupConfig {
     /// Returns the default settings, with an election timeout of 0.5 to 1 s.
     pub fn new(id: ReplicaId, voters: Vec<ReplicaId>, seed: u64) -> GroupConfig {
         GroupConfig {
+            partition: PartitionId(0),
             id,
             voters,
             seed,

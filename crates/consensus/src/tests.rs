@@ -1515,6 +1515,15 @@ fn leader_resigns_once_if_its_quorum_answers_but_acknowledges_nothing() {
 }
 
 #[test]
+fn leader_waits_longer_for_the_commit_of_a_large_entry() {
+    let mut cluster = behind();
+    cluster.isolate(2);
+    write(&mut cluster, 1, &[7; 2_560_000]);
+    assert!(!cluster.run_until(29_000, |c| c[1].role() != Role::Leader));
+    assert!(cluster.run_until(3_000, |c| c[1].role() != Role::Leader));
+}
+
+#[test]
 fn leader_waits_for_a_commit_while_a_needed_follower_is_busy() {
     let mut cluster = behind();
     cluster.isolate(2);

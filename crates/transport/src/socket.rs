@@ -11,9 +11,9 @@ mod simulated;
 mod system;
 
 #[cfg(feature = "simulation")]
-pub use simulated::{LooseStream, OwnedReadHalf, OwnedWriteHalf, TcpListener, TcpStream, listen};
+pub use simulated::*;
 #[cfg(not(feature = "simulation"))]
-pub use system::{LooseStream, OwnedReadHalf, OwnedWriteHalf, TcpListener, TcpStream, listen};
+pub use system::*;
 
 /// The length of the accept queue. The usual 128 overflows when a few hundred clients connect at
 /// once, and each dropped connection then stalls for a full retransmission timeout.

@@ -32,7 +32,7 @@ const BUFFER_BYTES_RETAINED: usize = 1 << 20;
 
 /// The maximum number of chunks of large packets that a connection writes before it yields to the
 /// thread's other tasks.
-const PIECES_AT_ONCE: usize = 16;
+const PIECES_AT_ONCE: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct Stream {

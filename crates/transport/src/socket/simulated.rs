@@ -262,3 +262,8 @@ impl io::Write for LooseStream {
         Ok(())
     }
 }
+
+/// Does nothing, because each seed chooses the size of the socket buffers.
+pub fn limit_unsent(_: &TcpStream, _: u32) -> io::Result<()> {
+    Ok(())
+}

@@ -30,3 +30,16 @@ pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
     let no_host = || io::Error::new(io::ErrorKind::NotFound, "no such host");
     bind(addresses.next().ok_or_else(no_host)?)
 }
+
+/// Makes the socket reject writes while more than `bytes` wait to be sent (`TCP_NOTSENT_LOWAT`).
+/// Data in flight does not count, so this does not limit throughput. Has no effect except on Linux.
+///
+/// # Errors
+/// Returns the operating system's error.
+pub fn limit_unsent(stream: &TcpStream, bytes: u32) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    socket2::SockRef::from(stream).set_tcp_notsent_lowat(bytes)?;
+    #[cfg(not(target_os = "linux"))]
+    let _ = (stream, bytes);
+    Ok(())
+}
