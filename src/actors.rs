@@ -8,24 +8,23 @@
 //! # Threads
 //!
 //! ```text
-//!               every worker thread       first worker thread
-//!             +---------------------+   +---------------------+
-//! clients <-->| Sessions <-> Bucket |<->| Peers               |<--> other nodes
-//!             +----------------+----+   | Coordinator         |
-//!                              |        | LockManager         |
-//!                +-------------+        | UserStore, Metrics  |
-//!                v             v        +---------------------+
-//!           WAL thread   snapshot thread
-//!
-//! control thread: the watchdog, and the sockets of control connections
-//! Runner threads: long-running Lua scripts
-//! Exporter thread: the conversion of an RDB file, during a SYNC
+//!               each worker thread                          control thread
+//!             +---------------------------------+         +----------------+
+//! clients <-->| Sessions <-> Bucket <---> Peers |<-> other | PeerLinks      |<-> other
+//!             | Coordinator  LockManager        |    nodes | watchdog       |    nodes
+//!             +----------------+----------------+         +----------------+
+//!                +-------------+                            service thread
+//!                v             v                          +----------------+
+//!           WAL thread   snapshot thread                  | listeners, HTTP|
+//!                                                         | UserStore      |
+//! Runner threads: long-running Lua scripts                | Metrics        |
+//! Exporter thread: an RDB file, during a SYNC             +----------------+
 //! ```
 //!
 //! Each worker thread (an *arbiter* in actix) runs one Bucket, which owns some partitions, and one
-//! Session per connected client. The first worker thread also runs the node-wide actors and one
-//! Peer per other node. The write-ahead log (WAL) and the snapshots have their own threads, so a
-//! slow disk does not block a worker.
+//! Session per connected client. It also has its own Coordinator, its own LockManager and one Peer
+//! per other node, so no thread handles every command. The write-ahead log (WAL) and the snapshots
+//! have their own threads, so a slow disk does not block a worker.
 //!
 //! # Example: a replicated `SET`
 //!
@@ -56,7 +55,8 @@
 //! | [`node_memory`] | The memory usage of the node's tables, summed over its Buckets. |
 //! | [`coordinator`] | Transactions and the startup barrier. |
 //! | [`lock_manager`] | Wait queues for contended keys. |
-//! | [`peer`] | The two connections to another node. |
+//! | [`peer`] | A worker thread's connections to another node. |
+//! | [`link`] | The handshake with another node, and its liveness. |
 //! | [`router`], [`dispatch`] | Routing, and batching by recipient. |
 //! | [`wal_writer`] | The WAL writer, with group commit. |
 //! | [`snapshot_store`] | Writing and transferring snapshots. |
@@ -79,6 +79,7 @@ mod exporter;
 pub mod failpoint;
 mod interval;
 mod layout;
+pub mod link;
 pub mod lock_manager;
 pub mod memory_alarm;
 pub mod messages;

@@ -306,7 +306,12 @@ fn samples() -> Vec<Sample> {
         (
             "frames",
             "asked",
-            frames(&[Packet::Execute { id: 5, batch: batch("get a\nset b 1"), allowance: 4096 }]),
+            frames(&[Packet::Execute {
+                id: 5,
+                epoch: 0,
+                batch: batch("get a\nset b 1"),
+                allowance: 4096,
+            }]),
         ),
         ("packed", "list", list(&[b"", b"one", b"99", b"100", b"-70000", &[b'x'; 130], b"01"])),
         ("packed", "sorted", sorted()),

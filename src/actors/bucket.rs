@@ -32,9 +32,10 @@ use crate::actors::messages::bucket::{
     Rejoin, ReplicaGenerations, ResolveReplicas, RunHttpCommand, Serve, SetMetrics, SetReadiness,
     SetSettings, SetStats, SnapshotEvent, Wake,
 };
-use crate::actors::messages::coordinator;
+use crate::actors::messages::coordinator::ForStartup;
 use crate::actors::messages::execute::{Execute, ReplyTo, not_executed};
-use crate::actors::messages::peer::{self, SendPacket};
+use crate::actors::messages::link::Seen;
+use crate::actors::messages::peer::SendPacket;
 use crate::actors::router::Router;
 use crate::actors::session;
 use crate::actors::submission::{Served, Slot, Submitted};
@@ -99,7 +100,7 @@ pub struct Bucket {
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Wire {
-    /// The node's router.
+    /// The worker's router.
     pub router: Arc<Router>,
     /// This Bucket's index in [`Router::buckets`].
     pub index: usize,
@@ -246,21 +247,19 @@ impl Bucket {
         }
         send_raft_messages(&router, &mut out.raft);
         for member in out.members.drain(..) {
-            if let Some(peer) = router.peers.get(&member.node()) {
-                peer.do_send(peer::Seen(member.generation()));
+            if let Some(link) = router.links.get(&member.node()) {
+                link.do_send(Seen(member.generation()));
             }
         }
         if !out.verified.is_empty() {
-            router
-                .coordinator
-                .do_send(coordinator::LocalVerified(std::mem::take(&mut out.verified)));
+            let verified = std::mem::take(&mut out.verified);
+            router.first_coordinator().do_send(ForStartup::LocalVerified(verified));
         }
         for (partition, node, term) in out.leaders.drain(..) {
             router.record_leader(partition, node, term);
             self.leader_history.record(router.node, partition, node, term, now.wall);
             if node == router.node {
-                let leads = Packet::Leads(partition, node, term);
-                router.peers.values().for_each(|peer| peer.do_send(SendPacket(leads.clone())));
+                router.broadcast(&Packet::Leads(partition, node, term));
             }
         }
         if !out.events.is_empty() {
@@ -643,14 +642,14 @@ impl Handler<NodeUp> for Bucket {
             worker.on_node_up(&hello);
         }
         // The node may have been disconnected when these leaders were elected.
-        let Some(peer) =
-            self.worker.as_ref().and_then(|worker| worker.router.peers.get(&hello.node))
+        let Some(link) =
+            self.worker.as_ref().and_then(|worker| worker.router.links.get(&hello.node))
         else {
             return;
         };
         for led in self.core.partitions().filter(|one| one.pipeline().is_some()) {
             if led.is_led_here() {
-                peer.do_send(SendPacket(Packet::Leads(led.id(), led.node(), led.term())));
+                link.do_send(SendPacket(Packet::Leads(led.id(), led.node(), led.term())));
             }
         }
     }

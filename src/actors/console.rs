@@ -7,7 +7,8 @@ pub use self::workload::Wire;
 
 use self::workload::WorkloadSource;
 use crate::actors::messages::console::{ConsoleReceived, LinkChanged, Occurred, Sampled, ShowView};
-use crate::actors::messages::peer::{PeerAddress, SendPacket};
+use crate::actors::messages::link::LinkAddress;
+use crate::actors::messages::peer::SendPacket;
 use crate::net::http::{CONNECTIONS_MAX, ViewRequest};
 use actix::{Actor, AsyncContext, Context, Handler, SpawnHandle};
 use quorate_base::ids::{NodeId, Now, PartitionId};
@@ -30,7 +31,7 @@ const WAITING_MAX: usize = CONNECTIONS_MAX;
 #[derive(Debug)]
 pub struct Console {
     layout: ClusterLayout,
-    peers: BTreeMap<NodeId, PeerAddress>,
+    peers: BTreeMap<NodeId, LinkAddress>,
     clock: fn() -> Now,
     started: Now,
     recorder: Recorder,
@@ -46,7 +47,7 @@ impl Console {
         config: &Config,
         own: NodeId,
         placement: &Placement,
-        peers: BTreeMap<NodeId, PeerAddress>,
+        peers: BTreeMap<NodeId, LinkAddress>,
         clock: fn() -> Now,
     ) -> Console {
         let started = clock();

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub struct Dispatch {
     buckets: BTreeMap<usize, Vec<(PartitionId, ToPartition)>>,
-    coordinator: Vec<ToCoordinator>,
+    coordinators: BTreeMap<usize, Vec<ToCoordinator>>,
     /// Blocked clients of this node to wake, by worker thread.
     waiters: BTreeMap<usize, Vec<Waiter>>,
     /// Blocked clients of other nodes to wake, by node.
@@ -60,10 +60,16 @@ impl Dispatch {
         }
     }
 
-    /// Queues a message for a node's Coordinator.
+    /// Queues a message for the Coordinator of its transaction, which is on node `to`.
     pub fn to_coordinator(&mut self, router: &Router, to: NodeId, message: ToCoordinator) {
         match to == router.node {
-            true => self.coordinator.push(message),
+            true => {
+                // The worker of an earlier incarnation may be gone. Any other answers in its place,
+                // because no Coordinator knows that incarnation's transactions.
+                let worker = usize::from(message.txn().coordinator().worker);
+                let worker = if worker < router.buckets.len() { worker } else { 0 };
+                self.coordinators.entry(worker).or_default().push(message);
+            }
             false => self.peers.entry(to).or_default().push(Packet::Coordinator(message)),
         }
     }
@@ -81,8 +87,8 @@ impl Dispatch {
         while let Some((bucket, messages)) = self.buckets.pop_first() {
             router.buckets[bucket].do_send(ForPartitions { messages, until: self.until });
         }
-        if !self.coordinator.is_empty() {
-            router.coordinator.do_send(ForCoordinator(std::mem::take(&mut self.coordinator)));
+        while let Some((worker, messages)) = self.coordinators.pop_first() {
+            router.workers[worker].coordinator.do_send(ForCoordinator(messages));
         }
         while let Some((worker, waiters)) = self.waiters.pop_first() {
             if let Some(bucket) = router.buckets.get(worker) {

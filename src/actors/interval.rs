@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::task::{self, Poll, ready};
 use std::time::Duration;
 use tokio::task::coop::has_budget_remaining;
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep};
 
 /// Calls `tick` once per `period`, starting one period from now. Missed ticks are made up.
 pub(super) fn run_interval<A: Actor<Context = Context<A>>>(
@@ -17,14 +17,29 @@ pub(super) fn run_interval<A: Actor<Context = Context<A>>>(
     period: Duration,
     tick: fn(&mut A, &mut Context<A>),
 ) {
-    context.spawn(Interval { timer: Box::pin(sleep(period)), has_waker: false, period, tick });
+    run_interval_while(context, period, |_| true, tick);
+}
+
+/// Like [`run_interval`], but the timer stops while `has_work` is false, so that an idle actor does
+/// not wake its thread. The condition is checked after each tick, and whenever the actor has handled
+/// its messages.
+pub(super) fn run_interval_while<A: Actor<Context = Context<A>>>(
+    context: &mut Context<A>,
+    period: Duration,
+    has_work: fn(&A) -> bool,
+    tick: fn(&mut A, &mut Context<A>),
+) {
+    let timer = Box::pin(sleep(period));
+    context.spawn(Interval { timer, has_waker: false, is_stopped: false, period, has_work, tick });
 }
 
 struct Interval<A: Actor> {
     timer: Pin<Box<Sleep>>,
     /// Whether the timer will wake the actor's task, which never changes, when it elapses.
     has_waker: bool,
+    is_stopped: bool,
     period: Duration,
+    has_work: fn(&A) -> bool,
     tick: fn(&mut A, &mut A::Context),
 }
 
@@ -37,16 +52,27 @@ impl<A: Actor> ActorFuture<A> for Interval<A> {
         context: &mut A::Context,
         task: &mut task::Context<'_>,
     ) -> Poll<()> {
-        if self.has_waker && !self.timer.is_elapsed() {
+        if self.is_stopped {
+            if !(self.has_work)(actor) {
+                return Poll::Pending;
+            }
+            let next = Instant::now() + self.period;
+            self.timer.as_mut().reset(next);
+            self.is_stopped = false;
+        } else if self.has_waker && !self.timer.is_elapsed() {
             return Poll::Pending;
         }
         loop {
             // If the task has used up its budget, tokio reschedules it and registers no waker.
             self.has_waker = has_budget_remaining();
             ready!(self.timer.as_mut().poll(task));
+            (self.tick)(actor, context);
+            if !(self.has_work)(actor) {
+                self.is_stopped = true;
+                return Poll::Pending;
+            }
             let next = self.timer.deadline() + self.period;
             self.timer.as_mut().reset(next);
-            (self.tick)(actor, context);
         }
     }
 }

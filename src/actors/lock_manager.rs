@@ -1,4 +1,4 @@
-//! The LockManager: the wait queues for contended keys in all partitions that this node leads.
+//! The LockManager: the wait queues for contended keys in the partitions of one worker thread.
 
 use super::interval::run_interval;
 use crate::actors::dispatch::Dispatch;
@@ -58,7 +58,7 @@ impl WaitTimer {
     }
 }
 
-/// Provides the router at startup.
+/// Provides the worker's router at startup.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Wire(pub Arc<Router>);

@@ -113,7 +113,7 @@ pub(super) async fn monitor(
             // Other nodes need not stop for memory that this node's clients hold in buffers.
             if is_replicated && memory.total() as u64 >= resident / 3 {
                 router
-                    .peers
+                    .links
                     .values()
                     .for_each(|peer| peer.do_send(SendPacket(Packet::LowMemory(scope))));
             }

@@ -36,6 +36,7 @@ pub mod bucket;
 pub mod console;
 pub mod coordinator;
 pub mod execute;
+pub mod link;
 pub mod lock_manager;
 pub mod metrics;
 pub mod peer;

@@ -14,9 +14,9 @@ use crate::actors::env::NodeEnv;
 use crate::actors::messages::bucket::{self, SetMetrics, SetStats};
 use crate::actors::messages::console::ShowView;
 use crate::actors::messages::coordinator;
+use crate::actors::messages::link::ObserveRoundTrips;
 use crate::actors::messages::lock_manager::CountWaiting;
 use crate::actors::messages::metrics::{Refresh, ResetStats};
-use crate::actors::messages::peer::ObserveRoundTrips;
 use crate::actors::messages::report::{LeaderChange, PartitionReport};
 use crate::actors::router::Router;
 use crate::metrics::{
@@ -742,19 +742,25 @@ async fn collect(
     if let Some(disk) = &disk {
         details.timings.wal_sync = disk.sync_durations.borrow().clone();
     }
-    for (node, peer) in &router.peers {
-        details.timings.round_trips.insert(*node, peer.send(ObserveRoundTrips).await.ok()?);
+    for (node, link) in &router.links {
+        details.timings.round_trips.insert(*node, link.send(ObserveRoundTrips).await.ok()?);
     }
-    let (lock_waiters, lock_wait) = router.locks.send(CountWaiting).await.ok()?;
-    (snapshot.lock_waiters, details.timings.lock_wait) = (lock_waiters as u64, lock_wait);
-    let report = router.coordinator.send(coordinator::Observe).await.ok()?;
-    details.cluster_id = report.cluster_id;
-    snapshot.active = report.active as u64;
-    snapshot.commits = report.counts.commits;
-    snapshot.aborts = report.counts.aborts;
-    snapshot.wounds = report.counts.wounds;
-    snapshot.group_committed = report.counts.group_committed;
-    let readiness = match report.readiness {
+    let mut startup = None;
+    for worker in router.workers.iter() {
+        let (lock_waiters, lock_wait) = worker.locks.send(CountWaiting).await.ok()?;
+        snapshot.lock_waiters += lock_waiters as u64;
+        details.timings.lock_wait.add(&lock_wait);
+        let report = worker.coordinator.send(coordinator::Observe).await.ok()?;
+        snapshot.active += report.active as u64;
+        snapshot.commits += report.counts.commits;
+        snapshot.aborts += report.counts.aborts;
+        snapshot.wounds += report.counts.wounds;
+        snapshot.group_committed += report.counts.group_committed;
+        startup = startup.or(report.startup);
+    }
+    let (readiness, cluster_id) = startup?;
+    details.cluster_id = cluster_id;
+    let readiness = match readiness {
         // Clients are served only after the formation is on disk.
         Readiness::Formed if is_loading => Readiness::Waiting(Vec::new()),
         readiness => readiness,

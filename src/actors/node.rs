@@ -35,16 +35,16 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 const HAND_OVER_POLL: Duration = Duration::from_millis(5);
 
-/// A node's threads.
+/// A node's threads, apart from the service thread, on which it starts.
 #[derive(Clone, Debug)]
 pub struct ThreadLayout {
-    /// The worker threads, with one Bucket each. The first one also runs the node-wide actors.
+    /// The worker threads. Each has a Bucket, a Coordinator, a LockManager and Peers.
     pub workers: Vec<Thread>,
     /// The thread of the WAL writer.
     pub log: Thread,
     /// The thread of the snapshot store and of occasional file I/O, such as the user store's.
     pub files: Thread,
-    /// The thread of the watchdog and of the control connections' sockets.
+    /// The thread of the watchdog and of the PeerLinks.
     pub control: Thread,
 }
 

@@ -1,9 +1,10 @@
 //! The router: maps a partition to the address of the actor that serves it.
 //!
-//! A node builds one router at startup and shares it among all actors. Callers route by partition
-//! id and need not know whether the destination is a local Bucket or the Peer of another node. The
-//! addresses are fixed. Replica placement and current leaders come from the [`Topology`], which
-//! changes at run time.
+//! Each worker thread has a router, which leads to that worker's own Coordinator, LockManager and
+//! Peers. Actors on other threads use the first worker's. Callers route by partition id and need not
+//! know whether the destination is a local Bucket or the Peer of another node. The addresses are
+//! fixed. Replica placement and current leaders come from the [`Topology`], which changes at run
+//! time.
 
 use crate::actors::messages::Accepts;
 use crate::actors::messages::bucket;
@@ -13,8 +14,9 @@ use crate::actors::messages::bucket::{
 use crate::actors::messages::console::ConsoleAddress;
 use crate::actors::messages::coordinator::{self, CoordinatorAddress};
 use crate::actors::messages::execute::{Execute, Outcome, ReplyTo};
+use crate::actors::messages::link::LinkAddress;
 use crate::actors::messages::lock_manager::{self, LockManagerAddress};
-use crate::actors::messages::peer::PeerAddress;
+use crate::actors::messages::peer::{PeerAddress, SendPacket};
 use crate::actors::messages::snapshot_store::{self, SnapshotStoreAddress};
 use crate::actors::messages::users::UserStoreAddress;
 use crate::actors::node_memory::MemoryAlarm;
@@ -31,31 +33,36 @@ use quorate_partition::snapshots::ToSnapshotStore;
 use quorate_pubsub::updates::SubscriptionUpdate;
 use quorate_pubsub::worker_bit;
 use quorate_txn::protocol::ToLocks;
+use quorate_wire::{Packet, PacketBounds};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::oneshot;
 
-/// The addresses of a node's actors, and the routes from partitions to them.
-#[derive(Debug)]
+/// One worker thread's view of the node's actors, and its routes from partitions to them.
+#[derive(Clone, Debug)]
 pub struct Router {
     /// The id of this node.
     pub node: NodeId,
     /// The replicas and the leader of each partition.
     pub topology: Arc<Topology>,
-    /// This node's Buckets.
+    /// This node's Buckets, by worker.
     pub buckets: Vec<BucketAddress>,
+    /// The other actors of each worker.
+    pub workers: Arc<[WorkerActors]>,
     /// The index of the Bucket that holds each partition, or `None` if this node has no replica.
     pub placed: Vec<Option<usize>>,
     /// The logical partitions of eventual tables. Their ids follow the ids of all raft groups.
-    shared: Vec<SharedPartition>,
-    /// The Peer of each other node.
+    shared: Arc<[SharedPartition]>,
+    /// This worker's Peer for each other node.
     pub peers: BTreeMap<NodeId, PeerAddress>,
-    /// This node's Coordinator.
+    /// This worker's Coordinator.
     pub coordinator: CoordinatorAddress,
-    /// This node's lock manager.
-    pub locks: LockManagerAddress,
+    /// This worker's lock manager.
+    locks: LockManagerAddress,
+    /// The link to each other node. It carries the packets that concern the whole node.
+    pub links: BTreeMap<NodeId, LinkAddress>,
     /// This node's user store.
     pub users: UserStoreAddress,
     /// This node's WAL writer, if the node has a log.
@@ -67,14 +74,27 @@ pub struct Router {
     /// This node's Console.
     pub console: ConsoleAddress,
     /// This node's memory alarm.
-    pub memory_alarm: MemoryAlarm,
+    pub memory_alarm: Arc<MemoryAlarm>,
     /// Whether the watchdog has found the disk of this node's log stalled.
-    pub is_disk_stalled: AtomicBool,
+    pub is_disk_stalled: Arc<AtomicBool>,
     /// The number of times that a partition's route has moved to another leader.
-    pub leader_changes: AtomicU64,
+    pub leader_changes: Arc<AtomicU64>,
+    /// The ids of all nodes, sorted.
+    nodes: Vec<NodeId>,
     /// The index into `destinations` of each other node's Peer, by node id.
     of_node: Vec<usize>,
     destinations: Vec<Recipient<Execute>>,
+}
+
+/// The actors that share a worker thread with a Bucket.
+#[derive(Clone, Debug)]
+pub struct WorkerActors {
+    /// The Coordinator of the thread's clients.
+    pub coordinator: CoordinatorAddress,
+    /// The lock manager of the Bucket's partitions.
+    pub locks: LockManagerAddress,
+    /// The Peer for each other node.
+    pub peers: BTreeMap<NodeId, PeerAddress>,
 }
 
 /// A logical partition of eventual tables: one id that any of its replicas can serve.
@@ -105,8 +125,8 @@ async fn await_acks(ack: Acks) {
 }
 
 impl Router {
-    /// Creates the router. `shared` lists the replicas of each logical partition of eventual
-    /// tables.
+    /// Creates the first worker's router. `shared` lists the replicas of each logical partition of
+    /// eventual tables.
     #[allow(clippy::too_many_arguments, reason = "one argument per kind of actor address")]
     pub fn new(
         node: NodeId,
@@ -114,24 +134,21 @@ impl Router {
         shared: Vec<Vec<PartitionId>>,
         buckets: Vec<BucketAddress>,
         mut placed: Vec<Option<usize>>,
-        peers: BTreeMap<NodeId, PeerAddress>,
-        coordinator: CoordinatorAddress,
-        locks: LockManagerAddress,
+        workers: Vec<WorkerActors>,
+        links: BTreeMap<NodeId, LinkAddress>,
         users: UserStoreAddress,
         disk: Option<(Addr<WalWriter>, SnapshotStoreAddress)>,
         sentinel: Option<Addr<Sentinel>>,
         console: ConsoleAddress,
     ) -> Arc<Router> {
         let (log, snapshot_store) = disk.unzip();
-        let mut destinations: Vec<Recipient<Execute>> =
-            buckets.iter().map(|bucket| bucket.recipient()).collect();
-        let last = peers.keys().max().map_or(0, |node| usize::from(node.0));
-        let mut of_node = vec![0; last.max(usize::from(node.0)) + 1];
-        for (id, peer) in &peers {
-            of_node[usize::from(id.0)] = destinations.len();
-            destinations.push(peer.recipient());
+        let mut nodes: Vec<NodeId> = links.keys().copied().chain([node]).collect();
+        nodes.sort_unstable();
+        let mut of_node = vec![0; nodes.last().map_or(0, |last| usize::from(last.0)) + 1];
+        for (destination, id) in (buckets.len()..).zip(links.keys()) {
+            of_node[usize::from(id.0)] = destination;
         }
-        let shared: Vec<SharedPartition> = shared
+        let shared: Arc<[SharedPartition]> = shared
             .into_iter()
             .enumerate()
             .map(|(number, replicas)| {
@@ -144,25 +161,73 @@ impl Router {
                 SharedPartition { nodes, selected: AtomicUsize::new(selected) }
             })
             .collect();
-        Arc::new(Router {
+        let WorkerActors { coordinator, locks, peers } = workers[0].clone();
+        let router = Router {
             node,
             topology,
             shared,
             buckets,
+            workers: workers.into(),
             placed,
             peers,
             coordinator,
             locks,
+            links,
             users,
             log,
             snapshot_store,
             sentinel,
             console,
-            memory_alarm: MemoryAlarm::default(),
-            is_disk_stalled: AtomicBool::new(false),
-            leader_changes: AtomicU64::new(0),
+            memory_alarm: Arc::default(),
+            is_disk_stalled: Arc::default(),
+            leader_changes: Arc::default(),
+            nodes,
             of_node,
-            destinations,
+            destinations: Vec::new(),
+        };
+        router.for_worker(0)
+    }
+
+    /// Returns the router of a worker thread.
+    pub fn for_worker(&self, worker: usize) -> Arc<Router> {
+        let WorkerActors { coordinator, locks, peers } = self.workers[worker].clone();
+        let buckets = self.buckets.iter().map(|bucket| bucket.recipient());
+        let destinations = buckets.chain(peers.values().map(|peer| peer.recipient())).collect();
+        Arc::new(Router { coordinator, locks, peers, destinations, ..self.clone() })
+    }
+
+    /// Returns the first worker's Coordinator, which also runs the startup barrier.
+    pub fn first_coordinator(&self) -> &CoordinatorAddress {
+        &self.workers[0].coordinator
+    }
+
+    /// Returns the Coordinators of all workers.
+    pub fn coordinators(&self) -> impl Iterator<Item = &CoordinatorAddress> {
+        self.workers.iter().map(|worker| &worker.coordinator)
+    }
+
+    /// Returns the Peers that carry pub/sub packets: those of the first worker. Client tracking needs
+    /// the invalidations of all workers to arrive before the acknowledgement that follows them.
+    pub fn pubsub_peers(&self) -> &BTreeMap<NodeId, PeerAddress> {
+        &self.workers[0].peers
+    }
+
+    /// Sends a packet that concerns the whole node to all other nodes.
+    pub fn broadcast(&self, packet: &Packet) {
+        self.links.values().for_each(|link| link.do_send(SendPacket(packet.clone())));
+    }
+
+    /// Validates a packet from another node.
+    ///
+    /// # Errors
+    /// A log message that describes the invalid value.
+    #[inline]
+    pub fn check(&self, from: NodeId, packet: &Packet) -> Result<(), String> {
+        packet.check(&PacketBounds {
+            from,
+            placement: self.topology.placement(),
+            virtual_partitions: self.shared.len(),
+            nodes: &self.nodes,
         })
     }
 
@@ -174,12 +239,6 @@ impl Router {
             Some(leader) => leader,
             None => self.shared(partition).map_or(self.node, SharedPartition::selected),
         }
-    }
-
-    /// Returns the number of logical partitions of eventual tables. Their ids follow all other
-    /// partition ids.
-    pub fn shared_count(&self) -> usize {
-        self.shared.len()
     }
 
     fn shared(&self, partition: PartitionId) -> Option<&SharedPartition> {
@@ -248,12 +307,21 @@ impl Router {
         outcome
     }
 
-    /// Records a report of a partition's leader, and notifies the Coordinator if the report is new.
+    /// Records a report of a partition's leader, and notifies the Coordinators if the report is new.
     pub fn record_leader(&self, partition: PartitionId, node: NodeId, term: Term) {
         let has_moved = self.topology.leader(partition) != Some(node);
         if self.topology.learn(partition, node, term) {
             self.leader_changes.fetch_add(has_moved.into(), Ordering::Relaxed);
-            self.coordinator.do_send(coordinator::LeaderElected(partition, node, term));
+            self.coordinators()
+                .for_each(|one| one.do_send(coordinator::LeaderElected(partition, node, term)));
+        }
+    }
+
+    /// Records another node's report of a partition's leader. This node learns of its own leadership
+    /// only from its own replica.
+    pub fn record_reported_leader(&self, partition: PartitionId, node: NodeId, term: Term) {
+        if node != self.node {
+            self.record_leader(partition, node, term);
         }
     }
 
@@ -264,15 +332,15 @@ impl Router {
         }
     }
 
-    /// Notifies the Buckets and the Coordinator that a node is busy with long-running work, so that
+    /// Notifies the Buckets and the Coordinators that a node is busy with long-running work, so that
     /// they extend their timeouts. An actor with a full mailbox is skipped.
     pub fn notify_busy(&self, node: NodeId) {
         // A stalled actor's mailbox must not grow, and its timers are not running.
         self.buckets.iter().for_each(|bucket| drop(bucket.try_send(NodeBusy(node))));
-        drop(self.coordinator.try_send(coordinator::NodeBusy));
+        self.coordinators().for_each(|one| drop(one.try_send(coordinator::NodeBusy)));
     }
 
-    /// Sends a message to this node's lock manager.
+    /// Sends a message to this worker's lock manager.
     pub fn send_to_locks(&self, message: ToLocks) {
         self.locks.do_send(lock_manager::ForLocks(message));
     }

@@ -4,7 +4,8 @@
 //! publishes the result in a watch channel. It runs on all nodes if any node has a Sentinel port.
 
 use crate::actors::messages::bucket::{self, BucketAddress};
-use crate::actors::messages::peer::{PeerAddress, SendPacket};
+use crate::actors::messages::link::LinkAddress;
+use crate::actors::messages::peer::SendPacket;
 use actix::{Actor, AsyncContext, Context, Handler, Message, MessageResult, SpawnHandle};
 use quorate_base::ids::NodeId;
 use quorate_cluster::availability::{Availability, AvailabilityEvent, HostSet, REDIAL_MAX};
@@ -29,7 +30,7 @@ pub struct Sentinel {
     own: NodeId,
     availability: Availability,
     view: watch::Sender<Arc<SentinelView>>,
-    peers: BTreeMap<NodeId, PeerAddress>,
+    peers: BTreeMap<NodeId, LinkAddress>,
     buckets: Vec<BucketAddress>,
     /// The number of client connections, and their limit.
     connected: Arc<AtomicUsize>,
@@ -56,7 +57,7 @@ impl Sentinel {
     pub fn new(
         config: &Config,
         own: NodeId,
-        peers: BTreeMap<NodeId, PeerAddress>,
+        peers: BTreeMap<NodeId, LinkAddress>,
         buckets: Vec<BucketAddress>,
         connected: Arc<AtomicUsize>,
         clients_max: Arc<AtomicUsize>,

@@ -278,7 +278,7 @@ impl UserStore {
     }
 
     fn send_to(&self, node: NodeId, gossip: UsersGossip) {
-        if let Some(peer) = self.router.as_ref().and_then(|router| router.peers.get(&node)) {
+        if let Some(peer) = self.router.as_ref().and_then(|router| router.links.get(&node)) {
             peer.do_send(SendPacket(Packet::Users(Box::new(gossip))));
         }
     }

@@ -1,20 +1,20 @@
 //! Samples a node's threads from the control thread, and reports when the node is busy.
 //!
 //! [`quorate_cluster::watchdog`] makes the decisions. A report goes to this node's Buckets and
-//! Coordinator, and to the other nodes over the control connections, which this thread also serves.
+//! Coordinators, and to the other nodes through the PeerLinks, which run on this thread too.
 
 use crate::actors::messages::bucket::DiskBusy;
+use crate::actors::messages::peer::SendPacket;
 use crate::actors::router::Router;
 use crate::actors::thread::Thread;
 use crate::actors::wal_writer::Stop;
 use crate::metrics::LogCounts;
-use quorate_base::ids::Now;
-use quorate_cluster::link::BusyTimestamp;
 use quorate_cluster::watchdog::{BusyCause, ThreadSample, Watchdog};
+use quorate_wire::Packet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 /// A stall is logged when it has lasted this long, in ms.
@@ -67,7 +67,7 @@ impl Monitored {
     }
 }
 
-/// Samples the worker threads and the log's thread until the process exits. Signals `busy` once per
+/// Samples the worker threads and the log's thread until the process exits. Sends a report once per
 /// period while the node is busy, and calls `stop` if a worker or the log stays blocked.
 pub async fn run(
     router: Arc<Router>,
@@ -75,8 +75,7 @@ pub async fn run(
     log: Thread,
     log_counts: Arc<LogCounts>,
     election_timeout: Duration,
-    busy: watch::Sender<BusyTimestamp>,
-    (clock, stop): (fn() -> Now, Stop),
+    stop: Stop,
 ) {
     let mut watchdog = Watchdog::new(workers.len(), election_timeout.as_millis() as u64);
     let period_ms = watchdog.period_ms();
@@ -123,8 +122,8 @@ pub async fn run(
         }
         log.send_probe();
         if cause.is_some() {
-            let now = clock();
-            busy.send_replace(BusyTimestamp { wall: now.wall.0, mono: now.mono });
+            // A PeerLink that waits for a busy worker has no link, and its mailbox must not grow.
+            router.links.values().for_each(|link| drop(link.try_send(SendPacket(Packet::Busy))));
             router.notify_busy(router.node);
         }
         if cause == Some(BusyCause::Disk) {

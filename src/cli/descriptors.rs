@@ -16,20 +16,22 @@ const PROCESS: usize = 24;
 /// Descriptors used by one thread's runtime.
 const THREAD: usize = 5;
 
-/// The number of threads per node besides its workers: the WAL, snapshot and control threads.
-const OTHER_THREADS: usize = 3;
+/// The number of threads per node besides its workers: the service, WAL, snapshot and control
+/// threads.
+const OTHER_THREADS: usize = 4;
 
 /// Descriptors reserved per node: listeners and their spares, the data directory lock, the active
 /// WAL segment (twice) and the next one, the snapshot being written, and directories being read or
 /// synced.
 const NODE: usize = 20;
 
-/// Descriptors reserved per peer: both connections, their replacements during a reconnect, queued
-/// outgoing snapshots, and one incoming snapshot.
+/// Descriptors reserved per peer, besides one data connection per worker: the control and snapshot
+/// connections, their replacements during a reconnect, queued outgoing snapshots, and one incoming
+/// snapshot.
 const PEER: usize = 10;
 
 /// Descriptors reserved for unauthenticated connections to the peer port.
-const UNAUTHENTICATED: usize = crate::actors::peer::UNAUTHENTICATED_MAX + 1;
+const UNAUTHENTICATED: usize = crate::actors::link::UNAUTHENTICATED_MAX + 1;
 
 /// Descriptors reserved for the console's Sessions, each of which has a socket pair.
 const CONSOLE: usize = 2 * crate::net::http::SESSIONS_MAX;
@@ -87,7 +89,7 @@ struct DescriptorBudget {
 /// minimum required.
 fn share(config: &Config, nodes: usize, allowed: usize) -> Result<DescriptorBudget, usize> {
     let threads = config.threads + OTHER_THREADS;
-    let peers = (config.nodes().len() - 1) * PEER + UNAUTHENTICATED;
+    let peers = (config.nodes().len() - 1) * (PEER + config.threads) + UNAUTHENTICATED;
     let own = threads * THREAD + NODE + CONSOLE + peers;
     let needed = PROCESS + nodes * (own + HTTP_MIN + CLIENTS_MIN);
     if allowed < needed {
@@ -106,7 +108,7 @@ mod tests {
     fn clients_get_unreserved_descriptors() {
         let mut config = Config::local(3, 7000).unwrap();
         config.threads = 2;
-        let own = 5 * THREAD + NODE + CONSOLE + 2 * PEER + UNAUTHENTICATED;
+        let own = 6 * THREAD + NODE + CONSOLE + 2 * (PEER + 2) + UNAUTHENTICATED;
         let least = PROCESS + own + HTTP_MIN + CLIENTS_MIN;
         assert_eq!(share(&config, 1, least - 1), Err(least));
         assert_eq!(share(&config, 1, least), Ok(DescriptorBudget { clients: 8, http: 4 }));

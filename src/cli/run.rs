@@ -288,7 +288,7 @@ async fn launch(
     for _ in 0..config.threads {
         workers.push(thread().await?);
     }
-    let first = workers.first().ok_or_else(lost)?.clone();
+    let service = thread().await?;
     let (log, files, control) = (thread().await?, thread().await?, thread().await?);
     let on = ThreadLayout { workers, log, files, control };
     let env = NodeEnv {
@@ -304,7 +304,7 @@ async fn launch(
     let (started_sender, begun) = oneshot::channel();
     let (stop, stop_signal) = oneshot::channel();
     let (stopped_sender, stopped) = oneshot::channel();
-    first.spawn(async move || {
+    service.spawn(async move || {
         let mut node: Node = match start(config, id, on, env, protection, shutdown).await {
             Ok(node) => node,
             Err(error) => {

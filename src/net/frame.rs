@@ -234,17 +234,11 @@ pub fn push(packet: &Packet, out: &mut Vec<u8>) -> Result<(), FrameError> {
 /// # Errors
 /// Fails at the first frame that is too long or invalid. The caller must then close the connection.
 pub fn take(buffer: &mut Vec<u8>, packets: &mut Vec<Packet>) -> Result<(), FrameError> {
-    let mut rest = buffer.as_slice();
-    while let Some((length, after)) = rest.split_first_chunk::<LENGTH_BYTES>() {
-        let length = u32::from_le_bytes(*length) as usize;
-        if length > FRAME_BYTES_MAX {
-            return Err(FrameError::TooLong(length));
-        }
-        let Some((frame, after)) = after.split_at_checked(length) else { break };
-        packets.push(quorate_wire::decode(frame).map_err(FrameError::Malformed)?);
-        rest = after;
+    let mut taken = 0;
+    while let Some((packet, bytes)) = peek(&buffer[taken..])? {
+        packets.push(packet);
+        taken += bytes;
     }
-    let taken = buffer.len() - rest.len();
     buffer.drain(..taken);
     Ok(())
 }
@@ -307,6 +301,7 @@ mod tests {
             nonce: 0,
             settings: Vec::new(),
             cluster_id: Default::default(),
+            workers: 1,
         };
         vec![Packet::Hello(hello), Packet::Ready, Packet::Pong(3)]
     }

@@ -2,7 +2,7 @@
 //!
 //! Each node binds its own address ([`bind_address`]). The test process listens on the address
 //! listed in `cluster.yaml` and forwards the bytes. The proxy identifies the node that dials a peer
-//! port from its `Hello` packet, so it can cut any pair of nodes in either direction.
+//! port from its first packet, so it can cut any pair of nodes in either direction.
 //!
 //! A cut holds bytes back, as TCP does when packets are lost. They arrive late when the cut is
 //! healed, unless the connection is reset. A single connection can be stalled in the same way,
@@ -11,6 +11,7 @@
 use super::Ports;
 use super::tunnel::Tunnel;
 use quorate::net::frame;
+use quorate_cluster::barrier::Hello;
 use quorate_testkit::rng::SeededRng;
 use quorate_wire::Packet;
 use std::io::{ErrorKind, Read, Write};
@@ -36,12 +37,14 @@ pub struct Network {
     state: Arc<NetworkState>,
 }
 
-/// One of the two connections between two nodes.
+/// The kinds of connection between two nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Connection {
-    /// Dialled by the node with the smaller id.
+    /// The connections between the worker threads.
     Data,
-    /// Dialled by the other node.
+    /// The link's connection that the node with the smaller id dials.
+    Snapshot,
+    /// The link's connection that the other node dials.
     Control,
 }
 
@@ -61,7 +64,7 @@ struct NetworkState {
     cut: Vec<AtomicBool>,
     /// The stall bounds, indexed by sender, receiver and [`Connection`]. A connection is stalled if
     /// its serial number is below the bound.
-    stalled: Vec<[AtomicU64; 2]>,
+    stalled: Vec<[AtomicU64; 3]>,
     next_serial: AtomicU64,
     /// The number of resets so far. Peer connections opened before the latest reset are closed.
     epoch: AtomicU64,
@@ -196,12 +199,16 @@ impl NetworkState {
         }
         let mut first = Vec::new();
         // Clients use ID 0, which belongs to no node and is never cut.
-        let from = match is_peer_port {
-            true => match self.read_hello(&mut caller, &mut first) {
-                Some(from) => from,
-                None => return,
+        let (from, connection) = match is_peer_port {
+            true => match self.read_first(&mut caller, &mut first) {
+                Some(Packet::Join(join)) => (join.node.0, Connection::Data),
+                Some(Packet::Hello(Hello { node, .. })) if node.0 < id => {
+                    (node.0, Connection::Snapshot)
+                }
+                Some(Packet::Hello(Hello { node, .. })) => (node.0, Connection::Control),
+                _ => return,
             },
-            false => 0,
+            false => (0, Connection::Data),
         };
         while self.is_cut(from, id) {
             if self.is_over(epoch) {
@@ -223,7 +230,6 @@ impl NetworkState {
             return;
         };
         let state = self.clone();
-        let connection = if from < id { Connection::Data } else { Connection::Control };
         let serial = self.next_serial.fetch_add(1, Ordering::SeqCst);
         let forward = Direction { from, to: id, connection, serial };
         let backward = Direction { from: id, to: from, ..forward };
@@ -231,8 +237,8 @@ impl NetworkState {
         self.forward_bytes(caller, callee, forward, epoch);
     }
 
-    /// Reads the `Hello` packet into `first`, and returns the ID of the dialling node.
-    fn read_hello(&self, caller: &mut TcpStream, first: &mut Vec<u8>) -> Option<u16> {
+    /// Reads into `first` until it contains a packet, and returns that packet.
+    fn read_first(&self, caller: &mut TcpStream, first: &mut Vec<u8>) -> Option<Packet> {
         let mut piece = [0; 4096];
         while !self.is_shut_down.load(Ordering::SeqCst) {
             match caller.read(&mut piece) {
@@ -242,9 +248,8 @@ impl NetworkState {
                 Err(_) => return None,
             }
             match frame::first(&mut first.clone()) {
-                Ok(Some(Packet::Hello(hello))) => return Some(hello.node.0),
                 Ok(None) => {}
-                Ok(Some(_)) | Err(_) => return None,
+                packet => return packet.ok().flatten(),
             }
         }
         None

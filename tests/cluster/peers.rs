@@ -10,7 +10,7 @@ use quorate_base::ids::Term;
 use quorate_base::ids::{Incarnation, NodeId, PartitionId};
 use quorate_cluster::barrier::Hello;
 use quorate_testkit::rng::SeededRng;
-use quorate_wire::Packet;
+use quorate_wire::{Join, Packet};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,16 +21,18 @@ fn framed(packet: &Packet) -> Vec<u8> {
     out
 }
 
-/// Reads the first packet from `stream`.
-fn first(stream: &mut TcpStream) -> Packet {
+/// Reads the first packet from `stream`. Returns `None` if the stream ends before that.
+fn try_first(stream: &mut TcpStream) -> Option<Packet> {
     let mut buffer = Vec::new();
     loop {
         if let Some(packet) = frame::first(&mut buffer).expect("a packet") {
-            return packet;
+            return Some(packet);
         }
         let mut piece = [0; 1024];
         let read = read_retrying(stream, &mut piece).expect("the rest of the frame");
-        assert!(read > 0, "the stream ended");
+        if read == 0 {
+            return None;
+        }
         buffer.extend_from_slice(&piece[..read]);
     }
 }
@@ -38,11 +40,15 @@ fn first(stream: &mut TcpStream) -> Packet {
 /// Accepts a connection on `listener`, which impersonates a peer. Returns the dialling node's
 /// `Hello` and the stream.
 fn accept_hello(listener: &TcpListener) -> (Hello, TcpStream) {
-    let (mut stream, _) = listener.accept().expect("the node dials");
-    stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
-    match first(&mut stream) {
-        Packet::Hello(hello) => (hello, stream),
-        other => panic!("expected a hello, got {other:?}"),
+    loop {
+        let (mut stream, _) = listener.accept().expect("the node dials");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
+        match try_first(&mut stream) {
+            Some(Packet::Hello(hello)) => return (hello, stream),
+            // A data connection of an earlier link, whose dial may have been cancelled.
+            Some(Packet::Join(_)) | None => {}
+            Some(other) => panic!("expected a hello, got {other:?}"),
+        }
     }
 }
 
@@ -157,13 +163,7 @@ fn forgeries(known: &Hello, claimed: NodeId) -> Vec<Vec<u8>> {
         Packet::Verified(vec![PartitionId(u16::MAX)]),
         Packet::VerifyNonce(known.nonce),
         Packet::NonceVerified(known.nonce, true),
-        Packet::Ping {
-            number: u64::MAX,
-            seen: u64::MAX,
-            abandoned: u64::MAX,
-            busy: None,
-            extension_ms: u64::MAX,
-        },
+        Packet::Ping { number: u64::MAX, seen: u64::MAX, epoch: u64::MAX },
         Packet::Pong(u64::MAX),
         Packet::Ready,
         Packet::Refused,
@@ -183,6 +183,10 @@ fn forgeries(known: &Hello, claimed: NodeId) -> Vec<Vec<u8>> {
             all.extend(words.iter().map(|word| [&hello[..], word].concat()));
             all.extend(words.iter().map(|word| [&hello[..], &word[..word.len() - 1]].concat()));
         }
+    }
+    for (nonce, index) in [(0, 0), (known.nonce, 0), (known.nonce, u16::MAX)] {
+        let join = framed(&Packet::Join(Join { node: claimed, nonce, index }));
+        all.push([join, words.concat()].concat());
     }
     let mut rng = SeededRng::new(1);
     for length in [1, 5, 64, 4_000] {
@@ -307,4 +311,31 @@ fn a_node_that_does_not_read_is_cut_off_and_memory_stays_bounded() {
     eventually("the nodes are linked again", TIMEOUT, || {
         (client.call(&format!("SET {key} 2")) == "OK").then_some(())
     });
+}
+
+/// Every worker has its own data connections and its own Coordinator, whatever the other nodes have.
+#[test]
+fn nodes_can_have_different_numbers_of_workers_and_change_them() {
+    let mut cluster = Cluster::new(3);
+    let keys: Vec<String> = (0..24).map(|n| format!("key:{n}")).collect();
+    let mut latest = None;
+    for (round, workers) in [[1, 5, 3], [6, 1, 2]].into_iter().enumerate() {
+        for (id, count) in (1..).zip(workers) {
+            let yaml = cluster.yaml(cluster.name(), 12);
+            let yaml = yaml.replace("threads: 2", &format!("threads: {count}"));
+            let file = cluster.write(&format!("node-{id}.yaml"), &yaml);
+            cluster.spawn_with(id, &file);
+        }
+        cluster.ids().for_each(|id| cluster.wait_ready(id));
+        // Connections go to the workers in turn, so these reach all of them.
+        for (id, turn) in cluster.ids().flat_map(|id| (0..6).map(move |turn| (id, turn))) {
+            let mut client = cluster.connect(id);
+            let read = eventually("the keys are readable", TIMEOUT, || client.mget(&keys).ok());
+            assert_eq!(read, vec![latest.clone(); keys.len()], "node {id}, connection {turn}");
+            let value = format!("{round}-{id}-{turn}");
+            eventually("the keys are writable", TIMEOUT, || client.mset_all(&keys, &value).ok());
+            latest = Some(value);
+        }
+        cluster.ids().for_each(|id| cluster.kill(id));
+    }
 }

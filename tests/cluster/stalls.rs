@@ -74,8 +74,8 @@ fn a_stalled_connection_is_replaced(from: u16, to: u16, connection: Connection) 
     cluster.network().stall(from, to, connection, true);
     let reply = client.call(&format!("MSET {} 1 {} 1", keys[0], keys[1]));
     assert!(reply == "OK" || reply.starts_with('-'), "no reply: {reply}");
-    let name = format!("{connection:?}").to_lowercase();
-    cluster.wait_log(to, &[&format!("lost node {from}: the {name} connection was silent")]);
+    let name = format!("{connection:?} connection").to_lowercase();
+    cluster.wait_log(to, &[&format!("lost node {from}: "), &name, "was silent"]);
     eventually("both keys are writable", TIMEOUT, || client.mset_all(&keys, "2").ok());
     cluster.wait_idle();
 }
@@ -88,4 +88,9 @@ fn a_stalled_data_connection_is_replaced() {
 #[test]
 fn a_stalled_control_connection_is_replaced() {
     a_stalled_connection_is_replaced(2, 1, Connection::Control);
+}
+
+#[test]
+fn a_stalled_snapshot_connection_is_replaced() {
+    a_stalled_connection_is_replaced(1, 2, Connection::Snapshot);
 }

@@ -348,19 +348,24 @@ impl Machine {
         self.is_stopping.send_replace(false);
         self.apply_disk_conditions();
         let mut threads = Threads::new(self.clone(), self.rng.borrow_mut().fork());
+        // The number of workers may differ between nodes, and change at a restart.
+        let is_changed = self.rng.borrow_mut().u8(..4) == 0;
+        let workers =
+            if is_changed { self.rng.borrow_mut().usize(1..=4) } else { self.config.threads };
+        trace!(format!("node {}", self.id), "the process has {workers} worker threads");
         let layout = ThreadLayout {
-            workers: (0..self.config.threads).map(|_| threads.spawn(false)).collect(),
+            workers: (0..workers).map(|_| threads.spawn(false)).collect(),
             log: threads.spawn(true),
             files: threads.spawn(true),
             control: threads.spawn(false),
         };
         let (config, id, stopping) = (self.config.clone(), self.id, self.is_stopping.subscribe());
-        layout.workers[0].clone().spawn(move || serve(config, NodeId(id), layout, stopping));
+        threads.spawn(false).spawn(move || serve(config, NodeId(id), layout, stopping));
         threads
     }
 }
 
-/// Runs a node on its first worker thread until it has shut down.
+/// Runs a node on its service thread until it has shut down.
 async fn serve(
     config: Arc<Config>,
     id: NodeId,

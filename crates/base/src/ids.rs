@@ -348,16 +348,62 @@ pub struct TxnId {
     pub node: NodeId,
     /// The incarnation of that node. A Coordinator's transactions do not survive a restart.
     pub incarnation: Incarnation,
-    /// The sequence number that the Coordinator assigned, starting at 1.
+    /// The sequence number that the Coordinator assigned. It also identifies the Coordinator's
+    /// worker thread ([`CoordinatorId`]).
     pub sequence: u64,
     /// The attempt number, starting at 1.
     pub attempt: u32,
 }
 
+impl TxnId {
+    /// Returns the Coordinator that runs the transaction.
+    #[inline]
+    pub fn coordinator(self) -> CoordinatorId {
+        CoordinatorId::of(self.node, self.sequence)
+    }
+}
+
+/// The id of a Coordinator. Each worker thread of a node has one.
+///
+/// Each Coordinator takes its sequence numbers from its own range: bits 55 to 62 hold the worker's
+/// index. The top bit stays free for the tie-breakers of single operations ([`Age::tie`]).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CoordinatorId {
+    /// The Coordinator's node.
+    pub node: NodeId,
+    /// The index of its worker thread.
+    pub worker: u8,
+}
+
+impl CoordinatorId {
+    const WORKER_SHIFT: u32 = 55;
+
+    /// Returns the Coordinator of a node's first worker thread.
+    pub fn first(node: NodeId) -> CoordinatorId {
+        CoordinatorId { node, worker: 0 }
+    }
+
+    /// Returns the Coordinator on `node` whose range contains `sequence`.
+    #[inline]
+    pub fn of(node: NodeId, sequence: u64) -> CoordinatorId {
+        CoordinatorId { node, worker: (sequence >> Self::WORKER_SHIFT) as u8 }
+    }
+
+    /// Returns the start of this Coordinator's range. Its first transaction has the next number.
+    pub fn sequence_base(self) -> u64 {
+        u64::from(self.worker) << Self::WORKER_SHIFT
+    }
+}
+
 impl fmt::Display for TxnId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let TxnId { node, incarnation, sequence, attempt } = self;
-        write!(f, "{node}.{}.{sequence}.{attempt}", incarnation.0)
+        let coordinator = self.coordinator();
+        write!(f, "{node}.{}.", incarnation.0)?;
+        if coordinator.worker > 0 {
+            write!(f, "{}:", coordinator.worker)?;
+        }
+        write!(f, "{}.{attempt}", sequence - coordinator.sequence_base())
     }
 }
 

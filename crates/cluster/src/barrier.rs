@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The version of the protocol between nodes. Nodes with different versions reject each other.
-pub const PROTOCOL_VERSION: u32 = 22;
+pub const PROTOCOL_VERSION: u32 = 23;
 
 /// The handshake message with which a node identifies itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +61,9 @@ pub struct Hello {
     /// The sender's cluster id, which is durable on its disk.
     #[serde(default)]
     pub cluster_id: ClusterIdState,
+    /// The number of the sender's worker threads, which determines the number of data connections.
+    #[serde(default)]
+    pub workers: u16,
 }
 
 impl Hello {

@@ -31,21 +31,25 @@
 //! jitter, because a node has only one dialler per peer and attempts are cheap. An inbound
 //! connection triggers an immediate dial, regardless of the remaining backoff.
 //!
-//! **Two connections.** The stream that the node with the smaller id dialled is the *data
-//! connection*. The other stream is the *control connection*, which carries pings, pongs and
-//! snapshots. Either connection can stall alone, in either direction, so each ping is accompanied
-//! by a keepalive on the data connection.
+//! **Connections.** The stream that the node with the smaller id dialled is the *snapshot
+//! connection*. The other stream is the *control connection*, which carries pings and pongs. A thread
+//! that runs no commands serves both. Either can stall alone, in either direction, so each ping is
+//! accompanied by a keepalive on the snapshot connection.
+//!
+//! Once the link is up, the node with the smaller id also dials one *data connection* per worker
+//! thread. Each starts with the nonce of the receiver's dial ([`Link::is_own_nonce`]), and has a
+//! [`StallDetector`] at both ends. All connections of a link are closed together.
 //!
 //! **Suspected and lost.** Pings go out regularly, and a pong shows that both directions work. A
 //! node without a pong for an election timeout is *suspected*: requests are rerouted and its locks
-//! are released, but the streams stay open. If either connection closes or delivers no packet for
-//! [`SILENCE_MS`], the node is *lost* and both streams are closed. Neither state proves that its
-//! process has exited; only a refused connection or a newer incarnation does.
+//! are released, but the streams stay open. Pongs do not count while a data connection is stalled,
+//! so a hung worker thread leads to suspicion too. If any connection closes or delivers nothing for
+//! [`SILENCE_MS`], the node is *lost*. Neither state proves that its process has exited; only a
+//! refused connection or a newer incarnation does.
 //!
-//! **Busy nodes.** A node that runs a long command answers no pings. Its
-//! [watchdog](crate::watchdog) sends [`LinkMessage::Busy`] on the control connection instead, and
-//! this node waits, as Redis clients do. Between two commands, a busy node both sends and answers
-//! pings. If it only sends them, it is not receiving, and its busy reports stop counting.
+//! **Busy nodes.** A worker that runs a long command sends no keepalives. The node's
+//! [watchdog](crate::watchdog) sends [`LinkMessage::Busy`] instead, and this node waits, as Redis
+//! clients do.
 //!
 //! **Run time.** Timeouts count the time for which this process has run: a gap between two ticks
 //! counts as one ping interval at most. A gap of [`STOPPED_MS`] means that this process was paused
@@ -57,26 +61,23 @@
 //! abandons no request until an election timeout after that. The lease starts when that pong was
 //! sent, so it expires before the sender abandons a request.
 //!
-//! Later pings renew the lease, and they can overtake that request. So every request has an id
-//! ([`Link::next_request`]), and every ping names the last id that its sender may have abandoned.
-//! The receiver never executes a request up to that id ([`Link::is_revoked`]), however late it
-//! arrives.
-//!
-//! A node that runs long commands back to back acknowledges each pong too late for such a lease.
-//! Its pings therefore carry an *extension*: a promise to wait that much longer before it abandons
-//! a forwarded write ([`Link::may_abandon_writes`]).
+//! Later pings renew the lease, and they can overtake that request. So every request carries its
+//! sender's *epoch*, which grows each time that a suspicion ends. Every ping names the current epoch,
+//! and the receiver never executes a request of an earlier one ([`LinkEffect::Revoke`]), however late
+//! it arrives.
 
 mod log_limiter;
+mod stall;
 mod validation;
 
 use crate::barrier::Hello;
 use crate::cluster_id::DialProbe;
-use quorate_base::ids::{ClusterIdState, Incarnation, LastSeen, NodeId, Now};
-use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+use quorate_base::ids::{ClusterIdState, Incarnation, LastSeen, NodeId};
+use std::collections::{BTreeSet, VecDeque};
 use validation::{HelloCheck, claim, validate};
 
 pub use log_limiter::LogRateLimiter;
+pub use stall::{InputState, StallDetector};
 
 /// The interval at which [`Link::tick`] must be called, in ms.
 pub const TICK_MS: u64 = 25;
@@ -116,36 +117,28 @@ pub(crate) const PENDING_TIMEOUT_MS: u64 = 4_000;
 /// Further pongs are still sent, but cannot renew the serving lease.
 const PONGS_MAX: usize = 64;
 
-/// The longest extension of the serving lease, in ms.
-const EXTENSION_MS_MAX: u64 = 10_000;
-
-/// The length of a serving lease extension, as a multiple of the length of the sender's pauses. Its
-/// next request arrives up to three pauses after the pong on which the lease is based.
-const EXTENSION_PAUSES: u64 = 4;
+/// The maximum number of data connections of a link, which equals the limit on worker threads.
+const DATA_CONNECTIONS_MAX: u16 = 256;
 
 /// A warning is logged when the other node has been busy for this long, in ms.
 const BUSY_LOGGED_MS: u64 = 5_000;
 
+/// Returns the interval between two pings, and between two keepalives, for an election timeout. Both
+/// are in ms.
+pub fn ping_interval_ms(election_ms: u64) -> u64 {
+    suspicion_timeout_ms(election_ms) / PINGS
+}
+
+fn suspicion_timeout_ms(election_ms: u64) -> u64 {
+    election_ms.clamp(PINGS * TICK_MS, SUSPECT_MS_MAX)
+}
+
 /// The node-local id of a stream.
 pub type StreamId = u64;
 
-/// The clocks of a node when it reported that it was busy. The peer echoes the stamp in its pings,
-/// and the busy node renews its serving lease from that time. Only that node interprets the clocks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BusyTimestamp {
-    /// Unix time in ms.
-    pub wall: u64,
-    /// Monotonic time in ms.
-    pub mono: u64,
-}
-
-impl BusyTimestamp {
-    /// Returns the stamp's age in ms by the clock that has advanced more, so that a suspension
-    /// counts. Returns `None` for a stamp from the future, which this process cannot have sent.
-    pub fn age_ms(self, now: Now) -> Option<u64> {
-        Some(now.mono.checked_sub(self.mono)?.max(now.wall.0.saturating_sub(self.wall)))
-    }
-}
+/// The number of a sender's past suspicions on one link. A request carries the epoch in which it was
+/// sent, and its sender can abandon it only before the next epoch begins.
+pub type Epoch = u64;
 
 /// A message that manages the link itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,22 +156,14 @@ pub enum LinkMessage {
         /// The number of the last pong that the sender received, or 0. The receiver renews its
         /// serving lease from the time at which it sent that pong.
         seen: u64,
-        /// The id of the last request that the sender may have abandoned, or 0. The receiver must
-        /// not execute any request up to this id.
-        abandoned: u64,
-        /// The stamp of the last busy report that restarted the sender's timeout, echoed so that
-        /// the receiver can renew its serving lease.
-        busy: Option<BusyTimestamp>,
-        /// The additional time for which the sender promises to wait for its forwarded writes, in
-        /// ms. It extends the receiver's serving lease.
-        extension_ms: u64,
+        /// The sender's epoch. The receiver must not execute any request of an earlier one.
+        epoch: Epoch,
     },
     /// The response to the ping with this number.
     Pong(u64),
-    /// The sender cannot respond because it is running a long command. Repeated until the command
-    /// finishes.
-    Busy(BusyTimestamp),
-    /// Traffic for the data connection, sent with each ping, so that a stall of that connection
+    /// A thread of the sender is running a long command. Repeated until the command finishes.
+    Busy,
+    /// Traffic for the snapshot connection, sent with each ping, so that a stall of that connection
     /// alone is detected.
     Keepalive,
 }
@@ -201,13 +186,13 @@ pub enum LinkEffect {
     Up(Hello),
     /// The peer does not respond: route requests elsewhere.
     Suspect,
-    /// The suspected peer is responding again.
-    Trust,
+    /// The suspected peer is responding again. Later requests must carry this epoch.
+    Trust(Epoch),
     /// The peer is busy: keep waiting for it.
     Busy,
-    /// The peer may have abandoned the requests that are waiting here. None of them may be
-    /// executed.
-    Revoke,
+    /// The peer may have abandoned its requests from before this epoch. None of them may be
+    /// executed, whether it is waiting here or arrives later.
+    Revoke(Epoch),
     /// The link is lost for the given reason, and its streams are closed.
     Down(String),
     /// Unanswered requests that were sent over lost links can no longer be executed by the peer.
@@ -323,47 +308,26 @@ pub struct Link {
     /// The `now_ms` of the last tick, which may overestimate elapsed time. Used to detect that this
     /// process was paused.
     ticked_ms: Option<u64>,
-    /// The monotonic time of the last tick, in ms. Run time and promised extensions are measured
-    /// with this clock.
+    /// The monotonic time of the last tick, in ms. Run time is measured with this clock.
     ticked_mono_ms: Option<u64>,
-    /// The length of the last pause between two ticks, and the run time at its end, in ms. A second
-    /// pause soon afterwards makes this node grant an extension.
-    last_pause: Option<(u64, u64)>,
-    /// The monotonic time until which this node has promised to abandon no forwarded write, in ms.
-    lease_granted_until_ms: u64,
-    /// The end of the serving lease according to the peer's extensions, in ms.
-    extended_until_ms: u64,
-    /// The run time from which the next received ping counts towards `pings_without_data` and
-    /// `pings_without_pong`, in ms. A burst of queued pings thus counts once.
-    next_counted_ping_ms: u64,
     /// The run time at the last tick, in ms. See [`Link::run_time_ms`].
     ran_ms: u64,
     /// When the control connection last delivered a packet, in ms of run time.
     control_received_ms: u64,
-    /// When the data connection last delivered a packet, on the same clock.
-    data_received_ms: u64,
-    /// The number of pings received since the data connection last delivered a packet. Each ping
-    /// comes with a keepalive, so a high count shows that the data connection has stalled.
-    pings_without_data: u64,
-    /// When the peer's suspicion timeout last restarted, in ms of run time: at a pong, a busy
-    /// report or a pause of this process.
+    /// When the snapshot connection last delivered a packet, on the same clock.
+    snapshots_received_ms: u64,
+    /// The indexes of the data connections that are stalled.
+    stalled: BTreeSet<u16>,
+    /// When the peer's suspicion timeout last restarted, in ms of run time: at a pong or a pause of
+    /// this process.
     ponged_ms: u64,
-    /// The number of pings received since the last pong, while a ping of this node was unanswered.
-    /// A high count shows that the peer is not receiving, so its busy reports are ignored.
-    pings_without_pong: u64,
-    /// The stamp of the peer's last busy report that restarted the suspicion timeout. Pings echo
-    /// it.
-    busy_seen: Option<BusyTimestamp>,
-    /// The run time of the first busy report since the last pong, in ms. Used to warn about a peer
-    /// that stays busy.
-    busy_since_ms: Option<u64>,
+    /// The run times of the first and the last of the peer's consecutive busy reports, in ms. Used
+    /// to warn about a peer that stays busy.
+    busy_ms: Option<(u64, u64)>,
     /// The value of `ponged_ms` when the last link was lost. Requests sent over lost links become
     /// final no earlier than a suspicion timeout after it, unless the peer has exited. `None` once
     /// they are final.
     lost_link_pong_ms: Option<u64>,
-    /// The value of `lease_granted_until_ms` when the last link was lost. Its requests do not time
-    /// out before then. Later promises do not cover them.
-    lost_link_lease_ms: u64,
     /// Whether the peer's timeouts have been restarted since the last pong because this process was
     /// paused.
     timeouts_restarted: bool,
@@ -377,14 +341,10 @@ pub struct Link {
     /// The start of the serving lease: the send time of the latest message that the peer is known
     /// to have received.
     lease_start_ms: Option<u64>,
-    /// The id of this node's last request.
-    requests: u64,
-    /// The id of the last request that this node may have abandoned. Pings carry it, so that the
-    /// peer executes no request up to this id.
-    abandoned: u64,
-    /// The id of the last request that the other node may have abandoned. This node executes none
-    /// of its requests up to this id.
-    revoked: u64,
+    /// This node's epoch.
+    epoch: Epoch,
+    /// The epoch in the peer's latest ping.
+    peer_epoch: Epoch,
 }
 
 impl Link {
@@ -395,7 +355,7 @@ impl Link {
             own,
             past_incarnations: Vec::new(),
             other,
-            suspect_ms: suspect_ms.clamp(PINGS * TICK_MS, SUSPECT_MS_MAX),
+            suspect_ms: suspicion_timeout_ms(suspect_ms),
             dialling: Dialling::Idle,
             probe: DialProbe::Pending,
             dialled: None,
@@ -409,29 +369,21 @@ impl Link {
             log_limiter: LogRateLimiter::default(),
             ticked_ms: None,
             ticked_mono_ms: None,
-            last_pause: None,
-            lease_granted_until_ms: 0,
-            extended_until_ms: 0,
-            next_counted_ping_ms: 0,
             ran_ms: 0,
             control_received_ms: 0,
-            data_received_ms: 0,
-            pings_without_data: 0,
+            snapshots_received_ms: 0,
+            stalled: BTreeSet::new(),
             ponged_ms: 0,
-            pings_without_pong: 0,
-            busy_seen: None,
-            busy_since_ms: None,
+            busy_ms: None,
             lost_link_pong_ms: None,
-            lost_link_lease_ms: 0,
             timeouts_restarted: false,
             pings: 0,
             pinged_ms: 0,
             seen: 0,
             pongs: VecDeque::new(),
             lease_start_ms: None,
-            requests: 0,
-            abandoned: 0,
-            revoked: 0,
+            epoch: 0,
+            peer_epoch: 0,
         }
     }
 
@@ -524,38 +476,51 @@ impl Link {
         self.accepted.as_ref().map(|one| one.stream)
     }
 
-    /// Returns whether this node dials the data connection. If not, it dials the control
-    /// connection.
-    #[inline]
+    /// Returns whether this stream belongs to an established link.
+    pub fn is_linked(&self, stream: StreamId) -> bool {
+        self.up && [self.dialled_stream(), self.accepted_stream()].contains(&Some(stream))
+    }
+
+    /// Returns whether this node dials the snapshot connection and the data connections. If not, it
+    /// dials the control connection.
     pub fn dials_data(&self) -> bool {
         self.own.node < self.other
     }
 
-    /// Returns the stream of the data connection.
-    #[inline]
-    pub fn data_stream(&self) -> Option<StreamId> {
+    /// Returns the stream of the snapshot connection.
+    pub fn snapshot_stream(&self) -> Option<StreamId> {
         if self.dials_data() { self.dialled_stream() } else { self.accepted_stream() }
     }
 
     /// Returns the stream of the control connection.
-    #[inline]
     pub fn control_stream(&self) -> Option<StreamId> {
         if self.dials_data() { self.accepted_stream() } else { self.dialled_stream() }
     }
 
-    /// Allocates the id for a request that this node is about to send. A later ping can revoke the
-    /// request by this id.
-    #[inline]
-    pub fn next_request(&mut self) -> u64 {
-        self.requests += 1;
-        self.requests
+    /// Returns the number of data connections: one for each worker thread of the node that has more.
+    /// Returns 0 until the peer has answered a dial.
+    pub fn data_connections(&self) -> u16 {
+        let count = |dialled: &DialledStream| dialled.hello.workers.max(self.own.workers);
+        self.dialled.as_ref().map_or(0, count).min(DATA_CONNECTIONS_MAX)
     }
 
-    /// Returns whether the other node may have abandoned its request with this id. Such a request
-    /// must not be executed.
-    #[inline]
-    pub fn is_revoked(&self, request: u64) -> bool {
-        request <= self.revoked
+    /// Returns the nonce of the peer's verified dial, with which this node opens data connections.
+    pub fn peer_nonce(&self) -> Option<u64> {
+        self.accepted.as_ref().map(|accepted| accepted.hello.nonce)
+    }
+
+    /// Returns whether this is the nonce of this node's established dial. A data connection that
+    /// starts with it comes from the peer, and belongs to the link that contains this dial.
+    pub fn is_own_nonce(&self, nonce: u64) -> bool {
+        self.dialled.as_ref().is_some_and(|dialled| dialled.nonce == nonce)
+    }
+
+    /// Records whether a data connection is stalled. Pongs are ignored while any is.
+    pub fn set_stalled(&mut self, connection: u16, is_stalled: bool) {
+        match is_stalled {
+            true => self.stalled.insert(connection),
+            false => self.stalled.remove(&connection),
+        };
     }
 
     /// Returns the peer's incarnation, or `None` if the link is down.
@@ -566,38 +531,10 @@ impl Link {
     /// Returns the end of the serving lease, in ms, or 0 if there is none. Until then, the peer
     /// certainly still waits for its requests, so this node may execute them. The lease does not
     /// cover revoked requests.
-    #[inline]
     pub fn serves_until(&self) -> u64 {
-        self.lease_end_ms(self.suspect_ms)
-    }
-
-    /// Returns the end of the serving lease for forwarded batches, in ms. It includes the peer's
-    /// extensions, which do not apply to prepares.
-    pub fn serves_batches_until(&self) -> u64 {
-        self.serves_until().max(self.extended_until_ms)
-    }
-
-    /// Returns the end of a lease for a peer that waits for `wait_ms` after the start of the lease.
-    #[inline]
-    fn lease_end_ms(&self, wait_ms: u64) -> u64 {
         // Subtract an eighth to allow for clock drift.
-        self.lease_start_ms.map_or(0, |start_ms| start_ms.saturating_add(wait_ms - wait_ms / 8))
-    }
-
-    /// Returns whether this node may give up on writes that it forwarded to the peer: every
-    /// extension that it has granted is over. Until then, the peer may execute a forwarded write
-    /// even if it is suspected.
-    pub fn may_abandon_writes(&self) -> bool {
-        self.ticked_mono_ms.unwrap_or(0) >= self.lease_granted_until_ms
-    }
-
-    /// Extends the serving lease after a ping has confirmed a busy report from `sent_ms`. The
-    /// report has restarted the other node's timeout, as a pong does. Call this after
-    /// [`Link::on_message`] of that ping, which revokes the requests that the lease must not cover.
-    pub fn confirm_busy(&mut self, sent_ms: u64) {
-        if self.up {
-            self.lease_start_ms = self.lease_start_ms.max(Some(sent_ms));
-        }
+        let length_ms = self.suspect_ms - self.suspect_ms / 8;
+        self.lease_start_ms.map_or(0, |start_ms| start_ms.saturating_add(length_ms))
     }
 
     /// Starts dialling the peer. Call this once this node can serve the peer's requests.
@@ -868,14 +805,13 @@ impl Link {
                     self.reject_pending(nonce, now_ms, effects);
                 }
             }
-            LinkMessage::Ping { number, seen, abandoned, extension_ms, .. } => {
+            LinkMessage::Ping { number, seen, epoch } => {
                 if !self.up {
                     return false;
                 }
-                self.count_ping(now_ms);
-                if abandoned > self.revoked {
-                    self.revoked = abandoned;
-                    effects.push(LinkEffect::Revoke);
+                if epoch > self.peer_epoch {
+                    self.peer_epoch = epoch;
+                    effects.push(LinkEffect::Revoke(epoch));
                 }
                 while let Some(&(pong, sent_ms)) = self.pongs.front()
                     && pong <= seen
@@ -883,59 +819,44 @@ impl Link {
                     self.lease_start_ms = self.lease_start_ms.max(Some(sent_ms));
                     self.pongs.pop_front();
                 }
-                let wait_ms = self.suspect_ms + extension_ms.min(EXTENSION_MS_MAX);
-                self.extended_until_ms = self.extended_until_ms.max(self.lease_end_ms(wait_ms));
                 if self.pongs.len() < PONGS_MAX {
                     self.pongs.push_back((number, now_ms));
                 }
                 effects.push(LinkEffect::Send(stream, LinkMessage::Pong(number)));
             }
+            LinkMessage::Pong(number) if !self.up || number > self.pings => return false,
+            LinkMessage::Pong(_) if !self.stalled.is_empty() => {}
             LinkMessage::Pong(number) => {
-                if !self.up || number > self.pings {
-                    return false;
-                }
                 self.seen = self.seen.max(number);
-                self.ponged_ms = self.run_time_ms(now_ms);
-                (self.timeouts_restarted, self.pings_without_pong, self.busy_since_ms) =
-                    (false, 0, None);
+                (self.ponged_ms, self.timeouts_restarted) = (self.run_time_ms(now_ms), false);
                 if std::mem::take(&mut self.suspected) {
                     // The next ping renews the lease, which must not cover any earlier request.
-                    self.abandoned = self.requests;
-                    effects.push(LinkEffect::Trust);
+                    self.epoch += 1;
+                    effects.push(LinkEffect::Trust(self.epoch));
                 }
             }
-            LinkMessage::Busy(_) if !self.up => return false,
-            LinkMessage::Busy(timestamp) => self.on_busy(timestamp, now_ms, effects),
+            LinkMessage::Busy if !self.up => return false,
+            LinkMessage::Busy => self.on_busy(now_ms, effects),
             LinkMessage::Keepalive => return self.up,
         }
         true
     }
 
-    /// Counts a received ping as evidence that the peer is running. Pings that queued up during a
-    /// pause of this node arrive together, and count once.
-    fn count_ping(&mut self, now_ms: u64) {
-        let ran_ms = self.run_time_ms(now_ms);
-        if ran_ms >= self.next_counted_ping_ms {
-            self.next_counted_ping_ms = ran_ms + self.ping_interval_ms() / 2;
-            self.pings_without_data += 1;
-            self.pings_without_pong += u64::from(self.seen < self.pings);
-        }
-    }
-
-    /// Restarts the timeout for a busy node, unless it is suspected or does not receive pings.
-    fn on_busy(&mut self, timestamp: BusyTimestamp, now_ms: u64, effects: &mut Vec<LinkEffect>) {
-        if self.suspected || self.pings_without_pong >= PINGS {
+    /// Passes on a busy report, unless the peer is suspected. Warns once if the reports continue.
+    fn on_busy(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
+        if self.suspected {
             return;
         }
         let ran_ms = self.run_time_ms(now_ms);
-        let logged_at_ms = *self.busy_since_ms.get_or_insert(ran_ms) + BUSY_LOGGED_MS;
-        if self.ponged_ms < logged_at_ms && logged_at_ms <= ran_ms {
+        let recent = self.busy_ms.filter(|(_, last_ms)| ran_ms < last_ms + self.suspect_ms / 2);
+        let (first_ms, last_ms) = recent.unwrap_or((ran_ms, ran_ms));
+        if (last_ms + 1..=ran_ms).contains(&(first_ms + BUSY_LOGGED_MS)) {
             effects.push(LinkEffect::Warn(format!(
                 "node {} has been running one command for {BUSY_LOGGED_MS} ms: its clients are blocked",
                 self.other
             )));
         }
-        (self.ponged_ms, self.busy_seen) = (ran_ms, Some(timestamp));
+        self.busy_ms = Some((first_ms, ran_ms));
         effects.push(LinkEffect::Busy);
     }
 
@@ -999,11 +920,10 @@ impl Link {
         self.incarnation = Some((hello.incarnation, false));
         self.closed_by_peer = false;
         let ran_ms = self.run_time_ms(now_ms);
-        (self.control_received_ms, self.data_received_ms, self.pings_without_data) =
-            (ran_ms, ran_ms, 0);
-        (self.ponged_ms, self.timeouts_restarted) = (ran_ms, false);
-        (self.pings_without_pong, self.busy_seen, self.busy_since_ms) = (0, None, None);
-        (self.abandoned, self.revoked) = (0, 0);
+        (self.control_received_ms, self.snapshots_received_ms) = (ran_ms, ran_ms);
+        (self.ponged_ms, self.timeouts_restarted, self.busy_ms) = (ran_ms, false, None);
+        (self.epoch, self.peer_epoch) = (0, 0);
+        self.stalled.clear();
         (self.pinged_ms, self.pings, self.seen) = (now_ms, 0, 0);
         self.pongs.clear();
         self.lease_start_ms = claimed_ms;
@@ -1037,8 +957,8 @@ impl Link {
     /// timeout.
     #[inline]
     pub fn on_packet(&mut self, stream: StreamId, now_ms: u64) {
-        if self.data_stream() == Some(stream) {
-            (self.data_received_ms, self.pings_without_data) = (self.run_time_ms(now_ms), 0);
+        if self.snapshot_stream() == Some(stream) {
+            self.snapshots_received_ms = self.run_time_ms(now_ms);
         } else if self.control_stream() == Some(stream) {
             self.control_received_ms = self.run_time_ms(now_ms);
         }
@@ -1047,14 +967,12 @@ impl Link {
     /// Returns the reason to close the link, if a connection has been silent for too long.
     fn silence(&self) -> Option<String> {
         let is_silent = |received_ms: u64| self.ran_ms.saturating_sub(received_ms) >= SILENCE_MS;
-        let subject = match (is_silent(self.control_received_ms), is_silent(self.data_received_ms))
-        {
+        let (control, snapshots) = (self.control_received_ms, self.snapshots_received_ms);
+        let subject = match (is_silent(control), is_silent(snapshots)) {
             (true, true) => "",
             (true, false) => "the control connection was ",
-            // A busy node sends neither pings nor keepalives. Pings prove that keepalives were
-            // sent.
-            (false, true) if self.pings_without_data >= PINGS => "the data connection was ",
-            (false, _) => return None,
+            (false, true) => "the snapshot connection was ",
+            (false, false) => return None,
         };
         Some(format!("{subject}silent for {SILENCE_MS} ms"))
     }
@@ -1072,20 +990,9 @@ impl Link {
         gap_ms.min(self.ping_interval_ms().max(2 * TICK_MS))
     }
 
-    fn ping_interval_ms(&self) -> u64 {
+    /// Returns the interval between two pings, in ms.
+    pub fn ping_interval_ms(&self) -> u64 {
         self.suspect_ms / PINGS
-    }
-
-    /// Records a gap between two ticks, and returns the serving lease extension to grant the peer,
-    /// in ms. Returns 0 unless the gap is a pause that closely follows another one.
-    fn extension_after(&mut self, gap_ms: u64) -> u64 {
-        if gap_ms <= self.counted_ms(gap_ms) {
-            return 0;
-        }
-        let previous = self.last_pause.replace((gap_ms, self.ran_ms));
-        let recent = previous.filter(|(_, ended_ms)| self.ran_ms - ended_ms <= self.suspect_ms);
-        let pause_ms = recent.map_or(0, |(previous_ms, _)| previous_ms.min(gap_ms));
-        pause_ms.saturating_mul(EXTENSION_PAUSES).min(EXTENSION_MS_MAX)
     }
 
     /// Handles a stream that has closed, or must close because of invalid input. `in_order` is true
@@ -1121,6 +1028,20 @@ impl Link {
         }
     }
 
+    /// Closes an established link because one of its data connections has failed. The arguments are
+    /// those of [`Link::closed`].
+    pub fn data_closed(
+        &mut self,
+        reason: &str,
+        in_order: bool,
+        now_ms: u64,
+        effects: &mut Vec<LinkEffect>,
+    ) {
+        if let Some(stream) = self.control_stream().filter(|_| self.up) {
+            self.closed(stream, reason, in_order, now_ms, effects);
+        }
+    }
+
     /// Returns the remote address of an incoming stream that is not part of an established link.
     fn unlinked_address(&self, stream: StreamId) -> Option<&str> {
         let accepted = self.pending.iter().chain(self.accepted.as_ref().filter(|_| !self.up));
@@ -1130,11 +1051,10 @@ impl Link {
     fn go_down(&mut self, reason: &str, now_ms: u64, effects: &mut Vec<LinkEffect>) {
         self.drop_dialled(effects);
         self.drop_accepted(effects);
-        (self.lease_start_ms, self.extended_until_ms) = (None, 0);
+        self.lease_start_ms = None;
         if std::mem::take(&mut self.up) {
             self.suspected = false;
             self.lost_link_pong_ms = Some(self.ponged_ms);
-            self.lost_link_lease_ms = self.lease_granted_until_ms;
             effects.push(LinkEffect::Down(reason.to_owned()));
         }
         self.retry(now_ms, effects);
@@ -1155,11 +1075,10 @@ impl Link {
         let gap_ms =
             mono_ms.saturating_sub(self.ticked_mono_ms.replace(mono_ms).unwrap_or(mono_ms));
         self.ran_ms += self.counted_ms(gap_ms);
-        let extension_ms = self.extension_after(gap_ms);
         let ticked_ms = self.ticked_ms.replace(now_ms).unwrap_or(now_ms);
         let was_stopped = now_ms.saturating_sub(ticked_ms) >= STOPPED_MS;
         if was_stopped && !std::mem::replace(&mut self.timeouts_restarted, true) {
-            // The data connection gets no fresh interval: every pong clears `timeouts_restarted`,
+            // The snapshot connection gets no fresh interval: every pong clears `timeouts_restarted`,
             // so repeated pauses would hide its stall.
             (self.control_received_ms, self.ponged_ms) = (self.ran_ms, self.ran_ms);
         }
@@ -1177,7 +1096,7 @@ impl Link {
             self.warn(warning, now_ms, effects);
         }
         let is_final = |since_ms: u64| self.ran_ms.saturating_sub(since_ms) >= self.suspect_ms;
-        if self.lost_link_pong_ms.is_some_and(is_final) && mono_ms >= self.lost_link_lease_ms {
+        if self.lost_link_pong_ms.is_some_and(is_final) {
             self.finalise_lost_requests(effects);
         }
         if !self.up {
@@ -1193,18 +1112,10 @@ impl Link {
         if now_ms.saturating_sub(self.pinged_ms) >= self.ping_interval_ms() {
             self.pinged_ms = now_ms;
             self.pings += 1;
-            let Link { pings: number, seen, abandoned, busy_seen: busy, .. } = *self;
-            // The pending writes to a suspected peer may have been abandoned already.
-            let extension_ms = if self.suspected { 0 } else { extension_ms };
-            if extension_ms > 0 {
-                let until_ms = mono_ms + self.suspect_ms + extension_ms;
-                self.lease_granted_until_ms = self.lease_granted_until_ms.max(until_ms);
-            }
-            let ping = LinkMessage::Ping { number, seen, abandoned, busy, extension_ms };
+            let ping = LinkMessage::Ping { number: self.pings, seen: self.seen, epoch: self.epoch };
+            let keepalive = |stream| LinkEffect::Send(stream, LinkMessage::Keepalive);
             effects.extend(self.control_stream().map(|stream| LinkEffect::Send(stream, ping)));
-            effects.extend(
-                self.data_stream().map(|stream| LinkEffect::Send(stream, LinkMessage::Keepalive)),
-            );
+            effects.extend(self.snapshot_stream().map(keepalive));
         }
     }
 }

@@ -79,17 +79,19 @@ impl Placement {
     }
 
     /// Returns the index of the node's Bucket for each partition, or `None` where the node has no
-    /// replica. The partitions that the node should lead are spread evenly, and so are the others.
+    /// replica.
+    ///
+    /// The partitions are dealt out in the order of their preferred leaders, which spreads each
+    /// node's leaders evenly. Nodes with equally many Buckets assign a partition to the same index,
+    /// so its raft messages arrive on the thread that handles them.
     pub fn assign_to_buckets(&self, node: NodeId, buckets: usize) -> Vec<Option<usize>> {
-        let mut turns = [0, 0];
-        let mut next = |nodes: &Vec<NodeId>| {
-            nodes.contains(&node).then(|| {
-                let turn = &mut turns[usize::from(nodes.first() == Some(&node))];
-                *turn += 1;
-                (*turn - 1) % buckets
-            })
-        };
-        self.replicas.iter().map(&mut next).collect()
+        let mut order: Vec<PartitionId> = self.partitions().collect();
+        order.sort_by_key(|id| self.preferred(*id));
+        let mut placed = vec![None; self.len()];
+        for (turn, id) in order.into_iter().enumerate() {
+            placed[id.index()] = self.replicas(id).contains(&node).then_some(turn % buckets);
+        }
+        placed
     }
 
     /// Checks that this placement has the same partition count and replica counts as `expected`,
@@ -285,8 +287,6 @@ mod tests {
         assert_eq!(placement.replicas(P), [NodeId(2), NodeId(3), NodeId(1)]);
         assert_eq!(placement.preferred(P), Some(NodeId(2)));
         assert!(placement.is_replicated(P) && !placement.is_replicated(PartitionId(2)));
-        assert_eq!(placement.assign_to_buckets(NodeId(3), 2), [Some(0), Some(1), Some(0)]);
-        assert_eq!(placement.assign_to_buckets(NodeId(1), 2), [Some(0), Some(0), None]);
         let held: Vec<u16> = placement.held_by(NodeId(2)).map(|id| id.0).collect();
         assert_eq!(held, [0, 1]);
         assert_eq!((placement.len(), placement.replicas(PartitionId(3))), (3, &[][..]));
@@ -296,6 +296,14 @@ mod tests {
         ] {
             assert_eq!(Placement::parse(text), Err(reason.to_owned()));
         }
+    }
+
+    #[test]
+    fn replicas_share_a_bucket_index_and_leaders_are_spread() {
+        let placement = Placement::parse("1,2 2,3 3,1 1,2 2,3 3,1").unwrap();
+        let on = |node| placement.assign_to_buckets(NodeId(node), 2);
+        assert_eq!(on(1), [Some(0), None, Some(0), Some(1), None, Some(1)]);
+        assert_eq!(on(2), [Some(0), Some(0), None, Some(1), Some(1), None]);
     }
 
     #[test]

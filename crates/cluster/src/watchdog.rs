@@ -13,9 +13,8 @@
 //! | Worker | while it uses CPU time | after an election timeout without CPU time |
 //! | Log | for 1 s of waiting per 8 MiB of a large write | otherwise |
 //!
-//! A node with a hung worker is not reported as busy, so the usual timeouts cause a failover. Its
-//! other workers may still answer pings, and peers would then wait for their requests forever. The
-//! node therefore exits if the worker stays blocked.
+//! A node with a hung worker is not reported as busy, so the usual timeouts cause a failover. That
+//! worker's clients would wait forever, so the node exits if the worker stays blocked.
 //!
 //! It also exits if the log stays blocked, as CockroachDB does after a disk stall. A leader that
 //! has no possible successor can neither commit nor reject its pending writes, so they would get no

@@ -403,7 +403,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Returns the latest incarnation of a node that is recorded in the log.
     pub(crate) fn incarnation_of(&self, node: NodeId) -> Option<Incarnation> {
-        self.finished.by_node.get(&node).map(|finished| finished.incarnation)
+        self.finished.incarnation_of(node)
     }
 
     /// Returns the outcome of a finished attempt, if it is still retained.
@@ -637,7 +637,7 @@ impl<M: StateMachine> Replica<M> {
                 Applied::Done
             }
             Mutation::Began(node, incarnation) => {
-                self.finished.done_below(node, incarnation, 0);
+                self.finished.begin(node, incarnation);
                 Applied::Done
             }
         }

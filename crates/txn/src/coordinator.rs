@@ -39,7 +39,7 @@ use crate::timeout_clock::TimeoutClock;
 use group_commit::GroupCommit;
 use interactive::PartitionWrites;
 use quorate_base::ids::Term;
-use quorate_base::ids::{Age, Incarnation, Millis, NodeId, Now, PartitionId, TxnId};
+use quorate_base::ids::{Age, CoordinatorId, Incarnation, Millis, NodeId, Now, PartitionId, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::Replies;
 use quorate_batch::machine::{StateMachine, TxnCost, TxnReplyBytes};
@@ -75,7 +75,7 @@ pub const DECIDE_MAX_MS: u64 = 6_000;
 pub const PREPARING_MAX_MS: u64 = 3_000;
 
 /// The maximum number of keys in a command that the Coordinator evaluates. The evaluation blocks
-/// the thread that serves the node's links, for about 100 ms at this limit.
+/// a worker thread for about 100 ms at this limit.
 pub const GATHERED_KEYS_MAX: usize = 32_768;
 
 /// The maximum number of voters that exchange votes directly. The message count grows
@@ -115,7 +115,7 @@ pub struct TxnCounts {
     pub wounds: u64,
 }
 
-/// The state of all transactions that this node coordinates.
+/// The state of the transactions that one worker thread coordinates.
 #[derive(Debug)]
 pub struct Transactions<M> {
     node: NodeId,
@@ -323,6 +323,19 @@ impl<M: StateMachine> Transactions<M> {
             counts: TxnCounts::default(),
             machine: PhantomData,
         }
+    }
+
+    /// Makes this the Coordinator of the given worker thread instead of the first. Must be called
+    /// before any transaction begins.
+    #[must_use]
+    pub fn on_worker(self, worker: u8) -> Transactions<M> {
+        let next = CoordinatorId { node: self.node, worker }.sequence_base() + 1;
+        Transactions { next, ..self }
+    }
+
+    /// Returns whether no transaction is in progress, so that [`Transactions::tick`] has no work.
+    pub fn is_idle(&self) -> bool {
+        self.active.is_empty()
     }
 
     /// Sets a newer incarnation for this node. Must be called before any transaction begins.

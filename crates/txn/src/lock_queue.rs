@@ -24,7 +24,7 @@
 //! releasing thus cost a few steps per lock, even if the keys change one at a time.
 //!
 //! [`LockQueue::work`] stops when its step budget is spent and resumes on the next call. A large
-//! request therefore never blocks the thread that serves the node's links.
+//! request therefore never blocks the worker thread for long.
 
 use crate::protocol::{Acquire, Holder, LockKey, LockRequest, Ticket, ToLocks};
 use hashbrown::HashMap;

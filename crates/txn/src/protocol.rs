@@ -299,6 +299,25 @@ impl ToPartition {
 }
 
 impl ToCoordinator {
+    /// Returns the attempt that the message concerns, which identifies the recipient.
+    #[inline]
+    pub fn txn(&self) -> TxnId {
+        match self {
+            ToCoordinator::Granted { txn, .. }
+            | ToCoordinator::Voted { txn, .. }
+            | ToCoordinator::Changed { txn }
+            | ToCoordinator::Rejected { txn, .. }
+            | ToCoordinator::LargeReplies { txn }
+            | ToCoordinator::Expiring { txn }
+            | ToCoordinator::Pending { txn, .. }
+            | ToCoordinator::Decided { txn, .. }
+            | ToCoordinator::NotLeader { txn, .. }
+            | ToCoordinator::Confirmed { txn, .. }
+            | ToCoordinator::Wound { txn }
+            | ToCoordinator::QueryStatus { txn, .. } => *txn,
+        }
+    }
+
     /// Returns whether a third node may relay this message. Decisions and small votes qualify: the
     /// Coordinator either still waits for them, or has abandoned the attempt and ignores them.
     pub fn may_be_relayed(&self) -> bool {

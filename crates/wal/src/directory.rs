@@ -105,9 +105,9 @@ struct IdentityFile {
 }
 
 /// The format version that this build writes.
-const FORMAT: &str = "8";
+const FORMAT: &str = "9";
 /// The older formats that are readable. Such a directory becomes [`FORMAT`] when the node starts.
-const UPGRADABLE_FORMAT: [&str; 4] = ["4", "5", "6", "7"];
+const UPGRADABLE_FORMAT: [&str; 5] = ["4", "5", "6", "7", "8"];
 /// Unsupported older formats, which encoded values or transactions differently.
 const UNSUPPORTED_FORMATS: [&str; 3] = ["1", "2", "3"];
 const IDENTITY: &str = "identity";

@@ -1,8 +1,8 @@
 //! The packets that nodes exchange, and their MessagePack encoding.
 //!
 //! Most packets wrap a message of a core unchanged: raft, the commit protocol, pub/sub or link
-//! management. The Peer actor frames the packets and chooses which of a link's two connections
-//! carries each.
+//! management. Requests, raft and the commit protocol use the data connections of the worker threads,
+//! and all other packets use the link's control or snapshot connection.
 //!
 //! ```text
 //!  sender:    Packet ─▶ encode ─▶ frame ─▶ TCP
@@ -24,7 +24,7 @@ use quorate_batch::refusal::Refusal;
 use quorate_batch::{Batch, Replies};
 use quorate_cluster::availability::AvailabilityReport;
 use quorate_cluster::barrier::Hello;
-use quorate_cluster::link::BusyTimestamp;
+use quorate_cluster::link::Epoch;
 use quorate_cluster::topology::Placement;
 use quorate_console::report::ConsoleMessage;
 use quorate_pubsub::PublishedMessage;
@@ -56,8 +56,10 @@ pub enum Packet {
     Formed,
     /// Operations for partitions that the receiver serves.
     Execute {
-        /// The id of the request on this link. A ping can revoke the request by this id.
+        /// The id of the request on this connection.
         id: u64,
+        /// The sender's epoch. A ping with a later one revokes the request.
+        epoch: Epoch,
         /// The operations.
         batch: Batch,
         /// The sender's [`Replies::allowance`].
@@ -140,23 +142,16 @@ pub enum Packet {
         /// The number of the last pong that the sender received, or 0. The receiver renews its
         /// serving lease from the time at which it sent that pong.
         seen: u64,
-        /// The id of the last request that the sender may have abandoned, or 0. The receiver must
-        /// not execute any request up to this id.
-        abandoned: u64,
-        /// The stamp of the last [`Packet::Busy`] that restarted the sender's timeout, echoed so
-        /// that the receiver can renew its serving lease.
-        busy: Option<BusyTimestamp>,
-        /// The additional time for which the sender waits for its forwarded writes, in ms.
-        extension_ms: u64,
+        /// The sender's epoch. The receiver must not execute any request of an earlier one.
+        epoch: Epoch,
     },
     /// The response to the ping with this number.
     Pong(u64),
-    /// The sender cannot respond because it is running a long command.
-    Busy(BusyTimestamp),
+    /// A thread of the sender is running a long command.
+    Busy,
     /// The state of the sender's ACL users. Sent twice a second and after every change.
     Users(Box<UsersGossip>),
-    /// Traffic for the data connection, sent with each ping, so that a stall of that connection
-    /// alone is detected.
+    /// Traffic for every connection that carries no pings, so that a stall of one is detected.
     Keepalive,
     /// Whether clients may be sent to the sender. Sent on each new link and after every change, if
     /// the cluster has a Sentinel port.
@@ -168,13 +163,27 @@ pub enum Packet {
     CacheRooms(Vec<CacheRoom>),
     /// A request for the data of the web console, or its response. Sent only while a console is open.
     Console(ConsoleMessage),
+    /// The first packet of a data connection, instead of a `Hello`. It has no response.
+    Join(Join),
+}
+
+/// The identity of a data connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Join {
+    /// The sender.
+    pub node: NodeId,
+    /// The nonce of the receiver's dial, which identifies the link and proves the sender's identity.
+    pub nonce: u64,
+    /// The index of the connection. On each node, this index modulo the number of workers is the
+    /// worker that serves the connection.
+    pub index: u16,
 }
 
 /// The data from which a receiver decides whether a prepare's Coordinator still waits for the vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FreshnessProof {
-    /// The request's id on this link. A ping can revoke the prepare by this id.
-    pub id: u64,
+    /// The sender's epoch. A ping with a later one revokes the prepare.
+    pub epoch: Epoch,
     /// The term in which the receiver led the partition, as known to the sender. The prepare is
     /// stale if a replicated partition has since reached a later term.
     pub term: Term,
@@ -445,7 +454,8 @@ impl Packet {
             | Packet::CacheRooms(_)
             // The console uses ids only to look up entries, and its arithmetic saturates.
             | Packet::Console(_)
-            | Packet::Busy(_) => Ok(()),
+            | Packet::Join(_)
+            | Packet::Busy => Ok(()),
         }
     }
 }

@@ -49,7 +49,7 @@ impl Bucket {
             return;
         };
         let rooms = self.core.cache_rooms();
-        for peer in worker.router.peers.values().filter(|_| !rooms.is_empty()) {
+        for peer in worker.router.links.values().filter(|_| !rooms.is_empty()) {
             // The next tick replaces a report that does not fit in the mailbox.
             let _ = peer.try_send(SendPacket(Packet::CacheRooms(rooms.clone())));
         }

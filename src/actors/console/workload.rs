@@ -58,8 +58,10 @@ impl Console {
 
 /// Returns the sum of the actors' reports, or `None` if the node is stopping.
 async fn collect(router: Arc<Router>) -> Option<NodeWorkload> {
-    let mut workload = router.locks.send(ReportWorkload).await.ok()?;
-    for report in join_all(router.buckets.iter().map(|bucket| bucket.send(ReportWorkload))).await {
+    let mut workload = NodeWorkload::default();
+    let locks = router.workers.iter().map(|worker| worker.locks.send(ReportWorkload));
+    let buckets = router.buckets.iter().map(|bucket| bucket.send(ReportWorkload));
+    for report in join_all(locks.chain(buckets)).await {
         workload.add(report.ok()?);
     }
     Some(workload)

@@ -10,7 +10,8 @@
 //! the generations on every connection, and each partition's leader then changes the membership.
 
 use crate::actors::messages::bucket;
-use crate::actors::messages::peer::{SendPacket, UpdateHello};
+use crate::actors::messages::link::UpdateHello;
+use crate::actors::messages::peer::SendPacket;
 use crate::actors::router::Router;
 use quorate_base::ids::{NodeId, PartitionId};
 use quorate_cluster::barrier::Hello;
@@ -50,9 +51,9 @@ impl LoggedReplica {
 /// Constructors for a new generation of a replica.
 pub struct ReplicaFactory {
     /// Creates an empty replica. Returns `None` if the node has to stop.
-    pub empty: Box<dyn Fn(PartitionId, u32) -> Option<Partition<Redis>>>,
+    pub empty: Box<dyn Fn(PartitionId, u32) -> Option<Partition<Redis>> + Send>,
     /// Creates the raft setup of a replica that keeps its data.
-    pub setup: Box<dyn Fn(PartitionId, u32) -> GroupConfig>,
+    pub setup: Box<dyn Fn(PartitionId, u32) -> GroupConfig + Send>,
 }
 
 /// This node's replicas that have a log: their generations, and which of them are unverified
@@ -154,15 +155,14 @@ impl Replicas {
             self.unverified.remove(id);
         });
         self.update_hello(router);
-        let verified = Packet::Verified(partitions.to_vec());
-        router.peers.values().for_each(|peer| peer.do_send(SendPacket(verified.clone())));
+        router.broadcast(&Packet::Verified(partitions.to_vec()));
     }
 
-    /// Updates the handshake message of all Peers: the cluster is formed, and these replicas are
+    /// Updates the handshake message of all links: the cluster is formed, and these replicas are
     /// unverified.
     pub fn update_hello(&self, router: &Router) {
         let unverified: Vec<PartitionId> = self.unverified.iter().copied().collect();
-        router.peers.values().for_each(|peer| peer.do_send(UpdateHello(unverified.clone())));
+        router.links.values().for_each(|link| link.do_send(UpdateHello(unverified.clone())));
     }
 
     /// Handles a new link to a node: records which of its replicas are unverified, and sends it the
@@ -192,12 +192,12 @@ impl Replicas {
             .map(|logged| (logged.id, logged.latest()))
             .filter(|(_, generation)| *generation > 1)
             .collect();
-        if let Some(peer) = router.peers.get(&node).filter(|_| !replaced.is_empty()) {
-            peer.do_send(SendPacket(Packet::Replicas(replaced)));
+        if let Some(link) = router.links.get(&node).filter(|_| !replaced.is_empty()) {
+            link.do_send(SendPacket(Packet::Replicas(replaced)));
         }
     }
 
     fn broadcast_generations(&self, router: &Router) {
-        router.peers.keys().for_each(|node| self.send_generations(*node, router));
+        router.links.keys().for_each(|node| self.send_generations(*node, router));
     }
 }

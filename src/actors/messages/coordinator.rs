@@ -1,5 +1,6 @@
-//! The messages that the Coordinator receives from other actors.
+//! The messages that a Coordinator receives from other actors.
 
+use super::bucket::BumpIncarnation;
 use actix::Message;
 use quorate_base::ids::{ClusterId, Incarnation, LastSeen, NodeId, PartitionId, Term, TxnId};
 use quorate_batch::retry::WaitLimits;
@@ -11,11 +12,10 @@ use quorate_txn::protocol::{ToCoordinator, TxnPart, TxnRequest, TxnResult};
 use tokio::sync::{mpsc, oneshot};
 
 address! {
-    /// The address of the Coordinator.
+    /// The address of a Coordinator.
     CoordinatorAddress:
-    Begin, BeginInteractive, BlockingAttempt, ForCoordinator, LeaderElected, LocalVerified,
-    NodeBusy, NodeDown, NodeFormed, NodeProbed, NodeReady, NodeSuspected, NodeUp, Observe, Proceed,
-    StaleIncarnation, Verified,
+    Begin, BeginInteractive, BlockingAttempt, BumpIncarnation, ForCoordinator, ForStartup,
+    LeaderElected, NodeBusy, NodeDown, NodeSuspected, NodeUp, Observe, Proceed,
 }
 
 /// Commit protocol messages, in the order sent.
@@ -53,11 +53,6 @@ pub struct Start {
 #[rtype(result = "()")]
 pub struct NodeUp(pub Hello);
 
-/// A notification that dialling a node has had a new result.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct NodeProbed(pub NodeId, pub DialProbe);
-
 /// A notification that a node is unreachable.
 #[derive(Message)]
 #[rtype(result = "()")]
@@ -78,39 +73,31 @@ pub struct NodeSuspected {
     pub suspected: bool,
 }
 
-/// A notification that another node, in this incarnation, has connected to all nodes and is ready
-/// to form the cluster.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct NodeReady(pub NodeId, pub Incarnation);
-
-/// A notification that a connected node is part of a formed cluster.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct NodeFormed(pub NodeId);
-
 /// A notification that a node leads a partition as of a term.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct LeaderElected(pub PartitionId, pub NodeId, pub Term);
 
-/// A notification that another node's replicas of these partitions are now verified: they no longer
-/// may lack acknowledged writes. This can settle the decision on this node's own unverified
-/// replicas.
+/// A notification for the first worker's Coordinator, which runs the startup barrier and tracks the
+/// identities of the node's replicas.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct Verified(pub NodeId, pub Vec<PartitionId>);
-
-/// A notification that this node's replicas of these partitions have become voters and are
-/// therefore verified. The Coordinator announces that to the peers.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct LocalVerified(pub Vec<PartitionId>);
-
-/// A notification that a peer has seen a newer incarnation of this node.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct StaleIncarnation(pub NodeId, pub LastSeen);
+pub enum ForStartup {
+    /// Dialling a node has had a new result.
+    NodeProbed(NodeId, DialProbe),
+    /// Another node, in this incarnation, has connected to all nodes and is ready to form the
+    /// cluster.
+    NodeReady(NodeId, Incarnation),
+    /// A connected node is part of a formed cluster.
+    NodeFormed(NodeId),
+    /// Another node's replicas of these partitions are known to hold their acknowledged writes. This
+    /// can settle the decision on this node's own unverified replicas.
+    Verified(NodeId, Vec<PartitionId>),
+    /// This node's replicas of these partitions have become voters and are therefore verified.
+    LocalVerified(Vec<PartitionId>),
+    /// A peer has seen a newer incarnation of this node.
+    StaleIncarnation(NodeId, LastSeen),
+}
 
 /// Requests the Coordinator's state and counters.
 #[derive(Message)]
@@ -120,10 +107,9 @@ pub struct Observe;
 /// The reply to [`Observe`].
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// The node's readiness.
-    pub readiness: Readiness,
-    /// The cluster's id, once it is settled.
-    pub cluster_id: Option<ClusterId>,
+    /// The node's readiness, and the cluster's id once it is settled. Only the first worker's
+    /// Coordinator reports them.
+    pub startup: Option<(Readiness, Option<ClusterId>)>,
     /// The number of transactions in progress.
     pub active: usize,
     /// The cumulative transaction counters.

@@ -56,7 +56,7 @@ pub enum ReplyTo {
 }
 
 /// The time until which this node may execute another node's request; after it, the sender may have
-/// abandoned the request. The Peer extends it with each ping, and closes the channel when the
+/// abandoned the request. The PeerLink extends it with each ping, and closes the channel when the
 /// request is revoked.
 pub type ServingLease = watch::Receiver<Now>;
 

@@ -1,35 +1,18 @@
 //! The messages that a Peer receives from other actors.
 
-use super::execute::Execute;
-use crate::metrics::Histogram;
+use super::execute::{Execute, ServingLease};
+use crate::net::connection::Established;
 use actix::Message;
-use quorate_base::ids::{ClusterIdState, Incarnation, PartitionId};
-use quorate_cluster::barrier::Hello;
+use quorate_cluster::link::Epoch;
 use quorate_wire::Packet;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 address! {
     /// The address of a Peer.
     PeerAddress:
-    Execute, HelloReceived, ObserveRoundTrips, Seen, SendPacket, SendPackets, SetClusterId,
-    SetIncarnation, UpdateHello,
+    Disconnect, Execute, LinkEvent, SendPacket, SendPackets,
 }
-
-/// Reports that a raft group contains a replica of the other node with this generation. The latest
-/// generation is persisted and sent in handshakes, so that the other node does not reuse it after
-/// losing its disk.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct Seen(pub u32);
-
-/// Raises this node's incarnation, and re-establishes a link that was made under the old one.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct SetIncarnation(pub Incarnation);
-
-/// Sets this node's cluster id, and closes a link that was made under another one.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct SetClusterId(pub ClusterIdState);
 
 /// Sends a packet, or drops it if the node is unreachable.
 #[derive(Message)]
@@ -42,27 +25,40 @@ pub struct SendPacket(pub Packet);
 #[rtype(result = "()")]
 pub struct SendPackets(pub Vec<Packet>);
 
-/// Updates the handshake message: the cluster is formed, and this node's replicas of these
-/// partitions are unverified.
+/// A change in the state of the link to the Peer's node.
 #[derive(Message)]
 #[rtype(result = "()")]
-pub struct UpdateHello(pub Vec<PartitionId>);
-
-/// An incoming connection on which the other node has sent its `Hello`.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub struct HelloReceived {
-    /// The other node's handshake message.
-    pub hello: Hello,
-    /// The remote address.
-    pub from: String,
-    /// The connection on which the `Hello` arrived.
-    pub stream: quorate_transport::stream::Stream,
-    /// The bytes that were read beyond the `Hello`.
-    pub rest: Vec<u8>,
+pub enum LinkEvent {
+    /// A link is up. Packets are queued until their connection is attached.
+    Up(NewLink),
+    /// The data connection with this index is established.
+    Attach(u16, Established),
+    /// The node is suspected. Repeated while that lasts, because the partitions' leaders change.
+    Suspected,
+    /// The node responds again. Later requests carry this epoch.
+    Trusted(Epoch),
+    /// The node is running a long command.
+    Busy,
+    /// The node's requests from before this epoch must not be executed. The others have this lease.
+    Revoked(Epoch, ServingLease),
+    /// The node can no longer execute the requests that were sent over lost links.
+    Final,
 }
 
-/// Requests the round trips to the Peer's node.
+/// The properties of a link that has come up.
+#[derive(Clone, Debug)]
+pub struct NewLink {
+    /// The link's number among the links to this node.
+    pub number: u64,
+    /// The number of data connections, summed over all workers.
+    pub connections: u16,
+    /// The lease of the node's requests in epoch 0.
+    pub lease: ServingLease,
+    /// The bytes that wait to be sent, summed over all workers.
+    pub backlog: Arc<AtomicUsize>,
+}
+
+/// Closes the connections of a lost link. After its reply, the Peer delivers no packet of that link.
 #[derive(Message)]
-#[rtype(result = "Histogram")]
-pub struct ObserveRoundTrips;
+#[rtype(result = "()")]
+pub struct Disconnect;

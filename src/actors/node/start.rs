@@ -6,15 +6,18 @@ use super::{Node, NodeEnv, NodeSecurity, ThreadLayout};
 use crate::actors::bucket::{self, Bucket};
 use crate::actors::budgets::ClientBudgets;
 use crate::actors::console::{self, Console};
-use crate::actors::coordinator::{self, Coordinator, LoggedReplica, ReplicaFactory, Replicas};
+use crate::actors::coordinator::{
+    self, Coordinator, LoggedReplica, ReplicaFactory, Replicas, Startup,
+};
+use crate::actors::link::{self, PeerLink};
 use crate::actors::lock_manager::{self, LockManager};
 use crate::actors::memory_alarm;
 use crate::actors::messages::bucket::BucketAddress;
-use crate::actors::messages::peer::PeerAddress;
+use crate::actors::messages::link::LinkAddress;
 use crate::actors::metrics::{self, Metrics, RejectedConnections};
-use crate::actors::peer::{self, Peer};
+use crate::actors::peer::{self, Peer, PeerSetup};
 use crate::actors::recovery::{self, RecoveredState, is_logged};
-use crate::actors::router::Router;
+use crate::actors::router::{Router, WorkerActors};
 use crate::actors::runner::RunnerPool;
 use crate::actors::sentinel::Sentinel;
 use crate::actors::snapshot_store::{self, SnapshotStore};
@@ -31,8 +34,7 @@ use quorate_base::ids::{ClusterId, Incarnation, LastSeen, NodeId, PartitionId, T
 use quorate_batch::admission::BufferBudgets;
 use quorate_batch::machine::Quorum;
 use quorate_cluster::barrier::{Barrier, Hello, PROTOCOL_VERSION};
-use quorate_cluster::link::BusyTimestamp;
-use quorate_cluster::link::Link;
+use quorate_cluster::link::{Link, ping_interval_ms};
 use quorate_cluster::slots::{SlotMap, SlotRanges};
 use quorate_cluster::topology::{Placement, Topology};
 use quorate_commands::Redis;
@@ -49,7 +51,6 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
@@ -68,9 +69,6 @@ struct StartupContext {
     setup: WorkerSetup,
     /// The random id that this node proposes if the cluster has none.
     candidate_id: ClusterId,
-    /// The channel on which the watchdog reports that this node is busy. The control connections
-    /// forward each report to the other nodes.
-    busy: watch::Sender<BusyTimestamp>,
 }
 
 /// The state that the node has persisted in earlier runs, and its new incarnation.
@@ -98,13 +96,29 @@ struct Cores {
 struct Actors {
     buckets: Vec<Addr<Bucket>>,
     disk: Option<(Addr<WalWriter>, Addr<SnapshotStore>)>,
-    peers: BTreeMap<NodeId, Addr<Peer>>,
-    locks: Addr<LockManager>,
-    coordinator: Addr<Coordinator>,
+    links: BTreeMap<NodeId, Addr<PeerLink>>,
+    workers: Vec<Worker>,
 }
 
-/// Starts a node. Must be called on the node's first worker thread. The node sends its clients'
-/// `SHUTDOWN` commands to `shutdown`.
+/// The actors that share a worker thread with a Bucket.
+struct Worker {
+    coordinator: Addr<Coordinator>,
+    locks: Addr<LockManager>,
+    peers: BTreeMap<NodeId, Addr<Peer>>,
+}
+
+impl Worker {
+    fn addresses(&self) -> WorkerActors {
+        WorkerActors {
+            coordinator: self.coordinator.clone().into(),
+            locks: self.locks.clone().into(),
+            peers: self.peers.iter().map(|(node, peer)| (*node, peer.clone().into())).collect(),
+        }
+    }
+}
+
+/// Starts a node. The calling thread becomes its service thread, which runs the listeners, HTTP and
+/// the node-wide actors. The node sends its clients' `SHUTDOWN` commands to `shutdown`.
 ///
 /// # Errors
 /// When a port cannot be bound, or the data directory cannot be recovered.
@@ -131,16 +145,7 @@ pub async fn start(
     let candidate_id =
         random().map_err(|error| Error::Io("choosing a cluster id".into(), error))?;
     let candidate_id = ClusterId::from_random(candidate_id);
-    let plan = StartupContext {
-        setup,
-        candidate_id,
-        config,
-        own,
-        id,
-        layout,
-        env,
-        busy: watch::Sender::default(),
-    };
+    let plan = StartupContext { setup, candidate_id, config, own, id, layout, env };
 
     let topology = Arc::new(Topology::new(persisted.placement.clone()));
     let cores = plan.place(&mut persisted, &topology)?;
@@ -151,17 +156,17 @@ pub async fn start(
     let actors = plan.start(persisted, cores, hello, &topology, log_counts.clone(), formed_sender);
 
     let buckets: Vec<BucketAddress> = actors.buckets.iter().cloned().map(Into::into).collect();
-    let peers: BTreeMap<NodeId, PeerAddress> =
-        actors.peers.iter().map(|(node, peer)| (*node, peer.clone().into())).collect();
+    let links: BTreeMap<NodeId, LinkAddress> =
+        actors.links.iter().map(|(node, link)| (*node, link.clone().into())).collect();
     let sentinel = Sentinel::new(
         &plan.config,
         id,
-        peers.clone(),
+        links.clone(),
         buckets.clone(),
         plan.setup.connected.clone(),
         plan.setup.clients_max.clone(),
     );
-    let console = Console::new(&plan.config, id, topology.placement(), peers.clone(), env.clock);
+    let console = Console::new(&plan.config, id, topology.placement(), links.clone(), env.clock);
     let (users, sentinel, console) = (users.start(), sentinel.map(Actor::start), console.start());
     let router = Router::new(
         id,
@@ -169,9 +174,8 @@ pub async fn start(
         plan.config.virtual_partition_replicas(),
         buckets,
         placed,
-        peers,
-        actors.coordinator.clone().into(),
-        actors.locks.clone().into(),
+        actors.workers.iter().map(Worker::addresses).collect(),
+        links,
         users.clone().into(),
         actors.disk.clone().map(|(log, snapshot_store)| (log, snapshot_store.into())),
         sentinel,
@@ -204,7 +208,7 @@ pub async fn start(
     let config = &plan.config;
     if let Some(peers) = peers {
         let credentials = credentials.clone();
-        actix_rt::spawn(peer::accept(peers, router.clone(), config.clone(), credentials, refused));
+        actix_rt::spawn(link::accept(peers, router.clone(), config.clone(), credentials, refused));
     }
     if let Some(web) = web {
         actix_rt::spawn(serve_web(web, http_sender, config.clone(), plan.own.clone(), credentials));
@@ -366,6 +370,14 @@ impl StartupContext {
         (0..self.config.groups()).map(PartitionId)
     }
 
+    fn other_nodes(&self) -> impl Iterator<Item = &quorate_config::Node> {
+        self.config.nodes().iter().filter(|node| node.id != self.id)
+    }
+
+    fn election_timeout_ms(&self) -> u64 {
+        self.config.replication.election_timeout.as_millis() as u64
+    }
+
     fn lock_wait(&self) -> u64 {
         self.setup.limits.lock_wait.as_millis() as u64
     }
@@ -470,6 +482,7 @@ impl StartupContext {
             nonce: 0,
             settings: self.config.shared_settings(),
             cluster_id: persisted.directory().map(Directory::cluster_id).unwrap_or_default(),
+            workers: self.layout.workers.len() as u16,
         }
     }
 
@@ -494,30 +507,51 @@ impl StartupContext {
             recovered.log_summary();
             self.start_disk(recovered, log_counts)
         });
-        let peers = self.start_peers(&hello, &seen, &past);
-        let locks = LockManager::default().start();
-        let mut transactions = Transactions::new(
-            self.id,
-            incarnation,
-            topology.view(),
-            self.setup.hasher,
-            self.lock_wait(),
-        );
+        let links = self.start_links(&hello, &seen, &past);
+        let mut startup = Some(Startup::new(
+            Barrier::new(hello, links.keys().copied(), was_ready, self.candidate_id),
+            formed_sender,
+            Replicas::new(logged, unverified, self.replica_factory(placement, incarnation)),
+            record,
+            self.env,
+        ));
+        let workers = (0..self.layout.workers.len())
+            .map(|worker| self.start_worker(worker, incarnation, topology, startup.take()))
+            .collect();
+        Actors { buckets, disk, links, workers }
+    }
+
+    /// Starts the actors that share a worker thread with a Bucket.
+    fn start_worker(
+        &self,
+        worker: usize,
+        incarnation: Incarnation,
+        topology: &Topology,
+        startup: Option<Startup>,
+    ) -> Worker {
+        let (thread, NodeEnv { clock, failpoint, .. }) = (&self.layout.workers[worker], self.env);
+        let (hasher, wait) = (self.setup.hasher, self.lock_wait());
+        let mut transactions =
+            Transactions::new(self.id, incarnation, topology.view(), hasher, wait)
+                .on_worker(worker as u8);
         transactions.set_slot_map(self.setup.slot_map.clone());
         self.partitions().for_each(|id| {
             transactions.set_durability_level(id, durability_level(self.config.class_of(id)))
         });
-        let coordinator = Coordinator::new(
-            Barrier::new(hello, peers.keys().copied(), was_ready, self.candidate_id),
-            transactions,
-            self.env.clock,
-            formed_sender,
-            Replicas::new(logged, unverified, self.replica_factory(placement, incarnation)),
-            record,
-            self.env.stop,
-            self.env.failpoint,
-        );
-        Actors { buckets, disk, peers, locks, coordinator: coordinator.start() }
+        let setup = PeerSetup {
+            workers: self.layout.workers.len(),
+            keepalive: Duration::from_millis(ping_interval_ms(self.election_timeout_ms())),
+            queue_max: self.config.limits.peer_queue,
+            clock,
+            failpoint,
+        };
+        let start_peer = |other| (other, thread.start(move || Peer::new(other, worker, setup)));
+        Worker {
+            coordinator: thread
+                .start(move || Coordinator::new(transactions, startup, clock, failpoint)),
+            locks: thread.start(LockManager::default),
+            peers: self.other_nodes().map(|node| start_peer(node.id)).collect(),
+        }
     }
 
     /// Returns the last incarnation and generation that the data directory has recorded for each
@@ -553,18 +587,18 @@ impl StartupContext {
         )
     }
 
-    /// Starts a Peer for each of the other nodes.
-    fn start_peers(
+    /// Starts a PeerLink for each of the other nodes.
+    fn start_links(
         &self,
         hello: &Hello,
         seen: &BTreeMap<NodeId, LastSeen>,
         past: &[Incarnation],
-    ) -> BTreeMap<NodeId, Addr<Peer>> {
-        let (config, env) = (&self.config, self.env);
-        let suspect_after = config.replication.election_timeout.as_millis() as u64;
-        let others = config.nodes().iter().filter(|node| node.id != self.id);
+    ) -> BTreeMap<NodeId, Addr<PeerLink>> {
+        let NodeEnv { clock, failpoint, .. } = self.env;
+        let (suspect_after, queue_max) =
+            (self.election_timeout_ms(), self.config.limits.peer_queue);
         let start = |node: &quorate_config::Node| {
-            let address = peer::Address {
+            let address = link::Address {
                 host: node.host.clone(),
                 port: node.peer,
                 credentials: self.setup.credentials.clone(),
@@ -573,23 +607,18 @@ impl StartupContext {
             let hello = Hello { seen, ..hello.clone() };
             let link =
                 Link::new(hello, node.id, suspect_after).with_past_incarnations(past.to_vec());
-            let queue_max = config.limits.peer_queue;
-            let control = peer::ControlThread {
-                thread: self.layout.control.clone(),
-                busy: self.busy.subscribe(),
-            };
-            let peer =
-                Peer::new(node.id, address, control, link, queue_max, env.clock, env.failpoint);
-            (node.id, peer.start())
+            let other = node.id;
+            let create = move || PeerLink::new(other, address, link, queue_max, clock, failpoint);
+            (other, self.layout.control.start(create))
         };
-        others.map(start).collect()
+        self.other_nodes().map(start).collect()
     }
 
     fn start_watchdog(&self, router: Arc<Router>, counts: Arc<LogCounts>) {
         let ThreadLayout { workers, log, control, .. } = self.layout.clone();
         let timeout = self.config.replication.election_timeout;
-        let (busy, env) = (self.busy.clone(), (self.env.clock, self.env.stop));
-        control.spawn(move || watchdog::run(router, workers, log, counts, timeout, busy, env));
+        let stop = self.env.stop;
+        control.spawn(move || watchdog::run(router, workers, log, counts, timeout, stop));
     }
 
     /// Returns the constructors for new generations of this node's replicas.
@@ -621,7 +650,7 @@ impl StartupContext {
     }
 
     /// Sends the router to every actor. Mailboxes preserve order, so each actor has the router
-    /// before it receives anything from a Peer.
+    /// before it receives anything from another node.
     fn wire(
         &self,
         actors: &Actors,
@@ -629,7 +658,7 @@ impl StartupContext {
         console: &Addr<Console>,
         router: &Arc<Router>,
     ) {
-        let Actors { buckets, disk, peers, locks, coordinator } = actors;
+        let Actors { buckets, disk, links, workers } = actors;
         let log = disk.as_ref().map(|(log, _)| log);
         let snapshot_store = disk.as_ref().map(|(_, snapshot_store)| snapshot_store);
         if let Some(log) = log {
@@ -640,21 +669,26 @@ impl StartupContext {
         }
         let durability: Vec<Durability> =
             self.partitions().map(|id| self.config.class_of(id).durability).collect();
-        for (number, bucket) in buckets.iter().enumerate() {
-            let link = |log: &Addr<WalWriter>| {
-                disk::WalHandle::new(log.clone(), number, durability.clone(), self.env.stop)
+        let routers: Vec<_> = (0..workers.len()).map(|index| router.for_worker(index)).collect();
+        for (index, (router, worker)) in routers.iter().zip(workers).enumerate() {
+            let handle = |log: &Addr<WalWriter>| {
+                disk::WalHandle::new(log.clone(), index, durability.clone(), self.env.stop)
             };
-            bucket.do_send(bucket::Wire {
+            buckets[index].do_send(bucket::Wire {
                 router: router.clone(),
-                index: number,
-                log: log.map(link),
+                index,
+                log: log.map(handle),
             });
+            worker.locks.do_send(lock_manager::Wire(router.clone()));
+            worker.peers.values().for_each(|peer| peer.do_send(peer::Wire(router.clone())));
         }
         users.do_send(users::Wire(router.clone()));
         console.do_send(console::Wire(router.clone()));
-        locks.do_send(lock_manager::Wire(router.clone()));
-        peers.values().for_each(|peer| peer.do_send(peer::Wire(router.clone(), log.cloned())));
-        coordinator.do_send(coordinator::Wire(router.clone(), log.cloned()));
+        // The barrier can let clients in at once, so the first Coordinator is the last to start.
+        for (router, worker) in routers.into_iter().zip(workers).rev() {
+            worker.coordinator.do_send(coordinator::Wire(router));
+        }
+        links.values().for_each(|link| link.do_send(link::Wire(router.clone())));
     }
 }
 

@@ -4,18 +4,16 @@
 //! Each batch is answered exactly once. A batch whose link has broken is *in doubt*: the other node
 //! may still execute it, until the link reports that its outcome is final.
 
-use super::Peer;
-use super::inbound::UNKNOWN_OPERATIONS;
-use crate::actors::messages::execute::{
-    Execute, Failure, ReplyTo, RequestCompleted, ServingLease, not_executed,
-};
+use super::{OWN, Peer};
+use crate::actors::messages::execute::{Execute, Failure, ReplyTo, RequestCompleted, ServingLease};
 use crate::actors::router::Router;
 use actix::{AsyncContext, Context, Handler};
-use quorate_base::ids::{NodeId, Now, PartitionId};
+use quorate_base::ids::{NodeId, PartitionId};
 use quorate_batch::machine::StateMachine;
 use quorate_batch::refusal::Refusal;
 use quorate_batch::round;
 use quorate_batch::{Batch, Op, OpCode, Replies};
+use quorate_cluster::link::Epoch;
 use quorate_commands::Redis;
 use quorate_store::tables::Access;
 use quorate_wire::{FreshnessProof, Packet};
@@ -34,10 +32,7 @@ impl Peer {
             batch.heads().for_each(|head| router.avoid(other, head.partition));
         }
         let only_reads = |batch: &Batch| batch.heads().all(|head| reads(head.code));
-        let may_abandon_writes = self.link.may_abandon_writes();
-        let resolved = |batch: &Batch| {
-            can_abandon(batch, other, &router) && (may_abandon_writes || only_reads(batch))
-        };
+        let resolved = |batch: &Batch| can_abandon(batch, other, &router);
         for (_, (batch, answer)) in self.pending.extract_if(.., |_, (batch, _)| resolved(batch)) {
             fail(answer, batch, Failure::Unknown(other));
         }
@@ -50,7 +45,7 @@ impl Peer {
 
     /// Returns the replies for a batch that cannot be sent. Operations on replicated partitions are
     /// marked for a retry, because another node may soon lead them. All others get an error.
-    fn unreachable(&self, batch: &Batch) -> Replies {
+    pub(super) fn unreachable(&self, batch: &Batch) -> Replies {
         let mut replies = Replies::default();
         for (index, head) in batch.heads().enumerate() {
             match self.router.as_ref().is_some_and(|router| router.is_replicated(head.partition)) {
@@ -70,26 +65,12 @@ impl Peer {
         replies
     }
 
-    /// Updates the time until which this node may execute the other node's requests, including
-    /// those that are already waiting here.
-    pub(super) fn renew_lease(&mut self) {
-        let now = (self.clock)();
-        let left_ms = self.link.serves_batches_until().saturating_sub(self.elapsed.at(now));
-        self.lease.send_replace(now.plus(left_ms));
-    }
-
-    /// Ends the lease of the other node's requests that wait on this node, so that they are not
-    /// executed. Later requests get a new lease.
-    pub(super) fn revoke_lease(&mut self) {
-        std::mem::take(&mut self.lease).send_replace(Now::default());
-    }
-
-    /// Returns the proof that accompanies an outgoing prepare: a new request id and the leader's
+    /// Returns the proof that accompanies an outgoing prepare: the epoch and the leader's
     /// term, from which the receiver can tell whether this node has abandoned the prepare. Returns
     /// `None` if the other node is not the known leader.
-    pub(super) fn prove_fresh(&mut self, to: PartitionId) -> Option<FreshnessProof> {
+    pub(super) fn prove_fresh(&self, to: PartitionId) -> Option<FreshnessProof> {
         let (leader, term) = self.router.as_ref()?.topology.leader_and_term(to)?;
-        (leader == self.other).then(|| FreshnessProof { id: self.link.next_request(), term })
+        (leader == self.other).then_some(FreshnessProof { epoch: self.epoch, term })
     }
 
     /// Returns whether the sender of a prepare may still be waiting for the vote. A coordinator
@@ -97,9 +78,15 @@ impl Peer {
     /// had another leader in the meantime.
     pub(super) fn is_fresh(&self, to: PartitionId, proof: FreshnessProof, router: &Router) -> bool {
         let is_past = |(_, term)| term > proof.term && router.is_replicated(to);
-        !self.link.is_revoked(proof.id) && !router.topology.leader_and_term(to).is_some_and(is_past)
+        !self.is_revoked(proof.epoch) && !router.topology.leader_and_term(to).is_some_and(is_past)
     }
 
+    /// Returns whether the other node may have abandoned its requests of this epoch.
+    pub(super) fn is_revoked(&self, epoch: Epoch) -> bool {
+        epoch < self.peer_epoch
+    }
+
+    /// Passes a request that has arrived on the connection with the id `stream` to the Buckets.
     pub(super) fn on_execute(
         &mut self,
         stream: u64,
@@ -109,33 +96,19 @@ impl Peer {
         router: &Arc<Router>,
         ctx: &mut Context<Self>,
     ) {
-        if !Redis::knows_all(batch.heads()) {
-            self.close(stream, UNKNOWN_OPERATIONS, ctx);
-            return;
-        }
         let placed = |head: quorate_batch::OpHead| {
             router.placed.get(head.partition.index()).copied().flatten()
         };
         let first = batch.heads().next().and_then(placed);
         let together = batch.heads().all(|head| placed(head) == first);
-        if self.link.is_revoked(id) {
-            self.queue(&Packet::Executed { id, replies: not_executed(&batch), needed: 0 }, ctx);
-            return;
-        }
         // The Bucket checks the lease just before it executes the batch.
         let peer = self.own.get_or_insert_with(|| Arc::new(ctx.address())).clone();
-        let answer = ReplyTo::Peer { peer, stream, id, lease: self.lease.subscribe() };
+        let answer = ReplyTo::Peer { peer, stream, id, lease: self.lease.clone() };
         if together {
             let bucket = &router.buckets[first.unwrap_or(0)];
             bucket.do_send(Execute { batch, replies: Replies::within(allowance), answer });
         } else {
-            actix_rt::spawn(split(
-                batch,
-                allowance,
-                answer,
-                self.lease.subscribe(),
-                router.clone(),
-            ));
+            actix_rt::spawn(split(batch, allowance, answer, self.lease.clone(), router.clone()));
         }
     }
 }
@@ -143,23 +116,23 @@ impl Peer {
 impl Handler<Execute> for Peer {
     type Result = ();
 
-    fn handle(&mut self, execute: Execute, ctx: &mut Context<Self>) {
+    fn handle(&mut self, execute: Execute, _: &mut Context<Self>) {
         let Execute { batch, replies: Replies { allowance, .. }, answer } = execute;
         let replicated =
             |router: &Arc<Router>| batch.heads().all(|head| router.is_replicated(head.partition));
-        let is_up = self.link.is_up();
-        if !is_up || self.link.is_suspected() && self.router.as_ref().is_some_and(replicated) {
+        if !self.is_up() || self.is_suspected && self.router.as_ref().is_some_and(replicated) {
             let replies = self.unreachable(&batch);
             answer.send(batch, replies);
             return;
         }
-        let id = self.link.next_request();
-        let packet = Packet::Execute { id, batch, allowance };
-        let queued = self.queue(&packet, ctx);
+        self.requests += 1;
+        let id = self.requests;
+        let packet = Packet::Execute { id, epoch: self.epoch, batch, allowance };
+        let queued = self.queue_on(OWN, &packet);
         let Packet::Execute { batch, .. } = packet else { return };
         if !queued {
             fail(answer, batch, Failure::Refused(Refusal::TooLong));
-        } else if self.link.is_up() {
+        } else if self.is_up() {
             self.pending.insert(id, (batch, answer));
         } else {
             // This packet overflowed the queue and closed the link. At most a part of it was sent,
@@ -173,13 +146,14 @@ impl Handler<Execute> for Peer {
 impl Handler<RequestCompleted> for Peer {
     type Result = ();
 
-    fn handle(&mut self, answered: RequestCompleted, ctx: &mut Context<Self>) {
+    fn handle(&mut self, answered: RequestCompleted, _: &mut Context<Self>) {
         let RequestCompleted { stream, id, replies, .. } = answered;
         let executed = Packet::Executed { id, needed: replies.needed, replies };
         // The batch was executed even if its replies are too large to send. Close the link, so that
         // the other node does not treat it as rejected.
-        if self.link.has(stream) && !self.queue(&executed, ctx) {
-            self.close(stream, "replies exceed the maximum packet size", ctx);
+        let at = self.connections.iter().position(|connection| connection.id == stream);
+        if at.is_some_and(|at| !self.queue_on(at, &executed)) {
+            self.close("replies exceed the maximum packet size".into());
         }
     }
 }

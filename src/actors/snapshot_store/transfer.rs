@@ -133,7 +133,7 @@ impl Sending {
 
 impl SnapshotStore {
     fn send_transfer(&self, to: NodeId, transfer: Transfer) {
-        if let Some(peer) = self.router.as_ref().and_then(|router| router.peers.get(&to)) {
+        if let Some(peer) = self.router.as_ref().and_then(|router| router.links.get(&to)) {
             peer.do_send(SendPacket(Packet::Transfer(transfer)));
         }
     }

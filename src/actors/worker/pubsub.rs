@@ -310,7 +310,7 @@ impl PubSub {
                 taken.await;
                 bucket.do_send(PubSubAck::Published(node, number));
             });
-        } else if let Some(peer) = self.router.peers.get(&node) {
+        } else if let Some(peer) = self.router.pubsub_peers().get(&node) {
             let PublishBatch { bytes, workers, .. } = batch;
             let bytes = serde_bytes::ByteBuf::from(bytes);
             peer.do_send(SendPacket(Packet::Published { worker, number, workers, bytes }));
@@ -346,7 +346,7 @@ impl PubSub {
             // handled first.
             bucket.do_send(PubSubAck::LocalUpdate(number));
         });
-        for peer in self.router.peers.values() {
+        for peer in self.router.pubsub_peers().values() {
             peer.do_send(SendPacket(Packet::SubscriptionUpdate(update.clone())));
         }
         // If there are no recipients, the update counts as acknowledged already.
@@ -551,7 +551,7 @@ impl PubSub {
             subscriptions.forget_node(node);
         }
         subscriptions.cut(node, false);
-        let Some(peer) = self.router.peers.get(&node) else { return };
+        let Some(peer) = self.router.pubsub_peers().get(&node) else { return };
         let mut announcements = self.announcements.borrow_mut();
         announcements.join(UpdateRecipient::Node(node));
         let parts = subscriptions.full_sync();

@@ -28,6 +28,7 @@ pub(super) fn hello(node: u16, incarnation: u64, formed: bool) -> Hello {
         nonce: 0,
         settings: vec![("partitions".into(), "12".into())],
         cluster_id: ClusterIdState::Proposed(ClusterId(0xa)),
+        workers: 1,
     }
 }
 

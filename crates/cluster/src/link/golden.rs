@@ -57,7 +57,7 @@ fn word(word: LinkMessage) -> String {
             format!("ping {number}, the last pong was {seen}")
         }
         LinkMessage::Pong(number) => format!("pong {number}"),
-        LinkMessage::Busy(_) => "busy".to_owned(),
+        LinkMessage::Busy => "busy".to_owned(),
         LinkMessage::Keepalive => "keepalive".to_owned(),
     }
 }
@@ -73,9 +73,9 @@ fn describe(effect: &LinkEffect) -> String {
             format!("up, node {} incarnation {}", hello.node, hello.incarnation.0)
         }
         LinkEffect::Suspect => "suspected".to_owned(),
-        LinkEffect::Trust => "trusted".to_owned(),
+        LinkEffect::Trust(_) => "trusted".to_owned(),
         LinkEffect::Busy => "busy, timeouts extended".to_owned(),
-        LinkEffect::Revoke => "revoke the waiting requests".to_owned(),
+        LinkEffect::Revoke(epoch) => format!("revoke the requests before epoch {epoch}"),
         LinkEffect::Down(reason) => format!("down: {reason}"),
         LinkEffect::Final => "requests on lost links are final".to_owned(),
         LinkEffect::Ended { incarnation, dead: false } => {
@@ -167,7 +167,9 @@ impl LinkRunner {
 
     /// Delivers a packet on each connection.
     fn receive_on_both(&mut self) {
-        for stream in [self.link.data_stream(), self.link.control_stream()].into_iter().flatten() {
+        for stream in
+            [self.link.snapshot_stream(), self.link.control_stream()].into_iter().flatten()
+        {
             self.link.on_packet(stream, self.now);
         }
     }
@@ -298,28 +300,22 @@ impl goldenscript::Runner for LinkRunner {
                 self.receive(&mut args, word, &mut output, &mut effects)?;
             }
             "ping" => {
-                let (seen, abandoned) = (args.key("seen", 0)?, args.key("abandoned", 0)?);
-                let word = |number| LinkMessage::Ping {
-                    number,
-                    seen,
-                    abandoned,
-                    busy: None,
-                    extension_ms: 0,
-                };
+                let (seen, epoch) = (args.key("seen", 0)?, args.key("epoch", 0)?);
+                let word = |number| LinkMessage::Ping { number, seen, epoch };
                 self.receive(&mut args, word, &mut output, &mut effects)?;
             }
-            // busy MS: the peer sends a busy report every 100 ms for MS, and answers no ping.
+            // busy MS: the peer sends a busy report every 100 ms for MS, and answers pings
+            // unless `pongs=false`.
             "busy" => {
                 let until = self.now + args.next::<u64>()?;
-                let mut waited = 0;
+                let (mut waited, pongs) = (0, args.key("pongs", true)?);
                 while self.now < until {
                     self.link.on_packet(ACCEPTED.0, self.now);
-                    let busy = LinkMessage::Busy(BusyTimestamp::default());
-                    self.link.on_message(ACCEPTED.0, busy, self.now, &mut effects);
+                    self.link.on_message(ACCEPTED.0, LinkMessage::Busy, self.now, &mut effects);
                     let before = effects.len();
                     effects.retain(|effect| *effect != LinkEffect::Busy);
                     waited += before - effects.len();
-                    self.advance(100, false, None, &mut output)?;
+                    self.advance(100, pongs, None, &mut output)?;
                 }
                 let pings = |line: &&str| !line.starts_with("pinged");
                 output = output.lines().filter(pings).map(|line| format!("{line}\n")).collect();
@@ -328,9 +324,9 @@ impl goldenscript::Runner for LinkRunner {
             "pong" => self.receive(&mut args, LinkMessage::Pong, &mut output, &mut effects)?,
             // packet: a packet arrives on each stream of the link.
             "packet" => self.receive_on_both(),
-            // request ID: a request of the other node arrives.
+            // request EPOCH: a request of the other node arrives.
             "request" => {
-                let decision = match self.link.is_revoked(args.next()?) {
+                let decision = match args.next::<Epoch>()? < self.link.peer_epoch {
                     true => "revoked",
                     false if self.link.serves_until() > self.now => "executed",
                     false => "no lease",

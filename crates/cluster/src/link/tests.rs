@@ -23,6 +23,7 @@ pub(super) fn hello(node: u16, incarnation: u64) -> Hello {
         nonce: 0,
         settings: Vec::new(),
         cluster_id: ClusterIdState::Settled(ClusterId(0xa)),
+        workers: 1,
     }
 }
 
@@ -82,7 +83,7 @@ struct LinkPair {
     lost: [Vec<StreamId>; 2],
     /// For each receiver, a stream that delivers nothing.
     stalled: [Option<StreamId>; 2],
-    /// For each sender, the last request that it abandoned on the current link.
+    /// For each sender, the epoch of the last request that it abandoned on the current link.
     abandoned: [Option<u64>; 2],
 }
 
@@ -161,11 +162,7 @@ impl LinkPair {
     fn check_abandoned(&self, side: usize) {
         let (Some(request), there) = (self.abandoned[side], &self.links[1 - side]) else { return };
         let is_same_link = self.of_link[side].iter().all(|stream| there.has(*stream));
-        let until = match self.links[side].may_abandon_writes() {
-            true => there.serves_batches_until(),
-            false => there.serves_until(),
-        };
-        let is_served = until > self.now && !there.is_revoked(request);
+        let is_served = there.serves_until() > self.now && request >= there.peer_epoch;
         assert!(!(is_same_link && is_served), "request {request} at {}", self.now);
     }
 
@@ -264,15 +261,11 @@ impl LinkPair {
                     let mut requests = std::mem::take(&mut self.lost[side]);
                     if effect == LinkEffect::Suspect {
                         requests.extend(self.of_link[side]);
-                        self.abandoned[side] = Some(self.links[side].next_request());
+                        self.abandoned[side] = Some(self.links[side].epoch);
                     }
                     let there = &self.links[1 - side];
                     let reads = |stream: &StreamId| there.is_up() && there.has(*stream);
-                    let until = match effect {
-                        LinkEffect::Final => there.serves_batches_until(),
-                        _ => there.serves_until(),
-                    };
-                    let late = until > self.now && requests.iter().any(reads);
+                    let late = there.serves_until() > self.now && requests.iter().any(reads);
                     assert!(!late, "{effect:?} at {}", self.now);
                 }
                 LinkEffect::Up(_) => {
@@ -288,7 +281,7 @@ impl LinkPair {
                     }
                 }
                 LinkEffect::Down(_) => self.lost[side].extend(self.of_link[side]),
-                LinkEffect::Seen(_) | LinkEffect::Probed(_) | LinkEffect::Revoke => continue,
+                LinkEffect::Seen(_) | LinkEffect::Probed(_) | LinkEffect::Revoke(_) => continue,
                 _ => {}
             }
             self.effects[side].push(effect);
@@ -413,7 +406,7 @@ fn one_way_cut_is_suspected_after_election_timeout() {
         wire.cut[unresponsive] = false;
         wire.run(SUSPECT_MS);
         for side in 0..2 {
-            assert_eq!(wire.effects[side], [LinkEffect::Suspect, LinkEffect::Trust]);
+            assert_eq!(wire.effects[side], [LinkEffect::Suspect, LinkEffect::Trust(1)]);
         }
     }
 }
@@ -434,11 +427,11 @@ fn a_silent_node_is_lost_and_linked_again() {
 
 #[test]
 fn a_stall_of_one_connection_in_one_direction_is_redialled_within_3_s() {
-    for (name, receiver) in [("data", 0), ("data", 1), ("control", 0), ("control", 1)] {
+    for (name, receiver) in [("snapshot", 0), ("snapshot", 1), ("control", 0), ("control", 1)] {
         let mut wire = LinkPair::linked();
         let link = &wire.links[receiver];
         wire.stalled[receiver] =
-            if name == "data" { link.data_stream() } else { link.control_stream() };
+            if name == "snapshot" { link.snapshot_stream() } else { link.control_stream() };
         wire.run(3_000);
         let down = LinkEffect::Down(format!("the {name} connection was silent for 2800 ms"));
         assert_eq!(wire.counted(receiver, &down), 1, "{:?}", wire.effects);
@@ -447,16 +440,16 @@ fn a_stall_of_one_connection_in_one_direction_is_redialled_within_3_s() {
 }
 
 #[test]
-fn short_pauses_do_not_hide_a_stalled_data_connection() {
+fn short_pauses_do_not_hide_a_stalled_snapshot_connection() {
     let mut wire = LinkPair::linked();
-    wire.stalled[0] = wire.links[0].data_stream();
+    wire.stalled[0] = wire.links[0].snapshot_stream();
     for _ in 0..4 {
         wire.run(1_000);
         wire.stopped[0] = true;
         wire.run(STOPPED_MS + TICK_MS);
         wire.stopped[0] = false;
     }
-    let down = LinkEffect::Down("the data connection was silent for 2800 ms".into());
+    let down = LinkEffect::Down("the snapshot connection was silent for 2800 ms".into());
     assert_eq!(wire.counted(0, &down), 1, "{:?}", wire.effects);
 }
 
@@ -478,46 +471,33 @@ fn paused_process_neither_suspects_peer_nor_executes_late() {
     assert!(wire.links[1].serves_until() <= wire.now);
     wire.stopped[1] = false;
     wire.run(200);
-    assert_eq!(wire.effects[0], [LinkEffect::Suspect, LinkEffect::Trust]);
+    assert_eq!(wire.effects[0], [LinkEffect::Suspect, LinkEffect::Trust(1)]);
     assert_eq!(wire.effects[1], []);
     assert!(wire.links[1].serves_until() > wire.now);
 }
 
 #[test]
-fn node_with_repeated_pauses_keeps_a_lease_for_its_batches() {
+fn stalled_data_connection_causes_suspicion_although_pongs_arrive() {
     let mut wire = LinkPair::linked();
-    for round in 0..8 {
-        // The peer must not suspect the paused node, so the pauses are shorter than the timeout.
-        wire.stopped[0] = true;
-        wire.run(400);
-        wire.stopped[0] = false;
-        let lease_ms = wire.links[1].serves_batches_until().saturating_sub(wire.now);
-        assert!(round < 3 || lease_ms > 400, "round {round}: {lease_ms} ms");
-        wire.run(TICK_MS);
-    }
-    assert!(!wire.links[0].may_abandon_writes());
-    // `run` checks that the lease ends before the promise does.
-    wire.stopped[1] = true;
-    wire.run(2_500);
-    assert!(wire.links[0].is_suspected() && wire.links[0].may_abandon_writes());
+    wire.links[0].set_stalled(3, true);
+    wire.links[0].set_stalled(5, true);
+    wire.run(SUSPECT_MS + TICK_MS);
+    assert_eq!(wire.effects, [vec![LinkEffect::Suspect], vec![]]);
+    wire.links[0].set_stalled(3, false);
+    wire.run(SUSPECT_MS);
+    assert!(wire.links[0].is_suspected(), "connection 5 is still stalled");
+    wire.links[0].set_stalled(5, false);
+    wire.run(SUSPECT_MS);
+    assert_eq!(wire.effects[0], [LinkEffect::Suspect, LinkEffect::Trust(1)]);
 }
 
 #[test]
-fn promises_on_a_new_link_do_not_delay_the_requests_of_a_lost_one() {
-    let mut wire = LinkPair::linked();
-    for round in 0..30 {
-        if round == 5 {
-            let (stream, mut effects) = (wire.links[0].data_stream().unwrap(), Vec::new());
-            wire.links[0].closed(stream, "reset", false, wire.now, &mut effects);
-            wire.apply_effects(0, effects);
-        }
-        wire.stopped[0] = true;
-        wire.run(200);
-        wire.stopped[0] = false;
-        wire.run(TICK_MS);
-    }
-    assert!(wire.links[0].is_up() && !wire.links[0].may_abandon_writes());
-    assert!(wire.effects[0].contains(&LinkEffect::Final));
+fn only_the_peer_knows_the_nonce_that_opens_data_connections() {
+    let wire = LinkPair::linked();
+    let [dialler, listener] = &wire.links;
+    let nonce = dialler.peer_nonce().unwrap();
+    assert!(dialler.dials_data() && listener.is_own_nonce(nonce));
+    assert!(!listener.is_own_nonce(0) && !listener.is_own_nonce(listener.peer_nonce().unwrap()));
 }
 
 /// Injects delays, cuts, pauses and resets. [`LinkPair::apply_effects`] checks that the peer never
@@ -532,6 +512,7 @@ fn abandoned_request_is_never_executed_under_network_faults() {
             for side in 0..2 {
                 wire.cut[side] = rng.one_in(8);
                 wire.stopped[side] = rng.one_in(12);
+                wire.links[side].set_stalled(0, rng.one_in(10));
                 wire.delay[side] = rng.pick(&[1, 5, 100, 400]);
                 wire.jitter = rng.pick(&[0, 4, 60]);
             }

@@ -64,7 +64,7 @@ impl Confirmations {
         while let Some((to, mut txns)) = self.0.pop_first() {
             let mut watermarks = Vec::new();
             txns.retain(|txn| {
-                let watermark = reached.get(&txn.node).filter(|watermark| txn < watermark);
+                let watermark = reached.get(&txn.coordinator()).filter(|watermark| txn < watermark);
                 watermarks.extend(watermark.filter(|watermark| !watermarks.contains(*watermark)));
                 watermark.is_none()
             });

@@ -2,7 +2,7 @@
 //! them.
 
 use super::{Applied, Outcome, PREFETCHED_OPS, Replica};
-use quorate_base::ids::{Age, Incarnation, Millis, NodeId, PartitionId, TableIndex, TxnId};
+use quorate_base::ids::{Age, CoordinatorId, Incarnation, Millis, PartitionId, TableIndex, TxnId};
 use quorate_base::rules::{Rule, enabled};
 use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::machine::{
@@ -392,15 +392,17 @@ impl<M: StateMachine> Replica<M> {
 
     /// Returns the low watermark for each Coordinator: the attempt below which this log has no
     /// intent and accepts no prepare.
-    pub(crate) fn low_watermarks(&self) -> BTreeMap<NodeId, TxnId> {
+    pub(crate) fn low_watermarks(&self) -> BTreeMap<CoordinatorId, TxnId> {
         let mut watermarks = BTreeMap::new();
-        for (&node, finished) in &self.finished.by_node {
+        for (&id, finished) in &self.finished.by_coordinator {
             let (incarnation, sequence) = (finished.incarnation, finished.below);
-            watermarks.insert(node, TxnId { node, incarnation, sequence, attempt: 0 });
+            watermarks.insert(id, TxnId { node: id.node, incarnation, sequence, attempt: 0 });
         }
         for (txn, _) in self.intents.unordered().filter(|_| enabled(Rule::WatermarksStopAtIntents))
         {
-            watermarks.entry(txn.node).and_modify(|watermark| *watermark = *txn.min(watermark));
+            watermarks
+                .entry(txn.coordinator())
+                .and_modify(|watermark| *watermark = *txn.min(watermark));
         }
         watermarks
     }

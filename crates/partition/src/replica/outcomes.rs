@@ -4,7 +4,7 @@
 //! confirms them with a *low watermark*: an attempt below which its log has no intent of that
 //! Coordinator and never will.
 
-use quorate_base::ids::{Millis, NodeId, PartitionId, TxnId};
+use quorate_base::ids::{CoordinatorId, Millis, PartitionId, TxnId};
 use quorate_txn::maps::SortedQueue;
 use quorate_txn::protocol::Participants;
 use serde::{Deserialize, Serialize};
@@ -23,10 +23,10 @@ pub(crate) struct Outcome {
 type CommitQueue = SortedQueue<TxnId, Millis>;
 
 /// The commits that are retained until the participants that may query them confirm that they have
-/// logged them. They are queued by Coordinator node and unconfirmed participant, and empty queues
+/// logged them. They are queued by Coordinator and unconfirmed participant, and empty queues
 /// are removed.
 #[derive(Debug, Default)]
-pub struct Outcomes(BTreeMap<(NodeId, PartitionId), CommitQueue>);
+pub struct Outcomes(BTreeMap<(CoordinatorId, PartitionId), CommitQueue>);
 
 impl Outcomes {
     /// Returns the number of missing confirmations. A commit counts once for each participant that
@@ -42,13 +42,14 @@ impl Outcomes {
 
     /// Returns whether this commit is retained.
     pub fn contains(&self, txn: TxnId) -> bool {
-        let of_it = (txn.node, PartitionId(0))..=(txn.node, PartitionId(u16::MAX));
+        let of_it =
+            (txn.coordinator(), PartitionId(0))..=(txn.coordinator(), PartitionId(u16::MAX));
         self.0.range(of_it).any(|(_, queue)| queue.get(txn).is_some())
     }
 
     /// Returns whether `requester` has yet to confirm this commit.
     pub fn awaits(&self, txn: TxnId, requester: PartitionId) -> bool {
-        self.0.get(&(txn.node, requester)).is_some_and(|queue| queue.get(txn).is_some())
+        self.0.get(&(txn.coordinator(), requester)).is_some_and(|queue| queue.get(txn).is_some())
     }
 
     /// Returns the transaction, participant and commit timestamp of each missing confirmation.
@@ -70,19 +71,23 @@ impl Outcomes {
 
     pub(super) fn insert(&mut self, txn: TxnId, outcome: &Outcome) {
         for requester in &outcome.unconfirmed {
-            self.0.entry((txn.node, *requester)).or_default().insert(txn, outcome.since);
+            self.0.entry((txn.coordinator(), *requester)).or_default().insert(txn, outcome.since);
         }
     }
 
     pub(super) fn confirm(&mut self, txn: TxnId, requester: PartitionId) {
-        self.shorten((txn.node, requester), |queue| queue.remove(txn));
+        self.shorten((txn.coordinator(), requester), |queue| queue.remove(txn));
     }
 
     pub(super) fn confirm_below(&mut self, watermark: TxnId, requester: PartitionId) {
-        self.shorten((watermark.node, requester), |queue| queue.remove_below(watermark));
+        self.shorten((watermark.coordinator(), requester), |queue| queue.remove_below(watermark));
     }
 
-    fn shorten(&mut self, which: (NodeId, PartitionId), shorten: impl FnOnce(&mut CommitQueue)) {
+    fn shorten(
+        &mut self,
+        which: (CoordinatorId, PartitionId),
+        shorten: impl FnOnce(&mut CommitQueue),
+    ) {
         if let Entry::Occupied(mut queue) = self.0.entry(which) {
             shorten(queue.get_mut());
             if queue.get().is_empty() {

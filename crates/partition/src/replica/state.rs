@@ -4,7 +4,9 @@
 use super::finished::CoordinatorHistory;
 use super::intents::{Write, Writes};
 use super::{Intent, Outcome, Replica};
-use quorate_base::ids::{Millis, NodeId, PartitionId, STORED_TABLES, TableIndex, TxnId};
+use quorate_base::ids::{
+    CoordinatorId, Millis, NodeId, PartitionId, STORED_TABLES, TableIndex, TxnId,
+};
 use quorate_batch::encoded_ops::EncodedOps;
 use quorate_batch::machine::StateMachine;
 use quorate_store::pages::{self, BlockKind, put_value};
@@ -44,9 +46,9 @@ impl<M: StateMachine> Replica<M> {
             .iter()
             .for_each(|outcome| put_value(out, BlockKind::Outcome, &outcome));
         self.finished
-            .by_node
+            .by_coordinator
             .iter()
-            .for_each(|ends| put_value(out, BlockKind::FinishedTxns, &ends));
+            .for_each(|(id, ends)| put_value(out, BlockKind::FinishedTxns, &(id.node, ends)));
         if let Some(copy) = self.tables.eventual() {
             pages::put_value(out, pages::BlockKind::Watermark, &copy.progress);
         }
@@ -128,7 +130,7 @@ impl<M: StateMachine> Replica<M> {
 
     pub(crate) fn restore_finished(&mut self, content: &[u8]) -> Result<(), String> {
         let (node, ends): (NodeId, CoordinatorHistory) = pages::read_value(content)?;
-        match self.finished.by_node.insert(node, ends) {
+        match self.finished.by_coordinator.insert(CoordinatorId::of(node, ends.below), ends) {
             None => Ok(()),
             Some(_) => Err(format!("duplicate finished transactions of node {node}")),
         }
@@ -182,8 +184,10 @@ impl<M: StateMachine> Replica<M> {
         for (txn, Outcome { unconfirmed, since }) in self.outcomes.by_commit() {
             show(format!("outcome {txn} {unconfirmed:?} {since:?}").as_bytes());
         }
-        for (node, CoordinatorHistory { incarnation, below, ended, earlier }) in
-            &self.finished.by_node
+        for (
+            CoordinatorId { node, .. },
+            CoordinatorHistory { incarnation, below, ended, earlier },
+        ) in &self.finished.by_coordinator
         {
             show(format!("ends {node} {incarnation:?} {below} {ended:?} {earlier:?}").as_bytes());
         }

@@ -53,7 +53,7 @@ fn state_survives_power_loss() {
     let (fields, _) = text.split_once("crc: ").expect("a checksum");
     assert_eq!(
         fields,
-        "# Whose data this directory holds. Kept by the node; do not edit.\nformat: 8\n\
+        "# Whose data this directory holds. Kept by the node; do not edit.\nformat: 9\n\
          cluster: shop\ncluster_id: 00000000000000ab\nnode: 2\n\
          layout.partitions: 12\nlayout.nodes: 1 2 3\nlife: 6\npast: 5\n\
          replica: 1700000000\nready: yes\nformed: yes\n\
@@ -237,7 +237,7 @@ fn a_damaged_identity_is_refused() {
         let error = open(&disk).err().expect("refused");
         assert!(matches!(error, Error::Corrupt(_)), "{length} bytes: {error}");
     }
-    let newer = String::from_utf8(whole).expect("text").replace("format: 8", "format: 9");
+    let newer = String::from_utf8(whole).expect("text").replace("format: 9", "format: 10");
     let (fields, _) = newer.split_once("crc: ").expect("a checksum");
     let crc = crc32fast::hash(fields.as_bytes());
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
@@ -451,7 +451,7 @@ fn identity_file_of_an_earlier_build_is_read_and_upgraded() {
     assert!(has_valid_checksum(EARLIER_IDENTITY));
     let record = IdentityFile::parse(EARLIER_IDENTITY).expect("an upgrade reads the file");
     let (fields, _) = EARLIER_IDENTITY.split_once("crc: ").expect("a checksum");
-    assert!(record.text().starts_with(&fields.replace("format: 6", "format: 8")));
+    assert!(record.text().starts_with(&fields.replace("format: 6", "format: 9")));
     assert!(IdentityFile::parse(&EARLIER_IDENTITY.replace("Whose", "Other")).is_some());
     assert!(IdentityFile::parse(&format!("{EARLIER_IDENTITY}unknown: 1\n")).is_none());
 }

@@ -1,7 +1,7 @@
 //! Measures the round trip to another node, from the pings that the link sends anyway.
 
-use super::Peer;
-use crate::actors::messages::peer::ObserveRoundTrips;
+use super::PeerLink;
+use crate::actors::messages::link::ObserveRoundTrips;
 use crate::metrics::Histogram;
 use actix::{Context, Handler, MessageResult};
 use std::collections::VecDeque;
@@ -36,7 +36,7 @@ impl RoundTrips {
     }
 }
 
-impl Handler<ObserveRoundTrips> for Peer {
+impl Handler<ObserveRoundTrips> for PeerLink {
     type Result = MessageResult<ObserveRoundTrips>;
 
     fn handle(&mut self, _: ObserveRoundTrips, _: &mut Context<Self>) -> Self::Result {

@@ -1,0 +1,363 @@
+//! Both sides of the peer handshake: dialling a node, and accepting its connection.
+//!
+//! An incoming connection is unauthenticated until it has presented credentials and sent a `Hello`
+//! or a `Join` within the timeout. At most [`UNAUTHENTICATED_MAX`] such connections are allowed, plus
+//! those that the peers open for one link each. The link decides whether to accept a connection.
+
+use super::{Address, PeerLink};
+use crate::actors::messages::link::{Accepted, DataChange, DataEvent};
+use crate::actors::messages::peer::LinkEvent;
+use crate::actors::metrics::RejectedConnections;
+use crate::actors::router::Router;
+use crate::net::connection::{Closed, Connection, Established, HANDSHAKE_BYTES_MAX};
+use crate::net::credentials::{Credentials, LatestCredentials};
+use crate::net::frame;
+use crate::net::listen::{Acceptor, TcpListener, TcpStream, dial, network_of};
+use actix::fut::{ActorFutureExt, WrapFuture};
+use actix::prelude::SendError;
+use actix::{AsyncContext, Context, Handler, Message};
+use quorate_base::ids::NodeId;
+use quorate_cluster::barrier::Hello;
+use quorate_cluster::link::{DialFailure, HandshakeResult, LogRateLimiter, StreamId};
+use quorate_config::Config;
+use quorate_transport::stream::Stream;
+use quorate_wire::{Join, Packet};
+use std::collections::VecDeque;
+use std::collections::hash_map::RandomState;
+use std::future::poll_fn;
+use std::hash::{BuildHasher, Hasher};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout};
+
+/// The maximum number of unauthenticated connections on the peer port, in addition to those of
+/// the peers.
+pub const UNAUTHENTICATED_MAX: usize = 16;
+
+/// The timeout for the handshake of an incoming connection.
+const HANDSHAKE_MAX: Duration = Duration::from_secs(2);
+
+/// The interval at which an incoming connection is offered to a PeerLink whose mailbox is full.
+const OFFER_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Returns an unpredictable number for a dial's `Hello`. The link uses it to verify that an
+/// incoming connection comes from the node that it claims to be.
+fn nonce() -> u64 {
+    // The standard library seeds its hasher from the operating system's random source.
+    RandomState::new().build_hasher().finish()
+}
+
+/// Dials a node and exchanges `Hello` messages. The link enforces the timeout.
+async fn dial_and_handshake(
+    address: Address,
+    node: NodeId,
+    hello: Hello,
+) -> Result<(Hello, Established), DialFailure> {
+    let failed = |error: io::Error| match error.kind() {
+        io::ErrorKind::ConnectionRefused => DialFailure::ConnectionRefused,
+        io::ErrorKind::InvalidData => {
+            let Address { host, port, .. } = &address;
+            DialFailure::Garbled(format!("{host}:{port}"), error.to_string())
+        }
+        _ => DialFailure::Unreachable(error.to_string()),
+    };
+    let mut stream = connect(&address, node, &Packet::Hello(hello)).await.map_err(failed)?;
+    match read_first_packet(&mut stream).await.map_err(failed)? {
+        (Packet::Hello(hello), rest) => {
+            Ok((hello, Established::new(stream, rest).map_err(failed)?))
+        }
+        (Packet::Refused, _) => Err(DialFailure::Refused),
+        _ => Err(failed(invalid_data("peer sent no handshake"))),
+    }
+}
+
+/// Opens an authenticated connection to a node, and sends its first packet.
+async fn connect(address: &Address, node: NodeId, first: &Packet) -> io::Result<Stream> {
+    let socket = dial(&address.host, address.port).await?;
+    let credentials = address.credentials.borrow().clone();
+    let mut stream = credentials.dial_node(socket, &address.host, node).await?;
+    write_packet(&mut stream, first).await?;
+    Ok(stream)
+}
+
+fn invalid_data(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason)
+}
+
+async fn write_packet(stream: &mut Stream, packet: &Packet) -> io::Result<()> {
+    let mut out = Vec::new();
+    frame::push(packet, &mut out).map_err(|error| io::Error::other(error.to_string()))?;
+    stream.io().write_all(&out).await?;
+    stream.io().flush().await
+}
+
+/// Reads the first packet of a stream, and returns it with any bytes that follow.
+async fn read_first_packet(stream: &mut Stream) -> io::Result<(Packet, Vec<u8>)> {
+    let mut buffer = Vec::new();
+    let mut packets = Vec::new();
+    loop {
+        if stream.io().read_buf(&mut buffer).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if frame::missing(&buffer) > HANDSHAKE_BYTES_MAX {
+            return Err(invalid_data(
+                "handshake is too long: check that `tls` and `secret` match on both nodes",
+            ));
+        }
+        // Decode only one frame. The link's reader handles the packets after the `Hello`.
+        let whole = frame::first(&mut buffer).map_err(|error| invalid_data(&error.to_string()))?;
+        packets.extend(whole);
+        if let Some(packet) = packets.pop() {
+            return Ok((packet, buffer));
+        }
+    }
+}
+
+/// Accepts connections on the peer port. A connection must identify itself as a cluster member
+/// within the timeout. The link then verifies that claim: see [`quorate_cluster::link`].
+pub async fn accept(
+    listener: TcpListener,
+    router: Arc<Router>,
+    config: Arc<Config>,
+    credentials: LatestCredentials,
+    refused: Arc<RejectedConnections>,
+) {
+    let epoch = Instant::now();
+    let mut listener = Acceptor::new(listener, b"");
+    let mut log_limiter = LogRateLimiter::default();
+    let mut handshakes: JoinSet<Result<(), String>> = JoinSet::new();
+    let mut order: VecDeque<(u128, AbortHandle)> = VecDeque::new();
+    let mut warn = |reason: String| {
+        if let Some(line) = log_limiter.filter(reason, epoch.elapsed().as_millis() as u64) {
+            log::warn!(target: "peer", "{line}");
+        }
+    };
+    loop {
+        let accepted = tokio::select! {
+            Some(met) = handshakes.join_next() => {
+                refused.unauthenticated.fetch_add(usize::from(!matches!(met, Ok(Ok(())))), Ordering::Relaxed);
+                if let Ok(Err(reason)) = met {
+                    warn(reason);
+                }
+                continue;
+            }
+            accepted = listener.accept() => accepted,
+        };
+        let (stream, from) = match accepted {
+            Ok(Some(accepted)) => accepted,
+            Ok(None) => {
+                warn("no file descriptor left for a peer connection".into());
+                continue;
+            }
+            Err(error) => {
+                warn(format!("cannot accept a peer connection: {error}"));
+                sleep(Duration::from_millis(100)).await;
+                continue;
+            }
+        };
+        order.retain(|(_, handshake)| !handshake.is_finished());
+        let same_network =
+            |at: &usize| order.iter().filter(|(network, _)| *network == order[*at].0).count();
+        // Evict the oldest connection from the network that has the most.
+        if order.len() >= UNAUTHENTICATED_MAX + router.links.len() * (1 + router.workers.len())
+            && let Some(place) = (0..order.len()).rev().max_by_key(same_network)
+            && let Some((_, oldest)) = order.remove(place)
+        {
+            oldest.abort();
+        }
+        let (from, credentials) = (from.to_string(), credentials.borrow().clone());
+        let (network, router, config) = (network_of(&from), router.clone(), config.clone());
+        let received = async move {
+            let received =
+                timeout(HANDSHAKE_MAX, receive(stream, &from, &router, &config, &credentials))
+                    .await;
+            let received = received.unwrap_or_else(|_| Err(invalid_data("handshake timed out")));
+            received.map_err(|reason| format!("refused {from}: {reason}"))
+        };
+        order.push_back((network, handshakes.spawn_local(received)));
+    }
+}
+
+/// Runs the handshake of an incoming connection. Passes it to the node's PeerLink, or rejects it.
+async fn receive(
+    socket: TcpStream,
+    from: &str,
+    router: &Router,
+    config: &Config,
+    credentials: &Credentials,
+) -> io::Result<()> {
+    let mut stream = credentials.accept_node(socket, router.node).await?;
+    let (first, rest) = read_first_packet(&mut stream).await?;
+    let (Packet::Hello(Hello { node: id, .. }) | Packet::Join(Join { node: id, .. })) = first
+    else {
+        return Err(invalid_data("peer sent no handshake"));
+    };
+    let reason = match router.links.get(&id).zip(config.node(id)) {
+        None => format!("node {id} is not in the cluster file of node {}", router.node),
+        // The same authority may sign the certificates of clients.
+        Some((_, node)) if credentials.peers.is_some() && !stream.is_certified_for(&node.host) => {
+            format!("peer certificate is not for {}, the host of node {id}", node.host)
+        }
+        Some((link, _)) => {
+            let socket = Established::new(stream, rest)?;
+            let mut accepted = match first {
+                Packet::Join(join) => Accepted::Data(join, socket),
+                Packet::Hello(hello) => Accepted::Link(hello, from.to_owned(), socket),
+                _ => return Ok(()),
+            };
+            // Sockets must not pile up in the mailbox, where they have no timeout.
+            while let Err(SendError::Full(returned)) = link.try_send(accepted) {
+                accepted = returned;
+                sleep(OFFER_INTERVAL).await;
+            }
+            return Ok(());
+        }
+    };
+    // The refusal reveals nothing else. The other side may have disconnected already.
+    let _ = write_packet(&mut stream, &Packet::Refused).await;
+    Err(invalid_data(&reason))
+}
+
+/// Returns the reply to a `Hello`. It omits the settings, because the dialler is not verified yet.
+fn hello_reply(own: Hello) -> Packet {
+    Packet::Hello(Hello { settings: Vec::new(), ..own })
+}
+
+/// Sends a last packet on a connection that the link does not keep, and closes it.
+async fn dismiss(socket: Established, packet: Packet) {
+    let mut connection = Connection::default();
+    if connection.attach(socket).is_err() || connection.push(&packet).is_err() {
+        return;
+    }
+    let sent = poll_fn(|task| match connection.write(task) {
+        Ok(()) if connection.queued_bytes() > 0 => Poll::Pending,
+        _ => Poll::Ready(()),
+    });
+    let _ = timeout(HANDSHAKE_MAX, sent).await;
+}
+
+impl PeerLink {
+    /// Starts a dial, if one is due.
+    pub(super) fn dial(&mut self, ctx: &mut Context<Self>) {
+        let now = self.now_ms();
+        let Some(hello) = self.link.dial(nonce(), now) else { return };
+        let attempt = dial_and_handshake(self.address.clone(), self.other, hello).into_actor(self);
+        self.attempt = Some(ctx.spawn(attempt.map(|result, this, ctx| {
+            let now = this.now_ms();
+            match result {
+                Ok((hello, socket)) => {
+                    this.next_stream += 1;
+                    this.link.on_dial_response(this.next_stream, hello, now, &mut this.effects);
+                    this.open(this.next_stream, socket);
+                }
+                Err(failure) => {
+                    if let DialFailure::Unreachable(reason) = &failure {
+                        log::debug!(target: "peer", "node {}: {reason}", this.other);
+                    }
+                    this.link.dial_failed(failure, now, &mut this.effects);
+                }
+            }
+            this.apply_effects(ctx);
+        })));
+    }
+
+    /// Starts serving a connection that the link has been told about. The caller must apply the
+    /// link's effects afterwards.
+    fn open(&mut self, stream: StreamId, socket: Established) {
+        if let Err(reason) = self.connections.entry(stream).or_default().attach(socket) {
+            self.close(stream, &reason);
+        }
+        self.wake();
+    }
+
+    /// Gives the Peers the data connections of a new link: dials them, or passes on those that have
+    /// already arrived.
+    pub(super) fn connect_peers(&mut self, router: &Router, ctx: &mut Context<Self>) {
+        for (index, (nonce, socket)) in std::mem::take(&mut self.early) {
+            self.on_join(Join { node: self.other, nonce, index }, socket);
+        }
+        let Some(nonce) = self.link.peer_nonce().filter(|_| self.link.dials_data()) else { return };
+        for index in 0..self.link.data_connections() {
+            let (address, other, number) = (self.address.clone(), self.other, self.number);
+            let (join, own) = (Join { node: router.node, nonce, index }, ctx.address());
+            self.data_dials.spawn_local(async move {
+                let stream = connect(&address, other, &Packet::Join(join)).await;
+                match stream.and_then(|stream| Established::new(stream, Vec::new())) {
+                    Ok(socket) => own.do_send(Dialled(number, index, socket)),
+                    Err(error) => {
+                        let reason = format!("cannot open data connection {index}: {error}");
+                        own.do_send(DataEvent(number, DataChange::Closed(Closed::Failed(reason))));
+                    }
+                }
+            });
+        }
+    }
+
+    /// Handles an incoming data connection. It is closed unless it has the nonce of the current link.
+    fn on_join(&mut self, Join { nonce, index, .. }: Join, socket: Established) {
+        if self.link.dials_data()
+            || !self.link.is_own_nonce(nonce)
+            || index >= self.link.data_connections()
+        {
+            return;
+        }
+        match self.link.is_up() {
+            true => self.attach(index, socket),
+            false => drop(self.early.insert(index, (nonce, socket))),
+        }
+    }
+
+    /// Passes a data connection to the Peer of the worker that serves it.
+    fn attach(&self, index: u16, socket: Established) {
+        let peers: Vec<_> = self.peers().collect();
+        if let Some(at) = usize::from(index).checked_rem(peers.len()) {
+            peers[at].do_send(LinkEvent::Attach(index, socket));
+        }
+    }
+}
+
+/// A data connection that this node has opened: the link's number, its own index, and the socket.
+#[derive(Message)]
+#[rtype(result = "()")]
+struct Dialled(u64, u16, Established);
+
+impl Handler<Dialled> for PeerLink {
+    type Result = ();
+
+    fn handle(&mut self, Dialled(number, index, socket): Dialled, _: &mut Context<Self>) {
+        if number == self.number && self.link.is_up() {
+            self.attach(index, socket);
+        }
+    }
+}
+
+impl Handler<Accepted> for PeerLink {
+    type Result = ();
+
+    fn handle(&mut self, accepted: Accepted, ctx: &mut Context<Self>) {
+        let (hello, from, socket) = match accepted {
+            Accepted::Data(join, socket) => return self.on_join(join, socket),
+            Accepted::Link(hello, from, socket) => (hello, from, socket),
+        };
+        self.next_stream += 1;
+        let (stream, now) = (self.next_stream, self.now_ms());
+        match self.link.on_hello(stream, hello, &from, now, &mut self.effects) {
+            HandshakeResult::Accept(own) => {
+                self.open(stream, socket);
+                self.queue_on(stream, &hello_reply(own));
+            }
+            // The reply shows the dialler its stale incarnation or its other cluster id.
+            HandshakeResult::Inform(own) => {
+                drop(actix_rt::spawn(dismiss(socket, hello_reply(own))))
+            }
+            HandshakeResult::Close => drop(socket),
+            HandshakeResult::Reject => drop(actix_rt::spawn(dismiss(socket, Packet::Refused))),
+        }
+        self.apply_effects(ctx);
+    }
+}

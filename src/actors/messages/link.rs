@@ -1,0 +1,68 @@
+//! The messages that a PeerLink receives from other actors.
+
+use super::peer::SendPacket;
+use crate::metrics::Histogram;
+use crate::net::connection::{Closed, Established};
+use actix::Message;
+use quorate_base::ids::{ClusterIdState, Incarnation, PartitionId};
+use quorate_cluster::barrier::Hello;
+use quorate_wire::Join;
+
+address! {
+    /// The address of a PeerLink.
+    LinkAddress:
+    Accepted, DataEvent, ObserveRoundTrips, Seen, SendPacket, SetClusterId, SetIncarnation,
+    UpdateHello,
+}
+
+/// Reports that a raft group contains a replica of the other node with this generation. The latest
+/// generation is persisted and sent in handshakes, so that the other node does not reuse it after
+/// losing its disk.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct Seen(pub u32);
+
+/// Raises this node's incarnation, and re-establishes a link that was made under the old one.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct SetIncarnation(pub Incarnation);
+
+/// Sets this node's cluster id, and closes a link that was made under another one.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct SetClusterId(pub ClusterIdState);
+
+/// Updates the handshake message: the cluster is formed, and this node's replicas of these
+/// partitions are unverified.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct UpdateHello(pub Vec<PartitionId>);
+
+/// An incoming connection that claims to be from the PeerLink's node.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub enum Accepted {
+    /// A dial for a link: its handshake message, the remote address, and the socket.
+    Link(Hello, String, Established),
+    /// A data connection.
+    Data(Join, Established),
+}
+
+/// A Peer's report on a data connection of the link with this number.
+#[derive(Message)]
+#[rtype(result = "()")]
+pub struct DataEvent(pub u64, pub DataChange);
+
+/// A change in the state of a data connection.
+#[derive(Debug)]
+pub enum DataChange {
+    /// The connection with this index has stalled, or delivers again.
+    Stalled(u16, bool),
+    /// A connection has ended, so the link must be closed.
+    Closed(Closed),
+}
+
+/// Requests the round trips to the PeerLink's node.
+#[derive(Message)]
+#[rtype(result = "Histogram")]
+pub struct ObserveRoundTrips;

@@ -1,0 +1,294 @@
+//! One connection to another node: its socket, its send queue and its input buffer.
+//!
+//! The actor that owns a connection polls it whenever its mailbox is empty. All packets of one turn
+//! are therefore sent in one write, and the receiver wakes once. A large packet is sent in chunks,
+//! each after all other queued data has been written.
+
+use super::frame::{
+    self, FRAME_BYTES_MAX, FrameError, Incoming, Outgoing, PIECE_BYTES, PIECES_BYTES_MAX,
+};
+use quorate_base::ids::PartitionId;
+use quorate_consensus::is_heartbeat;
+use quorate_transport::stream::{DetachedStream, Reader, Stream, Writer};
+use quorate_wire::Packet;
+use std::pin::pin;
+use std::task::{Context, Poll};
+use std::{fmt, io};
+use tokio::io::AsyncReadExt;
+
+/// The maximum size of a handshake packet, in bytes. It limits the memory that an unverified
+/// connection can use.
+pub const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
+
+/// The capacity, in bytes, that an empty buffer retains.
+const BUFFER_BYTES_RETAINED: usize = 1 << 20;
+
+/// The maximum number of chunks that a connection writes before it yields to the thread's other
+/// tasks.
+const CHUNKS_PER_TURN: usize = 64;
+
+/// The maximum number of reads from a connection before it yields. Each takes up to 1 MiB.
+const READS_PER_TURN: usize = 2;
+
+/// A connection to another node. Packets can be queued before its socket is attached.
+#[derive(Debug, Default)]
+pub struct Connection {
+    socket: Option<(Reader, Writer)>,
+    /// The encoded frames to send, of which the first `written` bytes have been sent.
+    out: Vec<u8>,
+    written: usize,
+    /// Large outgoing packets. Their chunks move to `out` when it is empty.
+    outgoing: Outgoing,
+    /// The received bytes, of which the first `taken` have been decoded.
+    input: Vec<u8>,
+    taken: usize,
+    /// Large incoming packets that are partly received.
+    incoming: Incoming,
+    /// The number of reads since the connection last waited or yielded.
+    reads: usize,
+}
+
+/// A socket that has finished its handshake, on its way to the thread that will serve it.
+#[derive(Debug)]
+pub struct Established {
+    stream: Box<DetachedStream>,
+    rest: Vec<u8>,
+}
+
+impl Established {
+    /// Removes a socket from this thread's runtime. `rest` has the bytes that were read beyond the
+    /// handshake.
+    ///
+    /// # Errors
+    /// Fails if the socket cannot be deregistered.
+    pub fn new(stream: Stream, rest: Vec<u8>) -> io::Result<Established> {
+        Ok(Established { stream: Box::new(stream.detach()?), rest })
+    }
+}
+
+/// The reason why a connection has ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Closed {
+    /// The other side closed it cleanly. That happens whenever its process exits, unless it leaves
+    /// input unread, so the link uses it as evidence that the process is dead.
+    ByPeer,
+    /// An I/O error or a protocol violation, as a log message.
+    Failed(String),
+}
+
+impl Connection {
+    /// Registers the socket with this thread's runtime.
+    ///
+    /// # Errors
+    /// Fails if the socket cannot be registered.
+    pub fn attach(&mut self, Established { stream, rest }: Established) -> Result<(), Closed> {
+        (self.socket, self.input) = (Some(stream.split()?), rest);
+        Ok(())
+    }
+
+    /// Returns whether the socket has been attached. If not, nothing has been sent.
+    pub fn is_attached(&self) -> bool {
+        self.socket.is_some()
+    }
+
+    /// Returns the number of bytes that wait to be sent.
+    #[inline]
+    pub fn queued_bytes(&self) -> usize {
+        self.out.len() - self.written + self.outgoing.queued_bytes()
+    }
+
+    /// Queues a packet. A large packet is sent in chunks. If its order matters, all later packets
+    /// for the same actors queue behind it; only raft heartbeats may overtake it.
+    ///
+    /// # Errors
+    /// Fails if the packet is too large to encode.
+    pub fn push(&mut self, packet: &Packet) -> Result<(), FrameError> {
+        let follows = self.outgoing.has_ordered();
+        match packet {
+            Packet::Execute { batch, .. } if batch.bytes() > PIECE_BYTES => {
+                // The batch's log entry must fit in one frame.
+                self.outgoing.push(packet, FRAME_BYTES_MAX)
+            }
+            Packet::Executed { replies, .. } if replies.bytes.len() > PIECE_BYTES => {
+                self.outgoing.push(packet, PIECES_BYTES_MAX)
+            }
+            Packet::Raft(messages) if follows || is_long(messages) => {
+                let (heartbeats, rest): (Vec<_>, Vec<_>) =
+                    messages.iter().cloned().partition(|(_, message)| is_heartbeat(message));
+                if !heartbeats.is_empty() {
+                    frame::push(&Packet::Raft(heartbeats), &mut self.out)?;
+                }
+                match rest.is_empty() {
+                    true => Ok(()),
+                    false => self.outgoing.push_in_order(&Packet::Raft(rest)),
+                }
+            }
+            Packet::Partition(..)
+            | Packet::Coordinator(_)
+            | Packet::SubscriptionUpdate(_)
+            | Packet::SubscriptionAck { .. }
+            | Packet::Published { .. }
+                if follows =>
+            {
+                self.outgoing.push_in_order(packet)
+            }
+            Packet::Partition(..)
+            | Packet::Coordinator(_)
+            | Packet::SubscriptionUpdate(_)
+            | Packet::Published { .. } => {
+                let begun = self.out.len();
+                frame::push(packet, &mut self.out)?;
+                if self.out.len() - begun > PIECE_BYTES {
+                    self.outgoing.move_in_order(&mut self.out, begun);
+                }
+                Ok(())
+            }
+            packet => frame::push(packet, &mut self.out),
+        }
+    }
+
+    /// Discards the written prefix once it exceeds half of the buffer. Otherwise a buffer that
+    /// never empties would grow without bound.
+    fn discard_written(&mut self) {
+        if self.written > self.out.len() / 2 {
+            self.out.drain(..self.written);
+            self.written = 0;
+        }
+    }
+
+    /// Writes queued data without blocking. If data remains, `task` is woken when it can continue.
+    /// A chunk of a large packet is added only when the buffer is empty, so a new packet waits for
+    /// at most one chunk.
+    ///
+    /// # Errors
+    /// Fails if the socket is broken.
+    pub fn write(&mut self, task: &mut Context<'_>) -> Result<(), Closed> {
+        let Some((_, writer)) = self.socket.as_ref().filter(|_| self.queued_bytes() > 0) else {
+            return Ok(());
+        };
+        for _ in 0..CHUNKS_PER_TURN {
+            while self.written < self.out.len() {
+                match writer.try_write(&self.out[self.written..]) {
+                    Ok(0) => return Err(io::Error::from(io::ErrorKind::WriteZero).into()),
+                    Ok(bytes) => self.written += bytes,
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                        if writer.poll_ready(task)?.is_ready() {
+                            wake_after_others(task);
+                        }
+                        self.discard_written();
+                        return Ok(());
+                    }
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            self.out.clear();
+            self.written = 0;
+            self.out.shrink_to(BUFFER_BYTES_RETAINED);
+            if !self.outgoing.pop(&mut self.out)? {
+                return Ok(());
+            }
+        }
+        wake_after_others(task);
+        Ok(())
+    }
+
+    /// Reads from the socket without blocking, and returns whether any bytes have arrived. If not,
+    /// `task` is woken when it can continue. Call this only when [`Connection::next_packet`] has
+    /// returned `None`, which keeps the buffer bounded.
+    ///
+    /// # Errors
+    /// Fails if the socket is closed or broken.
+    pub fn read(&mut self, task: &mut Context<'_>) -> Result<bool, Closed> {
+        let Some((reader, _)) = &mut self.socket else { return Ok(false) };
+        let reads = std::mem::take(&mut self.reads);
+        if reads == READS_PER_TURN {
+            wake_after_others(task);
+            return Ok(false);
+        }
+        if self.taken > 0 {
+            self.input.drain(..std::mem::take(&mut self.taken));
+            if self.input.is_empty() {
+                self.input.shrink_to(BUFFER_BYTES_RETAINED);
+            }
+        }
+        self.input.reserve(frame::missing(&self.input).clamp(16 << 10, 1 << 20));
+        match pin!(reader.read_buf(&mut self.input)).poll(task)? {
+            Poll::Ready(0) => Err(Closed::ByPeer),
+            Poll::Ready(_) => {
+                self.reads = reads + 1;
+                Ok(true)
+            }
+            Poll::Pending => Ok(false),
+        }
+    }
+
+    /// Returns the next packet that has arrived completely. Chunks are reassembled.
+    ///
+    /// # Errors
+    /// Fails if the input is invalid.
+    pub fn next_packet(&mut self) -> Result<Option<Packet>, Closed> {
+        while let Some((packet, bytes)) = frame::peek(&self.input[self.taken..])? {
+            self.taken += bytes;
+            let Packet::Chunk { number, bytes, last } = packet else { return Ok(Some(packet)) };
+            if let Some(packet) = self.incoming.take(number, &bytes, last)? {
+                return Ok(Some(packet));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether the next packet may be part of a handshake. An unverified connection is read
+    /// no further than that, so its sender cannot make this node buffer a large packet.
+    ///
+    /// # Errors
+    /// Fails if the input is invalid.
+    pub fn is_in_handshake(&self) -> Result<bool, Closed> {
+        let input = &self.input[self.taken..];
+        Ok(match frame::peek(input)? {
+            Some((packet, _)) => {
+                matches!(
+                    packet,
+                    Packet::Hello(_) | Packet::VerifyNonce(_) | Packet::NonceVerified(..)
+                )
+            }
+            None => frame::missing(input) <= HANDSHAKE_BYTES_MAX,
+        })
+    }
+}
+
+fn is_long(messages: &[(PartitionId, serde_bytes::ByteBuf)]) -> bool {
+    messages.iter().map(|(_, message)| message.len()).sum::<usize>() > PIECE_BYTES
+}
+
+/// Wakes `task` after the thread has run its other tasks and polled its sockets.
+fn wake_after_others(task: &mut Context<'_>) {
+    // The first poll registers the waker with the runtime, so the future can then be dropped.
+    let _ = pin!(tokio::task::yield_now()).poll(task);
+}
+
+impl fmt::Display for Closed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Closed::ByPeer => f.write_str("peer closed the connection"),
+            Closed::Failed(reason) => f.write_str(reason),
+        }
+    }
+}
+
+impl From<io::Error> for Closed {
+    fn from(error: io::Error) -> Closed {
+        Closed::Failed(error.to_string())
+    }
+}
+
+impl From<FrameError> for Closed {
+    fn from(error: FrameError) -> Closed {
+        Closed::Failed(error.to_string())
+    }
+}
+
+impl From<&str> for Closed {
+    fn from(reason: &str) -> Closed {
+        Closed::Failed(reason.to_owned())
+    }
+}
