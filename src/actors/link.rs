@@ -392,10 +392,11 @@ impl Handler<DataEvent> for PeerLink {
         if number != self.number {
             return;
         }
+        let now = self.now_ms();
         match change {
-            DataChange::Stalled(index, is_stalled) => self.link.set_stalled(index, is_stalled),
+            DataChange::Stalled => self.link.on_stalled(now),
             DataChange::Closed(reason) => {
-                let (now, in_order) = (self.now_ms(), reason == Closed::ByPeer);
+                let in_order = reason == Closed::ByPeer;
                 self.link.data_closed(&reason.to_string(), in_order, now, &mut self.effects);
                 self.apply_effects(ctx);
             }

@@ -107,8 +107,6 @@ struct DataConnection {
     index: u16,
     io: Connection,
     silence: StallDetector,
-    /// Whether the PeerLink was last told that the connection is stalled.
-    is_stalled: bool,
 }
 
 /// Provides the worker's router at startup.
@@ -152,11 +150,11 @@ impl Peer {
         for index in (self.worker as u16..connections).step_by(workers) {
             self.opened += 1;
             let mut io = Connection::default();
-            // The other end detects stalls only after its first packet.
+            // The first packet acknowledges the connection, and starts the detection of stalls.
             let _ = io.push(&Packet::Keepalive);
             let silence = StallDetector::new(keepalive.as_millis() as u64, clock().mono);
             let id = self.opened;
-            self.connections.push(DataConnection { id, index, io, silence, is_stalled: false });
+            self.connections.push(DataConnection { id, index, io, silence });
         }
     }
 
@@ -189,20 +187,15 @@ impl Peer {
         for at in 0..self.connections.len() {
             let Some(connection) = self.connections.get_mut(at) else { return };
             connection.silence.tick(mono);
+            match (connection.index, connection.silence.state()) {
+                (_, InputState::Working) => {}
+                (_, InputState::Stalled) => self.report(DataChange::Stalled),
+                (index, InputState::Lost(ms)) => {
+                    let reason = format!("data connection {index} was silent for {ms} ms");
+                    return self.close(Closed::Failed(reason));
+                }
+            }
             self.queue_on(at, &Packet::Keepalive);
-            self.check_delivery(at);
-        }
-    }
-
-    /// Reports a connection that has stalled or recovered, and closes one that stays silent.
-    fn check_delivery(&mut self, at: usize) {
-        let Some(connection) = self.connections.get_mut(at) else { return };
-        let (index, state) = (connection.index, connection.silence.state());
-        let is_stalled = state == InputState::Stalled;
-        if let InputState::Lost(ms) = state {
-            self.close(Closed::Failed(format!("data connection {index} was silent for {ms} ms")));
-        } else if std::mem::replace(&mut connection.is_stalled, is_stalled) != is_stalled {
-            self.report(DataChange::Stalled(index, is_stalled));
         }
     }
 

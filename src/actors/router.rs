@@ -206,8 +206,9 @@ impl Router {
         self.workers.iter().map(|worker| &worker.coordinator)
     }
 
-    /// Returns the Peers that carry pub/sub packets: those of the first worker. Client tracking needs
-    /// the invalidations of all workers to arrive before the acknowledgement that follows them.
+    /// Returns the Peers that carry published messages and the acknowledgements of subscription
+    /// updates: the first worker's. Client tracking needs the invalidations of all workers to arrive
+    /// before the acknowledgement that follows them.
     pub fn pubsub_peers(&self) -> &BTreeMap<NodeId, PeerAddress> {
         &self.workers[0].peers
     }

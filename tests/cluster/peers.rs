@@ -319,7 +319,7 @@ fn nodes_can_have_different_numbers_of_workers_and_change_them() {
     let mut cluster = Cluster::new(3);
     let keys: Vec<String> = (0..24).map(|n| format!("key:{n}")).collect();
     let mut latest = None;
-    for (round, workers) in [[1, 5, 3], [6, 1, 2]].into_iter().enumerate() {
+    for (round, workers) in [[1, 5, 3], [32, 1, 2]].into_iter().enumerate() {
         for (id, count) in (1..).zip(workers) {
             let yaml = cluster.yaml(cluster.name(), 12);
             let yaml = yaml.replace("threads: 2", &format!("threads: {count}"));
@@ -327,7 +327,7 @@ fn nodes_can_have_different_numbers_of_workers_and_change_them() {
             cluster.spawn_with(id, &file);
         }
         cluster.ids().for_each(|id| cluster.wait_ready(id));
-        // Connections go to the workers in turn, so these reach all of them.
+        // Connections go to the workers in turn, so each of these has another Coordinator.
         for (id, turn) in cluster.ids().flat_map(|id| (0..6).map(move |turn| (id, turn))) {
             let mut client = cluster.connect(id);
             let read = eventually("the keys are readable", TIMEOUT, || client.mget(&keys).ok());

@@ -73,7 +73,7 @@ mod validation;
 use crate::barrier::Hello;
 use crate::cluster_id::DialProbe;
 use quorate_base::ids::{ClusterIdState, Incarnation, LastSeen, NodeId};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use validation::{HelloCheck, claim, validate};
 
 pub use log_limiter::LogRateLimiter;
@@ -316,8 +316,8 @@ pub struct Link {
     control_received_ms: u64,
     /// When the snapshot connection last delivered a packet, on the same clock.
     snapshots_received_ms: u64,
-    /// The indexes of the data connections that are stalled.
-    stalled: BTreeSet<u16>,
+    /// The run time until which pongs are ignored because a data connection is stalled, in ms.
+    stalled_until_ms: u64,
     /// When the peer's suspicion timeout last restarted, in ms of run time: at a pong or a pause of
     /// this process.
     ponged_ms: u64,
@@ -372,7 +372,7 @@ impl Link {
             ran_ms: 0,
             control_received_ms: 0,
             snapshots_received_ms: 0,
-            stalled: BTreeSet::new(),
+            stalled_until_ms: 0,
             ponged_ms: 0,
             busy_ms: None,
             lost_link_pong_ms: None,
@@ -515,12 +515,10 @@ impl Link {
         self.dialled.as_ref().is_some_and(|dialled| dialled.nonce == nonce)
     }
 
-    /// Records whether a data connection is stalled. Pongs are ignored while any is.
-    pub fn set_stalled(&mut self, connection: u16, is_stalled: bool) {
-        match is_stalled {
-            true => self.stalled.insert(connection),
-            false => self.stalled.remove(&connection),
-        };
+    /// Records that a data connection is stalled, so that pongs are ignored. The report must be
+    /// repeated every ping interval, because its worker may become too busy to withdraw it.
+    pub fn on_stalled(&mut self, now_ms: u64) {
+        self.stalled_until_ms = self.run_time_ms(now_ms) + self.ping_interval_ms() + 2 * TICK_MS;
     }
 
     /// Returns the peer's incarnation, or `None` if the link is down.
@@ -672,7 +670,7 @@ impl Link {
         self.report(DialProbe::Failed, effects);
         let other = self.other;
         match failure {
-            // The old process's streams were read to their end before this dial.
+            // The old link's connections were closed before this dial, so they deliver no more.
             DialFailure::ConnectionRefused => {
                 if let Some((incarnation, reported @ false)) = &mut self.incarnation {
                     *reported = true;
@@ -825,7 +823,7 @@ impl Link {
                 effects.push(LinkEffect::Send(stream, LinkMessage::Pong(number)));
             }
             LinkMessage::Pong(number) if !self.up || number > self.pings => return false,
-            LinkMessage::Pong(_) if !self.stalled.is_empty() => {}
+            LinkMessage::Pong(_) if self.run_time_ms(now_ms) < self.stalled_until_ms => {}
             LinkMessage::Pong(number) => {
                 self.seen = self.seen.max(number);
                 (self.ponged_ms, self.timeouts_restarted) = (self.run_time_ms(now_ms), false);
@@ -923,7 +921,7 @@ impl Link {
         (self.control_received_ms, self.snapshots_received_ms) = (ran_ms, ran_ms);
         (self.ponged_ms, self.timeouts_restarted, self.busy_ms) = (ran_ms, false, None);
         (self.epoch, self.peer_epoch) = (0, 0);
-        self.stalled.clear();
+        self.stalled_until_ms = 0;
         (self.pinged_ms, self.pings, self.seen) = (now_ms, 0, 0);
         self.pongs.clear();
         self.lease_start_ms = claimed_ms;

@@ -219,7 +219,7 @@ pub enum ToPartition {
     /// Reports commits that are in the sender's log, so the sender will never query their outcome.
     /// Sent from a participant to the primary, and from the primary to the other voters.
     Applied {
-        /// Low watermarks. Each covers all earlier attempts of the same Coordinator node.
+        /// Low watermarks. Each covers all earlier attempts of the same Coordinator.
         watermarks: Vec<TxnId>,
         /// Commits above the watermarks: the most recent ones, and any that follow a long-running
         /// transaction.

@@ -163,7 +163,8 @@ pub enum Packet {
     CacheRooms(Vec<CacheRoom>),
     /// A request for the data of the web console, or its response. Sent only while a console is open.
     Console(ConsoleMessage),
-    /// The first packet of a data connection, instead of a `Hello`. It has no response.
+    /// The first packet of a data connection, instead of a `Hello`. The receiver accepts the
+    /// connection with a `Keepalive`.
     Join(Join),
 }
 

@@ -27,11 +27,13 @@ use std::collections::hash_map::RandomState;
 use std::future::poll_fn;
 use std::hash::{BuildHasher, Hasher};
 use std::io;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -73,6 +75,16 @@ async fn dial_and_handshake(
         }
         (Packet::Refused, _) => Err(DialFailure::Refused),
         _ => Err(failed(invalid_data("peer sent no handshake"))),
+    }
+}
+
+/// Opens a data connection, and waits for the keepalive with which the node accepts it. The Peer's
+/// stall detection enforces the timeout.
+async fn dial_data(address: &Address, node: NodeId, join: Join) -> io::Result<Established> {
+    let mut stream = connect(address, node, &Packet::Join(join)).await?;
+    match read_first_packet(&mut stream).await? {
+        (Packet::Keepalive, rest) => Established::new(stream, rest),
+        _ => Err(invalid_data("peer did not accept the connection")),
     }
 }
 
@@ -276,18 +288,21 @@ impl PeerLink {
     }
 
     /// Gives the Peers the data connections of a new link: dials them, or passes on those that have
-    /// already arrived.
-    pub(super) fn connect_peers(&mut self, router: &Router, ctx: &mut Context<Self>) {
+    /// already arrived. The other node has `workers` worker threads.
+    pub(super) fn connect_peers(&mut self, workers: u16, router: &Router, ctx: &mut Context<Self>) {
         for (index, (nonce, socket)) in std::mem::take(&mut self.early) {
             self.on_join(Join { node: self.other, nonce, index }, socket);
         }
         let Some(nonce) = self.link.peer_nonce().filter(|_| self.link.dials_data()) else { return };
+        // The other node allows this link one handshake per worker of its own, and evicts the rest.
+        let handshakes = Rc::new(Semaphore::new(usize::from(workers) + 1));
         for index in 0..self.link.data_connections() {
+            let handshakes = handshakes.clone();
             let (address, other, number) = (self.address.clone(), self.other, self.number);
             let (join, own) = (Join { node: router.node, nonce, index }, ctx.address());
             self.data_dials.spawn_local(async move {
-                let stream = connect(&address, other, &Packet::Join(join)).await;
-                match stream.and_then(|stream| Established::new(stream, Vec::new())) {
+                let _permit = handshakes.acquire().await;
+                match dial_data(&address, other, join).await {
                     Ok(socket) => own.do_send(Dialled(number, index, socket)),
                     Err(error) => {
                         let reason = format!("cannot open data connection {index}: {error}");

@@ -44,7 +44,7 @@ impl PeerLink {
         router.console.do_send(LinkChanged(other, LinkChange::Connected(hello.incarnation.0)));
         router.notify_sentinel(AvailabilityEvent::Linked(other));
         router.coordinators().for_each(|one| one.do_send(coordinator::NodeUp(hello.clone())));
-        self.connect_peers(router, ctx);
+        self.connect_peers(hello.workers, router, ctx);
         self.wake();
     }
 

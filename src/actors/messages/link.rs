@@ -56,8 +56,8 @@ pub struct DataEvent(pub u64, pub DataChange);
 /// A change in the state of a data connection.
 #[derive(Debug)]
 pub enum DataChange {
-    /// The connection with this index has stalled, or delivers again.
-    Stalled(u16, bool),
+    /// A connection is stalled. Repeated once per keepalive while that lasts.
+    Stalled,
     /// A connection has ended, so the link must be closed.
     Closed(Closed),
 }

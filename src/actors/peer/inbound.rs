@@ -48,7 +48,6 @@ impl Peer {
                 self.receive(at, packet, router, ctx)?;
             } else if connection.io.read(task)? {
                 connection.silence.on_input();
-                self.check_delivery(at);
             } else {
                 break;
             }
@@ -123,8 +122,10 @@ impl Peer {
             }
             Packet::SubscriptionUpdate(update) => {
                 let SubscriptionUpdate { worker, number, .. } = update;
-                let (updated, peer) =
-                    (router.broadcast_subscriptions(self.other, update), ctx.address());
+                let updated = router.broadcast_subscriptions(self.other, update);
+                let Some(peer) = router.pubsub_peers().get(&self.other).cloned() else {
+                    return Ok(());
+                };
                 actix_rt::spawn(async move {
                     updated.await;
                     peer.do_send(SendPacket(Packet::SubscriptionAck { worker, number }));

@@ -346,7 +346,8 @@ impl PubSub {
             // handled first.
             bucket.do_send(PubSubAck::LocalUpdate(number));
         });
-        for peer in self.router.pubsub_peers().values() {
+        // An update takes the connection of this thread's reads, which must not overtake it.
+        for peer in self.router.peers.values() {
             peer.do_send(SendPacket(Packet::SubscriptionUpdate(update.clone())));
         }
         // If there are no recipients, the update counts as acknowledged already.
@@ -551,7 +552,7 @@ impl PubSub {
             subscriptions.forget_node(node);
         }
         subscriptions.cut(node, false);
-        let Some(peer) = self.router.pubsub_peers().get(&node) else { return };
+        let Some(peer) = self.router.peers.get(&node) else { return };
         let mut announcements = self.announcements.borrow_mut();
         announcements.join(UpdateRecipient::Node(node));
         let parts = subscriptions.full_sync();

@@ -27,7 +27,9 @@ pub struct StallDetector {
     interval_ms: u64,
     /// The monotonic time of the last counted tick, in ms.
     ticked_ms: u64,
+    /// The silent intervals since the last input, and the number of consecutive ones at their end.
     silent_intervals: u64,
+    consecutive: u64,
     /// Whether the current interval does not count as silent.
     is_excused: bool,
     has_delivered: bool,
@@ -40,6 +42,7 @@ impl StallDetector {
             interval_ms,
             ticked_ms: mono_ms,
             silent_intervals: 0,
+            consecutive: 0,
             is_excused: false,
             has_delivered: false,
         }
@@ -61,7 +64,9 @@ impl StallDetector {
     pub fn tick(&mut self, mono_ms: u64) {
         if mono_ms >= self.ticked_ms + self.interval_ms / 2 {
             self.ticked_ms = mono_ms;
-            self.silent_intervals += u64::from(!std::mem::take(&mut self.is_excused));
+            let is_silent = !std::mem::take(&mut self.is_excused);
+            self.silent_intervals += u64::from(is_silent);
+            self.consecutive = if is_silent { self.consecutive + 1 } else { 0 };
         }
     }
 
@@ -71,7 +76,7 @@ impl StallDetector {
         match self.silent_intervals {
             ..STALLED_INTERVALS => InputState::Working,
             count if (count + 1) * self.interval_ms >= SILENCE_MS => InputState::Lost(SILENCE_MS),
-            _ if self.has_delivered => InputState::Stalled,
+            _ if self.has_delivered && self.consecutive >= STALLED_INTERVALS => InputState::Stalled,
             _ => InputState::Working,
         }
     }
@@ -105,7 +110,11 @@ mod tests {
     fn silence_of_a_busy_peer_does_not_count() {
         let detector = &mut StallDetector::new(150, 0);
         detector.on_input();
-        assert_eq!(run(detector, 1_000, StallDetector::on_busy), InputState::Working);
+        for _ in 0..5 {
+            assert_eq!(run(detector, 1_000, StallDetector::on_busy), InputState::Working);
+            assert_eq!(run(detector, 1, |_| {}), InputState::Working, "one report is late");
+        }
+        run(detector, 1, StallDetector::on_busy);
         assert_eq!(run(detector, 2, |_| {}), InputState::Stalled);
     }
 

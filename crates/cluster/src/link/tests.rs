@@ -479,14 +479,17 @@ fn paused_process_neither_suspects_peer_nor_executes_late() {
 #[test]
 fn stalled_data_connection_causes_suspicion_although_pongs_arrive() {
     let mut wire = LinkPair::linked();
-    wire.links[0].set_stalled(3, true);
-    wire.links[0].set_stalled(5, true);
-    wire.run(SUSPECT_MS + TICK_MS);
+    let stall = |wire: &mut LinkPair, intervals| {
+        for _ in 0..intervals {
+            wire.links[0].on_stalled(wire.now);
+            wire.run(SUSPECT_MS / PINGS);
+        }
+    };
+    stall(&mut wire, 1);
+    wire.run(2 * SUSPECT_MS);
+    assert_eq!(wire.effects, [[], []], "a single report expires");
+    stall(&mut wire, PINGS + 1);
     assert_eq!(wire.effects, [vec![LinkEffect::Suspect], vec![]]);
-    wire.links[0].set_stalled(3, false);
-    wire.run(SUSPECT_MS);
-    assert!(wire.links[0].is_suspected(), "connection 5 is still stalled");
-    wire.links[0].set_stalled(5, false);
     wire.run(SUSPECT_MS);
     assert_eq!(wire.effects[0], [LinkEffect::Suspect, LinkEffect::Trust(1)]);
 }
@@ -512,7 +515,9 @@ fn abandoned_request_is_never_executed_under_network_faults() {
             for side in 0..2 {
                 wire.cut[side] = rng.one_in(8);
                 wire.stopped[side] = rng.one_in(12);
-                wire.links[side].set_stalled(0, rng.one_in(10));
+                if rng.one_in(4) {
+                    wire.links[side].on_stalled(wire.now);
+                }
                 wire.delay[side] = rng.pick(&[1, 5, 100, 400]);
                 wire.jitter = rng.pick(&[0, 4, 60]);
             }
