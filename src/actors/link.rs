@@ -395,12 +395,13 @@ impl Handler<DataEvent> for PeerLink {
         let now = self.now_ms();
         match change {
             DataChange::Stalled => self.link.on_stalled(now),
+            DataChange::Recovered => self.link.on_recovered(now, &mut self.effects),
             DataChange::Closed(reason) => {
                 let in_order = reason == Closed::ByPeer;
                 self.link.data_closed(&reason.to_string(), in_order, now, &mut self.effects);
-                self.apply_effects(ctx);
             }
         }
+        self.apply_effects(ctx);
     }
 }
 

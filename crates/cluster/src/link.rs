@@ -318,6 +318,8 @@ pub struct Link {
     snapshots_received_ms: u64,
     /// The run time until which pongs are ignored because a data connection is stalled, in ms.
     stalled_until_ms: u64,
+    /// The number of the last pong that was ignored for that reason, unless a later one has counted.
+    ignored_pong: Option<u64>,
     /// When the peer's suspicion timeout last restarted, in ms of run time: at a pong or a pause of
     /// this process.
     ponged_ms: u64,
@@ -373,6 +375,7 @@ impl Link {
             control_received_ms: 0,
             snapshots_received_ms: 0,
             stalled_until_ms: 0,
+            ignored_pong: None,
             ponged_ms: 0,
             busy_ms: None,
             lost_link_pong_ms: None,
@@ -519,6 +522,15 @@ impl Link {
     /// repeated every ping interval, because its worker may become too busy to withdraw it.
     pub fn on_stalled(&mut self, now_ms: u64) {
         self.stalled_until_ms = self.run_time_ms(now_ms) + self.ping_interval_ms() + 2 * TICK_MS;
+    }
+
+    /// Records that a stalled data connection delivers again. A pong that has arrived meanwhile now
+    /// counts, so that a short pause of the peer does not add up to a suspicion.
+    pub fn on_recovered(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
+        self.stalled_until_ms = 0;
+        if let Some(number) = self.ignored_pong.filter(|_| self.up) {
+            self.on_pong(number, now_ms, effects);
+        }
     }
 
     /// Returns the peer's incarnation, or `None` if the link is down.
@@ -823,21 +835,25 @@ impl Link {
                 effects.push(LinkEffect::Send(stream, LinkMessage::Pong(number)));
             }
             LinkMessage::Pong(number) if !self.up || number > self.pings => return false,
-            LinkMessage::Pong(_) if self.run_time_ms(now_ms) < self.stalled_until_ms => {}
-            LinkMessage::Pong(number) => {
-                self.seen = self.seen.max(number);
-                (self.ponged_ms, self.timeouts_restarted) = (self.run_time_ms(now_ms), false);
-                if std::mem::take(&mut self.suspected) {
-                    // The next ping renews the lease, which must not cover any earlier request.
-                    self.epoch += 1;
-                    effects.push(LinkEffect::Trust(self.epoch));
-                }
+            LinkMessage::Pong(number) if self.run_time_ms(now_ms) < self.stalled_until_ms => {
+                self.ignored_pong = Some(number);
             }
+            LinkMessage::Pong(number) => self.on_pong(number, now_ms, effects),
             LinkMessage::Busy if !self.up => return false,
             LinkMessage::Busy => self.on_busy(now_ms, effects),
             LinkMessage::Keepalive => return self.up,
         }
         true
+    }
+
+    fn on_pong(&mut self, number: u64, now_ms: u64, effects: &mut Vec<LinkEffect>) {
+        (self.seen, self.ignored_pong) = (self.seen.max(number), None);
+        (self.ponged_ms, self.timeouts_restarted) = (self.run_time_ms(now_ms), false);
+        if std::mem::take(&mut self.suspected) {
+            // The next ping renews the lease, which must not cover any earlier request.
+            self.epoch += 1;
+            effects.push(LinkEffect::Trust(self.epoch));
+        }
     }
 
     /// Passes on a busy report, unless the peer is suspected. Warns once if the reports continue.
@@ -921,7 +937,7 @@ impl Link {
         (self.control_received_ms, self.snapshots_received_ms) = (ran_ms, ran_ms);
         (self.ponged_ms, self.timeouts_restarted, self.busy_ms) = (ran_ms, false, None);
         (self.epoch, self.peer_epoch) = (0, 0);
-        self.stalled_until_ms = 0;
+        (self.stalled_until_ms, self.ignored_pong) = (0, None);
         (self.pinged_ms, self.pings, self.seen) = (now_ms, 0, 0);
         self.pongs.clear();
         self.lease_start_ms = claimed_ms;

@@ -58,6 +58,8 @@ pub struct DataEvent(pub u64, pub DataChange);
 pub enum DataChange {
     /// A connection is stalled. Repeated once per keepalive while that lasts.
     Stalled,
+    /// A stalled connection delivers again.
+    Recovered,
     /// A connection has ended, so the link must be closed.
     Closed(Closed),
 }

@@ -7,6 +7,7 @@ use super::requests::fail;
 use super::{OWN, Peer};
 use crate::actors::messages::bucket::{self, PubSubAck};
 use crate::actors::messages::execute::{Failure, not_executed};
+use crate::actors::messages::link::DataChange;
 use crate::actors::messages::peer::SendPacket;
 use crate::actors::router::Router;
 use crate::net::connection::Closed;
@@ -15,6 +16,7 @@ use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now, PartitionId};
 use quorate_batch::Replies;
 use quorate_batch::machine::StateMachine;
+use quorate_cluster::link::InputState;
 use quorate_commands::Redis;
 use quorate_partition::PREPARE_LATE_MS;
 use quorate_pubsub::updates::SubscriptionUpdate;
@@ -47,7 +49,11 @@ impl Peer {
                 let Some(router) = &router else { break };
                 self.receive(at, packet, router, ctx)?;
             } else if connection.io.read(task)? {
+                let was_stalled = connection.silence.state() == InputState::Stalled;
                 connection.silence.on_input();
+                if was_stalled {
+                    self.report(DataChange::Recovered);
+                }
             } else {
                 break;
             }

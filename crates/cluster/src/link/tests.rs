@@ -488,6 +488,11 @@ fn stalled_data_connection_causes_suspicion_although_pongs_arrive() {
     stall(&mut wire, 1);
     wire.run(2 * SUSPECT_MS);
     assert_eq!(wire.effects, [[], []], "a single report expires");
+    for _ in 0..5 {
+        stall(&mut wire, PINGS - 2);
+        wire.links[0].on_recovered(wire.now, &mut wire.effects[0]);
+    }
+    assert_eq!(wire.effects, [[], []], "the ignored pongs count after each recovery");
     stall(&mut wire, PINGS + 1);
     assert_eq!(wire.effects, [vec![LinkEffect::Suspect], vec![]]);
     wire.run(SUSPECT_MS);
