@@ -241,7 +241,7 @@ fn a_damaged_identity_is_refused() {
     let (fields, _) = newer.split_once("crc: ").expect("a checksum");
     let crc = crc32fast::hash(fields.as_bytes());
     disk.put(&path, format!("{fields}crc: {crc:08x}\n").as_bytes());
-    let expected = format!("{DIR}/identity has unknown format 9; upgrade Quorate");
+    let expected = format!("{DIR}/identity has unknown format 10; upgrade Quorate");
     assert_eq!(refusal(open(&disk)), expected);
     let fields = fields.replace("format: 9", "format: 3");
     let crc = crc32fast::hash(fields.as_bytes());
