@@ -56,7 +56,7 @@
 //! | [`coordinator`] | Transactions and the startup barrier. |
 //! | [`lock_manager`] | Wait queues for contended keys. |
 //! | [`peer`] | A worker thread's connections to another node. |
-//! | [`link`] | The handshake with another node, and its liveness. |
+//! | [`mod@link`] | The handshake with another node, and its liveness. |
 //! | [`router`], [`dispatch`] | Routing, and batching by recipient. |
 //! | [`wal_writer`] | The WAL writer, with group commit. |
 //! | [`snapshot_store`] | Writing and transferring snapshots. |
