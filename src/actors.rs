@@ -74,6 +74,7 @@ pub mod budgets;
 pub mod console;
 pub mod coordinator;
 pub mod dispatch;
+mod drained;
 pub mod env;
 mod exporter;
 pub mod failpoint;

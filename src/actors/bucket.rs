@@ -22,7 +22,8 @@ use self::memory::MemoryMeter;
 use self::quorum::{PartialBatch, QuorumReads};
 use self::table_counts::TableCounts;
 use self::workload::LargeKeyScan;
-use super::interval::run_interval;
+use super::drained::run_when_drained;
+use super::interval::{run_interval, run_interval_while};
 use crate::actors::dispatch::send_effects;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::bucket::{
@@ -43,7 +44,6 @@ use crate::actors::wal_writer::WalHandle;
 use crate::actors::worker::{TICK, WorkerSetup, WorkerState};
 use crate::net::frame::PIECE_BYTES;
 use crate::net::listen::TcpStream;
-use actix::fut::ActorFuture;
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult, ResponseFuture};
 use bytes::Bytes;
 use quorate_base::ids::{NodeId, Now, PartitionId};
@@ -57,10 +57,8 @@ use quorate_pubsub::updates::UpdateRecipient;
 use quorate_wire::Packet;
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -316,28 +314,6 @@ fn send_raft_messages(router: &Router, messages: &mut Vec<(NodeId, PartitionId, 
     }
 }
 
-/// A future that flushes the Bucket. The actor's context polls it whenever the mailbox is empty.
-struct Drained(Linger);
-
-impl ActorFuture<Bucket> for Drained {
-    type Output = ();
-
-    fn poll(
-        self: Pin<&mut Self>,
-        bucket: &mut Bucket,
-        _: &mut Context<Bucket>,
-        task: &mut std::task::Context<'_>,
-    ) -> Poll<()> {
-        if !self.get_mut().0.waits(bucket.core.has_open_entry(), task) {
-            bucket.flush();
-            if bucket.core.is_evicting() {
-                task.waker().wake_by_ref();
-            }
-        }
-        Poll::Pending
-    }
-}
-
 impl Actor for Bucket {
     type Context = Context<Self>;
 
@@ -357,14 +333,19 @@ impl Actor for Bucket {
                 worker.tick(now.wall);
             }
         });
-        run_interval(ctx, RAFT_TICK, |bucket, _| {
+        let needs_ticks = |bucket: &Bucket| bucket.core.needs_raft_ticks();
+        run_interval_while(ctx, RAFT_TICK, needs_ticks, |bucket, _| {
             bucket.core.tick_raft(bucket.now());
-            if let Some(worker) = &bucket.worker {
-                worker.pubsub.has_stalled();
+        });
+        let mut linger = Linger::default();
+        run_when_drained(ctx, move |bucket, _, task| {
+            if !linger.waits(bucket.core.has_open_entry(), task) {
+                bucket.flush();
+                if bucket.core.is_evicting() {
+                    task.waker().wake_by_ref();
+                }
             }
         });
-        // Spawned last, so that the effects of the timers above are included in the same flush.
-        ctx.spawn(Drained(Linger::default()));
     }
 }
 
@@ -637,7 +618,7 @@ impl Handler<NodeUp> for Bucket {
     type Result = ();
 
     fn handle(&mut self, NodeUp(hello): NodeUp, _: &mut Context<Self>) {
-        self.core.node_up(hello.node, hello.incarnation, &mut self.out);
+        self.core.node_up(hello.node, hello.incarnation, self.now(), &mut self.out);
         if let Some(worker) = &self.worker {
             worker.on_node_up(&hello);
         }
@@ -660,7 +641,7 @@ impl Handler<NodeDown> for Bucket {
 
     fn handle(&mut self, down: NodeDown, _: &mut Context<Self>) {
         let now = self.now();
-        self.core.node_down(down.node, down.ended, &mut self.out);
+        self.core.node_down(down.node, down.ended, now, &mut self.out);
         if down.dead {
             self.core.leader_died(down.node, now);
         }
@@ -697,7 +678,7 @@ impl Handler<NodeSuspected> for Bucket {
         let now = self.now();
         match request.suspected {
             true => self.core.node_suspected(request.node, now, &mut self.out),
-            false => self.core.node_trusted(request.node),
+            false => self.core.node_trusted(request.node, now),
         }
         if let Some(worker) = &self.worker {
             worker.on_node_suspected(request.node, request.suspected);

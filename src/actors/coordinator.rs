@@ -8,6 +8,7 @@ mod startup;
 pub use self::replicas::{LoggedReplica, ReplicaFactory, Replicas};
 pub use self::startup::Startup;
 
+use super::drained::run_when_drained;
 use super::interval::{run_interval, run_interval_while};
 use crate::actors::dispatch::Dispatch;
 use crate::actors::failpoint::{Failpoint, Point};
@@ -17,16 +18,13 @@ use crate::actors::messages::coordinator::{
     NodeSuspected, NodeUp, Observe, Report, Start, TxnEvent,
 };
 use crate::actors::router::Router;
-use actix::fut::ActorFuture;
-use actix::{Actor, AsyncContext, Context, Handler, Message, MessageResult};
+use actix::{Actor, Context, Handler, Message, MessageResult};
 use quorate_base::ids::Now;
 use quorate_batch::retry::WaitLimits;
 use quorate_txn::coordinator::{self, ClientId, Transactions};
 use quorate_txn::protocol::TxnResult;
 use std::collections::BTreeMap;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
@@ -120,24 +118,6 @@ impl Coordinator {
     }
 }
 
-/// A future that flushes the Coordinator. The actor's context polls it whenever the mailbox is
-/// empty.
-struct Drained;
-
-impl ActorFuture<Coordinator> for Drained {
-    type Output = ();
-
-    fn poll(
-        self: Pin<&mut Self>,
-        coordinator: &mut Coordinator,
-        _: &mut Context<Coordinator>,
-        _: &mut std::task::Context<'_>,
-    ) -> Poll<()> {
-        coordinator.flush();
-        Poll::Pending
-    }
-}
-
 impl Actor for Coordinator {
     type Context = Context<Self>;
 
@@ -156,8 +136,7 @@ impl Actor for Coordinator {
             coordinator.failpoint.strike();
             coordinator.transactions.tick((coordinator.clock)(), &mut coordinator.effects);
         });
-        // Spawned last, so that the effects of the timer above are included in the same flush.
-        ctx.spawn(Drained);
+        run_when_drained(ctx, |coordinator, _, _| coordinator.flush());
     }
 }
 

@@ -18,6 +18,7 @@ mod inbound;
 mod notify;
 mod round_trips;
 
+use super::drained::run_when_drained;
 use super::interval::run_interval;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::coordinator::ForStartup;
@@ -29,7 +30,6 @@ use crate::actors::router::Router;
 use crate::actors::wal_writer as disk;
 use crate::net::connection::{Closed, Connection, Established};
 use crate::net::credentials::LatestCredentials;
-use actix::fut::ActorFuture;
 use actix::{Actor, AsyncContext, Context, Handler, Message, SpawnHandle};
 use quorate_base::ids::{Elapsed, LastSeen, NodeId, Now};
 use quorate_cluster::link::{self, Link, LinkEffect, LinkMessage, StreamId};
@@ -37,9 +37,8 @@ use quorate_wire::Packet;
 use round_trips::RoundTrips;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{self, Poll, Waker};
+use std::task::{self, Waker};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -305,30 +304,12 @@ impl PeerLink {
     }
 }
 
-/// A future that serves the PeerLink's sockets. The actor's context polls it whenever the mailbox is
-/// empty.
-struct Drained;
-
-impl ActorFuture<PeerLink> for Drained {
-    type Output = ();
-
-    fn poll(
-        self: Pin<&mut Self>,
-        link: &mut PeerLink,
-        ctx: &mut Context<PeerLink>,
-        task: &mut task::Context<'_>,
-    ) -> Poll<()> {
-        link.serve(ctx, task);
-        Poll::Pending
-    }
-}
-
 impl Actor for PeerLink {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Context<Self>) {
         run_interval(ctx, Duration::from_millis(link::TICK_MS), |link, ctx| link.tick(ctx));
-        ctx.spawn(Drained);
+        run_when_drained(ctx, |link, ctx, task| link.serve(ctx, task));
     }
 }
 

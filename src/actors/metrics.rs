@@ -596,7 +596,8 @@ impl NodeDetails {
 fn unavailable_reason(id: PartitionId, router: &Router, details: &NodeDetails) -> Option<String> {
     let is_lost = |node: NodeId| node != router.node && !details.is_linked(node);
     let is_away = |node: NodeId| is_lost(node) || details.suspected.contains(&node);
-    let here = details.partitions.iter().find(|one| one.id == id.0);
+    let at = details.partitions.binary_search_by_key(&id.0, |one| one.id);
+    let here = at.ok().map(|at| &details.partitions[at]);
     let leader = match here {
         Some(here) => here.leader.map(NodeId),
         None => Some(router.leader(id)),

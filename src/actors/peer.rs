@@ -19,6 +19,7 @@
 mod inbound;
 mod requests;
 
+use super::drained::run_when_drained;
 use super::interval::run_interval;
 use crate::actors::dispatch::Dispatch;
 use crate::actors::failpoint::{Failpoint, Point};
@@ -27,8 +28,8 @@ use crate::actors::messages::link::{DataChange, DataEvent};
 use crate::actors::messages::peer::{Disconnect, LinkEvent, NewLink, SendPacket, SendPackets};
 use crate::actors::router::Router;
 use crate::net::connection::{Closed, Connection};
-use actix::fut::{ActorFuture, ActorFutureExt, WrapFuture};
-use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, ResponseActFuture};
+use actix::fut::{ActorFutureExt, WrapFuture};
+use actix::{Actor, Addr, Context, Handler, Message, ResponseActFuture};
 use quorate_base::ids::{NodeId, Now};
 use quorate_batch::Batch;
 use quorate_cluster::link::{Epoch, InputState, StallDetector};
@@ -36,10 +37,9 @@ use quorate_txn::protocol::ToPartition;
 use quorate_wire::{Packet, Relayed};
 use requests::fail;
 use std::collections::BTreeMap;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{self, Poll};
+use std::task;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -257,33 +257,16 @@ impl Peer {
     }
 }
 
-/// A future that serves the Peer's sockets. The actor's context polls it whenever the mailbox is
-/// empty.
-struct Drained;
-
-impl ActorFuture<Peer> for Drained {
-    type Output = ();
-
-    fn poll(
-        self: Pin<&mut Self>,
-        peer: &mut Peer,
-        ctx: &mut Context<Peer>,
-        task: &mut task::Context<'_>,
-    ) -> Poll<()> {
-        if let Err(reason) = peer.serve(ctx, task) {
-            peer.close(reason);
-        }
-        Poll::Pending
-    }
-}
-
 impl Actor for Peer {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Context<Self>) {
         run_interval(ctx, self.setup.keepalive, |peer, _| peer.tick());
-        // Spawned last, so that the keepalives are written in the same turn.
-        ctx.spawn(Drained);
+        run_when_drained(ctx, |peer, ctx, task| {
+            if let Err(reason) = peer.serve(ctx, task) {
+                peer.close(reason);
+            }
+        });
     }
 }
 

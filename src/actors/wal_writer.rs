@@ -11,12 +11,12 @@
 //! A failed write or sync stops the node. Neither the affected records nor any later ones are
 //! acknowledged.
 
+use super::drained::run_when_drained;
 use super::interval::run_interval;
 use crate::actors::failpoint::{Failpoint, Point};
 use crate::actors::messages::bucket::{BucketAddress, Fetched, Persisted, Pinned};
 use crate::actors::messages::snapshot_store::{self, SnapshotStoreAddress};
 use crate::metrics::LogCounts;
-use actix::fut::ActorFuture;
 use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult};
 use bytes::Bytes;
 use quorate_base::error::{Error, Result};
@@ -30,10 +30,8 @@ use quorate_wal::log::Collected;
 use quorate_wal::{Directory, Records, SegmentLog};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::Poll;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -439,34 +437,19 @@ impl Actor for WalWriter {
             log.sync();
         });
         ctx.run_later(COLLECT_EVERY, WalWriter::maintain);
-        ctx.spawn(Drained);
-    }
-}
-
-/// A future that flushes the log. The actor's context polls it whenever the mailbox is empty.
-struct Drained;
-
-impl ActorFuture<WalWriter> for Drained {
-    type Output = ();
-
-    fn poll(
-        self: Pin<&mut Self>,
-        log: &mut WalWriter,
-        _: &mut Context<WalWriter>,
-        task: &mut std::task::Context<'_>,
-    ) -> Poll<()> {
-        match log.reads.is_empty() {
-            true => log.flush(),
-            false => log.flush_and_read(),
-        }
-        // The log has moved on to its spare segment.
-        if log.log.newest() != log.collected_in {
-            log.collect();
-        }
-        if !log.reads.is_empty() {
-            task.waker().wake_by_ref();
-        }
-        Poll::Pending
+        run_when_drained(ctx, |log, _, task| {
+            match log.reads.is_empty() {
+                true => log.flush(),
+                false => log.flush_and_read(),
+            }
+            // The log has moved on to its spare segment.
+            if log.log.newest() != log.collected_in {
+                log.collect();
+            }
+            if !log.reads.is_empty() {
+                task.waker().wake_by_ref();
+            }
+        });
     }
 }
 

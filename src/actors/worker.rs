@@ -218,6 +218,7 @@ impl WorkerState {
         self.tracking().shrink();
         self.tracking().finish_gathering();
         self.hot_keys.tick();
+        self.pubsub.has_stalled();
         let idle = self.node.idle_timeout().as_millis() as u64;
         let unread = self.node.limits().output_timeout.as_millis() as u64;
         let (pressure, allowance) = (self.setup.memory.pressure(), self.setup.allowance());

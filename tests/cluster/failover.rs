@@ -1,6 +1,7 @@
 //! Tests that kill, pause and isolate leaders while clients record which writes were acknowledged.
 
 use crate::audit::run_audited;
+use crate::harness::network::Connection;
 use crate::harness::{Client, Cluster, Protocol, TIMEOUT, eventually};
 use std::time::{Duration, Instant};
 
@@ -246,15 +247,15 @@ fn leader_shutdown_interrupts_writes_only_briefly() {
 }
 
 /// Measures how long writes through a healthy node fail after `inject` injects a fault at their
-/// leader. `repair` removes the fault after each round. The results are printed, because they
-/// depend on the machine.
+/// leader. `repair` removes the fault after each round. Every second fault strikes while all groups are
+/// quiescent. The results are printed, because they depend on the machine.
 fn gaps_at_healthy_nodes(
     label: &str,
     start: impl Fn() -> Cluster,
     mut inject: impl FnMut(&mut Cluster, u16),
     mut repair: impl FnMut(&mut Cluster, u16),
 ) {
-    let rounds = if std::env::var_os("QUORATE_FAULT_SECONDS").is_some() { 20 } else { 1 };
+    let rounds = if std::env::var_os("QUORATE_FAULT_SECONDS").is_some() { 20 } else { 2 };
     let mut cluster = start();
     let mut gaps = Vec::new();
     let (mut unknown, mut refused) = (0, 0);
@@ -267,6 +268,9 @@ fn gaps_at_healthy_nodes(
         eventually("the key is written", TIMEOUT, || {
             (client.call(&format!("SET {key} x")) == "OK").then_some(())
         });
+        if round % 2 == 0 {
+            cluster.wait_quiescent();
+        }
         let begun = Instant::now();
         inject(&mut cluster, victim);
         let (mut last, mut gap) = (begun, Duration::ZERO);
@@ -336,6 +340,38 @@ fn gaps_after_a_leaders_outbound_links_are_cut() {
         },
         |cluster, _| cluster.network().heal(),
     );
+}
+
+#[test]
+fn gaps_after_a_leaders_data_connections_stall() {
+    let stall = |cluster: &mut Cluster, victim, is_stalled| {
+        for other in cluster.ids().filter(|id| *id != victim) {
+            cluster.network().stall(victim, other, Connection::Data, is_stalled);
+        }
+    };
+    gaps_at_healthy_nodes(
+        "stalled data connections",
+        Cluster::start_networked,
+        |cluster, victim| stall(cluster, victim, true),
+        |cluster, victim| stall(cluster, victim, false),
+    );
+}
+
+/// No request wakes the groups, so only the failure detector can start the elections.
+#[test]
+fn quiescent_groups_replace_a_paused_leader() {
+    let mut cluster = Cluster::start();
+    let key = cluster.key_led_by(1, "idle");
+    cluster.wait_quiescent();
+    cluster.pause(1);
+    eventually("another node leads", TIMEOUT, || {
+        cluster.current_leader(&key, 2).filter(|leader| *leader != 1)
+    });
+    cluster.resume(1);
+    eventually("leadership returns", TIMEOUT, || {
+        cluster.current_leader(&key, 2).filter(|leader| *leader == 1)
+    });
+    cluster.wait_quiescent();
 }
 
 #[test]

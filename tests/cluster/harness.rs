@@ -688,6 +688,19 @@ impl Cluster {
         }
     }
 
+    /// Waits until the raft groups on all nodes are quiescent.
+    #[track_caller]
+    pub fn wait_quiescent(&self) {
+        let is_quiescent = |id| {
+            let replicas =
+                self.status(id).and_then(|status| status["replicas"].as_array().cloned());
+            replicas.is_some_and(|all| all.iter().all(|replica| replica["quiescent"] == true))
+        };
+        eventually("all groups are quiescent", TIMEOUT, || {
+            self.ids().all(is_quiescent).then_some(())
+        });
+    }
+
     /// Returns the node's log output so far.
     pub fn log(&self, id: u16) -> String {
         let bytes = fs::read(self.dir.path().join(format!("node-{id}.log")));

@@ -7,7 +7,8 @@
 //!
 //! A run takes a whole process, because the seed must also determine the state of the libraries.
 
-use crate::client::{ANSWERED, SENT};
+use crate::client::{ANSWERED, SENT, status};
+use crate::faults::{Fault, FaultKind};
 use crate::machine::{EPOCH_MS, Machine};
 use crate::scenario::{Scenario, host};
 use crate::{entropy, trace, workloads};
@@ -30,6 +31,9 @@ const RECOVERY_MAX: Duration = Duration::from_secs(60);
 
 /// The time within which the workloads must finish after all nodes serve.
 const CHECKS_MAX: Duration = Duration::from_secs(600);
+
+/// The time within which the followers of a stopped node must abandon it.
+const FAILOVER_MAX: Duration = Duration::from_millis(1_500);
 
 /// The most memory and disk space that a node may use, in bytes. The workloads hold less than 8 MiB.
 const MEMORY_MAX: usize = 96 << 20;
@@ -165,8 +169,7 @@ async fn direct(
     let (begun, (healed, is_healed)) = (Instant::now(), watch::channel(false));
     let (scenario, rng) = (Rc::new(scenario), Rc::new(RefCell::new(rng)));
     let context = Context { scenario: scenario.clone(), machines, begun, is_healed, rng };
-    let inject =
-        |fault| spawn_local(crate::faults::Fault::run(fault, context.machines.clone(), begun));
+    let inject = |fault| spawn_local(Fault::run(fault, context.machines.clone(), begun));
     let faults: Vec<_> = scenario.faults.iter().cloned().map(inject).collect();
     let supervise = async {
         join_all(faults).await;
@@ -201,7 +204,44 @@ async fn direct(
         result = work => result,
         violation = supervise => Err(violation),
         violation = check_usage(&context.machines) => Err(violation),
+        Err(violation) = check_failovers(&context) => Err(violation),
     }
+}
+
+/// Checks that no voter still follows a node that has been stopped for [`FAILOVER_MAX`], unless
+/// another fault interferes. The check sends no commands, so idle groups stay quiescent.
+async fn check_failovers(context: &Context) -> Result<(), Violation> {
+    let faults = &context.scenario.faults;
+    for fault in faults {
+        let (checked_at, end) = (fault.start + FAILOVER_MAX, fault.start + fault.length);
+        let interferes = |other: &Fault| {
+            other.number != fault.number
+                && other.start < checked_at
+                && other.start + other.length + FAILOVER_MAX > fault.start
+        };
+        let stops = matches!(fault.kind, FaultKind::Pause | FaultKind::Suspend);
+        if !stops || end < checked_at || faults.iter().any(interferes) {
+            continue;
+        }
+        sleep_until(context.begun + checked_at).await;
+        let check = async |node| {
+            let Ok(Ok(status)) = timeout(end - checked_at, status(node)).await else {
+                return Ok(());
+            };
+            let mut replicas = status["replicas"].as_array().into_iter().flatten();
+            let stale = replicas.find(|it| it["leader"] == fault.node && it["rebuilding"] == false);
+            match stale.filter(|_| !context.is_disturbed(node, context.begun + fault.start)) {
+                Some(replica) => Err(Violation {
+                    property: "a stopped leader is abandoned",
+                    detail: format!("{FAILOVER_MAX:?} into {fault}, node {node} has {replica}"),
+                }),
+                None => Ok(()),
+            }
+        };
+        let others = (1..=context.scenario.shape.nodes).filter(|node| *node != fault.node);
+        try_join_all(others.map(check)).await?;
+    }
+    Ok(())
 }
 
 /// Samples the nodes' memory and disk space, and returns once either exceeds its bound.

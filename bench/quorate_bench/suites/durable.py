@@ -207,7 +207,7 @@ def idle(bench):
     servers = bench.start(Topology(partitions=bench.options.groups))
     sides = bench.interleave(*[partial(percent_of_a_core, server) for server in servers])
     bench.report.add(f"{bench.options.groups:,} groups", "CPU per node", "% of a core", *sides,
-                     goal=at_most(1.2))
+                     goal=at_most(0.5))
 
 
 def _bytes_between_nodes(server):
@@ -245,7 +245,8 @@ def group_commit(bench):
 
 @suite.section(Versus.QUORATE)
 def partitions(bench):
-    """SET over 1, 3 and 48 partitions; baseline: 12 partitions."""
-    for count in (1, 3, 48):
+    """SET over 1, 3, 48 and 240 partitions; baseline: 12 partitions."""
+    for count in (1, 3, 48, 240):
+        goals = {"throughput": at_least(0.9)} if count == 240 else {}
         _compare(bench, f"{count} partitions", Topology(partitions=count),
-                 [(200, 1, {}), (200, 16, {})], baseline=SYNCED)
+                 [(200, 1, goals), (200, 16, goals)], baseline=SYNCED)

@@ -65,6 +65,7 @@ impl Group {
         if leader.is_none() || self.raw.raft.state != StateRole::Follower {
             return false;
         }
+        self.wake();
         self.follower_lease.release();
         // The raft crate also rejects votes while it has a recently active leader.
         self.raw.raft.leader_id = 0;
@@ -116,6 +117,7 @@ impl Group {
         if enabled(GroupRule::TransferEndsLease) {
             self.lease.pause();
         }
+        self.wake();
         self.raw.transfer_leader(to.0);
         self.after_raft_call();
         true

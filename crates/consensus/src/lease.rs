@@ -156,6 +156,11 @@ impl Lease {
         (self.has_deferred && self.can_send(now)).then(|| self.start_request(now))
     }
 
+    /// Returns whether no ReadIndex request is in flight or deferred.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.in_flight.is_empty() && !self.has_deferred
+    }
+
     fn can_send(&self, now: Now) -> bool {
         self.in_flight.back().is_none_or(|(_, at)| now.mono >= at.mono + READ_INDEX_INTERVAL_MS)
     }

@@ -65,6 +65,7 @@
 //! | `step`, `wire`, `propose` | Incoming messages and proposals |
 //! | `ready`, `output` | `Ready` handling and its output |
 //! | `leadership`, `timers`, `lease` | Leadership, timers and leases |
+//! | `quiescence` | Stopping the timers of an idle group |
 //! | `log`, `catch_up` | The in-memory log and reads from disk |
 //! | `members`, `replace`, `unsafe_recovery` | Membership, replica replacement and unsafe recovery |
 //! | `clock_reports` | Clock reports for a new leader |
@@ -85,6 +86,7 @@ mod log;
 mod members;
 mod output;
 mod propose;
+mod quiescence;
 mod ready;
 mod recover;
 mod replace;
@@ -120,6 +122,7 @@ use self::catch_up::Fetches;
 use self::clock_reports::ClockReports;
 use self::lease::{FollowerLease, Lease};
 use self::log::Log;
+use self::quiescence::Activity;
 use self::ready::HeldReady;
 use self::rules::enabled;
 use self::timers::{Ticks, Timeouts};
@@ -199,6 +202,7 @@ pub struct Group {
     id: ReplicaId,
     raw: RawNode<Log>,
     ticks: Ticks,
+    activity: Activity,
     timeouts: Timeouts,
     follower_lease: FollowerLease,
     lease: Lease,
@@ -255,7 +259,7 @@ impl Group {
     pub fn tick(&mut self, now: Now) -> bool {
         self.advance_clock(now);
         let requested = self.send_deferred_read_index();
-        if !self.ticks.due(self.now.mono) {
+        if self.is_quiescent() || !self.ticks.due(self.now.mono) {
             return requested;
         }
         if self.step_down_if_disk_stalled() || self.resign_if_commits_stalled() {
@@ -383,6 +387,7 @@ impl Group {
         if !self.is_serving() {
             return None;
         }
+        self.wake();
         let (ticket, now) = self.lease.request(self.now);
         if now {
             self.send_read_index(ticket);
@@ -501,6 +506,7 @@ impl Group {
         raft.set_randomized_election_timeout(self.timeouts.at(term_and_role));
         if term_and_role != self.term_and_role {
             self.term_and_role = term_and_role;
+            self.wake();
             self.lease.reset();
             self.fetches = Fetches::default();
             self.clock_reports.reset(self.ticks.count());

@@ -97,6 +97,7 @@ impl Group {
     }
 
     fn append(&mut self, entry: Entry) -> Option<Position> {
+        self.wake();
         self.fit_window(entry.data.len());
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);

@@ -5,6 +5,7 @@ use super::catch_up::Fetches;
 use super::clock_reports::ClockReports;
 use super::lease::{FollowerLease, Lease};
 use super::log::Log;
+use super::quiescence::Activity;
 use super::rules::{GroupRule, enabled};
 use super::timers::Ticks;
 use super::{Group, GroupConfig, LeadershipState, Members, Recovered, Role, STATE_BYTES};
@@ -60,6 +61,7 @@ impl Group {
             partition: setup.partition,
             id: setup.id,
             ticks: Ticks::new(setup.tick_ms, mono),
+            activity: Activity::Awake(0),
             timeouts: setup.timeouts(),
             follower_lease: FollowerLease::new(setup.follower_lease_ms()),
             lease: Lease::new(setup.lease_ms(), setup.lease_drift_ms()),

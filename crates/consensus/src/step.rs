@@ -22,6 +22,7 @@ impl Group {
             leads: self.raw.raft.state == StateRole::Leader,
         };
         let Some(mut message) = wire::read(message, &receiver)? else { return Ok(()) };
+        self.wake_for(&message);
         if message.msg_type == MessageType::MsgAppend
             && !message.entries.is_empty()
             && self.unsynced_bytes > self.unsynced_bytes_max
@@ -64,9 +65,12 @@ impl Group {
         }
         let from = ReplicaId(message.from);
         let (kind, of_term) = (message.msg_type, message.term);
-        // Appends and their responses carry clock reports in `context`. In other messages the field
-        // belongs to the raft crate.
+        // Appends and their responses carry clock reports in `context`, and a heartbeat may carry an
+        // invitation to quiesce. Any other value belongs to the raft crate.
         let context = match kind {
+            MessageType::MsgHeartbeat if message.context == wire::QUIESCE => {
+                std::mem::take(&mut message.context)
+            }
             MessageType::MsgAppend | MessageType::MsgAppendResponse => {
                 std::mem::take(&mut message.context)
             }
@@ -79,6 +83,9 @@ impl Group {
         self.after_raft_call();
         // Record clock reports only after the step, because a new term resets them.
         match kind {
+            MessageType::MsgHeartbeat if !context.is_empty() => {
+                self.accept_invitation(from, of_term)
+            }
             MessageType::MsgAppend => self.clock_reports.on_request(from, &context),
             MessageType::MsgAppendResponse
                 if self.raw.raft.state == StateRole::Leader

@@ -5,7 +5,7 @@
 //! have lost its disk or be mistaken for another node. Such messages are rejected with an error
 //! before they reach the crate.
 //!
-//! Idle groups exchange thousands of heartbeats and responses per second. Plain ones use a fixed
+//! Groups can exchange thousands of heartbeats and responses per second. Plain ones use a fixed
 //! format, [`CompactHeartbeat`], which is much cheaper than protobuf. Its first byte cannot start a
 //! protobuf message.
 
@@ -28,7 +28,7 @@ pub(crate) struct Receiver {
 /// The compact encoding of a heartbeat or heartbeat response that has no other fields set:
 ///
 /// ```text
-/// 0 | 1: request, 2: response | to | from | term | commit
+/// 0 | 1: request, 2: response, 3: request with QUIESCE | to | from | term | commit
 /// ```
 struct CompactHeartbeat([u8; HEARTBEAT_BYTES]);
 
@@ -39,17 +39,22 @@ const HEARTBEAT_BYTES: usize = 2 + 4 * 8;
 const HEARTBEAT_TAG: u8 = 0;
 const KIND_REQUEST: u8 = 1;
 const KIND_RESPONSE: u8 = 2;
+const KIND_QUIESCE: u8 = 3;
+
+/// The `context` of a heartbeat that invites the follower to quiesce. A ReadIndex ticket has another
+/// length.
+pub(crate) const QUIESCE: &[u8] = b"quiesce";
 
 impl CompactHeartbeat {
     /// Encodes `message` compactly, if it is a plain heartbeat or heartbeat response.
     fn of(message: &Message) -> Option<CompactHeartbeat> {
-        let kind = match message.msg_type {
-            MessageType::MsgHeartbeat => KIND_REQUEST,
-            MessageType::MsgHeartbeatResponse => KIND_RESPONSE,
+        let kind = match (message.msg_type, &message.context[..]) {
+            (MessageType::MsgHeartbeat, []) => KIND_REQUEST,
+            (MessageType::MsgHeartbeatResponse, []) => KIND_RESPONSE,
+            (MessageType::MsgHeartbeat, QUIESCE) => KIND_QUIESCE,
             _ => return None,
         };
-        let plain = message.context.is_empty()
-            && message.entries.is_empty()
+        let plain = message.entries.is_empty()
             && !message.has_snapshot()
             && !message.reject
             && message.priority == 0
@@ -76,9 +81,10 @@ impl CompactHeartbeat {
     /// Decodes `bytes`, if they are a compact heartbeat or heartbeat response.
     fn read(bytes: &[u8]) -> Option<Message> {
         let bytes: &[u8; HEARTBEAT_BYTES] = bytes.try_into().ok()?;
-        let msg_type = match bytes[..2] {
-            [HEARTBEAT_TAG, KIND_REQUEST] => MessageType::MsgHeartbeat,
-            [HEARTBEAT_TAG, KIND_RESPONSE] => MessageType::MsgHeartbeatResponse,
+        let (msg_type, context) = match bytes[..2] {
+            [HEARTBEAT_TAG, KIND_REQUEST] => (MessageType::MsgHeartbeat, Bytes::new()),
+            [HEARTBEAT_TAG, KIND_RESPONSE] => (MessageType::MsgHeartbeatResponse, Bytes::new()),
+            [HEARTBEAT_TAG, KIND_QUIESCE] => (MessageType::MsgHeartbeat, QUIESCE.into()),
             _ => return None,
         };
         let number = |place: usize| {
@@ -87,7 +93,7 @@ impl CompactHeartbeat {
             u64::from_le_bytes(number)
         };
         let [to, from, term, commit] = [0, 1, 2, 3].map(number);
-        Some(Message { msg_type, to, from, term, commit, ..Message::default() })
+        Some(Message { msg_type, to, from, term, commit, context, ..Message::default() })
     }
 }
 
@@ -230,8 +236,9 @@ mod tests {
     #[test]
     fn compact_heartbeat_round_trips() {
         let receiver = Receiver { id: ReplicaId(7), term: 3, last_index: 1 << 41, leads: false };
-        for msg_type in [MessageType::MsgHeartbeat, MessageType::MsgHeartbeatResponse] {
-            let message = heartbeat(msg_type);
+        let request = heartbeat(MessageType::MsgHeartbeat);
+        let invitation = Message { context: QUIESCE.into(), ..request.clone() };
+        for message in [request, invitation, heartbeat(MessageType::MsgHeartbeatResponse)] {
             let bytes = write(&message).unwrap();
             assert_eq!(bytes.len(), HEARTBEAT_BYTES);
             assert!(Message::parse_from_bytes(&bytes).is_err(), "invalid protobuf encoding");
@@ -240,7 +247,7 @@ mod tests {
             assert!(read(&[&bytes[..], &[0]].concat().into(), &receiver).is_err());
         }
         let mut unknown = write(&heartbeat(MessageType::MsgHeartbeat)).unwrap().to_vec();
-        unknown[1] = 3;
+        unknown[1] = 4;
         assert!(read(&unknown.into(), &receiver).is_err());
     }
 

@@ -11,6 +11,7 @@
 mod admission;
 pub mod anti_entropy;
 pub mod ceiling;
+mod dormancy;
 mod eviction;
 mod failback;
 mod in_place;
@@ -32,6 +33,7 @@ pub use crate::op::Parked;
 use self::admission::{
     exceeds_copy_limit, is_too_large_to_replicate, reserve_for_message, try_reserve_memory,
 };
+use self::dormancy::ActiveSet;
 use self::eviction::Evictor;
 use self::leadership::LeaderBalancer;
 use self::memory::MemoryBudget;
@@ -192,6 +194,7 @@ pub struct Bucket<M> {
     /// Partitions that need a ready cycle, without duplicates.
     dirty: Vec<PartitionId>,
     is_dirty: Vec<bool>,
+    active: ActiveSet,
     /// The reusable output of a ready cycle. It is large, so it is boxed to make moving it out
     /// cheap.
     ready_output: Option<Box<ReadyOutput>>,
@@ -231,6 +234,7 @@ impl<M: StateMachine> Bucket<M> {
         Bucket {
             incarnation,
             is_dirty: vec![false; partitions.len()],
+            active: ActiveSet::new(partitions.len()),
             partitions,
             balancer: LeaderBalancer::new(topology.placement().clone()),
             liveness: Liveness::new(topology),
@@ -349,7 +353,7 @@ impl<M: StateMachine> Bucket<M> {
     /// Abandons backups whose client is idle. Abandons all backups if they retain too much memory,
     /// which happens when writes outpace the client.
     fn check_backups(&mut self, now: Now) {
-        let partitions = self.partitions.iter_mut().flatten();
+        let partitions = self.active.select(&mut self.partitions);
         let held: usize = partitions
             .map(|partition| partition.backup.check(&mut partition.local, now.mono))
             .sum();
@@ -374,6 +378,7 @@ impl<M: StateMachine> Bucket<M> {
             && !std::mem::replace(dirty, true)
         {
             self.dirty.push(id);
+            self.active.insert(id);
         }
     }
 
@@ -627,6 +632,8 @@ impl<M: StateMachine> Bucket<M> {
         // ready cycle.
         if partition.can_make_progress() {
             self.mark_dirty(to);
+        } else {
+            self.active.insert(to);
         }
         Ok(())
     }
@@ -814,20 +821,24 @@ impl<M: StateMachine> Bucket<M> {
             return;
         }
         self.campaign_if_leaderless(now);
-        for index in 0..self.partitions.len() {
-            if self.suspects.contains(&PartitionId(index as u16)) {
+        self.active.needs_raft_ticks = false;
+        for id in self.active.ids() {
+            let Some(partition) = &mut self.partitions[id.index()] else { continue };
+            let Some(pipeline) = partition.pipeline_mut() else { continue };
+            if self.suspects.contains(&id) {
                 continue;
             }
-            let Some(partition) = &mut self.partitions[index] else { continue };
-            let Some(pipeline) = partition.pipeline_mut() else { continue };
-            let ticked = pipeline.group_mut().tick(now);
+            let group = pipeline.group_mut();
+            let ticked =
+                group.tick(now) | group.quiesce_if_idle(|node| self.liveness.is_available(node));
+            self.active.needs_raft_ticks |= !pipeline.group().is_quiescent() || !pipeline.is_idle();
             let has_markers = pipeline.tick_markers();
             // A deposed leader needs ready cycles to time out its pending entries.
             if has_markers
                 || ticked && pipeline.group().has_output()
                 || !pipeline.leads() && !pipeline.is_idle()
             {
-                self.mark_dirty(PartitionId(index as u16));
+                self.mark_dirty(id);
             }
         }
     }
@@ -836,8 +847,8 @@ impl<M: StateMachine> Bucket<M> {
     /// waits.
     pub fn tick(&mut self, now: Now, out: &mut Outbox) {
         let is_full = self.is_full();
-        for index in 0..self.partitions.len() {
-            let Some(partition) = &mut self.partitions[index] else { continue };
+        self.active.tick();
+        for partition in self.active.select(&mut self.partitions) {
             partition.tick(now, &self.liveness, &mut out.effects);
             // A replica that was restored from a snapshot starts without these settings.
             partition.local.replica.set_thresholds(self.thresholds);
@@ -860,20 +871,23 @@ impl<M: StateMachine> Bucket<M> {
             {
                 partition.snapshots.request(&partition.local, &mut self.snapshot_requests);
                 let orders = self.snapshot_requests.drain(..);
-                out.snapshot_requests
-                    .extend(orders.map(|order| (PartitionId(index as u16), order)));
+                out.snapshot_requests.extend(orders.map(|order| (id, order)));
             }
         }
         self.check_backups(now);
         self.verify(out);
         self.transfer_to_preferred(now);
         self.expire(now);
-        self.run_background_work();
-        // Schedule only partitions with work: a thousand idle partitions would otherwise run ten
-        // thousand cycles per second.
-        for index in 0..self.partitions.len() {
-            if self.partitions[index].as_ref().is_some_and(Partition::has_ready) {
-                self.mark_dirty(PartitionId(index as u16));
+        let busy = self.run_background_work();
+        for id in self.active.ids() {
+            let partition = self.partition(id);
+            if partition.is_some_and(Partition::has_ready) {
+                self.mark_dirty(id);
+            } else if partition.and_then(Partition::pipeline).is_some_and(|one| !one.is_idle()) {
+                // The tick may have queued markers, which a raft tick proposes.
+                self.active.insert(id);
+            } else {
+                self.rest_if_idle(id, busy.binary_search(&id).is_ok());
             }
         }
         let waited = self.timeout_clock.advance(now.mono);
@@ -890,9 +904,10 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Runs incremental background work on the tables, visiting the partitions round-robin.
-    fn run_background_work(&mut self) {
-        let mut busy: Vec<&mut Partition<M>> = self.partitions.iter_mut().flatten().collect();
+    /// Runs incremental background work on the tables, visiting the partitions round-robin. Returns
+    /// the partitions that have work left, in order.
+    fn run_background_work(&mut self) -> Vec<PartitionId> {
+        let mut busy: Vec<&mut Partition<M>> = self.active.select(&mut self.partitions).collect();
         let mut steps = 0;
         while steps < WORK_STEPS_MAX && !busy.is_empty() {
             busy.retain_mut(|partition| {
@@ -900,6 +915,7 @@ impl<M: StateMachine> Bucket<M> {
                 partition.local.replica.run_background_step()
             });
         }
+        busy.iter().map(|partition| partition.id()).collect()
     }
 
     /// Runs one cycle of active expiry. The partitions are visited round-robin, so that a backlog
@@ -908,7 +924,7 @@ impl<M: StateMachine> Bucket<M> {
         if !self.expires_actively {
             return;
         }
-        let mut busy: Vec<&mut Partition<M>> = self.partitions.iter_mut().flatten().collect();
+        let mut busy: Vec<&mut Partition<M>> = self.active.select(&mut self.partitions).collect();
         for _ in 0..EXPIRE_STEPS_MAX {
             busy.retain_mut(|partition| {
                 partition.expire_some(now).is_some_and(|removed| removed >= EXPIRE_MORE)
@@ -920,9 +936,9 @@ impl<M: StateMachine> Bucket<M> {
         if self.events_enabled {
             // Subscribers expect prompt expiry events, so scan all keys once per second, within the
             // step limit.
-            let most =
-                EXPIRE_SUBSCRIBED_STEPS_MAX / self.partitions.iter().flatten().count().max(1);
-            for partition in self.partitions.iter_mut().flatten() {
+            let count = self.active.select(&mut self.partitions).count();
+            let most = EXPIRE_SUBSCRIBED_STEPS_MAX / count.max(1);
+            for partition in self.active.select(&mut self.partitions) {
                 let round = Sweep::steps_per_round(partition.replica().tables());
                 for _ in 0..round.div_ceil(TICKS_A_SECOND).min(most.max(1)) {
                     partition.expire_some(now);

@@ -51,6 +51,12 @@ impl Liveness {
         self.unreachable.contains(&node) || self.suspected.contains(&node)
     }
 
+    /// Returns whether a node is connected and responsive. A node that has never connected is neither
+    /// available nor unavailable.
+    pub(crate) fn is_available(&self, node: NodeId) -> bool {
+        self.incarnations.contains_key(&node) && !self.is_unavailable(node)
+    }
+
     /// Records that an incarnation of a node has exited.
     pub(crate) fn mark_exited(&mut self, node: NodeId, incarnation: Incarnation) {
         self.unreachable.insert(node);

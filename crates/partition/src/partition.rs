@@ -172,6 +172,19 @@ impl<M: StateMachine> Partition<M> {
             && self.pipeline().is_none_or(ProposalPipeline::is_idle)
     }
 
+    /// Returns whether the raft group is quiescent, and neither a timeout nor active expiry needs
+    /// [`Partition::tick`]. It is never true of an in-memory partition, whose writes are not tracked.
+    pub(crate) fn is_at_rest(&self) -> bool {
+        let tables = self.replica().tables();
+        self.pipeline().is_some_and(|pipeline| pipeline.group().is_quiescent())
+            && self.is_idle()
+            && self.follower_reads.is_empty()
+            && tables.observers.waiters.is_empty()
+            && tables.eventual().is_none()
+            && !tables.backups.is_running()
+            && !(self.is_led_here() && Sweep::steps_per_round(tables) > 0)
+    }
+
     /// Runs a single operation, or proposes it on behalf of `waiter`, if this node is the leader.
     /// Returns [`ExecuteStatus::Blocked`] if one of its keys has a conflicting lock holder or
     /// waiter. If waiting is futile, as behind a long-running script, it replies with an error

@@ -199,7 +199,7 @@ impl World {
 
     pub(super) fn trust(&mut self, node: usize, other: usize) {
         if self.suspected.remove(&(node, other)) {
-            self.with_bucket(node, |bucket, _, _| bucket.node_trusted(node_id(other)));
+            self.with_bucket(node, |bucket, now, _| bucket.node_trusted(node_id(other), now));
             self.coordinators[node].node_trusted(node_id(other));
         }
     }
@@ -207,7 +207,9 @@ impl World {
     pub(super) fn node_up(&mut self, node: usize, other: usize) {
         self.suspected.remove(&(node, other));
         let incarnation = self.incarnations[other];
-        self.with_bucket(node, |bucket, _, out| bucket.node_up(node_id(other), incarnation, out));
+        self.with_bucket(node, |bucket, now, out| {
+            bucket.node_up(node_id(other), incarnation, now, out)
+        });
         for partition in 0..PARTITIONS {
             let id = PartitionId(partition as u16);
             if self.leader(node, id) == node {
@@ -225,7 +227,9 @@ impl World {
 
     pub(super) fn node_down(&mut self, node: usize, other: usize, ended: Option<Incarnation>) {
         self.suspected.remove(&(node, other));
-        self.with_bucket(node, |bucket, _, out| bucket.node_down(node_id(other), ended, out));
+        self.with_bucket(node, |bucket, now, out| {
+            bucket.node_down(node_id(other), ended, now, out)
+        });
         let now = self.now(node);
         let mut effects = Vec::new();
         self.coordinators[node].node_down(node_id(other), now, &mut effects);

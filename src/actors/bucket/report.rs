@@ -44,6 +44,9 @@ impl Bucket {
 impl Bucket {
     /// Logs the holds that were added or removed since the last call.
     pub(super) fn log_holds(&mut self) {
+        if self.core.is_dormant() {
+            return;
+        }
         let tables = self.core.partitions().map(|partition| partition.replica().tables());
         let holds: BTreeSet<String> = tables.flat_map(Tables::holds).map(str::to_owned).collect();
         for name in holds.difference(&self.holds) {
@@ -86,6 +89,7 @@ impl PartitionReport {
             bytes: tables.bytes(),
             unresolved: replica.intents().len() + replica.outcomes().len(),
             idle: partition.is_idle(),
+            quiescent: false,
             holds: tables.holds().map(str::to_owned).collect(),
             peer_replicas: Vec::new(),
             verified: tables.verifier.completed().map(|ContentDigest { token, digest }| {
@@ -104,6 +108,7 @@ impl PartitionReport {
         };
         report.leader = group.leader().map(|leader| leader.node().0);
         report.rebuilding = !group.members().votes(group.id());
+        report.quiescent = group.is_quiescent();
         report.term = group.term();
         let nodes = |list: &[quorate_consensus::ReplicaId]| {
             list.iter().map(|id| id.node().0).collect::<Vec<u16>>()

@@ -100,6 +100,8 @@ pub struct PartitionReport {
     pub unresolved: usize,
     /// Whether no lock, intent, outcome or waiting request remains.
     pub idle: bool,
+    /// Whether the replica's raft timers are stopped, because the group has no requests.
+    pub quiescent: bool,
     /// The names of the holds that suspend expiry and eviction.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub holds: Vec<String>,

@@ -187,6 +187,7 @@ impl<M: StateMachine> Bucket<M> {
         for partition in self.partitions.iter_mut().flatten() {
             partition.local.replica.tables_mut().accesses.track(evictor.tracked);
         }
+        self.active.insert_all();
     }
 
     /// Sets the ceiling on the node's table bytes, which [`Bucket::set_memory_limits`] keeps.
@@ -197,14 +198,9 @@ impl<M: StateMachine> Bucket<M> {
     /// Measures this Bucket's memory usage and updates the budget. Call it on every tick, and pass
     /// the result to the node's other Buckets.
     pub fn measure_memory(&mut self) -> MemoryUsage {
-        let mut own = MemoryUsage::default();
-        for tables in self.partitions().map(|partition| partition.replica().tables()) {
-            own.total += tables.bytes();
-            own.garbage += tables.garbage_bytes();
-            for (table, limit) in TableIndex::all().zip(&self.evictor.limits.tables) {
-                own.tables[table.index()] += tables.usage(table, limit.policy).unwrap_or_default();
-            }
-        }
+        let mut own = self.active.dormant_usage.unwrap_or_else(|| self.usage_of(false));
+        self.active.dormant_usage = Some(own);
+        own += &self.usage_of(true);
         for at in 0..self.evictor.caches.len() {
             let held = self.partitions_held(self.evictor.caches[at].table);
             let cache = &mut self.evictor.caches[at];
@@ -216,6 +212,22 @@ impl<M: StateMachine> Bucket<M> {
         self.release_reservations();
         self.update_budget();
         own
+    }
+
+    /// Returns the total memory usage of either the active or the dormant partitions.
+    fn usage_of(&self, active: bool) -> MemoryUsage {
+        let mut usage = MemoryUsage::default();
+        let ids = self.liveness.topology.placement().partitions();
+        let ids = ids.filter(|id| self.active.contains(*id) == active);
+        for tables in ids.filter_map(|id| Some(self.partition(id)?.replica().tables())) {
+            usage.total += tables.bytes();
+            usage.garbage += tables.garbage_bytes();
+            for (table, limit) in TableIndex::all().zip(&self.evictor.limits.tables) {
+                usage.tables[table.index()] +=
+                    tables.usage(table, limit.policy).unwrap_or_default();
+            }
+        }
+        usage
     }
 
     /// Sets the total usage of the node's other Buckets, and updates the budget.

@@ -134,11 +134,11 @@ impl<M: StateMachine> Bucket<M> {
     /// Transfers leadership back to the preferred leaders, one partition at a time.
     pub(super) fn transfer_to_preferred(&mut self, now: Now) {
         self.note_links(now.mono);
-        let transfers = |one: &super::Partition<M>| {
-            one.pipeline().is_some_and(|pipeline| pipeline.group().is_transferring())
-        };
-        let mut may_transfer = !self.balancer.is_draining && !self.partitions().any(transfers);
-        for id in self.balancer.placement.partitions() {
+        let active = self.active.ids();
+        let mut pipelines = active.iter().filter_map(|id| self.partition(*id)?.pipeline());
+        let mut may_transfer = !self.balancer.is_draining
+            && !pipelines.any(|pipeline| pipeline.group().is_transferring());
+        for id in active {
             let Some(target) = self.failback_target(id, now.mono).filter(|_| may_transfer) else {
                 continue;
             };
@@ -211,6 +211,7 @@ impl<M: StateMachine> Bucket<M> {
             let Some(pipeline) = partition.pipeline_mut() else { continue };
             if pipeline.group_mut().leader_is_dead(node) {
                 self.balancer.leaderless.insert(PartitionId(index as u16), (node, now.mono));
+                self.active.insert(PartitionId(index as u16));
             }
         }
         self.campaign_if_leaderless(now);

@@ -6,7 +6,7 @@ use crate::Partition;
 use crate::proposals::ProposalPipeline;
 use quorate_base::ids::{Incarnation, NodeId, Now, PartitionId};
 use quorate_batch::machine::StateMachine;
-use quorate_consensus::{GroupConfig, ReplicaId};
+use quorate_consensus::{Group, GroupConfig, ReplicaId};
 use std::collections::BTreeMap;
 
 impl<M: StateMachine> Bucket<M> {
@@ -99,6 +99,7 @@ impl<M: StateMachine> Bucket<M> {
         for &(partition, generation) in generations {
             let known = self.generations.entry((partition, node)).or_insert(generation);
             *known = generation.max(*known);
+            self.active.insert(partition);
         }
     }
 
@@ -132,9 +133,10 @@ impl<M: StateMachine> Bucket<M> {
     /// Records that this incarnation of a node is reachable, and logs the incarnation in the
     /// partitions led here. If the node has restarted, the unlogged locks of its transactions are
     /// released.
-    pub fn node_up(&mut self, node: NodeId, incarnation: Incarnation, out: &mut Outbox) {
+    pub fn node_up(&mut self, node: NodeId, incarnation: Incarnation, now: Now, out: &mut Outbox) {
         let known = self.liveness.incarnations.get(&node).copied();
         self.liveness.mark_alive(node, incarnation);
+        self.wake_groups(|group| group.node_changed(node, now));
         for index in 0..self.partitions.len() {
             let Some(partition) = &mut self.partitions[index] else { continue };
             if known.is_some_and(|known| known < incarnation) {
@@ -147,7 +149,14 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Records that a node is unreachable. Releases the unlogged locks of its transactions and
     /// removes its blocked clients. `ended` is its incarnation if that is known to have exited.
-    pub fn node_down(&mut self, node: NodeId, ended: Option<Incarnation>, out: &mut Outbox) {
+    pub fn node_down(
+        &mut self,
+        node: NodeId,
+        ended: Option<Incarnation>,
+        now: Now,
+        out: &mut Outbox,
+    ) {
+        self.wake_groups(|group| group.node_changed(node, now));
         self.liveness.unreachable.insert(node);
         self.liveness.suspected.remove(&node);
         if let Some(incarnation) = ended {
@@ -171,6 +180,7 @@ impl<M: StateMachine> Bucket<M> {
     /// expire.
     pub fn node_suspected(&mut self, node: NodeId, now: Now, out: &mut Outbox) {
         self.liveness.suspected.insert(node);
+        self.wake_groups(|group| group.node_suspected(node, now));
         for partition in self.partitions.iter_mut().flatten() {
             partition.coordinator_lost(node, &mut out.effects);
         }
@@ -203,10 +213,19 @@ impl<M: StateMachine> Bucket<M> {
     }
 
     /// Records that a suspected node is responding again.
-    pub fn node_trusted(&mut self, node: NodeId) {
+    pub fn node_trusted(&mut self, node: NodeId, now: Now) {
         self.liveness.suspected.remove(&node);
+        self.wake_groups(|group| group.node_changed(node, now));
         self.suspect_clients(node, false);
         self.leader_trusted(node);
+    }
+
+    /// Reports a change in a node's availability to all raft groups. A quiescent group sends no
+    /// heartbeats, and would not notice the change by itself.
+    fn wake_groups(&mut self, report: impl Fn(&mut Group)) {
+        let pipelines = self.partitions.iter_mut().flatten().filter_map(Partition::pipeline_mut);
+        pipelines.for_each(|pipeline| report(pipeline.group_mut()));
+        self.active.insert_all();
     }
 
     /// Sets whether a node's blocked clients are skipped in favour of other waiters, because the

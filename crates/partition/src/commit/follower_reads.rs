@@ -34,6 +34,10 @@ impl FollowerReads {
         self.0.push((follower_read, mono));
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Serves the delegated grants for which this replica has caught up, and returns timed-out ones
     /// to the leader.
     pub(crate) fn serve<M: StateMachine>(

@@ -119,7 +119,7 @@ impl Script {
             let now = self.now(one);
             let node = self.node(one)?;
             for &other in ids.iter().filter(|other| **other != one) {
-                node.bucket.node_up(other, incarnation, &mut Outbox::default());
+                node.bucket.node_up(other, incarnation, now, &mut Outbox::default());
             }
             node.bucket.form(now);
         }
@@ -384,14 +384,14 @@ impl Script {
         let mut out = Outbox::default();
         let bucket = &mut self.node(on)?.bucket;
         match command {
-            "up" => bucket.node_up(other, Incarnation(incarnation), &mut out),
+            "up" => bucket.node_up(other, Incarnation(incarnation), now, &mut out),
             "down" => {
                 let ended = (ended > 0).then_some(Incarnation(ended));
-                bucket.node_down(other, ended, &mut out);
+                bucket.node_down(other, ended, now, &mut out);
             }
             "suspect" => bucket.node_suspected(other, now, &mut out),
             "busy" => bucket.node_busy(other, now),
-            "trust" => bucket.node_trusted(other),
+            "trust" => bucket.node_trusted(other, now),
             "died" => bucket.leader_died(other, now),
             _ => return Err(format!("unknown command {command}").into()),
         }

@@ -147,6 +147,11 @@ impl Backups {
         }
     }
 
+    /// Returns whether a backup is in progress.
+    pub fn is_running(&self) -> bool {
+        self.current.is_some()
+    }
+
     /// Returns whether a piece was requested since the last call, or `None` if no backup is in
     /// progress. The partition polls this to abandon a backup whose client is idle.
     pub fn was_pulled(&mut self) -> Option<bool> {

@@ -1,6 +1,8 @@
 //! Leadership tests on three Buckets that replicate the same partitions. Messages are delivered
 //! instantly, and syncs are instant unless a test slows a disk down.
 
+mod quiescence;
+
 use super::*;
 use crate::Partition;
 use crate::bucket::Outbox;
@@ -23,6 +25,8 @@ struct Cluster {
     sync_ms: BTreeMap<NodeId, u64>,
     /// The syncs in progress: node, start time, partition and persist number.
     syncs: Vec<(NodeId, u64, PartitionId, u64)>,
+    /// The number of raft messages sent so far.
+    messages: usize,
 }
 
 fn nodes() -> impl Iterator<Item = NodeId> {
@@ -56,6 +60,7 @@ impl Cluster {
             buckets: nodes().map(start).collect(),
             sync_ms: BTreeMap::new(),
             syncs: Vec::new(),
+            messages: 0,
         };
         for one in nodes() {
             nodes().filter(|other| *other != one).for_each(|other| cluster.link(one, other));
@@ -69,8 +74,9 @@ impl Cluster {
 
     fn link(&mut self, one: NodeId, other: NodeId) {
         let Some(incarnation) = self.buckets.get(&other).map(Bucket::incarnation) else { return };
+        let now = self.now();
         if let Some(bucket) = self.buckets.get_mut(&one) {
-            bucket.node_up(other, incarnation, &mut Outbox::default());
+            bucket.node_up(other, incarnation, now, &mut Outbox::default());
         }
     }
 
@@ -127,6 +133,7 @@ impl Cluster {
                 return;
             }
             for (to, id, message) in sent.into_iter().flat_map(|(raft, _)| raft) {
+                self.messages += 1;
                 if let Some(bucket) =
                     self.buckets.get_mut(&to).filter(|_| self.unresponsive != Some(to))
                 {
@@ -142,7 +149,7 @@ impl Cluster {
         let dead = self.buckets.remove(&node);
         let now = self.now();
         for bucket in self.buckets.values_mut() {
-            bucket.node_down(node, None, &mut Outbox::default());
+            bucket.node_down(node, None, now, &mut Outbox::default());
             if evident {
                 bucket.leader_died(node, now);
             }
@@ -157,6 +164,12 @@ impl Cluster {
         if let Some(bucket) = self.buckets.get_mut(&one) {
             bucket.node_suspected(other, now, &mut Outbox::default());
         }
+    }
+
+    /// Ends node `one`'s suspicion of node `other`.
+    fn trust(&mut self, one: NodeId, other: NodeId) {
+        let now = self.now();
+        self.buckets.get_mut(&one).unwrap().node_trusted(other, now);
     }
 
     /// Returns the term of each partition, as node 1 knows it.
@@ -221,9 +234,10 @@ fn stopping_node_transfers_all_leadership() {
 #[test]
 fn leadership_is_not_transferred_to_unreachable_nodes() {
     let mut cluster = Cluster::formed();
+    let now = cluster.now();
     let one = cluster.buckets.get_mut(&NodeId(1)).unwrap();
-    one.node_down(NodeId(2), None, &mut Outbox::default());
-    one.node_down(NodeId(3), None, &mut Outbox::default());
+    one.node_down(NodeId(2), None, now, &mut Outbox::default());
+    one.node_down(NodeId(3), None, now, &mut Outbox::default());
     assert_eq!(one.hand_over(), 0);
     cluster.run_until_idle();
     assert_eq!(cluster.led(), [2, 2, 2]);
@@ -313,7 +327,7 @@ fn unresponsive_leader_is_replaced_when_follower_leases_expire() {
     cluster.run(1_000);
     assert_eq!(cluster.led(), [2, 2, 2]);
     for node in [two, three] {
-        cluster.buckets.get_mut(&node).unwrap().node_trusted(one);
+        cluster.trust(node, one);
     }
 
     let hangs = cluster.buckets.remove(&one);
@@ -392,8 +406,9 @@ fn restart_clears_the_backoff() {
     let mut cluster = Cluster::formed();
     cluster.hang_disk();
     for node in [1, 2].map(NodeId) {
+        let now = cluster.now();
         let bucket = cluster.buckets.get_mut(&node).unwrap();
-        bucket.node_up(NodeId(3), Incarnation(2), &mut Outbox::default());
+        bucket.node_up(NodeId(3), Incarnation(2), now, &mut Outbox::default());
     }
     assert!(cluster.repair_disks() < FAILBACK_AFTER_MS + 1_000);
 }
