@@ -392,9 +392,10 @@ impl Handler<Serve> for Bucket {
         worker.clock.set_now(self.setup.steady_at(self.epoch + now.mono));
         let mut submissions = worker.submissions.swap(std::mem::take(&mut self.submissions));
         // Longer batches prefetch their own keys.
-        let single =
-            submissions.iter().map(|submitted| &submitted.batch).filter(|batch| batch.len() == 1);
-        self.core.prefetch(single);
+        if submissions.len() > 1 {
+            let single = submissions.iter().filter(|submitted| submitted.batch.len() == 1);
+            self.core.prefetch(single.map(|submitted| submitted.batch.head(0)));
+        }
         // One batch's end time is the next one's start time, which saves a clock read per batch.
         let first = Instant::now();
         let mut begun = first;

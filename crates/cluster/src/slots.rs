@@ -50,7 +50,7 @@ static CRC16: [[u16; 256]; 8] = {
 
 /// Computes CRC16/XMODEM eight bytes at a time (Kounavis and Berry 2005, "slicing-by-8"). The
 /// bytewise algorithm is a chain of dependent loads, and took a third of the time of a `GET`.
-#[inline]
+#[inline(always)]
 fn crc16(bytes: &[u8]) -> u16 {
     let (chunks, rest) = bytes.as_chunks::<8>();
     let mut crc = 0u16;
@@ -65,9 +65,25 @@ fn crc16(bytes: &[u8]) -> u16 {
     rest.iter().fold(crc, |crc, byte| (crc << 8) ^ CRC16[0][usize::from((crc >> 8) as u8 ^ byte)])
 }
 
+/// Returns whether the key contains `{`. For a short key, this is faster than a call to `memchr`.
+#[inline(always)]
+fn has_brace(key: &[u8]) -> bool {
+    const ONES: u64 = u64::from_le_bytes([1; 8]);
+    let is_in = |chunk: &[u8; 8]| {
+        // A brace becomes a zero byte, which borrows in the subtraction (Hacker's Delight, 6-1).
+        let word = u64::from_le_bytes(*chunk) ^ (ONES * u64::from(b'{'));
+        word.wrapping_sub(ONES) & !word & (ONES << 7) != 0
+    };
+    match (key.first_chunk(), key.last_chunk()) {
+        (Some(first), Some(last)) if key.len() <= 16 => is_in(first) | is_in(last),
+        (_, Some(last)) => key.as_chunks().0.iter().any(is_in) || is_in(last),
+        _ => key.contains(&b'{'),
+    }
+}
+
 /// Returns the part of the key that is hashed: the bytes between the first `{` and the next `}`.
 /// Returns the whole key if there is no such pair or it is empty.
-#[inline]
+#[inline(never)]
 fn hashed(key: &[u8]) -> &[u8] {
     let Some(open) = memchr::memchr(b'{', key) else { return key };
     let inner = &key[open + 1..];
@@ -78,9 +94,9 @@ fn hashed(key: &[u8]) -> &[u8] {
 }
 
 /// Returns the key's slot.
-#[inline]
+#[inline(always)]
 pub fn slot_of(key: &[u8]) -> Slot {
-    Slot(crc16(hashed(key)) % SLOTS)
+    Slot(crc16(if has_brace(key) { hashed(key) } else { key }) % SLOTS)
 }
 
 /// The division of the slots into partitions.
@@ -207,7 +223,7 @@ impl SlotMap {
     }
 
     /// Returns the partition that holds a table's key.
-    #[inline]
+    #[inline(always)]
     pub fn partition_of_key(&self, table: TableIndex, key: &[u8]) -> PartitionId {
         self.partition_of(table, slot_of(key))
     }
@@ -283,6 +299,18 @@ mod tests {
     use super::*;
     use goldenscript::Context;
     use std::{error::Error, fmt::Write as _};
+
+    #[test]
+    fn tag_is_found_at_every_offset() {
+        for (before, filler) in
+            (0..40).flat_map(|before| [b'z', b'|', 0xfb, 0].map(|b| (before, b)))
+        {
+            let plain = vec![filler; before];
+            assert_eq!(slot_of(&plain).0, crc16(&plain) % SLOTS);
+            assert_eq!(slot_of(&[&plain[..], b"{tag}"].concat()), slot_of(b"tag"));
+            assert_eq!(slot_of(&[&plain[..], b"{tag}", &plain].concat()), slot_of(b"tag"));
+        }
+    }
 
     #[test]
     fn crc16_is_xmodem() {

@@ -83,6 +83,13 @@ impl<'a> Argv<'a> {
     pub fn bytes(&self) -> usize {
         self.spans.iter().map(|span| (span.end - span.start) as usize).sum()
     }
+
+    /// Returns the size in bytes of the buffer that holds the arguments. For a parsed request, that
+    /// includes its framing.
+    #[inline]
+    pub fn buffer_len(&self) -> usize {
+        self.bytes.len()
+    }
 }
 
 /// An owned [`Argv`], for callers that build a request instead of parsing one.

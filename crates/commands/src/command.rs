@@ -214,7 +214,7 @@ impl CommandGroup {
     /// Returns whether the group's commands operate on hashes, lists, sets, sorted sets, streams or
     /// geospatial indexes.
     #[inline]
-    pub(crate) fn is_collection(self) -> bool {
+    pub(crate) const fn is_collection(self) -> bool {
         use CommandGroup::{Geo, Hash, List, Set, SortedSet, Stream};
         matches!(self, Hash | List | Set | SortedSet | Stream | Geo)
     }

@@ -33,8 +33,7 @@ impl<'a> Reply<'a> {
     /// Creates a writer that appends to `out`.
     #[inline]
     pub fn new(out: &'a mut Vec<u8>, resp3: bool) -> Reply<'a> {
-        let end = out.len().saturating_add(REPLY_BYTES_MAX);
-        Reply { out, resp3, end, is_truncated: false }
+        Reply { end: out.len() + REPLY_BYTES_MAX, out, resp3, is_truncated: false }
     }
 
     /// Returns whether replies are encoded in RESP3.
@@ -263,10 +262,23 @@ impl<'a> Reply<'a> {
         self.out.extend_from_slice(b"\r\n");
     }
 
-    /// Writes a type byte, a number and CRLF. The line is built backwards on the stack, so the
-    /// buffer grows at most once.
-    #[inline]
+    /// Writes a type byte, a number and CRLF.
+    #[inline(always)]
     fn header(&mut self, kind: u8, number: usize) {
+        let digit = |number: usize| b'0' + number as u8;
+        match number {
+            ..10 => self.out.extend_from_slice(&[kind, digit(number), b'\r', b'\n']),
+            10..100 => {
+                let (tens, ones) = (digit(number / 10), digit(number % 10));
+                self.out.extend_from_slice(&[kind, tens, ones, b'\r', b'\n']);
+            }
+            _ => self.long_header(kind, number),
+        }
+    }
+
+    /// Builds the line backwards on the stack, so that the buffer grows at most once.
+    #[inline(never)]
+    fn long_header(&mut self, kind: u8, number: usize) {
         let mut line = [0; HEADER_BYTES_MAX];
         let mut at = line.len() - 2;
         line[at] = b'\r';

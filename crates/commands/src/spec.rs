@@ -8,10 +8,12 @@
 
 pub mod effects;
 mod machine;
+mod name;
 
 pub use super::command::*;
 pub use machine::Redis;
 
+use self::name::{FoldedName, NameRow};
 use super::argv::Argv;
 use super::{
     acl, admin, bits, blocking, catalog, cluster, connection, diagnostics, dump, eventual, fence,
@@ -73,11 +75,12 @@ pub fn all() -> impl Iterator<Item = &'static Spec> {
 /// Looks up a command by name, ignoring case.
 #[inline]
 pub fn lookup(name: &[u8]) -> Option<&'static Spec> {
-    let mut place = name_slot(name);
+    let folded = FoldedName::of(name);
+    let mut place = folded.slot();
     loop {
-        let spec = ROWS[usize::from(BY_NAME[place]).checked_sub(1)?];
-        if spec.name.as_bytes().eq_ignore_ascii_case(name) {
-            return Some(spec);
+        let row = NAMES.get(usize::from(BY_NAME[place]).wrapping_sub(1))?;
+        if row.folded == folded && (row.is_exact || row.matches(name)) {
+            return Some(row.spec);
         }
         place = (place + 1) % NAME_SLOTS;
     }
@@ -96,13 +99,42 @@ pub fn find(argv: Argv<'_>) -> Option<&'static Spec> {
 
 /// Looks up an operation by opcode.
 #[inline]
-pub fn by_code(code: OpCode) -> Option<(&'static Spec, Data)> {
-    let spec = (*BY_CODE.get(usize::from(code.0))?)?;
-    Some((spec, spec.operation()?))
+pub fn by_code(code: OpCode) -> Option<(&'static Spec, &'static Data)> {
+    let (spec, data) = BY_CODE.get(usize::from(code.0))?.as_ref()?;
+    Some((spec, data))
+}
+
+/// The properties of an operation that a Bucket checks each time, in a table that stays in the cache.
+#[derive(Clone, Copy)]
+struct Traits {
+    flags: Flags,
+    is_on_collection: bool,
+}
+
+/// Returns the traits of an operation. An unknown opcode counts as a write, which the log orders.
+#[inline(always)]
+fn traits_of(code: OpCode) -> Traits {
+    const UNKNOWN: Traits = Traits { flags: WRITE, is_on_collection: false };
+    static TRAITS: [Traits; CODES] = {
+        let mut traits = [UNKNOWN; CODES];
+        let mut code = 0;
+        while code < CODES {
+            if let Some(Spec { flags, doc, .. }) = BY_CODE_CONST[code] {
+                traits[code] =
+                    Traits { flags: *flags, is_on_collection: doc.group.is_collection() };
+            }
+            code += 1;
+        }
+        traits
+    };
+    TRAITS.get(usize::from(code.0)).copied().unwrap_or(UNKNOWN)
 }
 
 /// Returns a command's full name, such as `config|get` for a subcommand.
 pub fn full_name(spec: &Spec) -> String {
+    if lookup(spec.name.as_bytes()).is_some_and(|command| std::ptr::eq(command, spec)) {
+        return spec.name.to_owned();
+    }
     let within = |row: &&&Spec| row.subcommands().iter().any(|sub| std::ptr::eq(sub, spec));
     match ROWS.iter().find(within) {
         Some(container) => format!("{}|{}", container.name, spec.name),
@@ -155,7 +187,7 @@ const ROWS_CONST: [&Spec; ROWS_LEN] = {
 /// need only one probe.
 const NAME_SLOTS: usize = 2048;
 
-/// The name index, an open-addressing hash table. A slot holds an index into `ROWS` plus one, or 0
+/// The name index, an open-addressing hash table. A slot holds an index into `NAMES` plus one, or 0
 /// if it is empty.
 static BY_NAME: [u16; NAME_SLOTS] = {
     assert!(ROWS_LEN * 4 <= NAME_SLOTS, "the command name index is too full: increase NAME_SLOTS");
@@ -163,7 +195,7 @@ static BY_NAME: [u16; NAME_SLOTS] = {
     let mut row = 0;
     while row < ROWS_LEN {
         let name = ROWS_CONST[row].name.as_bytes();
-        let mut place = name_slot(name);
+        let mut place = FoldedName::of(name).slot();
         while index[place] != 0 {
             let other = ROWS_CONST[index[place] as usize - 1].name.as_bytes();
             assert!(!same(name, other), "duplicate command name");
@@ -175,11 +207,34 @@ static BY_NAME: [u16; NAME_SLOTS] = {
     index
 };
 
+/// The rows of the command table, prepared for [`lookup`].
+static NAMES: [NameRow; ROWS_LEN] = {
+    let mut names = [NameRow::of(ROWS_CONST[0]); ROWS_LEN];
+    let mut row = 0;
+    while row < ROWS_LEN {
+        names[row] = NameRow::of(ROWS_CONST[row]);
+        row += 1;
+    }
+    names
+};
+
 /// The exclusive upper bound on opcodes.
 pub const CODES: usize = 512;
 
 /// The spec of each opcode, including subcommands and internal operations.
-static BY_CODE: [Option<&Spec>; CODES] = BY_CODE_CONST;
+static BY_CODE: [Option<(&Spec, Data)>; CODES] = {
+    let mut index = [None; CODES];
+    let mut code = 0;
+    while code < CODES {
+        if let Some(spec) = BY_CODE_CONST[code]
+            && let Some(data) = spec.operation()
+        {
+            index[code] = Some((spec, data));
+        }
+        code += 1;
+    }
+    index
+};
 
 const BY_CODE_CONST: [Option<&Spec>; CODES] = {
     let mut index = [None; CODES];
@@ -221,36 +276,6 @@ const fn index_code(index: &mut [Option<&'static Spec>; CODES], spec: &'static S
     }
 }
 
-/// Returns the first slot to probe for a name.
-///
-/// The hash covers the length and the first and last eight bytes, with the ASCII lower-case bit set
-/// so that it ignores case. This also makes some different names collide, and the caller's
-/// comparison separates them.
-#[inline]
-const fn name_slot(name: &[u8]) -> usize {
-    const SMALL: u64 = 0x2020_2020_2020_2020;
-    let (head, tail) = match *name {
-        [a, b, c, d, e, f, g, h, ..] => {
-            let head = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
-            let [.., a, b, c, d, e, f, g, h] = *name else { unreachable!() };
-            (head, u64::from_le_bytes([a, b, c, d, e, f, g, h]))
-        }
-        [a, b, c, d, ..] => {
-            let head = u32::from_le_bytes([a, b, c, d]) as u64;
-            let [.., a, b, c, d] = *name else { unreachable!() };
-            (head, u32::from_le_bytes([a, b, c, d]) as u64)
-        }
-        [a, b, c] => (u32::from_le_bytes([a, b, c, 0]) as u64, 0),
-        [a, b] => (u32::from_le_bytes([a, b, 0, 0]) as u64, 0),
-        [a] => (a as u64, 0),
-        [] => (0, 0),
-    };
-    let arg = (head | SMALL) ^ (tail | SMALL).rotate_left(29) ^ ((name.len() as u64) << 58);
-    // Fibonacci hashing (Knuth, volume 3, section 6.4): the upper bits of the product are the best
-    // mixed.
-    (arg.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - NAME_SLOTS.trailing_zeros())) as usize
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -274,6 +299,18 @@ mod tests {
         }
         assert!(by_code(OpCode(0)).is_none());
         assert!(by_code(OpCode(u16::MAX)).is_none());
+    }
+
+    #[test]
+    fn name_with_one_changed_byte_matches_only_if_it_differs_in_case() {
+        for spec in all() {
+            for (at, byte) in (0..spec.name.len()).flat_map(|at| (0..=255).map(move |b| (at, b))) {
+                let mut name = spec.name.as_bytes().to_vec();
+                name[at] = byte;
+                let is_found = lookup(&name).is_some_and(|found| std::ptr::eq(found, spec));
+                assert_eq!(is_found, spec.name.as_bytes().eq_ignore_ascii_case(&name), "{name:?}");
+            }
+        }
     }
 
     #[test]

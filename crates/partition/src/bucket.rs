@@ -42,6 +42,7 @@ use self::replace::replace_members;
 use crate::estimates::{self, ONE_REPLY_BYTES_MAX, ReplySizeEstimator, is_repeatable};
 use crate::op::{ExecuteStatus, OpOutcome, OpWaiter};
 use crate::partition::ReadyOutput;
+use crate::prefetch::prefetch;
 use crate::replica::REPLY_BYTES_RETAINED;
 use crate::snapshots::{FromSnapshotStore, ToSnapshotStore};
 use crate::sweep::Sweep;
@@ -57,7 +58,7 @@ use quorate_consensus::{Fetch, Persist, ReplicaId};
 use quorate_store::collection::Thresholds;
 use quorate_store::events::KeyEvent;
 use quorate_store::tables::Access;
-use quorate_store::tables::{KeyHasher, Tables};
+use quorate_store::tables::KeyHasher;
 use quorate_txn::protocol::{LockRequest, Ticket, ToPartition};
 use quorate_txn::timeout_clock::TimeoutClock;
 use std::collections::{BTreeMap, BTreeSet};
@@ -393,7 +394,7 @@ impl<M: StateMachine> Bucket<M> {
         out: &mut Outbox,
     ) -> Executed {
         if batch.len() > 1 {
-            self.prefetch(std::iter::once(&batch));
+            self.prefetch(batch.heads());
         }
         self.counts.batches += 1;
         let parked = self.parking.next();
@@ -427,8 +428,9 @@ impl<M: StateMachine> Bucket<M> {
                     M::refuse(&self.budget.refusal(table), &mut replies.bytes);
                 }
                 Some(Some(partition)) => {
-                    cost = cost
-                        .saturating_add(estimates::cost::<M>(partition.replica().tables(), &op));
+                    if let more @ 1.. = estimates::cost::<M>(partition.replica().tables(), &op) {
+                        cost = cost.saturating_add(more);
+                    }
                     let took = partition.execute(&op, now, waiter, allowance, &mut replies.bytes);
                     let touched = partition.has_ready();
                     match took {
@@ -520,36 +522,13 @@ impl<M: StateMachine> Bucket<M> {
         }
     }
 
-    /// Prefetches the batches' keys into the CPU cache, so that their cache misses overlap.
-    pub fn prefetch<'a>(&self, batches: impl Iterator<Item = &'a Batch> + Clone) {
-        for batch in batches.clone() {
-            self.each_keyed(batch, |tables, head| {
-                tables.keyspace.prefetch_slot(head.table, head.hash)
-            });
-        }
-        for batch in batches.clone() {
-            self.each_keyed(batch, |tables, head| {
-                tables.keyspace.prefetch_item(head.table, head.hash)
-            });
-        }
-        for batch in batches {
-            self.each_keyed(batch, |tables, head| {
-                if M::scans_values(head.code) {
-                    tables.keyspace.prefetch_value(head.table, head.hash);
-                }
-            });
-        }
-    }
-
+    /// Prefetches the operations' keys into the CPU cache, so that their cache misses overlap.
     #[inline]
-    fn each_keyed(&self, batch: &Batch, visit: impl Fn(&Tables, OpHead)) {
-        for head in batch.heads().filter(|head| head.hash != 0) {
-            if let Some(Some(partition)) =
-                self.partitions.get(self.local_replica_for(head.partition).index())
-            {
-                visit(partition.replica().tables(), head);
-            }
-        }
+    pub fn prefetch(&self, heads: impl Iterator<Item = OpHead>) {
+        prefetch::<M>(heads.filter(|head| head.hash != 0).filter_map(|head| {
+            let partition = self.partition(self.local_replica_for(head.partition))?;
+            Some((&partition.replica().tables().keyspace, head))
+        }));
     }
 
     /// Handles a commit protocol message for one of the partitions. A lock request or prepare is

@@ -72,6 +72,7 @@ mod locks;
 mod op;
 mod partition;
 mod pending;
+mod prefetch;
 mod proposals;
 pub mod record;
 pub mod replica;

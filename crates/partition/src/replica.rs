@@ -28,6 +28,7 @@ pub(crate) use self::outcomes::Outcome;
 pub use self::outcomes::Outcomes;
 pub(crate) use self::state::{MAGIC, SnapshotHead, VERSION};
 
+use crate::prefetch::prefetch;
 use crate::record::{Entry, Section};
 use finished::FinishedTxns;
 use locked::LockedHashes;
@@ -525,12 +526,8 @@ impl<M: StateMachine> Replica<M> {
     pub(super) fn prefetch(&self, ops: BatchRef<'_>, from: usize) {
         let to = ops.len().min(from + PREFETCHED_OPS);
         if to - from > 1 {
-            let keyed = || ops.heads(from, to).filter(|head| head.hash != 0);
-            keyed().for_each(|head| self.tables.keyspace.prefetch_slot(head.table, head.hash));
-            keyed().for_each(|head| self.tables.keyspace.prefetch_item(head.table, head.hash));
-            keyed()
-                .filter(|head| M::scans_values(head.code))
-                .for_each(|head| self.tables.keyspace.prefetch_value(head.table, head.hash));
+            let keyed = ops.heads(from, to).filter(|head| head.hash != 0);
+            prefetch::<M>(keyed.map(|head| (&self.tables.keyspace, head)));
         }
     }
 

@@ -226,46 +226,73 @@ impl RequestParser {
     /// incomplete.
     #[inline(always)]
     fn read_args(&mut self, buf: &[u8], limits: &Limits) -> Result<bool, ProtocolError> {
+        self.read_short_args(buf, limits);
+        if self.missing == 0 { Ok(true) } else { self.read_any_args(buf, limits) }
+    }
+
+    /// Parses complete arguments whose lengths have one or two digits, and stops at any other input.
+    /// Most requests have no other arguments.
+    #[inline(always)]
+    fn read_short_args(&mut self, buf: &[u8], limits: &Limits) {
+        if self.arg_len.is_some() {
+            return;
+        }
+        let request = &buf[self.start..];
+        let request = &request[..request.len().min(limits.request_bytes)];
+        let (mut at, mut missing) = (self.at - self.start, self.missing);
+        while missing > 0 {
+            let (start, length) = match request.get(at..).and_then(<[u8]>::first_chunk) {
+                Some(&[b'$', a @ b'0'..=b'9', b'\r', _, _]) => (at + 4, a - b'0'),
+                Some(&[b'$', a @ b'1'..=b'9', b @ b'0'..=b'9', b'\r', _]) => {
+                    (at + 5, (a - b'0') * 10 + (b - b'0'))
+                }
+                _ => break,
+            };
+            let end = start + usize::from(length);
+            if end + 2 > request.len() || usize::from(length) > limits.arg_bytes {
+                break;
+            }
+            self.spans.push(Span { start: start as u32, end: end as u32 });
+            (at, missing) = (end + 2, missing - 1);
+        }
+        (self.at, self.missing) = (self.start + at, missing);
+    }
+
+    /// Parses arguments of any length, and reports the errors.
+    #[inline(never)]
+    fn read_any_args(&mut self, buf: &[u8], limits: &Limits) -> Result<bool, ProtocolError> {
         let start = self.start;
         while self.missing > 0 {
-            let (at, length) = match (self.arg_len, buf.get(self.at..)) {
-                (Some(length), _) => (self.at, length),
-                // Fast path: most argument lengths have one or two digits.
-                (None, Some(&[b'$', a @ b'0'..=b'9', b'\r', _, ..])) => {
-                    (self.at + 4, usize::from(a - b'0'))
-                }
-                (None, Some(&[b'$', a @ b'1'..=b'9', b @ b'0'..=b'9', b'\r', _, ..])) => {
-                    (self.at + 5, usize::from(a - b'0') * 10 + usize::from(b - b'0'))
-                }
-                _ => match self.read_arg_length(buf, limits)? {
-                    Some(length) => (self.at, length),
+            let length = match self.arg_len {
+                Some(length) => length,
+                None => match self.read_arg_length(buf, limits)? {
+                    Some(length) => length,
                     None => return Ok(false),
                 },
             };
             if length > limits.arg_bytes {
                 return Err(ProtocolError::BulkLength);
             }
-            let end = at + length;
+            let end = self.at + length;
             if end - start + 2 > limits.request_bytes {
                 return Err(ProtocolError::RequestLength);
             }
             // As in Redis, the two terminator bytes after an argument are skipped without being
             // checked.
             if end + 2 > buf.len() {
-                self.at = at;
                 self.arg_len = Some(length);
                 return Ok(false);
             }
-            self.spans.push(Span { start: (at - start) as u32, end: (end - start) as u32 });
+            self.spans.push(Span { start: (self.at - start) as u32, end: (end - start) as u32 });
             self.at = end + 2;
             self.arg_len = None;
             self.missing -= 1;
+            self.read_short_args(buf, limits);
         }
         Ok(true)
     }
 
     /// Parses the bulk string header `$N\r\n`. Returns `None` if the line is incomplete.
-    #[cold]
     fn read_arg_length(
         &mut self,
         buf: &[u8],

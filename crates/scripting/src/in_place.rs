@@ -27,7 +27,7 @@ impl Evaluator {
         context: &mut dyn RunContext,
         count: &dyn Fn(&CommandTally),
     ) -> Executed {
-        bucket.prefetch(std::iter::once(&batch));
+        bucket.prefetch(batch.heads());
         let mut site = bucket.in_place(batch.head(0).partition, now);
         for (index, op) in batch.iter().enumerate() {
             match self.run(&op, ScriptCall::text(&op), &mut site, context, &mut replies.bytes) {

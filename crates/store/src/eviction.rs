@@ -225,14 +225,15 @@ impl VictimSelector {
     fn prefetch(&self, pool: &impl PartitionPool) {
         let at = |distance: usize| {
             let candidate = self.probation.get(distance)?;
-            Some((pool.tables(candidate.partition)?, candidate.hash))
+            let keyspace = &pool.tables(candidate.partition)?.keyspace;
+            Some((keyspace.lookahead(self.table, candidate.hash)?, candidate.hash))
         };
-        if let Some((tables, hash)) = at(PREFETCH_CELL) {
-            tables.keyspace.prefetch_slot(self.table, hash);
+        if let Some((key, hash)) = at(PREFETCH_CELL) {
+            key.prefetch_slot();
             self.ghosts.prefetch(hash);
         }
-        if let Some((tables, hash)) = at(PREFETCH_ITEM) {
-            tables.keyspace.prefetch_item(self.table, hash);
+        if let Some((key, _)) = at(PREFETCH_ITEM) {
+            key.prefetch_item();
         }
     }
 

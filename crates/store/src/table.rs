@@ -20,9 +20,8 @@
 //!
 //! - **Few cache misses.** The directory and segment headers stay in the cache, so a lookup costs
 //!   one miss for the cell and one for the item. The tag rejects 99% of non-matching items without
-//!   reading them. A batch can overlap its misses: call [`Table::prefetch_slot`] for all keys, then
-//!   [`Table::prefetch_item`], then [`Table::prefetch_value`] for collections, and then run the
-//!   operations.
+//!   reading them. A batch can overlap its misses: it prefetches the cells of all its keys, then
+//!   the items, and then runs the operations. See [`Lookahead`].
 //!
 //! - **Low overhead.** A cell takes eight bytes, and 50% to 80% of the cells are occupied.
 //!
@@ -221,7 +220,7 @@ impl Table {
     }
 
     /// Returns the position of the key, if it exists.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<CellPosition> {
         let segment = self.route(hash);
         let cell = self.segments[segment].find(hash, key)?;
@@ -520,23 +519,38 @@ impl Table {
         picked
     }
 
-    /// Prefetches the cell at which a lookup of `hash` starts.
-    #[inline]
-    pub(crate) fn prefetch_slot(&self, hash: u64) {
-        self.segments[self.route(hash)].prefetch_home(hash);
+    /// Returns the handle for prefetching the key with this hash.
+    #[inline(always)]
+    pub(crate) fn lookahead(&self, hash: u64) -> Lookahead<'_> {
+        Lookahead { segment: &self.segments[self.route(hash)], hash }
+    }
+}
+
+/// The segment in which a key will be looked up. Each of the three prefetches reads the memory that
+/// the previous one requested, so call them some time apart.
+#[derive(Clone, Copy)]
+pub struct Lookahead<'a> {
+    segment: &'a Segment,
+    hash: u64,
+}
+
+impl Lookahead<'_> {
+    /// Prefetches the cell at which the lookup starts.
+    #[inline(always)]
+    pub fn prefetch_slot(self) {
+        self.segment.prefetch_home(self.hash);
     }
 
-    /// Prefetches the item that most likely matches `hash`.
-    #[inline]
-    pub(crate) fn prefetch_item(&self, hash: u64) {
-        self.segments[self.route(hash)].prefetch_item(hash);
+    /// Prefetches the item that most likely matches the key.
+    #[inline(always)]
+    pub fn prefetch_item(self) {
+        self.segment.prefetch_item(self.hash);
     }
 
-    /// Prefetches the parts of the collection for `hash` that [`Table::prefetch_item`] does not
-    /// cover, for operations that search the collection.
+    /// Prefetches the rest of that item's collection, for an operation that searches it.
     #[inline]
-    pub(crate) fn prefetch_value(&self, hash: u64) {
-        self.segments[self.route(hash)].prefetch_value(hash);
+    pub fn prefetch_value(self) {
+        self.segment.prefetch_value(self.hash);
     }
 }
 

@@ -237,8 +237,7 @@ impl Tables {
 impl Tables {
     /// Returns the key's item and updates its access statistics. They are the only state that reads
     /// change, so they differ between replicas.
-    // Left to the compiler, this becomes a call that adds about 15 instructions to a `GET`.
-    #[inline(always)]
+    #[inline]
     pub fn get(&mut self, table: TableIndex, hash: u64, key: &[u8]) -> Option<ItemRef<'_>> {
         let (items, place, accesses) = self.lookup(table, hash, key)?;
         let item = items.at(place);
@@ -316,7 +315,7 @@ impl Tables {
 
     /// Returns the table and position of the key if it exists and is not expired. A write removes
     /// an expired key, and a read records it for removal. A read also counts a hit or miss.
-    #[inline]
+    #[inline(always)]
     fn lookup(
         &mut self,
         table: TableIndex,

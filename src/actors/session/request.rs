@@ -73,12 +73,13 @@ impl Session {
         // Refresh only once per round, so that all operations on a key go to the same node.
         self.worker.routes.refresh();
         let held = std::mem::take(&mut self.held);
-        let mut held = Some(held.argv()).filter(|argv| !argv.is_empty());
+        let mut has_held = !held.argv().is_empty();
         loop {
-            let argv = match held.take().map_or_else(
-                || self.requests.next(&self.input, &self.limits),
-                |argv| Ok(Some(argv)),
-            ) {
+            let parsed = match std::mem::take(&mut has_held) {
+                true => Ok(Some(held.argv())),
+                false => self.requests.next(&self.input, &self.limits),
+            };
+            let argv = match parsed {
                 Ok(Some(argv)) => argv,
                 Ok(None) => break,
                 Err(error) => {
@@ -99,7 +100,7 @@ impl Session {
                 self.spelling.record(argv.name());
                 self.state.client.usage.rounds += 1;
             }
-            bytes += argv.bytes();
+            bytes += argv.buffer_len();
             self.state.client.begin_reply();
             let request = request(argv, &mut self.state, &self.worker, &mut self.gathered);
             if let Some(waits @ Next::Defer(_)) = request {
@@ -142,7 +143,7 @@ impl Session {
 
 /// Processes one request. Returns `None` if the request has been answered or gathered, and
 /// otherwise the action that ends the round.
-#[inline]
+#[inline(always)]
 fn request(
     argv: Argv<'_>,
     state: &mut State,
@@ -212,6 +213,7 @@ fn reject_unresolved(
 }
 
 /// Plans `MULTI`, `EXEC`, `DISCARD`, `WATCH` or `UNWATCH`.
+#[inline(never)]
 fn plan_control(
     control: Control,
     spec: &'static Spec,
@@ -234,7 +236,7 @@ fn plan_control(
 
 /// Plans a command that may block, or an append to a stream. Continues if the command needs no
 /// special plan.
-#[inline]
+#[inline(never)]
 fn plan_blocking(
     spec: &'static Spec,
     argv: Argv<'_>,
@@ -267,7 +269,7 @@ fn plan_blocking(
 
 /// Plans a command that does not have exactly one key. Continues with its operation if one
 /// partition can run it.
-#[inline]
+#[inline(never)]
 fn plan_other(
     spec: &'static Spec,
     argv: Argv<'_>,

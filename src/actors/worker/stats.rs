@@ -212,8 +212,9 @@ impl Statistics {
                 (code, count) = (head.code, 0);
             }
             count += 1;
-            let reply = replies.bytes.get(start..end as usize).unwrap_or_default();
-            if reply.first() == Some(&b'-') {
+            if replies.bytes.get(start) == Some(&b'-')
+                && let Some(reply @ [_, ..]) = replies.bytes.get(start..end as usize)
+            {
                 all.get_mut(usize::from(code.0)).into_iter().for_each(|calls| calls.failed += 1);
                 self.note_error(reply);
             }

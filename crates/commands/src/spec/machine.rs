@@ -1,6 +1,7 @@
 //! The state machine, which runs operations in a partition and estimates their cost.
 
 use super::{CODES, by_code, effects, spec_of};
+use super::{WRITE, traits_of};
 use crate::call::Call;
 use crate::command::{
     CommandGroup, DENYOOM, GROWS_VALUES, MOVES_VALUE, RETURNS_VALUES, SCANS_VALUES, Spec,
@@ -34,12 +35,12 @@ impl StateMachine for Redis {
 
     #[inline]
     fn access(code: OpCode) -> Access {
-        by_code(code).map_or(Access::Write, |(spec, _)| spec.access())
+        if traits_of(code).flags & WRITE != 0 { Access::Write } else { Access::Read }
     }
 
     #[inline]
     fn grows(code: OpCode) -> bool {
-        by_code(code).is_some_and(|(spec, _)| spec.flags & (DENYOOM | MOVES_VALUE) != 0)
+        traits_of(code).flags & (DENYOOM | MOVES_VALUE) != 0
     }
 
     fn destination(op: &Op<'_>) -> Option<TableIndex> {
@@ -49,7 +50,7 @@ impl StateMachine for Redis {
 
     #[inline]
     fn scans_values(code: OpCode) -> bool {
-        by_code(code).is_some_and(|(spec, _)| spec.doc.group.is_collection())
+        traits_of(code).is_on_collection
     }
 
     fn quorum(op: &Op<'_>, usual: Quorum) -> Quorum {
@@ -121,10 +122,10 @@ impl StateMachine for Redis {
 
     #[inline]
     fn cost(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
-        match by_code(op.head.code) {
-            Some((spec, _)) if spec.flags & SCANS_VALUES != 0 => scan_cost(spec, op, values),
-            _ => 0,
+        if traits_of(op.head.code).flags & SCANS_VALUES == 0 {
+            return 0;
         }
+        by_code(op.head.code).map_or(0, |(spec, _)| scan_cost(spec, op, values))
     }
 
     fn growth(op: &Op<'_>, values: &mut dyn FnMut() -> usize) -> usize {
@@ -173,7 +174,7 @@ impl StateMachine for Redis {
         let run = |call: &mut Call<'_>| {
             let result = match call.tables.rule(table) {
                 None => (data.run)(call),
-                Some(rule) => eventual::run(spec, &data, call, rule),
+                Some(rule) => eventual::run(spec, data, call, rule),
             };
             if let Err(error) = result {
                 call.reply.replace_by_error(begun, error.as_ref());
@@ -183,7 +184,7 @@ impl StateMachine for Redis {
             false => run(&mut call),
             true => {
                 let event = OF_CODE[usize::from(op.head.code.0)];
-                events::run_with_events(spec, &data, (op, event), &mut call, run);
+                events::run_with_events(spec, data, (op, event), &mut call, run);
             }
         }
         if call.reply.is_truncated() {

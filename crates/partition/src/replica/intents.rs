@@ -381,13 +381,13 @@ impl<M: StateMachine> Replica<M> {
         let keys = open
             .flat_map(|intent| intent.lock_requests.borrow().iter())
             .filter_map(|lock_request| lock_request.key);
-        let mut hashes = SmallVec::<[_; PREFETCHED_OPS]>::new();
-        for (table, key) in keys.take(PREFETCHED_OPS) {
-            let hash = self.tables.hasher().hash(key);
-            self.tables.keyspace.prefetch_slot(table, hash);
-            hashes.push((table, hash));
-        }
-        hashes.iter().for_each(|(table, hash)| self.tables.keyspace.prefetch_item(*table, *hash));
+        let keyspace = &self.tables.keyspace;
+        let keys = keys.take(PREFETCHED_OPS);
+        let keys: SmallVec<[_; PREFETCHED_OPS]> = keys
+            .filter_map(|(table, key)| keyspace.lookahead(table, self.tables.hasher().hash(key)))
+            .inspect(|key| key.prefetch_slot())
+            .collect();
+        keys.iter().for_each(|key| key.prefetch_item());
     }
 
     /// Returns the low watermark for each Coordinator: the attempt below which this log has no

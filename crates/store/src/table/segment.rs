@@ -75,7 +75,7 @@ impl Segment {
     }
 
     /// Returns the index of the cell that holds `key`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn find(&self, hash: u64, key: &[u8]) -> Option<usize> {
         let tag = hash as u16;
         let mut at = self.home(tag);

@@ -6,7 +6,7 @@
 use super::garbage::Garbage;
 use crate::item::{Item, ItemRef};
 use crate::key::{KeyHasher, KeyRef};
-use crate::table::{CellPosition, CopyPurpose, Table};
+use crate::table::{CellPosition, CopyPurpose, Lookahead, Table};
 use crate::value::Value;
 use quorate_base::ids::{Millis, STORED_TABLES, TableIndex};
 
@@ -143,29 +143,10 @@ impl Keyspace {
         total.checked_div(keys)
     }
 
-    /// Prefetches the cell at which a lookup of `hash` starts.
-    #[inline]
-    pub fn prefetch_slot(&self, table: TableIndex, hash: u64) {
-        if let Some(items) = self.table(table) {
-            items.prefetch_slot(hash);
-        }
-    }
-
-    /// Prefetches the item that most likely matches `hash`. Call it a few keys after
-    /// [`Keyspace::prefetch_slot`], so that the cell has arrived in the cache.
-    #[inline]
-    pub fn prefetch_item(&self, table: TableIndex, hash: u64) {
-        if let Some(items) = self.table(table) {
-            items.prefetch_item(hash);
-        }
-    }
-
-    /// Prefetches the item's collection. Call it after [`Keyspace::prefetch_item`].
-    #[inline]
-    pub fn prefetch_value(&self, table: TableIndex, hash: u64) {
-        if let Some(items) = self.table(table) {
-            items.prefetch_value(hash);
-        }
+    /// Returns the handle for prefetching a key, or `None` if its table has never held one.
+    #[inline(always)]
+    pub fn lookahead(&self, table: TableIndex, hash: u64) -> Option<Lookahead<'_>> {
+        Some(self.table(table)?.lookahead(hash))
     }
 
     /// Returns the memory usage in bytes of the tables that have not been cleared.

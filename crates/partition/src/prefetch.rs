@@ -1,0 +1,33 @@
+//! Prefetching of the keys of several operations, so that their cache misses overlap.
+
+use quorate_batch::machine::StateMachine;
+use quorate_batch::{OpCode, OpHead};
+use quorate_store::table::Lookahead;
+use quorate_store::tables::Keyspace;
+use smallvec::SmallVec;
+
+/// The number of keys whose prefetches overlap. A processor has fewer misses in flight than this.
+const KEYS_MAX: usize = 64;
+
+/// Prefetches the hash slots of the operations' keys, then their items, and then the collections
+/// that the operations search.
+#[inline(always)]
+pub(crate) fn prefetch<'a, M: StateMachine>(mut ops: impl Iterator<Item = (&'a Keyspace, OpHead)>) {
+    let mut keys = SmallVec::<[(Lookahead<'_>, OpCode); KEYS_MAX]>::new();
+    loop {
+        while keys.len() < KEYS_MAX
+            && let Some((keyspace, head)) = ops.next()
+        {
+            let Some(key) = keyspace.lookahead(head.table, head.hash) else { continue };
+            key.prefetch_slot();
+            keys.push((key, head.code));
+        }
+        keys.iter().for_each(|(key, _)| key.prefetch_item());
+        let searched = keys.iter().filter(|(_, code)| M::scans_values(*code));
+        searched.for_each(|(key, _)| key.prefetch_value());
+        if keys.len() < KEYS_MAX {
+            return;
+        }
+        keys.clear();
+    }
+}
