@@ -129,6 +129,12 @@ pub fn ping_interval_ms(election_ms: u64) -> u64 {
     suspicion_timeout_ms(election_ms) / PINGS
 }
 
+/// Returns the shortest silence after which a node can be suspected, for an election timeout. Both
+/// are in ms. The node may have been healthy for a ping interval after its last pong.
+pub fn suspected_silence_ms(election_ms: u64) -> u64 {
+    suspicion_timeout_ms(election_ms) - ping_interval_ms(election_ms)
+}
+
 fn suspicion_timeout_ms(election_ms: u64) -> u64 {
     election_ms.clamp(PINGS * TICK_MS, SUSPECT_MS_MAX)
 }

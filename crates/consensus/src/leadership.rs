@@ -139,7 +139,8 @@ impl Group {
         }
         let others = self.progress().into_iter().filter(|one| one.id != self.id);
         let transferee = others.filter(|one| self.latest_members().votes(one.id));
-        let transferee = transferee.max_by_key(|one| (!one.awaits_snapshot, one.matched));
+        let transferee =
+            transferee.max_by_key(|one| (!one.awaits_snapshot, one.matched, one.is_active));
         let raft = &mut self.raw.raft;
         if let Some(transferee) = transferee {
             raft.send_timeout_now(transferee.id.0);

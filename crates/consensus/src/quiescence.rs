@@ -7,13 +7,13 @@
 //! | Replica | Wakes on |
 //! | --- | --- |
 //! | Leader | A proposal, a ReadIndex request or a transfer. Any message except a heartbeat response. Any change in the availability of a member's node. |
-//! | Follower | Any message except another follower's pre-vote. Any change in the availability of the leader's node. |
+//! | Follower | Any message except another follower's pre-vote for the next term. Any change in the availability of the leader's node. |
 //!
 //! A follower that wakes alone, or that missed the invitation, starts a pre-vote after its election
 //! timeout. The pre-vote wakes the leader, whose heartbeats end the campaign.
 //!
-//! Safety does not depend on this module. Leases expire by the clock, and a leader requests a new one
-//! before it serves the next read. A replica that fails to wake can only delay an election.
+//! Safety does not depend on this module. Leases expire by the clock, so the next read goes through
+//! the log and requests a new one. A replica that fails to wake can only delay an election.
 
 use super::{Group, ReplicaId, wire};
 use bytes::Bytes;
@@ -74,14 +74,15 @@ impl Group {
         }
     }
 
-    /// Reports that `node` has been unresponsive for an election timeout. Works like
-    /// [`Group::node_changed`], and a quiescent follower counts that timeout as elapsed. An idle group
-    /// therefore fails over as quickly as a busy one.
-    pub fn node_suspected(&mut self, node: NodeId, now: Now) {
+    /// Reports that `node` has been unresponsive for at least `silent_ms`. Works like
+    /// [`Group::node_changed`], and a quiescent follower continues as if its leader's last heartbeat
+    /// had arrived that long ago. An idle group thus tolerates the same pauses as a busy one.
+    pub fn node_suspected(&mut self, node: NodeId, silent_ms: u64, now: Now) {
         let was_quiescent = self.is_quiescent();
         self.node_changed(node, now);
         if was_quiescent && !self.is_quiescent() && self.raw.raft.state == StateRole::Follower {
-            self.raw.raft.election_elapsed = self.election_ticks;
+            self.follower_lease.renew(self.now.mono.saturating_sub(silent_ms));
+            self.raw.raft.election_elapsed = (silent_ms / self.ticks.interval_ms()) as usize;
         }
     }
 
@@ -97,7 +98,8 @@ impl Group {
         let is_ignored = match message.msg_type {
             MessageType::MsgHeartbeatResponse => true,
             // The sender cannot reach the leader, but this replica can. Waking would make it campaign
-            // too, and depose a healthy leader.
+            // too, and depose a healthy leader. The raft crate rejects the pre-vote, because the
+            // election timer stands still.
             MessageType::MsgRequestPreVote => {
                 raft.state == StateRole::Follower
                     && message.from != raft.leader_id

@@ -1,7 +1,7 @@
 //! Dormant partitions, which periodic maintenance skips.
 //!
 //! A replicated partition becomes *dormant* once its raft group is quiescent and none of its timers
-//! is needed. Any request or message makes it active again. The cost of an idle Bucket is thus almost
+//! is needed. A request or raft message that gives it work makes it active again. The cost of an idle Bucket is thus almost
 //! independent of its number of partitions.
 //!
 //! Every partition is still visited every five seconds. That suffices for the slow timers, such as

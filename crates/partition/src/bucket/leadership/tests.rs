@@ -16,6 +16,9 @@ use quorate_store::tables::KeyHasher;
 
 const PARTITIONS: u16 = 6;
 
+/// The election timeout, in ticks of 50 ms.
+const ELECTION_TICKS: usize = 10;
+
 struct Cluster {
     mono: u64,
     /// A node that receives no messages, although it can still send.
@@ -38,13 +41,15 @@ fn preferred() -> Vec<NodeId> {
     (0..PARTITIONS).map(|id| NodeId(id / 2 + 1)).collect()
 }
 
-fn bucket(node: NodeId, incarnation: Incarnation, mono: u64) -> Bucket<Redis> {
+fn bucket(node: NodeId, election_ticks: usize) -> Bucket<Redis> {
+    let (incarnation, mono) = (Incarnation(1), 0);
     let hasher = KeyHasher::new(7);
     let mut bucket =
         Bucket::new(node, incarnation, Topology::of_leaders(preferred()), &[], hasher, 0, 1000);
     for id in (0..PARTITIONS).map(PartitionId) {
         let voters = nodes().map(|node| ReplicaId::new(node, 1)).collect();
         let setup = GroupConfig::new(ReplicaId::new(node, 1), voters, u64::from(id.0));
+        let setup = GroupConfig { election_ticks, ..setup };
         let group = Group::new(&setup, Recovered::default(), mono).unwrap();
         bucket.place(Partition::replicated(id, node, incarnation, Replica::new(id, hasher), group));
     }
@@ -53,7 +58,11 @@ fn bucket(node: NodeId, incarnation: Incarnation, mono: u64) -> Bucket<Redis> {
 
 impl Cluster {
     fn formed() -> Cluster {
-        let start = |node| (node, bucket(node, Incarnation(1), 0));
+        Cluster::with_timeout(ELECTION_TICKS)
+    }
+
+    fn with_timeout(election_ticks: usize) -> Cluster {
+        let start = |node| (node, bucket(node, election_ticks));
         let mut cluster = Cluster {
             mono: 0,
             unresponsive: None,

@@ -73,7 +73,7 @@ fn suspected_leader_is_replaced_without_a_second_timeout() {
     let hung = cluster.buckets.remove(&ONE).unwrap();
     cluster.suspect(TWO, ONE);
     cluster.suspect(THREE, ONE);
-    cluster.run(2 * CAMPAIGN_SLOT_MS);
+    cluster.run(2 * CAMPAIGN_SLOT_MS + 50);
     assert_eq!(cluster.led(), [0, 3, 3]);
     cluster.assert_falls_silent();
 
@@ -86,6 +86,21 @@ fn suspected_leader_is_replaced_without_a_second_timeout() {
     cluster.run(FAILBACK_AFTER_MS + 1_000);
     assert_eq!(cluster.led(), [2, 2, 2]);
     cluster.assert_falls_silent();
+}
+
+/// A node is suspected after at most two seconds, whatever the election timeout.
+#[test]
+fn long_election_timeout_outlasts_suspicion() {
+    let mut cluster = Cluster::with_timeout(100);
+    cluster.run(6_000);
+    cluster.assert_falls_silent();
+    cluster.buckets.remove(&ONE);
+    cluster.suspect(TWO, ONE);
+    cluster.suspect(THREE, ONE);
+    cluster.run(3_000);
+    assert_eq!(cluster.led(), [0, 2, 2]);
+    cluster.run(6_000);
+    assert_eq!(cluster.led().iter().sum::<usize>(), 6);
 }
 
 #[test]
