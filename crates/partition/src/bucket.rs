@@ -866,7 +866,7 @@ impl<M: StateMachine> Bucket<M> {
                 // The tick may have queued markers, which a raft tick proposes.
                 self.active.insert(id);
             } else {
-                self.rest_if_idle(id, busy.binary_search(&id).is_ok());
+                self.make_dormant_if_idle(id, busy.binary_search(&id).is_ok());
             }
         }
         let waited = self.timeout_clock.advance(now.mono);

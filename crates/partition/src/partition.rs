@@ -174,7 +174,7 @@ impl<M: StateMachine> Partition<M> {
 
     /// Returns whether the raft group is quiescent, and neither a timeout nor active expiry needs
     /// [`Partition::tick`]. It is never true of an in-memory partition, whose writes are not tracked.
-    pub(crate) fn is_at_rest(&self) -> bool {
+    pub(crate) fn may_be_dormant(&self) -> bool {
         let tables = self.replica().tables();
         self.pipeline().is_some_and(|pipeline| pipeline.group().is_quiescent())
             && self.is_idle()

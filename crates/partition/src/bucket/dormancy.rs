@@ -1,8 +1,8 @@
 //! Dormant partitions, which periodic maintenance skips.
 //!
 //! A replicated partition becomes *dormant* once its raft group is quiescent and none of its timers
-//! is needed. A request or raft message that gives it work makes it active again. The cost of an idle Bucket is thus almost
-//! independent of its number of partitions.
+//! is needed. A request or raft message that gives it work makes it active again. The cost of an idle
+//! Bucket is thus almost independent of its number of partitions.
 //!
 //! Every partition is still visited every five seconds. That suffices for the slow timers, such as
 //! the expiry of watches and the snapshot of a mostly obsolete log.
@@ -93,12 +93,12 @@ impl<M: StateMachine> Bucket<M> {
 
     /// Makes a partition dormant, unless one of its timers is needed. `has_background_work` means
     /// that the last tick found work in its tables.
-    pub(super) fn rest_if_idle(&mut self, id: PartitionId, has_background_work: bool) {
+    pub(super) fn make_dormant_if_idle(&mut self, id: PartitionId, has_background_work: bool) {
         let is_idle = |partition: &Partition<M>| {
             let is_elsewhere = |node| node != partition.node() && self.liveness.is_available(node);
             let awaits_failback =
                 partition.is_led_here() && self.preferred(id).is_some_and(is_elsewhere);
-            partition.is_at_rest() && !awaits_failback && !has_background_work
+            partition.may_be_dormant() && !awaits_failback && !has_background_work
         };
         if self.partition(id).is_none_or(is_idle) {
             (self.active.is_active[id.index()], self.active.dormant_usage) = (false, None);
