@@ -18,7 +18,7 @@ fn closed_or_blocked_log_output_does_not_stop_a_node() {
     const DROPPED: &str = "quorate_log_lines_dropped_total";
     let mut cluster = Cluster::new(3);
     let file = cluster.yaml(cluster.name(), crate::harness::PARTITIONS);
-    // Trace level logs every message, which fills any pipe.
+    // Trace level logs every raft message, so writes fill any pipe. Idle groups send nothing.
     cluster.write("cluster.yaml", &(file + "log: { level: trace }\n"));
     cluster.spawn_customised(1, |command| {
         command.stderr(Stdio::piped());
@@ -32,15 +32,17 @@ fn closed_or_blocked_log_output_does_not_stop_a_node() {
 
     cluster.kill(3);
     let mut clients = [1, 2].map(|id| cluster.connect(id));
+    let key = cluster.key_on(3, "key");
     for id in [1, 2] {
         eventually(&format!("node {id} has dropped lines"), TIMEOUT, || {
-            clients.iter_mut().for_each(|client| assert!(!client.call("PING").is_empty()));
+            for _ in 0..50 {
+                clients.iter_mut().for_each(|client| drop(client.call(&format!("SET {key} 0"))));
+            }
             let ended = cluster.process(id).exit_status();
             assert!(ended.is_none(), "node {id} exited: {ended:?}");
             metric(&cluster, id, DROPPED).filter(|dropped| *dropped > 0)
         });
     }
-    let key = cluster.key_on(3, "key");
     for client in &mut clients {
         eventually("the node serves requests", TIMEOUT, || {
             (client.call(&format!("SET {key} 1")) == "OK").then_some(())
