@@ -56,6 +56,8 @@ pub struct Fault {
     /// Whether a monotonic clock may stop. A lease needs one clock that notices a suspension, so no
     /// wall clock may jump in the same run.
     may_freeze: bool,
+    /// Whether a power loss may strike all machines.
+    may_spread: bool,
     /// The seed of the details, such as the paths that a partition cuts.
     seed: u64,
 }
@@ -100,6 +102,7 @@ pub fn schedule(rng: &mut Rng, shape: &Shape, kinds: &[FaultKind]) -> (Vec<Fault
             length: Duration::from_millis(rng.u64(1..=longest_ms.min(end_ms - start_ms))),
             node: rng.u16(1..=shape.nodes),
             may_freeze: !kinds.contains(&FaultKind::ClockJump),
+            may_spread: true,
             seed: rng.u64(..),
         });
         // A fault often strikes during the recovery from the previous one.
@@ -119,6 +122,15 @@ impl fmt::Display for Fault {
 type Repair = Box<dyn FnOnce()>;
 
 impl Fault {
+    /// Weakens the fault so that only node 1 loses unsynced writes. `durability: interval` promises
+    /// nothing if a majority loses them.
+    pub fn spare_majority(&mut self) {
+        self.may_spread = false;
+        if self.node != 1 && matches!(self.kind, FaultKind::PowerLoss | FaultKind::LostDisk) {
+            self.kind = FaultKind::Crash;
+        }
+    }
+
     /// Waits for the fault's start, injects it, and repairs it at its end.
     pub async fn run(self, machines: Rc<[Rc<Machine>]>, begun: Instant) {
         sleep_until(begun + self.start).await;
@@ -142,7 +154,7 @@ impl Fault {
         };
         match self.kind {
             FaultKind::Crash => vec![kill(machine, Exit::Crash, rng)],
-            FaultKind::PowerLoss if rng.u8(..5) == 0 => {
+            FaultKind::PowerLoss if rng.u8(..5) == 0 && self.may_spread => {
                 trace!("fault", "all machines lose power");
                 machines.iter().map(|machine| kill(machine, Exit::PowerLoss, rng)).collect()
             }

@@ -7,7 +7,7 @@ use crate::Overrides;
 use crate::faults::{self, Fault, FaultKind};
 use crate::workloads::{self, Workload};
 use fastrand::Rng;
-use quorate_config::Config;
+use quorate_config::{Config, Durability};
 use std::fmt::Write;
 use std::time::Duration;
 
@@ -100,6 +100,9 @@ impl Scenario {
             yaml(&shape, &workloads, rng) + &workloads::tables(&workloads, &mut loads, &shape);
         let memory_bytes = pick(rng, &[0, 0, 32 << 20]);
         let (mut faults, duration) = faults::schedule(&mut schedule, &shape, &overrides.faults);
+        if may_lose_acknowledged_entries(&parse(&yaml)) {
+            faults.iter_mut().for_each(Fault::spare_majority);
+        }
         // Until the first fault, every timeout is a violation.
         if rng.u8(..10) == 0 {
             faults.retain(|fault| fault.start > QUIET_START);
@@ -123,7 +126,7 @@ impl Scenario {
 
     /// Returns the nodes' configuration, with a log so short that a light load causes snapshots.
     pub fn config(&self) -> Config {
-        let mut config = Config::parse("cluster.yaml", &self.yaml).expect("a valid configuration");
+        let mut config = parse(&self.yaml);
         config.replication.segment = self.segment_bytes;
         config.replication.retain = self.segment_bytes / 4;
         config.replication.snapshot_after = self.segment_bytes * 2;
@@ -140,6 +143,16 @@ impl Scenario {
         self.yaml.lines().for_each(|line| trace!("config", "{line}"));
         self.faults.iter().for_each(|fault| trace!("schedule", "{fault}"));
     }
+}
+
+fn parse(yaml: &str) -> Config {
+    Config::parse("cluster.yaml", yaml).expect("a valid configuration")
+}
+
+/// Returns whether a Raft group acknowledges entries before it has synced them.
+fn may_lose_acknowledged_entries(config: &Config) -> bool {
+    let mut classes = config.classes().iter();
+    classes.any(|class| !class.is_eventual() && class.durability == Durability::Interval)
 }
 
 fn yaml(shape: &Shape, workloads: &[Workload], rng: &mut Rng) -> String {

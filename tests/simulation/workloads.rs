@@ -94,12 +94,13 @@ pub fn choose(rng: &mut fastrand::Rng, _shape: &Shape) -> Vec<Workload> {
 pub fn tables(workloads: &[Workload], rng: &mut fastrand::Rng, shape: &Shape) -> String {
     let mut tables = Vec::new();
     if workloads.contains(&Workload::Eviction) {
-        // A cache with `failover` has three voters, and would not survive two lost disks.
         let class = match rng.u8(..3) {
             0 => ", replicas: 1, durability: none",
-            1 if shape.nodes >= 3 && shape.replicas <= 3 => {
-                ", replicas: 1, durability: none, failover: true"
-            }
+            // These caches have three voters, and would not survive two lost disks.
+            1 if shape.nodes >= 3 && shape.replicas <= 3 => match rng.bool() {
+                true => ", replicas: 1, durability: none, failover: true",
+                false => ", durability: interval",
+            },
             _ => "",
         };
         let policy = ["lru", "lfu", "random"][rng.usize(..3)];

@@ -143,9 +143,10 @@ impl Class {
     pub(super) const IN_MEMORY: Class =
         Class { mode: Mode::Strong, replicas: 1, durability: Durability::None };
 
-    /// The class of such a table with `failover`.
+    /// The class of such a table with `failover`. Its log is synced although its keys are
+    /// disposable: a group that loses acknowledged entries may need an operator to recover.
     pub(super) const LEADER_ONLY: Class =
-        Class { mode: Mode::LeaderOnly, replicas: 3, durability: Durability::Interval };
+        Class { mode: Mode::LeaderOnly, replicas: 3, durability: Durability::Sync };
 
     /// Returns the default class for a cluster of `nodes` nodes: strong and synced, with three
     /// replicas if there are enough nodes and one otherwise.
