@@ -319,6 +319,7 @@ impl Machine {
             (0..is_off).for_each(|_| self.set(Condition::Offline, false));
             network::with(|network| network.limit_writes(self.address, None));
             self.disk.borrow().clear_failures();
+            self.may_exit.set(false);
         }
     }
 
@@ -344,7 +345,6 @@ impl Machine {
     /// Starts a process, as `--role node` does.
     fn launch(self: &Rc<Self>) -> Threads {
         trace!(format!("node {}", self.id), "the process starts");
-        self.may_exit.set(false);
         self.is_stopping.send_replace(false);
         self.apply_disk_conditions();
         let mut threads = Threads::new(self.clone(), self.rng.borrow_mut().fork());
