@@ -7,6 +7,7 @@ programs     builds or locates server binaries and identifies them
 servers      starts and stops servers on loopback
 load         runs the load generator in interleaved rounds
 callgrind    counts instructions per operation
+perf         counts system calls and other kernel events
 report       ratios with their spread, as a table and as CSV
 workloads    runs the standard workloads, with or without a node failure
 performance  measures the manual's performance page

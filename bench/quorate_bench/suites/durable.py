@@ -10,7 +10,7 @@ import time
 from dataclasses import replace
 from functools import partial
 
-from .. import programs
+from .. import perf, programs
 from ..load import Load, measure, run_generator
 from ..report import at_least, at_most
 from ..resp import call
@@ -241,6 +241,32 @@ def group_commit(bench):
         load = _load(bench, *shape)
         sides = bench.interleave(*[partial(per_write, server, load) for server in servers])
         bench.report.add_rounds(str(load), units, *sides)
+
+
+@suite.section(Versus.REDIS)
+def costs(bench):
+    """System calls, context switches, packets and syncs per 100 synced SETs, on each node."""
+    if not perf.is_usable():
+        return bench.report.note("skipped, because perf is missing or may not count system calls")
+
+    def per_node(server, load, seed):
+        with contextlib.ExitStack() as stack:
+            counts = [stack.enter_context(perf.counting(node.process.pid)) for node in server.nodes]
+            writes = bench.generate(server, load, seed)["ops"]
+        return [{name: 100 * count / writes for name, count in one.items()} for one in counts]
+
+    def total(nodes):
+        return {name: sum(node[name] for node in nodes) for name in perf.EVENTS}
+
+    units = dict.fromkeys(perf.EVENTS, "per 100 writes")
+    servers = bench.pair(SYNCED)
+    bench.fill(servers, bench.options.keys)
+    for shape in [(50, 1), (200, 16)]:
+        load = _load(bench, *shape)
+        sides = bench.interleave(*[partial(per_node, server, load) for server in servers])
+        bench.report.add_rounds(str(load), units, *[list(map(total, side)) for side in sides])
+        for number, rounds in enumerate(zip(*sides[0]), 1):
+            bench.report.add_rounds(f"{load} node={number}", units, rounds)
 
 
 @suite.section(Versus.QUORATE)
