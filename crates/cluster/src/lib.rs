@@ -20,7 +20,7 @@
 //! ```text
 //!  down ── handshake ──▶ up ── no pong for an election timeout ──▶ suspected
 //!   ▲                     ▲───────────────── pong ────────────────────┤
-//!   └──────────────── silent for 2.8 s, or closed ────────────────────┘
+//!   └──────────────── stalled, silent for 2.8 s, or closed ───────────┘
 //! ```
 //!
 //! A node cannot distinguish a dead peer from a slow one. The link therefore guarantees that a

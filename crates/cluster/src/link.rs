@@ -47,6 +47,9 @@
 //! [`SILENCE_MS`], the node is *lost*. Neither state proves that its process has exited; only a
 //! refused connection or a newer incarnation does.
 //!
+//! If only one connection is silent, no other node suspects the peer, and no failover helps. So if
+//! the keepalives of a suspected peer still arrive steadily, the link is closed and redialled at once.
+//!
 //! **Busy nodes.** A worker that runs a long command sends no keepalives. The node's
 //! [watchdog](crate::watchdog) sends [`LinkMessage::Busy`] instead, and this node waits, as Redis
 //! clients do.
@@ -322,6 +325,8 @@ pub struct Link {
     control_received_ms: u64,
     /// When the snapshot connection last delivered a packet, on the same clock.
     snapshots_received_ms: u64,
+    /// Since when the snapshot connection has missed no keepalive, on the same clock.
+    steady_since_ms: u64,
     /// The run time until which pongs are ignored because a data connection is stalled, in ms.
     stalled_until_ms: u64,
     /// The number of the last pong that was ignored for that reason, unless a later one has counted.
@@ -380,6 +385,7 @@ impl Link {
             ran_ms: 0,
             control_received_ms: 0,
             snapshots_received_ms: 0,
+            steady_since_ms: 0,
             stalled_until_ms: 0,
             ignored_pong: None,
             ponged_ms: 0,
@@ -941,6 +947,7 @@ impl Link {
         self.closed_by_peer = false;
         let ran_ms = self.run_time_ms(now_ms);
         (self.control_received_ms, self.snapshots_received_ms) = (ran_ms, ran_ms);
+        self.steady_since_ms = ran_ms;
         (self.ponged_ms, self.timeouts_restarted, self.busy_ms) = (ran_ms, false, None);
         (self.epoch, self.peer_epoch) = (0, 0);
         (self.stalled_until_ms, self.ignored_pong) = (0, None);
@@ -977,10 +984,36 @@ impl Link {
     /// timeout.
     #[inline]
     pub fn on_packet(&mut self, stream: StreamId, now_ms: u64) {
+        let ran_ms = self.run_time_ms(now_ms);
         if self.snapshot_stream() == Some(stream) {
-            self.snapshots_received_ms = self.run_time_ms(now_ms);
+            if self.is_keepalive_overdue(ran_ms) {
+                self.steady_since_ms = ran_ms;
+            }
+            self.snapshots_received_ms = ran_ms;
         } else if self.control_stream() == Some(stream) {
-            self.control_received_ms = self.run_time_ms(now_ms);
+            self.control_received_ms = ran_ms;
+        }
+    }
+
+    fn is_keepalive_overdue(&self, ran_ms: u64) -> bool {
+        ran_ms > self.snapshots_received_ms + 2 * self.ping_interval_ms()
+    }
+
+    /// Returns the reason to close the link, if one connection is stalled although the peer and the
+    /// network work. After a pause or a cut, all connections resume together, and are worth keeping.
+    fn lone_stall(&self) -> Option<&'static str> {
+        let is_steady = self.ran_ms >= self.steady_since_ms + self.suspect_ms
+            && !self.is_keepalive_overdue(self.ran_ms);
+        // The extra interval lets TCP retransmit twice, which takes 600 ms on Linux.
+        let control_due_ms = self.control_received_ms + self.suspect_ms + self.ping_interval_ms();
+        if !(self.suspected && is_steady) {
+            None
+        } else if self.ran_ms < self.stalled_until_ms {
+            Some("a data connection was silent while another connection worked")
+        } else if self.ran_ms >= control_due_ms {
+            Some("the control connection was silent while another connection worked")
+        } else {
+            None
         }
     }
 
@@ -1122,7 +1155,7 @@ impl Link {
         if !self.up {
             return self.drop_unpaired(now_ms, effects);
         }
-        if let Some(reason) = self.silence() {
+        if let Some(reason) = self.silence().or_else(|| self.lone_stall().map(str::to_owned)) {
             return self.go_down(&reason, now_ms, effects);
         }
         let quiet_ms = self.ran_ms.saturating_sub(self.ponged_ms);

@@ -426,16 +426,44 @@ fn a_silent_node_is_lost_and_linked_again() {
 }
 
 #[test]
-fn a_stall_of_one_connection_in_one_direction_is_redialled_within_3_s() {
-    for (name, receiver) in [("snapshot", 0), ("snapshot", 1), ("control", 0), ("control", 1)] {
+fn stalled_snapshot_connection_is_redialled_within_3_s() {
+    for receiver in 0..2 {
         let mut wire = LinkPair::linked();
-        let link = &wire.links[receiver];
-        wire.stalled[receiver] =
-            if name == "snapshot" { link.snapshot_stream() } else { link.control_stream() };
+        wire.stalled[receiver] = wire.links[receiver].snapshot_stream();
         wire.run(3_000);
-        let down = LinkEffect::Down(format!("the {name} connection was silent for 2800 ms"));
+        let down = LinkEffect::Down("the snapshot connection was silent for 2800 ms".into());
         assert_eq!(wire.counted(receiver, &down), 1, "{:?}", wire.effects);
         assert!(wire.links.iter().all(Link::is_up), "{:?}", wire.effects);
+    }
+}
+
+#[test]
+fn stalled_control_connection_is_redialled_soon_after_the_suspicion() {
+    for receiver in 0..2 {
+        let mut wire = LinkPair::linked();
+        wire.stalled[receiver] = wire.links[receiver].control_stream();
+        wire.run(SUSPECT_MS + 2 * SUSPECT_MS / PINGS);
+        let reason = "the control connection was silent while another connection worked";
+        assert_eq!(wire.counted(receiver, &LinkEffect::Down(reason.into())), 1);
+        assert!(wire.links.iter().all(|link| link.is_up() && !link.is_suspected()));
+    }
+}
+
+#[test]
+fn pause_that_silences_all_connections_closes_none() {
+    for pause_ms in (100..2_400).step_by(50) {
+        let mut wire = LinkPair::linked();
+        wire.run(2 * SUSPECT_MS);
+        // The peer's workers resume later than its control thread.
+        for elapsed_ms in (0..pause_ms + 200).step_by(50) {
+            wire.stopped[1] = elapsed_ms < pause_ms;
+            wire.links[0].on_stalled(wire.now);
+            wire.run(50);
+        }
+        wire.links[0].on_recovered(wire.now, &mut wire.effects[0]);
+        wire.run(SUSPECT_MS);
+        let is_down = |effect: &LinkEffect| matches!(effect, LinkEffect::Down(_));
+        assert!(!wire.effects.iter().flatten().any(is_down), "{pause_ms}: {:?}", wire.effects);
     }
 }
 
@@ -477,7 +505,7 @@ fn paused_process_neither_suspects_peer_nor_executes_late() {
 }
 
 #[test]
-fn stalled_data_connection_causes_suspicion_although_pongs_arrive() {
+fn stalled_data_connection_is_redialled_although_pongs_arrive() {
     let mut wire = LinkPair::linked();
     let stall = |wire: &mut LinkPair, intervals| {
         for _ in 0..intervals {
@@ -494,9 +522,10 @@ fn stalled_data_connection_causes_suspicion_although_pongs_arrive() {
     }
     assert_eq!(wire.effects, [[], []], "the ignored pongs count after each recovery");
     stall(&mut wire, PINGS + 1);
-    assert_eq!(wire.effects, [vec![LinkEffect::Suspect], vec![]]);
+    let reason = "a data connection was silent while another connection worked";
+    assert_eq!(wire.effects[0][..2], [LinkEffect::Suspect, LinkEffect::Down(reason.into())]);
     wire.run(SUSPECT_MS);
-    assert_eq!(wire.effects[0], [LinkEffect::Suspect, LinkEffect::Trust(1)]);
+    assert!(wire.links.iter().all(|link| link.is_up() && !link.is_suspected()));
 }
 
 #[test]
