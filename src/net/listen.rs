@@ -105,7 +105,7 @@ fn spare() -> Option<TcpSocket> {
 }
 
 /// Returns whether `error` means that the process or the system is out of file descriptors.
-fn is_exhausted(error: &io::Error) -> bool {
+pub fn is_exhausted(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(EMFILE | ENFILE))
 }
 

@@ -12,7 +12,7 @@ use crate::actors::router::Router;
 use crate::net::connection::{Closed, Connection, Established, HANDSHAKE_BYTES_MAX};
 use crate::net::credentials::{Credentials, LatestCredentials};
 use crate::net::frame;
-use crate::net::listen::{Acceptor, TcpListener, TcpStream, dial, network_of};
+use crate::net::listen::{Acceptor, TcpListener, TcpStream, dial, is_exhausted, network_of};
 use actix::fut::{ActorFutureExt, WrapFuture};
 use actix::prelude::SendError;
 use actix::{AsyncContext, Context, Handler, Message};
@@ -305,7 +305,10 @@ impl PeerLink {
                 match dial_data(&address, other, join).await {
                     Ok(socket) => own.do_send(Dialled(number, index, socket)),
                     Err(error) => {
-                        let reason = format!("cannot open data connection {index}: {error}");
+                        let mut reason = format!("cannot open data connection {index}: {error}");
+                        if is_exhausted(&error) {
+                            reason += ": raise `ulimit -n`, or lower limits.connections";
+                        }
                         own.do_send(DataEvent(number, DataChange::Closed(Closed::Failed(reason))));
                     }
                 }
