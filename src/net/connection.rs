@@ -2,7 +2,7 @@
 //!
 //! The actor that owns a connection polls it whenever its mailbox is empty. All packets of one turn
 //! are therefore sent in one write, and the receiver wakes once. A large packet is sent in chunks,
-//! each after all other queued data has been written.
+//! which share the bandwidth equally with the other packets.
 
 use super::frame::{
     self, FRAME_BYTES_MAX, FrameError, Incoming, Outgoing, PIECE_BYTES, PIECES_BYTES_MAX,
@@ -37,8 +37,10 @@ pub struct Connection {
     /// The encoded frames to send, of which the first `written` bytes have been sent.
     out: Vec<u8>,
     written: usize,
-    /// Large outgoing packets. Their chunks move to `out` when it is empty.
+    /// Large outgoing packets. Their chunks move to `out` in rounds.
     outgoing: Outgoing,
+    /// The number of bytes to write before the next round.
+    round_bytes: usize,
     /// The received bytes, of which the first `taken` have been decoded.
     input: Vec<u8>,
     taken: usize,
@@ -156,26 +158,39 @@ impl Connection {
         }
     }
 
+    /// Adds chunks to the buffer: as many bytes as it already holds, and at least one chunk. So
+    /// neither small packets nor large ones can starve the others.
+    fn start_round(&mut self) -> Result<(), FrameError> {
+        let end = self.out.len() + (self.out.len() - self.written).max(1);
+        while self.out.len() < end && self.outgoing.pop(&mut self.out)? {}
+        self.round_bytes = self.out.len() - self.written;
+        Ok(())
+    }
+
     /// Writes queued data without blocking. If data remains, `task` is woken when it can continue.
-    /// A chunk of a large packet is added only when the buffer is empty, so a new packet waits for
-    /// at most one chunk.
     ///
     /// # Errors
     /// Fails if the socket is broken.
     pub fn write(&mut self, task: &mut Context<'_>) -> Result<(), Closed> {
-        let Some((_, writer)) = self.socket.as_ref().filter(|_| self.queued_bytes() > 0) else {
-            return Ok(());
-        };
         for _ in 0..CHUNKS_PER_TURN {
+            let Some((_, writer)) = self.socket.as_ref().filter(|_| self.queued_bytes() > 0) else {
+                return Ok(());
+            };
             while self.written < self.out.len() {
                 match writer.try_write(&self.out[self.written..]) {
                     Ok(0) => return Err(io::Error::from(io::ErrorKind::WriteZero).into()),
-                    Ok(bytes) => self.written += bytes,
+                    Ok(bytes) => {
+                        self.written += bytes;
+                        self.round_bytes = self.round_bytes.saturating_sub(bytes);
+                    }
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                         if writer.poll_ready(task)?.is_ready() {
                             wake_after_others(task);
                         }
                         self.discard_written();
+                        if self.round_bytes == 0 {
+                            self.start_round()?;
+                        }
                         return Ok(());
                     }
                     Err(error) => return Err(error.into()),
@@ -184,9 +199,7 @@ impl Connection {
             self.out.clear();
             self.written = 0;
             self.out.shrink_to(BUFFER_BYTES_RETAINED);
-            if !self.outgoing.pop(&mut self.out)? {
-                return Ok(());
-            }
+            self.start_round()?;
         }
         wake_after_others(task);
         Ok(())
@@ -290,5 +303,66 @@ impl From<FrameError> for Closed {
 impl From<&str> for Closed {
     fn from(reason: &str) -> Closed {
         Closed::Failed(reason.to_owned())
+    }
+}
+
+#[cfg(all(test, not(feature = "simulation")))]
+mod tests {
+    use super::*;
+    use quorate_batch::Replies;
+    use std::future::poll_fn;
+    use tokio::net::{TcpListener, TcpStream};
+
+    /// More than a socket accepts in one write, so that the sender's buffer never empties.
+    const BACKLOG_BYTES: usize = 12 << 20;
+
+    async fn connected() -> [Connection; 2] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let dialled = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        [dialled, listener.accept().await.unwrap().0].map(|socket| Connection {
+            socket: Some(Stream::Plain(socket).split()),
+            ..Connection::default()
+        })
+    }
+
+    fn reply(bytes: usize) -> Packet {
+        let mut replies = Replies::default();
+        replies.push(&vec![0; bytes]);
+        Packet::Executed { id: 0, replies, needed: 0 }
+    }
+
+    /// Sends a large Raft packet and many small ones, while replies of this size saturate the
+    /// connection. Panics unless the Raft packets arrive within a few backlogs of replies.
+    async fn replicate_beside_replies(reply_bytes: usize) {
+        let [mut sender, mut receiver] = connected().await;
+        let raft = |bytes| Packet::Raft(vec![(PartitionId(0), vec![0; bytes].into())]);
+        let (mut missing, mut replied_bytes) = (2_001, 0);
+        sender.push(&raft(2 * PIECE_BYTES)).unwrap();
+        (1..missing).for_each(|_| sender.push(&raft(100)).unwrap());
+        poll_fn(|task| {
+            while sender.queued_bytes() < BACKLOG_BYTES {
+                sender.push(&reply(reply_bytes)).unwrap();
+            }
+            sender.write(task).unwrap();
+            if receiver.read(task).unwrap() {
+                task.waker().wake_by_ref();
+            }
+            while let Some(packet) = receiver.next_packet().unwrap() {
+                match packet {
+                    Packet::Raft(_) => missing -= 1,
+                    _ => replied_bytes += reply_bytes,
+                }
+            }
+            assert!(replied_bytes < 4 * BACKLOG_BYTES, "{missing} Raft packets are starving");
+            if missing == 0 { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+
+    #[test]
+    fn neither_small_nor_large_replies_starve_raft_packets() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
+        runtime.block_on(replicate_beside_replies(4_000));
+        runtime.block_on(replicate_beside_replies(2 * PIECE_BYTES));
     }
 }

@@ -28,15 +28,14 @@ pub const PIECES_BYTES_MAX: usize = 3 << 30;
 /// chunk.
 ///
 /// Batches and replies are sent round-robin, one chunk each, so a long packet does not delay a
-/// short one. Packets that must arrive in order form a separate FIFO queue, which alternates with
-/// the round-robin queue.
+/// short one. Packets that must arrive in order form a separate FIFO queue. The two queues take
+/// turns of one chunk's worth of bytes.
 #[derive(Debug, Default)]
 pub struct Outgoing {
     packets: VecDeque<ChunkedPacket>,
     ordered: VecDeque<ChunkedPacket>,
-    /// Whether the last chunk came from the ordered queue. `pop` uses it to alternate between the
-    /// two queues.
-    ordered_had_turn: bool,
+    /// The bytes that the ordered queue has sent in its current turn.
+    ordered_bytes: usize,
     next: u64,
     queued_bytes: usize,
 }
@@ -107,15 +106,15 @@ impl Outgoing {
     /// # Errors
     /// Fails if the chunk cannot be encoded.
     pub fn pop(&mut self, out: &mut Vec<u8>) -> Result<bool, FrameError> {
-        let in_order =
-            !self.ordered.is_empty() && (self.packets.is_empty() || !self.ordered_had_turn);
-        self.ordered_had_turn = in_order;
+        let in_order = !self.ordered.is_empty()
+            && (self.packets.is_empty() || self.ordered_bytes < CHUNK_BYTES);
         let queue = if in_order { &mut self.ordered } else { &mut self.packets };
         let Some(mut chunked) = queue.pop_front() else { return Ok(false) };
         let end = chunked.bytes.len().min(chunked.sent + CHUNK_BYTES);
         let bytes = serde_bytes::ByteBuf::from(&chunked.bytes[chunked.sent..end]);
         let last = end == chunked.bytes.len();
         self.queued_bytes -= bytes.len();
+        self.ordered_bytes = if in_order { self.ordered_bytes + bytes.len() } else { 0 };
         push(&Packet::Chunk { number: chunked.number, bytes, last }, out)?;
         chunked.sent = end;
         match (last, in_order) {
@@ -152,6 +151,10 @@ impl Incoming {
         piece: &[u8],
         last: bool,
     ) -> Result<Option<Packet>, FrameError> {
+        // Tiny chunks could start any number of packets without reaching the limit below.
+        if !last && piece.len() < CHUNK_BYTES {
+            return Err(FrameError::Malformed("only the last chunk may be short".into()));
+        }
         self.bytes += piece.len();
         if self.bytes > PIECES_BYTES_MAX {
             return Err(FrameError::TooLong(self.bytes));
@@ -410,5 +413,6 @@ mod tests {
         quorate_wire::encode(&Packet::Ready, &mut bytes).unwrap();
         let garbled = Incoming::default().take(0, &bytes, true);
         assert!(matches!(garbled, Err(FrameError::Malformed(_))));
+        assert!(matches!(Incoming::default().take(0, &[], false), Err(FrameError::Malformed(_))));
     }
 }
