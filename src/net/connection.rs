@@ -306,7 +306,8 @@ impl From<&str> for Closed {
     }
 }
 
-#[cfg(all(test, not(feature = "simulation")))]
+#[cfg(test)]
+#[cfg(not(feature = "simulation"))]
 mod tests {
     use super::*;
     use quorate_batch::Replies;
