@@ -2,7 +2,7 @@
 //!
 //! The actor that owns a connection polls it whenever its mailbox is empty. All packets of one turn
 //! are therefore sent in one write, and the receiver wakes once. A large packet is sent in chunks,
-//! which share the bandwidth equally with the other packets.
+//! which get a fixed share of a saturated connection.
 
 use super::frame::{
     self, FRAME_BYTES_MAX, FrameError, Incoming, Outgoing, PIECE_BYTES, PIECES_BYTES_MAX,
@@ -26,6 +26,10 @@ const BUFFER_BYTES_RETAINED: usize = 1 << 20;
 /// The maximum number of chunks that a connection writes before it yields to the thread's other
 /// tasks.
 const CHUNKS_PER_TURN: usize = 64;
+
+/// The bytes of small packets that a saturated connection sends for each byte of chunks. Heartbeats
+/// wait behind both, so a larger share for chunks causes elections on slow networks.
+const BACKLOG_PER_CHUNK_BYTE: usize = 8;
 
 /// The maximum number of reads from a connection before it yields. Each takes up to 1 MiB.
 const READS_PER_TURN: usize = 2;
@@ -158,10 +162,10 @@ impl Connection {
         }
     }
 
-    /// Adds chunks to the buffer: as many bytes as it already holds, and at least one chunk. So
-    /// neither small packets nor large ones can starve the others.
+    /// Adds chunks to the buffer in proportion to its backlog, and at least one. So neither small
+    /// packets nor large ones can starve the others.
     fn start_round(&mut self) -> Result<(), FrameError> {
-        let end = self.out.len() + (self.out.len() - self.written).max(1);
+        let end = self.out.len() + (self.out.len() - self.written) / BACKLOG_PER_CHUNK_BYTE + 1;
         while self.out.len() < end && self.outgoing.pop(&mut self.out)? {}
         self.round_bytes = self.out.len() - self.written;
         Ok(())

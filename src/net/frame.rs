@@ -16,16 +16,15 @@ const LENGTH_BYTES: usize = 4;
 /// The size in bytes above which a packet is large, and is split into chunks.
 pub const PIECE_BYTES: usize = 256 << 10;
 
-/// The size of a chunk in bytes. Other packets may be sent between chunks, so they wait 50 ms for one
-/// at 10 Mbit/s.
+/// The size of a chunk in bytes. Other packets may be sent between chunks. One chunk delays them by
+/// 50 ms at 10 Mbit/s.
 pub const CHUNK_BYTES: usize = 64 << 10;
 
 /// The maximum size in bytes of one chunked packet, and of all partially received packets on a
 /// connection together.
 pub const PIECES_BYTES_MAX: usize = 3 << 30;
 
-/// The send queue for chunked packets. Chunking ensures that other traffic waits for at most one
-/// chunk.
+/// The send queue for chunked packets. Chunking lets other traffic overtake them.
 ///
 /// Batches and replies are sent round-robin, one chunk each, so a long packet does not delay a
 /// short one. Packets that must arrive in order form a separate FIFO queue. The two queues take
