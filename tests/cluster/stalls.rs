@@ -13,10 +13,7 @@ fn a_write_that_arrives_after_its_unknown_reply_is_not_executed() {
     let mut cluster = Cluster::start_networked();
     let key = cluster.key_led_by(2, "late");
     let (mut one, mut three) = (cluster.connect(1), cluster.connect(3));
-    // Keepalives on the snapshot connection would make node 2 close the stalled one too early.
-    for connection in [Connection::Data, Connection::Snapshot] {
-        cluster.network().stall(1, 2, connection, true);
-    }
+    cluster.network().stall(1, 2, Connection::Data, true);
     one.send(&["SET", &key, "old"]);
     cluster.pause(2);
     let reply = one.next(TIMEOUT).expect("a reply");

@@ -48,7 +48,8 @@
 //! refused connection or a newer incarnation does.
 //!
 //! If only one connection is silent, no other node suspects the peer, and no failover helps. So if
-//! the keepalives of a suspected peer still arrive steadily, the link is closed and redialled at once.
+//! the keepalives of a suspected peer have been on time for [`STEADY_MS`], the link is closed and
+//! redialled at once.
 //!
 //! **Busy nodes.** A worker that runs a long command sends no keepalives. The node's
 //! [watchdog](crate::watchdog) sends [`LinkMessage::Busy`] instead, and this node waits, as Redis
@@ -92,6 +93,10 @@ pub(crate) const STOPPED_MS: u64 = 8 * TICK_MS;
 /// A link is closed if one of its connections delivers no packet for this long, in ms. The node is
 /// then redialled within 3 s of the stall.
 pub(crate) const SILENCE_MS: u64 = 2_800;
+
+/// The time without a late keepalive after which the network counts as healthy, in ms. On a lossy or
+/// congested network, single connections often stall and recover, so they are not replaced early.
+pub(crate) const STEADY_MS: u64 = 10_000;
 
 /// The upper limit on the time without a pong before a node is suspected, in ms. It applies
 /// regardless of the election timeout.
@@ -325,7 +330,7 @@ pub struct Link {
     control_received_ms: u64,
     /// When the snapshot connection last delivered a packet, on the same clock.
     snapshots_received_ms: u64,
-    /// Since when the snapshot connection has missed no keepalive, on the same clock.
+    /// When a keepalive was last late or a data connection recovered, on the same clock.
     steady_since_ms: u64,
     /// The run time until which pongs are ignored because a data connection is stalled, in ms.
     stalled_until_ms: u64,
@@ -539,7 +544,7 @@ impl Link {
     /// Records that a stalled data connection delivers again. A pong that has arrived meanwhile now
     /// counts, so that a short pause of the peer does not add up to a suspicion.
     pub fn on_recovered(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
-        self.stalled_until_ms = 0;
+        (self.stalled_until_ms, self.steady_since_ms) = (0, self.run_time_ms(now_ms));
         if let Some(number) = self.ignored_pong.filter(|_| self.up) {
             self.on_pong(number, now_ms, effects);
         }
@@ -995,16 +1000,17 @@ impl Link {
         }
     }
 
+    /// Returns whether a keepalive is as late as the loss of one packet would make it.
     fn is_keepalive_overdue(&self, ran_ms: u64) -> bool {
-        ran_ms > self.snapshots_received_ms + 2 * self.ping_interval_ms()
+        ran_ms > self.snapshots_received_ms + self.ping_interval_ms() * 3 / 2 + TICK_MS
     }
 
     /// Returns the reason to close the link, if one connection is stalled although the peer and the
-    /// network work. After a pause or a cut, all connections resume together, and are worth keeping.
+    /// network work.
     fn lone_stall(&self) -> Option<&'static str> {
-        let is_steady = self.ran_ms >= self.steady_since_ms + self.suspect_ms
+        let is_steady = self.ran_ms >= self.steady_since_ms + STEADY_MS
             && !self.is_keepalive_overdue(self.ran_ms);
-        // The extra interval lets TCP retransmit twice, which takes 600 ms on Linux.
+        // A data connection has been silent for at least as long when its peer is suspected.
         let control_due_ms = self.control_received_ms + self.suspect_ms + self.ping_interval_ms();
         if !(self.suspected && is_steady) {
             None

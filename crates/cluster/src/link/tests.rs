@@ -441,6 +441,7 @@ fn stalled_snapshot_connection_is_redialled_within_3_s() {
 fn stalled_control_connection_is_redialled_soon_after_the_suspicion() {
     for receiver in 0..2 {
         let mut wire = LinkPair::linked();
+        wire.run(STEADY_MS);
         wire.stalled[receiver] = wire.links[receiver].control_stream();
         wire.run(SUSPECT_MS + 2 * SUSPECT_MS / PINGS);
         let reason = "the control connection was silent while another connection worked";
@@ -450,12 +451,11 @@ fn stalled_control_connection_is_redialled_soon_after_the_suspicion() {
 }
 
 #[test]
-fn pause_that_silences_all_connections_closes_none() {
-    for pause_ms in (100..2_400).step_by(50) {
+fn connections_may_resume_separately_after_all_were_silent() {
+    for pause_ms in (300..2_400).step_by(50) {
         let mut wire = LinkPair::linked();
-        wire.run(2 * SUSPECT_MS);
-        // The peer's workers resume later than its control thread.
-        for elapsed_ms in (0..pause_ms + 200).step_by(50) {
+        wire.run(STEADY_MS);
+        for elapsed_ms in (0..pause_ms + 1_500).step_by(50) {
             wire.stopped[1] = elapsed_ms < pause_ms;
             wire.links[0].on_stalled(wire.now);
             wire.run(50);
@@ -521,6 +521,11 @@ fn stalled_data_connection_is_redialled_although_pongs_arrive() {
         wire.links[0].on_recovered(wire.now, &mut wire.effects[0]);
     }
     assert_eq!(wire.effects, [[], []], "the ignored pongs count after each recovery");
+    stall(&mut wire, PINGS + 1);
+    wire.run(SUSPECT_MS);
+    let effects = std::mem::take(&mut wire.effects[0]);
+    assert_eq!(effects, [LinkEffect::Suspect, LinkEffect::Trust(1)], "stalls are common here");
+    wire.run(STEADY_MS);
     stall(&mut wire, PINGS + 1);
     let reason = "a data connection was silent while another connection worked";
     assert_eq!(wire.effects[0][..2], [LinkEffect::Suspect, LinkEffect::Down(reason.into())]);
