@@ -40,43 +40,23 @@
 //! thread. Each starts with the nonce of the receiver's dial ([`Link::is_own_nonce`]), and has a
 //! [`StallDetector`] at both ends. All connections of a link are closed together.
 //!
-//! **Suspected and lost.** Pings go out regularly, and a pong shows that both directions work. A
-//! node without a pong for an election timeout is *suspected*: requests are rerouted and its locks
-//! are released, but the streams stay open. Pongs do not count while a data connection is stalled,
-//! so a hung worker thread leads to suspicion too. If any connection closes or delivers nothing for
-//! [`SILENCE_MS`], the node is *lost*. Neither state proves that its process has exited; only a
-//! refused connection or a newer incarnation does.
-//!
-//! If only one connection is silent, no other node suspects the peer, and no failover helps. So if
-//! the keepalives of a suspected peer have been on time for [`STEADY_MS`], the link is closed and
-//! redialled at once.
-//!
-//! **Busy nodes.** A worker that runs a long command sends no keepalives. The node's
-//! [watchdog](crate::watchdog) sends [`LinkMessage::Busy`] instead, and this node waits, as Redis
-//! clients do.
-//!
-//! **Run time.** Timeouts count the time for which this process has run: a gap between two ticks
-//! counts as one ping interval at most. A gap of [`STOPPED_MS`] means that this process was paused
-//! and sent no pings, so the peer's timeouts restart. They restart only once until the next pong,
-//! or a process with repeated pauses would never detect a dead peer.
-//!
-//! **Serving lease.** A node executes a peer's request only while the peer certainly still waits
-//! for the response. Each ping names the last pong that its sender received, and the sender
-//! abandons no request until an election timeout after that. The lease starts when that pong was
-//! sent, so it expires before the sender abandons a request.
-//!
-//! Later pings renew the lease, and they can overtake that request. So every request carries its
-//! sender's *epoch*, which grows each time that a suspicion ends. Every ping names the current epoch,
-//! and the receiver never executes a request of an earlier one ([`LinkEffect::Revoke`]), however late
-//! it arrives.
+//! **An established link** has a failure detector (`detector`), which decides when the peer is
+//! suspected or lost, and a serving lease (`lease`), which limits the time in which the peer's
+//! requests may be executed. A closed connection also makes the peer lost.
 
+mod detector;
+mod lease;
 mod log_limiter;
+mod run_time;
 mod stall;
 mod validation;
 
 use crate::barrier::Hello;
 use crate::cluster_id::DialProbe;
+use detector::FailureDetector;
+use lease::ServingLease;
 use quorate_base::ids::{ClusterIdState, Incarnation, LastSeen, NodeId};
+use run_time::RunTime;
 use std::collections::VecDeque;
 use validation::{HelloCheck, claim, validate};
 
@@ -85,18 +65,6 @@ pub use stall::{InputState, StallDetector};
 
 /// The interval at which [`Link::tick`] must be called, in ms.
 pub const TICK_MS: u64 = 25;
-
-/// The gap between two ticks from which this process is assumed to have been paused, in ms. The
-/// peer's timeouts then restart, so that it is not blamed for the pause.
-pub(crate) const STOPPED_MS: u64 = 8 * TICK_MS;
-
-/// A link is closed if one of its connections delivers no packet for this long, in ms. The node is
-/// then redialled within 3 s of the stall.
-pub(crate) const SILENCE_MS: u64 = 2_800;
-
-/// The time without a late keepalive after which the network counts as healthy, in ms. On a lossy or
-/// congested network, single connections often stall and recover, so they are not replaced early.
-pub(crate) const STEADY_MS: u64 = 10_000;
 
 /// The upper limit on the time without a pong before a node is suspected, in ms. It applies
 /// regardless of the election timeout.
@@ -121,15 +89,8 @@ pub(crate) const PENDING_MAX: usize = 4;
 /// stream, in ms.
 pub(crate) const PENDING_TIMEOUT_MS: u64 = 4_000;
 
-/// The maximum number of sent pongs whose send times are retained until the peer acknowledges them.
-/// Further pongs are still sent, but cannot renew the serving lease.
-const PONGS_MAX: usize = 64;
-
 /// The maximum number of data connections of a link, which equals the limit on worker threads.
 const DATA_CONNECTIONS_MAX: u16 = 256;
-
-/// A warning is logged when the other node has been busy for this long, in ms.
-const BUSY_LOGGED_MS: u64 = 5_000;
 
 /// Returns the interval between two pings, and between two keepalives, for an election timeout. Both
 /// are in ms.
@@ -292,6 +253,13 @@ struct AcceptedStream {
     claimed_ms: Option<u64>,
 }
 
+/// The state that exists only while a link is up.
+#[derive(Debug)]
+struct Established {
+    detector: FailureDetector,
+    lease: ServingLease,
+}
+
 /// The link to one other node.
 #[derive(Debug)]
 pub struct Link {
@@ -309,8 +277,7 @@ pub struct Link {
     accepted: Option<AcceptedStream>,
     /// The incoming streams that await verification, oldest first.
     pending: VecDeque<AcceptedStream>,
-    up: bool,
-    suspected: bool,
+    up: Option<Established>,
     /// The peer's most recently linked incarnation, and whether its exit has been reported.
     incarnation: Option<(Incarnation, bool)>,
     /// Whether the peer closed the last link cleanly. Together with a refused connection, this
@@ -319,50 +286,11 @@ pub struct Link {
     /// The backoff after the next failed dial, in ms.
     backoff_ms: u64,
     log_limiter: LogRateLimiter,
-    /// The `now_ms` of the last tick, which may overestimate elapsed time. Used to detect that this
-    /// process was paused.
-    ticked_ms: Option<u64>,
-    /// The monotonic time of the last tick, in ms. Run time is measured with this clock.
-    ticked_mono_ms: Option<u64>,
-    /// The run time at the last tick, in ms. See [`Link::run_time_ms`].
-    ran_ms: u64,
-    /// When the control connection last delivered a packet, in ms of run time.
-    control_received_ms: u64,
-    /// When the snapshot connection last delivered a packet, on the same clock.
-    snapshots_received_ms: u64,
-    /// When a keepalive was last late or a data connection recovered, on the same clock.
-    steady_since_ms: u64,
-    /// The run time until which pongs are ignored because a data connection is stalled, in ms.
-    stalled_until_ms: u64,
-    /// The number of the last pong that was ignored for that reason, unless a later one has counted.
-    ignored_pong: Option<u64>,
-    /// When the peer's suspicion timeout last restarted, in ms of run time: at a pong or a pause of
-    /// this process.
-    ponged_ms: u64,
-    /// The run times of the first and the last of the peer's consecutive busy reports, in ms. Used
-    /// to warn about a peer that stays busy.
-    busy_ms: Option<(u64, u64)>,
-    /// The value of `ponged_ms` when the last link was lost. Requests sent over lost links become
-    /// final no earlier than a suspicion timeout after it, unless the peer has exited. `None` once
-    /// they are final.
+    run_time: RunTime,
+    /// The run time in ms of the last pong on a lost link. Requests sent over lost links become final
+    /// no earlier than a suspicion timeout after it, unless the peer has exited. `None` once they are
+    /// final.
     lost_link_pong_ms: Option<u64>,
-    /// Whether the peer's timeouts have been restarted since the last pong because this process was
-    /// paused.
-    timeouts_restarted: bool,
-    pings: u64,
-    pinged_ms: u64,
-    /// The number of the last pong received.
-    seen: u64,
-    /// The numbers and send times of the pongs that the peer has not acknowledged yet. An
-    /// acknowledgement renews the serving lease from the pong's send time.
-    pongs: VecDeque<(u64, u64)>,
-    /// The start of the serving lease: the send time of the latest message that the peer is known
-    /// to have received.
-    lease_start_ms: Option<u64>,
-    /// This node's epoch.
-    epoch: Epoch,
-    /// The epoch in the peer's latest ping.
-    peer_epoch: Epoch,
 }
 
 impl Link {
@@ -379,31 +307,13 @@ impl Link {
             dialled: None,
             accepted: None,
             pending: VecDeque::new(),
-            up: false,
-            suspected: false,
+            up: None,
             incarnation: None,
             closed_by_peer: false,
             backoff_ms: BACKOFF_MS_MIN,
             log_limiter: LogRateLimiter::default(),
-            ticked_ms: None,
-            ticked_mono_ms: None,
-            ran_ms: 0,
-            control_received_ms: 0,
-            snapshots_received_ms: 0,
-            steady_since_ms: 0,
-            stalled_until_ms: 0,
-            ignored_pong: None,
-            ponged_ms: 0,
-            busy_ms: None,
+            run_time: RunTime::new(ping_interval_ms(suspect_ms)),
             lost_link_pong_ms: None,
-            timeouts_restarted: false,
-            pings: 0,
-            pinged_ms: 0,
-            seen: 0,
-            pongs: VecDeque::new(),
-            lease_start_ms: None,
-            epoch: 0,
-            peer_epoch: 0,
         }
     }
 
@@ -467,13 +377,13 @@ impl Link {
     /// Returns whether the link is up.
     #[inline]
     pub fn is_up(&self) -> bool {
-        self.up
+        self.up.is_some()
     }
 
     /// Returns whether the link is up but the peer does not respond.
     #[inline]
     pub fn is_suspected(&self) -> bool {
-        self.suspected
+        self.up.as_ref().is_some_and(|up| up.detector.is_suspected)
     }
 
     /// Returns whether this stream belongs to the link or awaits verification.
@@ -498,7 +408,7 @@ impl Link {
 
     /// Returns whether this stream belongs to an established link.
     pub fn is_linked(&self, stream: StreamId) -> bool {
-        self.up && [self.dialled_stream(), self.accepted_stream()].contains(&Some(stream))
+        self.is_up() && [self.dialled_stream(), self.accepted_stream()].contains(&Some(stream))
     }
 
     /// Returns whether this node dials the snapshot connection and the data connections. If not, it
@@ -538,30 +448,29 @@ impl Link {
     /// Records that a data connection is stalled, so that pongs are ignored. The report must be
     /// repeated every ping interval, because its worker may become too busy to withdraw it.
     pub fn on_stalled(&mut self, now_ms: u64) {
-        self.stalled_until_ms = self.run_time_ms(now_ms) + self.ping_interval_ms() + 2 * TICK_MS;
+        if let Some(up) = &mut self.up {
+            up.detector.on_stalled(self.run_time.at(now_ms));
+        }
     }
 
     /// Records that a stalled data connection delivers again. A pong that has arrived meanwhile now
     /// counts, so that a short pause of the peer does not add up to a suspicion.
     pub fn on_recovered(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
-        (self.stalled_until_ms, self.steady_since_ms) = (0, self.run_time_ms(now_ms));
-        if let Some(number) = self.ignored_pong.filter(|_| self.up) {
-            self.on_pong(number, now_ms, effects);
+        if let Some(up) = &mut self.up {
+            up.detector.on_recovered(self.run_time.at(now_ms), effects);
         }
     }
 
     /// Returns the peer's incarnation, or `None` if the link is down.
     pub fn incarnation(&self) -> Option<Incarnation> {
-        self.accepted.as_ref().filter(|_| self.up).map(|guest| guest.hello.incarnation)
+        self.accepted.as_ref().filter(|_| self.is_up()).map(|guest| guest.hello.incarnation)
     }
 
     /// Returns the end of the serving lease, in ms, or 0 if there is none. Until then, the peer
     /// certainly still waits for its requests, so this node may execute them. The lease does not
     /// cover revoked requests.
     pub fn serves_until(&self) -> u64 {
-        // Subtract an eighth to allow for clock drift.
-        let length_ms = self.suspect_ms - self.suspect_ms / 8;
-        self.lease_start_ms.map_or(0, |start_ms| start_ms.saturating_add(length_ms))
+        self.up.as_ref().map_or(0, |up| up.lease.end_ms())
     }
 
     /// Starts dialling the peer. Call this once this node can serve the peer's requests.
@@ -575,7 +484,7 @@ impl Link {
         if !matches!(self.dialling, Dialling::Due(due_ms) if due_ms <= now_ms) {
             return None;
         }
-        self.dialling = Dialling::InProgress { nonce, since_ms: self.run_time_ms(now_ms) };
+        self.dialling = Dialling::InProgress { nonce, since_ms: self.run_time.at(now_ms) };
         Some(Hello { nonce, ..self.own.clone() })
     }
 
@@ -599,9 +508,10 @@ impl Link {
 
     /// Starts a dial that is due, or cancels one that has timed out.
     fn tick_dialling(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
+        let ran_ms = self.run_time.at(now_ms);
         match self.dialling {
             Dialling::Due(due_ms) if due_ms <= now_ms => effects.push(LinkEffect::Dial),
-            Dialling::InProgress { since_ms, .. } if self.ran_ms >= since_ms + DIAL_MS_MAX => {
+            Dialling::InProgress { since_ms, .. } if ran_ms >= since_ms + DIAL_MS_MAX => {
                 effects.push(LinkEffect::CancelDial);
                 self.dialling = Dialling::Idle;
                 self.report(DialProbe::Failed, effects);
@@ -683,7 +593,7 @@ impl Link {
             effects.push(LinkEffect::Send(stream, LinkMessage::VerifyNonce(one.hello.nonce)));
         }
         self.dialled =
-            Some(DialledStream { stream, nonce, hello, since_ms: self.run_time_ms(now_ms) });
+            Some(DialledStream { stream, nonce, hello, since_ms: self.run_time.at(now_ms) });
         self.come_up(now_ms, effects);
     }
 
@@ -794,7 +704,7 @@ impl Link {
             None => self.dial_at_once(effects),
         }
         let claimed_ms = self.dialled.as_ref().map(|_| now_ms);
-        let (from, since_ms) = (from.to_owned(), self.run_time_ms(now_ms));
+        let (from, since_ms) = (from.to_owned(), self.run_time.at(now_ms));
         self.pending.push_back(AcceptedStream { stream, hello, from, since_ms, claimed_ms });
         HandshakeResult::Accept(self.own.clone())
     }
@@ -833,62 +743,22 @@ impl Link {
                 }
             }
             LinkMessage::Ping { number, seen, epoch } => {
-                if !self.up {
-                    return false;
-                }
-                if epoch > self.peer_epoch {
-                    self.peer_epoch = epoch;
-                    effects.push(LinkEffect::Revoke(epoch));
-                }
-                while let Some(&(pong, sent_ms)) = self.pongs.front()
-                    && pong <= seen
-                {
-                    self.lease_start_ms = self.lease_start_ms.max(Some(sent_ms));
-                    self.pongs.pop_front();
-                }
-                if self.pongs.len() < PONGS_MAX {
-                    self.pongs.push_back((number, now_ms));
-                }
+                let Some(up) = &mut self.up else { return false };
+                up.lease.on_epoch(epoch, effects);
+                up.lease.on_ping(number, seen, now_ms);
                 effects.push(LinkEffect::Send(stream, LinkMessage::Pong(number)));
             }
-            LinkMessage::Pong(number) if !self.up || number > self.pings => return false,
-            LinkMessage::Pong(number) if self.run_time_ms(now_ms) < self.stalled_until_ms => {
-                self.ignored_pong = Some(number);
+            LinkMessage::Pong(number) => {
+                let Some(up) = &mut self.up else { return false };
+                return up.detector.on_pong(number, self.run_time.at(now_ms), effects);
             }
-            LinkMessage::Pong(number) => self.on_pong(number, now_ms, effects),
-            LinkMessage::Busy if !self.up => return false,
-            LinkMessage::Busy => self.on_busy(now_ms, effects),
-            LinkMessage::Keepalive => return self.up,
+            LinkMessage::Busy => {
+                let Some(up) = &mut self.up else { return false };
+                up.detector.on_busy(self.other, self.run_time.at(now_ms), effects);
+            }
+            LinkMessage::Keepalive => return self.is_up(),
         }
         true
-    }
-
-    fn on_pong(&mut self, number: u64, now_ms: u64, effects: &mut Vec<LinkEffect>) {
-        (self.seen, self.ignored_pong) = (self.seen.max(number), None);
-        (self.ponged_ms, self.timeouts_restarted) = (self.run_time_ms(now_ms), false);
-        if std::mem::take(&mut self.suspected) {
-            // The next ping renews the lease, which must not cover any earlier request.
-            self.epoch += 1;
-            effects.push(LinkEffect::Trust(self.epoch));
-        }
-    }
-
-    /// Passes on a busy report, unless the peer is suspected. Warns once if the reports continue.
-    fn on_busy(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
-        if self.suspected {
-            return;
-        }
-        let ran_ms = self.run_time_ms(now_ms);
-        let recent = self.busy_ms.filter(|(_, last_ms)| ran_ms < last_ms + self.suspect_ms / 2);
-        let (first_ms, last_ms) = recent.unwrap_or((ran_ms, ran_ms));
-        if (last_ms + 1..=ran_ms).contains(&(first_ms + BUSY_LOGGED_MS)) {
-            effects.push(LinkEffect::Warn(format!(
-                "node {} has been running one command for {BUSY_LOGGED_MS} ms: its clients are blocked",
-                self.other
-            )));
-        }
-        self.busy_ms = Some((first_ms, ran_ms));
-        effects.push(LinkEffect::Busy);
     }
 
     /// Closes the pending stream with this nonce, which the peer does not recognise.
@@ -909,7 +779,7 @@ impl Link {
     fn accept_pending(&mut self, stream: StreamId, now_ms: u64, effects: &mut Vec<LinkEffect>) {
         let place = self.pending.iter().position(|held| held.stream == stream);
         let Some(held) = place.and_then(|place| self.pending.remove(place)) else { return };
-        if self.up {
+        if self.is_up() {
             // The peer dials again only after it has dropped the link.
             self.go_down("the peer reconnected", now_ms, effects);
         } else if let Some(earlier) = self.accepted.take() {
@@ -927,7 +797,7 @@ impl Link {
     /// Brings the link up if both streams are established to the same incarnation of the peer.
     fn come_up(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
         let (Some(dialled), Some(guest)) = (&self.dialled, &self.accepted) else { return };
-        if self.up {
+        if self.is_up() {
             return;
         }
         let (met, received) = (dialled.hello.incarnation, guest.hello.incarnation);
@@ -947,18 +817,12 @@ impl Link {
         if self.incarnation.is_some_and(|(incarnation, _)| incarnation < hello.incarnation) {
             self.finalise_lost_requests(effects);
         }
-        self.up = true;
         self.incarnation = Some((hello.incarnation, false));
         self.closed_by_peer = false;
-        let ran_ms = self.run_time_ms(now_ms);
-        (self.control_received_ms, self.snapshots_received_ms) = (ran_ms, ran_ms);
-        self.steady_since_ms = ran_ms;
-        (self.ponged_ms, self.timeouts_restarted, self.busy_ms) = (ran_ms, false, None);
-        (self.epoch, self.peer_epoch) = (0, 0);
-        (self.stalled_until_ms, self.ignored_pong) = (0, None);
-        (self.pinged_ms, self.pings, self.seen) = (now_ms, 0, 0);
-        self.pongs.clear();
-        self.lease_start_ms = claimed_ms;
+        self.up = Some(Established {
+            detector: FailureDetector::new(self.suspect_ms, now_ms, self.run_time.at(now_ms)),
+            lease: ServingLease::new(claimed_ms, self.suspect_ms),
+        });
         self.log_limiter.clear_history();
         effects.push(LinkEffect::Up(hello));
     }
@@ -974,7 +838,7 @@ impl Link {
     /// Closes a stream that has not become part of a link within [`PENDING_TIMEOUT_MS`]. The peer
     /// may have forgotten it.
     fn drop_unpaired(&mut self, now_ms: u64, effects: &mut Vec<LinkEffect>) {
-        let ran_ms = self.ran_ms;
+        let ran_ms = self.run_time.at(now_ms);
         let is_old = |since_ms: u64| since_ms + PENDING_TIMEOUT_MS <= ran_ms;
         if self.accepted.as_ref().is_some_and(|guest| is_old(guest.since_ms)) {
             self.drop_accepted(effects);
@@ -989,64 +853,13 @@ impl Link {
     /// timeout.
     #[inline]
     pub fn on_packet(&mut self, stream: StreamId, now_ms: u64) {
-        let ran_ms = self.run_time_ms(now_ms);
-        if self.snapshot_stream() == Some(stream) {
-            if self.is_keepalive_overdue(ran_ms) {
-                self.steady_since_ms = ran_ms;
-            }
-            self.snapshots_received_ms = ran_ms;
-        } else if self.control_stream() == Some(stream) {
-            self.control_received_ms = ran_ms;
+        let (snapshots, control) = (self.snapshot_stream(), self.control_stream());
+        let Some(up) = &mut self.up else { return };
+        if snapshots == Some(stream) {
+            up.detector.on_snapshot_packet(self.run_time.at(now_ms));
+        } else if control == Some(stream) {
+            up.detector.on_control_packet(self.run_time.at(now_ms));
         }
-    }
-
-    /// Returns whether a keepalive is as late as the loss of one packet would make it.
-    fn is_keepalive_overdue(&self, ran_ms: u64) -> bool {
-        ran_ms > self.snapshots_received_ms + self.ping_interval_ms() * 3 / 2 + TICK_MS
-    }
-
-    /// Returns the reason to close the link, if one connection is stalled although the peer and the
-    /// network work.
-    fn lone_stall(&self) -> Option<&'static str> {
-        let is_steady = self.ran_ms >= self.steady_since_ms + STEADY_MS
-            && !self.is_keepalive_overdue(self.ran_ms);
-        // A data connection has been silent for at least as long when its peer is suspected.
-        let control_due_ms = self.control_received_ms + self.suspect_ms + self.ping_interval_ms();
-        if !(self.suspected && is_steady) {
-            None
-        } else if self.ran_ms < self.stalled_until_ms {
-            Some("a data connection was silent while another connection worked")
-        } else if self.ran_ms >= control_due_ms {
-            Some("the control connection was silent while another connection worked")
-        } else {
-            None
-        }
-    }
-
-    /// Returns the reason to close the link, if a connection has been silent for too long.
-    fn silence(&self) -> Option<String> {
-        let is_silent = |received_ms: u64| self.ran_ms.saturating_sub(received_ms) >= SILENCE_MS;
-        let (control, snapshots) = (self.control_received_ms, self.snapshots_received_ms);
-        let subject = match (is_silent(control), is_silent(snapshots)) {
-            (true, true) => "",
-            (true, false) => "the control connection was ",
-            (false, true) => "the snapshot connection was ",
-            (false, false) => return None,
-        };
-        Some(format!("{subject}silent for {SILENCE_MS} ms"))
-    }
-
-    /// Returns how long this process has run, in ms. A gap between two ticks counts for one ping
-    /// interval at most, so a node is suspected only after it has missed several pings.
-    fn run_time_ms(&self, now_ms: u64) -> u64 {
-        let since_tick = self.ticked_ms.map_or(0, |ticked_ms| now_ms.saturating_sub(ticked_ms));
-        self.ran_ms + self.counted_ms(since_tick)
-    }
-
-    /// Returns how much of a gap between two ticks counts as run time, in ms. The cap keeps a pause
-    /// of this process from counting against the peer.
-    fn counted_ms(&self, gap_ms: u64) -> u64 {
-        gap_ms.min(self.ping_interval_ms().max(2 * TICK_MS))
     }
 
     /// Returns the interval between two pings, in ms.
@@ -1076,7 +889,7 @@ impl Link {
             self.pending.remove(place);
             effects.push(LinkEffect::Close(stream));
         } else if !self.has(stream) {
-        } else if self.up {
+        } else if self.is_up() {
             self.closed_by_peer = in_order;
             self.go_down(reason, now_ms, effects);
         } else if self.dialled_stream() == Some(stream) {
@@ -1096,24 +909,22 @@ impl Link {
         now_ms: u64,
         effects: &mut Vec<LinkEffect>,
     ) {
-        if let Some(stream) = self.control_stream().filter(|_| self.up) {
+        if let Some(stream) = self.control_stream().filter(|_| self.is_up()) {
             self.closed(stream, reason, in_order, now_ms, effects);
         }
     }
 
     /// Returns the remote address of an incoming stream that is not part of an established link.
     fn unlinked_address(&self, stream: StreamId) -> Option<&str> {
-        let accepted = self.pending.iter().chain(self.accepted.as_ref().filter(|_| !self.up));
+        let accepted = self.pending.iter().chain(self.accepted.as_ref().filter(|_| !self.is_up()));
         accepted.into_iter().find(|one| one.stream == stream).map(|one| one.from.as_str())
     }
 
     fn go_down(&mut self, reason: &str, now_ms: u64, effects: &mut Vec<LinkEffect>) {
         self.drop_dialled(effects);
         self.drop_accepted(effects);
-        self.lease_start_ms = None;
-        if std::mem::take(&mut self.up) {
-            self.suspected = false;
-            self.lost_link_pong_ms = Some(self.ponged_ms);
+        if let Some(up) = self.up.take() {
+            self.lost_link_pong_ms = Some(up.detector.ponged_ms);
             effects.push(LinkEffect::Down(reason.to_owned()));
         }
         self.retry(now_ms, effects);
@@ -1131,19 +942,11 @@ impl Link {
     /// `now_ms` may overestimate elapsed time, which only shortens leases. `mono_ms` must not,
     /// because it decides when requests are abandoned.
     pub fn tick(&mut self, now_ms: u64, mono_ms: u64, effects: &mut Vec<LinkEffect>) {
-        let gap_ms =
-            mono_ms.saturating_sub(self.ticked_mono_ms.replace(mono_ms).unwrap_or(mono_ms));
-        self.ran_ms += self.counted_ms(gap_ms);
-        let ticked_ms = self.ticked_ms.replace(now_ms).unwrap_or(now_ms);
-        let was_stopped = now_ms.saturating_sub(ticked_ms) >= STOPPED_MS;
-        if was_stopped && !std::mem::replace(&mut self.timeouts_restarted, true) {
-            // The snapshot connection gets no fresh interval: every pong clears `timeouts_restarted`,
-            // so repeated pauses would hide its stall.
-            (self.control_received_ms, self.ponged_ms) = (self.ran_ms, self.ran_ms);
-        }
+        let was_paused = self.run_time.tick(now_ms, mono_ms);
+        let ran_ms = self.run_time.at(now_ms);
         self.tick_dialling(now_ms, effects);
         while let Some(held) = self.pending.front()
-            && held.since_ms + PENDING_TIMEOUT_MS <= self.ran_ms
+            && held.since_ms + PENDING_TIMEOUT_MS <= ran_ms
             && let Some(held) = self.pending.pop_front()
         {
             effects.push(LinkEffect::Close(held.stream));
@@ -1154,24 +957,18 @@ impl Link {
             );
             self.warn(warning, now_ms, effects);
         }
-        let is_final = |since_ms: u64| self.ran_ms.saturating_sub(since_ms) >= self.suspect_ms;
+        let is_final = |since_ms: u64| ran_ms.saturating_sub(since_ms) >= self.suspect_ms;
         if self.lost_link_pong_ms.is_some_and(is_final) {
             self.finalise_lost_requests(effects);
         }
-        if !self.up {
-            return self.drop_unpaired(now_ms, effects);
+        let Some(up) = &mut self.up else { return self.drop_unpaired(now_ms, effects) };
+        if was_paused {
+            up.detector.on_paused(ran_ms);
         }
-        if let Some(reason) = self.silence().or_else(|| self.lone_stall().map(str::to_owned)) {
+        if let Some(reason) = up.detector.check(ran_ms, effects) {
             return self.go_down(&reason, now_ms, effects);
         }
-        let quiet_ms = self.ran_ms.saturating_sub(self.ponged_ms);
-        if quiet_ms >= self.suspect_ms && !std::mem::replace(&mut self.suspected, true) {
-            effects.push(LinkEffect::Suspect);
-        }
-        if now_ms.saturating_sub(self.pinged_ms) >= self.ping_interval_ms() {
-            self.pinged_ms = now_ms;
-            self.pings += 1;
-            let ping = LinkMessage::Ping { number: self.pings, seen: self.seen, epoch: self.epoch };
+        if let Some(ping) = up.detector.next_ping(now_ms) {
             let keepalive = |stream| LinkEffect::Send(stream, LinkMessage::Keepalive);
             effects.extend(self.control_stream().map(|stream| LinkEffect::Send(stream, ping)));
             effects.extend(self.snapshot_stream().map(keepalive));

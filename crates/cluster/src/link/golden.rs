@@ -1,7 +1,7 @@
 //! Golden tests of one link. Each test plays the peer, unauthenticated diallers and the clock, and
 //! records the link's effects.
 
-use super::tests::hello;
+use super::tests::{hello, peer_epoch};
 use super::*;
 use crate::barrier::tests::parse_id;
 use quorate_testkit::golden::{Args, run_all};
@@ -326,7 +326,7 @@ impl goldenscript::Runner for LinkRunner {
             "packet" => self.receive_on_both(),
             // request EPOCH: a request of the other node arrives.
             "request" => {
-                let decision = match args.next::<Epoch>()? < self.link.peer_epoch {
+                let decision = match args.next::<Epoch>()? < peer_epoch(&self.link) {
                     true => "revoked",
                     false if self.link.serves_until() > self.now => "executed",
                     false => "no lease",

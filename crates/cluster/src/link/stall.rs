@@ -4,7 +4,7 @@
 //! connection has stalled or that the other worker is hung. Silence is counted in this end's own
 //! ticks. A pause of this thread therefore counts as one interval at most.
 
-use super::SILENCE_MS;
+use super::detector::SILENCE_MS;
 
 /// The number of consecutive silent intervals after which a connection is stalled. One can be silent
 /// by chance, because the two ends' timers are not synchronised.

@@ -1,6 +1,8 @@
 //! Tests of two links connected by a simulated network, with delays, one-way cuts, resets and
 //! forged handshakes.
 
+use super::detector::{SILENCE_MS, STEADY_MS};
+use super::run_time::STOPPED_MS;
 use super::*;
 use crate::barrier::PROTOCOL_VERSION;
 use quorate_base::ids::ClusterId;
@@ -9,6 +11,11 @@ use quorate_testkit::rng::SeededRng;
 use std::collections::{BTreeMap, BTreeSet};
 
 const SUSPECT_MS: u64 = 600;
+
+/// Returns the epoch below which the link has revoked its peer's requests.
+pub(super) fn peer_epoch(link: &Link) -> Epoch {
+    link.up.as_ref().map_or(0, |up| up.lease.peer_epoch)
+}
 
 pub(super) fn hello(node: u16, incarnation: u64) -> Hello {
     Hello {
@@ -162,7 +169,7 @@ impl LinkPair {
     fn check_abandoned(&self, side: usize) {
         let (Some(request), there) = (self.abandoned[side], &self.links[1 - side]) else { return };
         let is_same_link = self.of_link[side].iter().all(|stream| there.has(*stream));
-        let is_served = there.serves_until() > self.now && request >= there.peer_epoch;
+        let is_served = there.serves_until() > self.now && request >= peer_epoch(there);
         assert!(!(is_same_link && is_served), "request {request} at {}", self.now);
     }
 
@@ -261,7 +268,8 @@ impl LinkPair {
                     let mut requests = std::mem::take(&mut self.lost[side]);
                     if effect == LinkEffect::Suspect {
                         requests.extend(self.of_link[side]);
-                        self.abandoned[side] = Some(self.links[side].epoch);
+                        self.abandoned[side] =
+                            self.links[side].up.as_ref().map(|up| up.detector.epoch);
                     }
                     let there = &self.links[1 - side];
                     let reads = |stream: &StreamId| there.is_up() && there.has(*stream);
