@@ -13,10 +13,9 @@ from functools import partial
 from .. import perf, programs
 from ..load import Load, measure, run_generator
 from ..report import at_least, at_most
-from ..resp import call
 from ..servers import SHARDED_IN_MEMORY, SYNCED, Topology
 from ..suite import Suite, Versus, positive
-from ..system import Failure, output_of, wait_until
+from ..system import Failure, output_of
 
 ONE_LEADER = Topology(partitions=1)  # node 1, which the clients connect to, leads all keys
 ONE_REPLICA = Topology(nodes=1, replicas=1)
@@ -98,16 +97,9 @@ def multi(bench):
 @suite.section(Versus.QUORATE)
 def mset_local(bench):
     """MSET of 2 keys when the clients' node leads all 12 partitions; baseline: SET."""
-    def move_leaders(server):
-        for partition in range(SYNCED.partitions):
-            for node in server.nodes:
-                with contextlib.suppress(Failure):  # only the partition's leader accepts this
-                    call(node.port, "CLUSTER", "TRANSFER", partition, 1)
-        wait_until("node 1 leads all partitions",
-                   lambda: server.leader_counts(SYNCED.partitions)[0] == SYNCED.partitions)
-
     _compare(bench, "", SYNCED, [(50, 1, _goals(0.85)), (50, 16, _goals(0.5, 2.0))],
-             prepare=move_leaders, mix="multiput", multi=2)
+             prepare=lambda server: server.move_leaders(SYNCED.partitions, 0),
+             mix="multiput", multi=2)
 
 
 @suite.section(Versus.QUORATE)

@@ -26,6 +26,11 @@ for _, key in ipairs(KEYS) do
 end
 return count
 """
+ADD_JOB = """
+local id = redis.call('INCR', KEYS[1])
+redis.call('HSET', 'jobs:' .. id, 'state', 'waiting')
+return redis.call('LPUSH', KEYS[2], id)
+"""
 TTL = 3600
 # The topologies of the job queues, with their throughput goals.
 QUEUE_TOPOLOGIES = {"synced": (SYNCED, 0.7), "memory": (IN_MEMORY, 1.0)}
@@ -35,6 +40,8 @@ suite.option("--topologies", type=names(QUEUE_TOPOLOGIES), default="synced,memor
              help="for the job queues")
 suite.option("--prefixes", type=names(["bull", "{bull}"]), default="bull,{bull}",
              help="BullMQ's key prefixes")
+suite.option("--local-leaders", action="store_true",
+             help="for the job queues: move all leaders to the worker's node")
 
 
 def _load_script(servers, script):
@@ -138,11 +145,23 @@ def spread(bench):
     _compare_with_multi(bench, list(zip(*by_node)), 0.6)
 
 
+@suite.section(Versus.SELF)
+def new_keys(bench):
+    """EVALSHA that creates a numbered key on each call, on three synced nodes; baseline: SET."""
+    servers = bench.pair(SYNCED)
+    command = f"EVALSHA {_load_script(servers, ADD_JOB)} 2 jobs:id jobs:wait"
+    for clients in (1, bench.options.clients):
+        bench.compare(f"c={clients}", servers, Load(command=command, clients=clients, pipeline=1),
+                      baseline=Load("set", clients=clients, pipeline=1))
+
+
 def _compare_queue(bench, label, command):
     """Runs a job queue with one producer and one worker, on different nodes if possible."""
     output_of([REPOSITORY / "tests/install.sh", "frameworks"])
 
     def start_clients(server):
+        if bench.options.local_leaders and server.program.is_quorate and len(server.nodes) > 1:
+            server.move_leaders(SYNCED.partitions, 1)
         bench.fleet.spawn("worker", [*command, "worker", server.node_port(1)])
         producer = bench.fleet.spawn("producer", [*command, "producer", server.port],
                                      stdin=subprocess.PIPE, stdout=subprocess.PIPE)
