@@ -126,6 +126,15 @@ def _combine(function, counts):
     return Count(*map(function, zip(*counts)))
 
 
+def count_allocations(profile):
+    """Returns the number of heap allocations and reallocations in the text of a callgrind profile."""
+    # A profile gives each function's name once, and afterwards only its number.
+    allocators = re.findall(r"^c?fn=\((\d+)\) \S*__rust_(?:alloc|alloc_zeroed|realloc)$", profile,
+                            re.MULTILINE)
+    calls = re.findall(r"^cfn=\((\d+)\).*\ncalls=(\d+)", profile, re.MULTILINE)
+    return sum(int(times) for function, times in calls if function in allocators)
+
+
 def require_valgrind():
     for tool in ("valgrind", "vgdb"):
         if shutil.which(tool) is None:

@@ -14,7 +14,8 @@ suite.option("--pipelines", type=names(["1", "16"]), default="1,16", help="pipel
 suite.option("--windows", type=positive(int), default=callgrind.Effort.windows,
              help="counted windows per round")
 suite.option("--dumps", type=Path, metavar="DIR",
-             help="save a profile of each of our nodes here, for callgrind_annotate")
+             help="save a profile of each of our nodes here, for callgrind_annotate, and "
+                  "count its allocations")
 
 
 def _count(name, bench):
@@ -27,6 +28,10 @@ def _count(name, bench):
         if node == "all" or active_nodes > 1:
             sides = [[counts[pipeline, node].net for counts in side] for side in zip(*rounds)]
             bench.report.add(f"P={pipeline} node={node}", "instructions", "per op", *sides)
+        if node != "all" and options.dumps:
+            profile = (options.dumps / f"{name}-p{pipeline}-node{node}.callgrind").read_text()
+            each = callgrind.count_allocations(profile) / callgrind.WORKLOADS[name].window[pipeline]
+            bench.report.add(f"P={pipeline} node={node}", "allocations", "per op", [each])
 
 
 for _name, _workload in callgrind.WORKLOADS.items():

@@ -89,3 +89,9 @@ class BudgetTest(unittest.TestCase):
     def test_timer_work_is_subtracted_in_proportion_to_the_duration(self):
         idle, fast, slow = [(450, 1), (300, 3)], (5100, 1), (5900, 9)
         self.assertEqual(callgrind.net_per_operation([fast, slow], idle, 10), [(500, 10), (500, 90)])
+
+    def test_allocations_are_the_calls_of_the_allocator(self):
+        profile = ("fn=(1) main\ncfn=(2) __rustc::__rust_alloc\ncalls=3 0\n0 90\n"
+                   "cfn=(3) __rustc::__rust_dealloc\ncalls=7 0\n0 70\ncfn=(4)\ncalls=1 0\n0 50\n"
+                   "fn=(5) other\ncfn=(2)\ncalls=20 0\n0 600\n")
+        self.assertEqual(callgrind.count_allocations("fn=(4) __rustc::__rust_realloc\n" + profile), 24)
