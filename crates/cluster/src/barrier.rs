@@ -88,7 +88,8 @@ impl Hello {
     pub(crate) fn check_compatible(&self, other: &Hello) -> Result<(), String> {
         if other.version != self.version {
             return Err(format!(
-                "node {} uses protocol version {}, node {} uses version {}",
+                "node {} uses protocol version {}, node {} uses version {}: run the same \
+                 release on all nodes",
                 other.node, other.version, self.node, self.version
             ));
         }
