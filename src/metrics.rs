@@ -29,6 +29,8 @@ pub struct Counters {
     pub transactions: u64,
     /// Calls of scripts and functions.
     pub scripts: u64,
+    /// Additional locking rounds for keys that scripts did not declare.
+    pub script_extra_rounds: u64,
     /// Session, node, pub/sub, ACL and the remaining scripting commands.
     pub others: u64,
     /// Requests that returned an error.
@@ -52,6 +54,7 @@ impl Counters {
         self.writes += other.writes;
         self.transactions += other.transactions;
         self.scripts += other.scripts;
+        self.script_extra_rounds += other.script_extra_rounds;
         self.others += other.others;
         self.errors += other.errors;
         self.logins_failed += other.logins_failed;
@@ -68,6 +71,7 @@ impl Counters {
             writes: self.writes - before.writes,
             transactions: self.transactions - before.transactions,
             scripts: self.scripts - before.scripts,
+            script_extra_rounds: self.script_extra_rounds - before.script_extra_rounds,
             others: self.others - before.others,
             errors: self.errors - before.errors,
             logins_failed: self.logins_failed - before.logins_failed,

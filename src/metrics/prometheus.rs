@@ -193,6 +193,8 @@ impl Scrape {
             "Attempts aborted because an older transaction needed their locks.")?;
         page.one("quorate_transactions_group_committed", counter(snapshot.group_committed),
             "Transactions committed in a group commit.")?;
+        page.one("quorate_script_extra_rounds", counter(snapshot.counters.script_extra_rounds),
+            "Additional locking rounds for keys that scripts did not declare.")?;
         page.one("quorate_transactions_active", gauge(snapshot.active),
             "Transactions in progress.")?;
         page.one("quorate_transactions_unresolved", gauge(snapshot.unresolved),

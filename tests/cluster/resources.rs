@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 /// Returns the value of a node's Prometheus metric.
-fn metric(cluster: &Cluster, id: u16, name: &str) -> Option<u64> {
+pub fn metric(cluster: &Cluster, id: u16, name: &str) -> Option<u64> {
     let (_, text) = http(cluster.ports(id).http, "/metrics")?;
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
     value.parse().ok()

@@ -5,6 +5,7 @@ use crate::harness::{
     Client, Cluster, PARTITIONS, TIMEOUT, dial, eventually, expect, read_to_end, show,
 };
 use crate::operations::admin_ok;
+use crate::resources::metric;
 use std::io::Write;
 
 const ENDLESS: &str =
@@ -69,6 +70,19 @@ fn concurrent_scripts_allocate_unique_job_ids() {
         assert_eq!(cluster.connect(3).call("DBSIZE"), "362");
         cluster.wait_idle();
     }
+}
+
+#[test]
+fn only_a_changing_undeclared_key_costs_a_locking_round_on_every_call() {
+    let cluster = Cluster::start();
+    let mut client = cluster.connect(1);
+    let keys = [1, 2].map(|id| cluster.key_on(id, "declared"));
+    let mut extra_rounds_after = |undeclared: &str| {
+        let script = "return redis.call('append', ARGV[1], '')";
+        assert_eq!(eval(&mut client, script, &[&keys[0], &keys[1]], &[undeclared]), "0");
+        metric(&cluster, 1, "quorate_script_extra_rounds_total").unwrap()
+    };
+    assert_eq!(["a", "a", "a", "b", "c"].map(&mut extra_rounds_after), [1, 1, 1, 2, 3]);
 }
 
 #[test]

@@ -247,6 +247,9 @@ impl BatchDriver<'_> {
     }
 
     fn send_step(&self, step: NextStep) {
+        if matches!(step, NextStep::Extend(_)) {
+            self.worker.statistics.counters.borrow_mut().script_extra_rounds += 1;
+        }
         if let Some(attempt) = self.attempt {
             self.worker.router.coordinator.do_send(Proceed(attempt, step));
         }
