@@ -42,7 +42,8 @@
 //!
 //! **An established link** has a failure detector (`detector`), which decides when the peer is
 //! suspected or lost, and a serving lease (`lease`), which limits the time in which the peer's
-//! requests may be executed. A closed connection also makes the peer lost.
+//! requests may be executed. A closed connection also makes the peer lost. Timeouts count *run time*,
+//! which excludes pauses of this process (`run_time`).
 
 mod detector;
 mod lease;

@@ -1,14 +1,14 @@
 //! The failure detector of an established link: it decides when the peer is suspected or lost.
 //!
-//! Pings go out regularly, and a pong shows that both directions work. Neither state proves that the
-//! peer's process has exited; only a refused connection or a newer incarnation does.
+//! Pings go out regularly, and a pong shows that both directions work. Neither suspicion nor loss proves
+//! that the peer's process has exited; only a refused connection or a newer incarnation does.
 //!
 //! | Observation | Result |
 //! | --- | --- |
 //! | No pong for an election timeout | *Suspected*: requests are rerouted and the peer's locks are released, but the connections stay open. |
 //! | A data connection is stalled | Pongs do not count, so a hung worker thread leads to suspicion too. |
 //! | A connection delivers nothing for [`SILENCE_MS`] | *Lost*: the link is closed and redialled. |
-//! | The peer is suspected, but its keepalives have been on time for [`STEADY_MS`] | Lost. Only one connection is silent, so no other node suspects the peer and no failover helps. |
+//! | A silent data or control connection has caused suspicion, but keepalives have been on time for [`STEADY_MS`] | Lost. No other node suspects the peer, so no failover would help. |
 //!
 //! A worker that runs a long command sends no keepalives. The node's [watchdog](crate::watchdog)
 //! sends [`LinkMessage::Busy`] instead, and this node waits, as Redis clients do.
@@ -188,7 +188,8 @@ impl FailureDetector {
     fn lone_stall(&self, ran_ms: u64) -> Option<&'static str> {
         let is_steady =
             ran_ms >= self.steady_since_ms + STEADY_MS && !self.is_keepalive_overdue(ran_ms);
-        // A data connection has been silent for at least as long when its peer is suspected.
+        // A data connection must stall before pongs are ignored, so suspicion comes one ping interval
+        // later. The control connection gets the same extra time.
         let control_due_ms = self.control_received_ms + self.suspect_ms + self.ping_interval_ms();
         if !(self.is_suspected && is_steady) {
             None

@@ -5,7 +5,7 @@
 //! an election timeout after that. The lease starts when that pong was sent, so it expires before the
 //! sender abandons a request.
 //!
-//! Later pings renew the lease, and they can overtake that request. So every request carries its
+//! Later pings renew the lease, and they can overtake an abandoned request. So every request carries its
 //! sender's *epoch*, which grows each time that a suspicion ends. Every ping names the current epoch,
 //! and the receiver never executes a request of an earlier one ([`LinkEffect::Revoke`]), however late
 //! it arrives.

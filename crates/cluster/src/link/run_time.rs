@@ -1,11 +1,13 @@
 //! The clock of a link's timeouts, which counts the time for which this process has run.
 //!
 //! A process that was paused has sent no pings, and must not blame its peer for the missing pongs. A
-//! gap between two ticks therefore counts as one ping interval at most.
+//! gap between two ticks therefore counts as one ping interval at most, so a peer is suspected only
+//! after it has missed several pings.
 
 use super::TICK_MS;
 
-/// The gap between two ticks from which this process is assumed to have been paused, in ms.
+/// A gap of at least this many ms between two ticks means that this process was paused. The peer's
+/// timeouts then restart.
 pub(super) const STOPPED_MS: u64 = 8 * TICK_MS;
 
 /// The run time of this process. All times are in ms.
