@@ -139,7 +139,7 @@ impl Scenario {
         let Scenario { seed, shape, timing, workloads, segment_bytes, .. } = self;
         trace!("scenario", "seed {seed}, {:?}, workloads {workloads:?}", self.duration);
         trace!("scenario", "{shape:?}, log segments of {segment_bytes} bytes");
-        trace!("scenario", "{timing:?}, memory of {} bytes", self.memory_bytes);
+        trace!("scenario", "{timing:?}, memory limit of {} bytes (0 is none)", self.memory_bytes);
         self.yaml.lines().for_each(|line| trace!("config", "{line}"));
         self.faults.iter().for_each(|fault| trace!("schedule", "{fault}"));
     }

@@ -170,6 +170,7 @@ impl Search {
                 faults.iter().map(|fault| fault.number.to_string()).collect();
             format!("{seed}{} --only {}", self.overrides.arguments(), numbers.join(","))
         };
+        println!("reducing the {total} faults of seed {seed}; --no-reduce skips this");
         // Remove ever smaller ranges, as in delta debugging (Zeller and Hildebrandt 2002).
         let mut width = faults.len();
         while width > 0 {
