@@ -27,6 +27,9 @@ TIMEOUT = 60.0
 RUNTIMES = {".py": [sys.executable], ".js": ["node", "npm"], ".rb": ["ruby", "sidekiq"], ".go": ["go"]}
 # Debian installs Go libraries as sources in this directory, without modules.
 GO = {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode", "CGO_ENABLED": "0"}
+# A frame of a known panic in go-redis v5. It removes a subscriber's connection twice if the
+# connection is reset while it resubscribes, as when it reconnects to a process that is being killed.
+GO_REDIS_PANIC = b"pool.(*StickyConnPool).removeUpstream"
 
 
 def runtime(app):
@@ -147,7 +150,8 @@ class Trial:
         for node, process in self.cluster.processes.items():
             assert process.poll() is None, f"node {node} exited unexpectedly"
         for program in filter(Program.has_ended, self.programs):
-            assert self.killed and program.role == "worker", f"{program.name} exited"
+            may_exit = program.role == "worker" or GO_REDIS_PANIC in program.log.read_bytes()
+            assert self.killed and may_exit, f"{program.name} exited"
             if program.node in self.cluster.processes:
                 print(f"restarting {program.name} after the kills of nodes {self.killed}")
                 program.kill()
