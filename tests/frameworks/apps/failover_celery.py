@@ -28,11 +28,10 @@ class PingBroker(bootsteps.StartStopStep):
     requires = ["celery.worker.consumer.connection:Connection"]
 
     def start(self, consumer):
-        def ping():
-            with consumer.connection.default_channel.conn_or_acquire() as client:
-                client.ping()
-
-        consumer.timer.call_repeatedly(0.25, ping)
+        # A pooled connection could be replaced after another command's timeout, and hide the failure.
+        with consumer.connection.default_channel.conn_or_acquire() as pooled:
+            dedicated = pooled.client()
+        consumer.timer.call_repeatedly(0.25, dedicated.ping)
 
 
 app.steps["consumer"].add(PingBroker)
